@@ -1,4 +1,4 @@
-//! A client of the daemon's HTTP/1.1 API over its Unix socket or TCP port, with one connection per request.
+//! A client of the daemon's HTTP/1.1 API over its Unix socket, its TCP port or ssh, with one connection per request.
 
 use std::io::{self, Write};
 use std::pin::Pin;
@@ -17,16 +17,20 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use shoal_protocol::endpoint::TcpEndpoint;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::OnceCell;
 use tokio_rustls::TlsConnector;
 
 use crate::error::CliError;
 use crate::registry::Distribution;
 
+mod ssh;
 mod target;
 mod tls;
 
+use target::TlsFiles;
 pub(crate) use target::{Target, TargetArgs};
 
 /// Timeout for connecting, including a TLS handshake.
@@ -52,6 +56,8 @@ const REGISTRY_AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
 #[derive(Debug)]
 pub(crate) struct Client {
     target: Target,
+    /// The way to a socket on another machine, from the first request on.
+    forwarded: OnceCell<ssh::Forwarded>,
 }
 
 type RequestBody = BoxBody<Bytes, io::Error>;
@@ -62,7 +68,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 impl Client {
     /// Creates a client. Does not read files or connect yet.
     pub(crate) fn new(target: Target) -> Self {
-        Self { target }
+        Self { target, forwarded: OnceCell::new() }
     }
 
     /// Sends a GET request and decodes the answer.
@@ -139,6 +145,14 @@ impl Client {
         Ok(self.send(Method::GET, path, empty(), ANSWER_TIMEOUT).await?.into_body())
     }
 
+    /// Sends a POST request without a body, with registry credentials if there are any. Returns the body of the answer,
+    /// which is read while it arrives.
+    pub(crate) async fn post_stream(&self, auth: Option<&str>, path: &str) -> Result<Incoming, CliError> {
+        let auth = auth.map(|auth| (REGISTRY_AUTH, auth));
+        let response = self.send_with(auth.as_slice(), Method::POST, path, empty(), ANSWER_TIMEOUT).await?;
+        Ok(response.into_body())
+    }
+
     /// Posts everything that `reader` yields, and returns the whole answer.
     pub(crate) async fn upload<R>(&self, path: &str, reader: R) -> Result<Bytes, CliError>
     where
@@ -185,7 +199,8 @@ impl Client {
         let response = match response {
             Ok(response) => response,
             Err(error) => {
-                // Only the connection's task learns why a daemon refuses a certificate, and only after the request was sent.
+                // Only the connection's task learns why a daemon refuses a certificate, and only after the request was
+                // sent.
                 let ended = tokio::time::timeout(REASON_TIMEOUT, connection).await;
                 return Err(match ended {
                     Ok(Ok(Err(reason))) => self.broken(&reason),
@@ -198,30 +213,34 @@ impl Client {
     }
 
     async fn connect(&self) -> Result<Box<dyn Stream>, CliError> {
-        let unreachable = |source| CliError::Unreachable { daemon: self.target.to_string(), source };
-        let connector = match &self.target {
-            Target::Tcp(_, Some(files)) => Some(TlsConnector::from(Arc::new(tls::config(files)?))),
-            Target::Tcp(_, None) | Target::Unix(_) => None,
+        let socket = match &self.target {
+            Target::Unix(path) => path.as_path(),
+            Target::Ssh(remote) => {
+                self.forwarded.get_or_try_init(|| ssh::Forwarded::open("ssh".as_ref(), remote)).await?.socket()
+            }
+            Target::Tcp(tcp, tls) => {
+                let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.connect_tcp(tcp, tls.as_ref())).await;
+                return connected.unwrap_or_else(|_| Err(self.unreachable(io::ErrorKind::TimedOut.into())));
+            }
         };
-        let connect = async {
-            let (tcp, stream) = match &self.target {
-                Target::Unix(path) => {
-                    let stream: Box<dyn Stream> = Box::new(UnixStream::connect(path).await.map_err(unreachable)?);
-                    return Ok(stream);
-                }
-                Target::Tcp(tcp, tls) => {
-                    let address = (tcp.host.as_str(), tcp.port(tls.is_some()));
-                    (tcp, TcpStream::connect(address).await.map_err(unreachable)?)
-                }
-            };
-            let Some(connector) = connector else { return Ok(Box::new(stream) as Box<dyn Stream>) };
-            let name = tcp.host.clone().try_into();
-            let name = name.map_err(|_| CliError::Misused(format!("'{}' is not a valid host name", tcp.host)))?;
-            let stream = connector.connect(name, stream).await.map_err(|error| self.broken(&error))?;
-            Ok(Box::new(stream) as Box<dyn Stream>)
-        };
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connect).await;
-        connected.unwrap_or_else(|_| Err(unreachable(io::ErrorKind::TimedOut.into())))
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, UnixStream::connect(socket)).await;
+        let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        Ok(Box::new(connected.map_err(|error| self.unreachable(error))?))
+    }
+
+    async fn connect_tcp(&self, tcp: &TcpEndpoint, files: Option<&TlsFiles>) -> Result<Box<dyn Stream>, CliError> {
+        let config = files.map(tls::config).transpose()?;
+        let stream = TcpStream::connect((tcp.host.as_str(), tcp.port(files.is_some()))).await;
+        let stream = stream.map_err(|error| self.unreachable(error))?;
+        let Some(config) = config else { return Ok(Box::new(stream)) };
+        let name = tcp.host.clone().try_into();
+        let name = name.map_err(|_| CliError::Misused(format!("'{}' is not a valid host name", tcp.host)))?;
+        let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
+        Ok(Box::new(stream.map_err(|error| self.broken(&error))?))
+    }
+
+    fn unreachable(&self, source: io::Error) -> CliError {
+        CliError::Unreachable { daemon: self.target.to_string(), source }
     }
 
     /// Returns an error that explains why a connection failed.
@@ -232,6 +251,7 @@ impl Client {
             Target::Tcp(_, None) if is_unread => {
                 Some("the answer is not HTTP; if the daemon uses TLS, add --tlsverify".to_owned())
             }
+            Target::Ssh(_) => Some(format!("{error}; does the daemon run there, and may this user open its socket?")),
             Target::Tcp(_, None) | Target::Unix(_) => None,
         };
         let reason = reason.unwrap_or_else(|| error.to_string());

@@ -6,16 +6,20 @@ mod completion;
 mod events;
 mod exec;
 mod image;
+mod import;
 mod init;
 mod join;
 mod join_token;
 mod leave;
+mod login;
+mod logout;
 mod man;
 mod network;
 pub(crate) mod node;
 mod object;
 mod recover;
 mod service;
+mod stack;
 mod stats;
 mod status;
 mod swarm_update;
@@ -57,6 +61,9 @@ pub(crate) enum Command {
     /// Manage services
     #[command(subcommand)]
     Service(service::ServiceCommand),
+    /// Manage Swarm stacks
+    #[command(subcommand)]
+    Stack(stack::StackCommand),
     /// Manage networks
     #[command(subcommand)]
     Network(network::NetworkCommand),
@@ -72,6 +79,10 @@ pub(crate) enum Command {
     /// Manage images
     #[command(subcommand)]
     Image(image::ImageCommand),
+    /// Authenticate to a registry
+    Login(login::LoginArgs),
+    /// Log out from a registry
+    Logout(logout::LogoutArgs),
     /// Execute a command in a running task on any node
     Exec(exec::ExecArgs),
     /// Display a live stream of resource usage statistics of running tasks
@@ -86,6 +97,8 @@ pub(crate) enum Command {
     Recover(recover::RecoverArgs),
     /// Write a backup of the cluster to STDOUT
     Backup(backup::BackupArgs),
+    /// Create the networks, configs and services of a running Docker Swarm here
+    Import(import::ImportArgs),
     /// Display a live view of nodes, services, tasks, leases, traffic and events
     Top(top::TopArgs),
     /// Generate the autocompletion script for the specified shell
@@ -117,7 +130,8 @@ pub(crate) enum SwarmCommand {
 }
 
 impl Command {
-    /// Returns true if the command only shows objects that the user names. Suggestions for misspelled names are then safe.
+    /// Returns true if the command only shows objects that the user names. Suggestions for misspelled names are then
+    /// safe.
     pub(crate) fn looks_up(&self) -> bool {
         use {node::NodeCommand as Node, service::ServiceCommand as Service};
         match self {
@@ -140,11 +154,14 @@ impl Command {
             Self::Swarm(SwarmCommand::Update(args)) => swarm_update::run(client, args).await,
             Self::Node(command) => command.run(client).await,
             Self::Service(command) => command.run(client).await,
+            Self::Stack(command) => command.run(client).await,
             Self::Network(command) => command.run(client).await,
             Self::Secret(command) => command.run(client).await,
             Self::Config(command) => command.run(client).await,
             Self::Image(command) => command.run(client).await,
             Self::Volume(command) => command.run(client).await,
+            Self::Login(args) => login::run(client, args).await,
+            Self::Logout(args) => logout::run(args).await,
             Self::Exec(args) => exec::run(client, args).await,
             Self::Stats(args) => stats::run(client, args).await,
             Self::Events(args) => events::run(client, args).await,
@@ -152,6 +169,7 @@ impl Command {
             Self::Upgrade(args) => upgrade::run(client, args).await,
             Self::Recover(args) => recover::run(client, args).await,
             Self::Backup(args) => backup::run(client, args).await,
+            Self::Import(args) => import::run(client, args).await,
             Self::Top(args) => top::run(client, args).await,
             Self::Completion(args) => completion::run(&args),
             Self::Man(args) => man::run(&args),

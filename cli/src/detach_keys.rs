@@ -42,7 +42,7 @@ impl Watch {
     }
 
     /// Returns the part of the input that has to be forwarded, and true if the detach keys followed it.
-    pub(crate) fn take_in(&mut self, typed: &[u8]) -> (Vec<u8>, bool) {
+    pub(crate) fn feed(&mut self, typed: &[u8]) -> (Vec<u8>, bool) {
         let mut passed = Vec::with_capacity(typed.len() + self.seen);
         for byte in typed {
             let mut held = self.keys[..self.seen].to_vec();
@@ -92,7 +92,7 @@ mod tests {
             let (mut passed, mut left) = (Vec::new(), false);
             for piece in typed {
                 assert!(!left, "{keys}");
-                let (more, found) = watch.take_in(piece);
+                let (more, found) = watch.feed(piece);
                 passed.extend(more);
                 left = found;
             }

@@ -1,4 +1,5 @@
-//! Secrets and configs of a service: `--secret` and `--config`. Source: docker/cli, `opts.SecretOpt`, `opts.ConfigOpt` and `service.ParseSecrets`.
+//! Secrets and configs of a service: `--secret` and `--config`. Source: docker/cli, `opts.SecretOpt`, `opts.ConfigOpt`
+//! and `service.ParseSecrets`.
 
 use std::collections::BTreeSet;
 
@@ -66,7 +67,8 @@ fn read(kind: Kind, text: &str) -> Result<FileFlag, String> {
     Ok(flag)
 }
 
-/// Parses a number with an optional prefix for its base; a leading zero means octal. Source: Go, `strconv.ParseUint` with base 0.
+/// Parses a number with an optional prefix for its base; a leading zero means octal. Source: Go, `strconv.ParseUint`
+/// with base 0.
 fn number(text: &str) -> Option<u32> {
     let lower = text.to_lowercase();
     let (digits, base) = match lower.as_bytes() {

@@ -3,7 +3,7 @@
 use shoal_protocol::spec::{ContainerSpec, Healthcheck};
 
 use crate::error::CliError;
-use crate::spec::set;
+use crate::given::set;
 use shoal_protocol::units::Nanos;
 
 /// The flags, which `service create` and `service update` share.

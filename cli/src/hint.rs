@@ -1,4 +1,4 @@
-//! Suggestions for misspelled names in errors.
+//! Suggestions for misspelled names in errors, and for commands that people type by habit.
 
 use shoal_protocol::engine::{Node, Service};
 use strsim::osa_distance;
@@ -35,6 +35,26 @@ pub(crate) async fn find(client: &Client, error: &CliError) -> Option<String> {
     closest(name, &names).map(|meant| format!("Did you mean '{meant}'?"))
 }
 
+/// Returns what to type in the place of a command of Docker's client that shoal lacks.
+pub(crate) fn instead_of(command: &str) -> Option<&'static str> {
+    Some(match command {
+        "ps" => "use 'shoal service ps SERVICE', or 'shoal node ps'",
+        "logs" => "use 'shoal service logs SERVICE'",
+        "inspect" => "use 'shoal service inspect SERVICE'; nodes, networks and volumes have it too",
+        "restart" => "use 'shoal service update --force SERVICE'",
+        "rollback" => "use 'shoal service rollback SERVICE'",
+        "run" => "use 'shoal service create', with '--mode replicated-job' for a program that ends",
+        "cp" => "use 'shoal exec TASK cat FILE', or 'shoal exec -i TASK tar -x' with an archive",
+        "compose" => "use 'shoal stack deploy -c FILE NAME'",
+        "images" => "use 'shoal image ls'",
+        "pull" => "use 'shoal image pull IMAGE'",
+        "system" => "use 'shoal image prune' or 'shoal volume ls'",
+        "build" | "push" | "tag" => "use Docker or another builder; 'shoal image load --all' takes its archive",
+        "info" | "version" => "use 'shoal status', or 'shoal upgrade' for the versions of all nodes",
+        _ => return None,
+    })
+}
+
 /// Extracts the missing object from an error text of the daemon or of a command.
 fn missing(text: &str) -> Option<(Kind, &str)> {
     if let Some((_, name)) =
@@ -58,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_is_read_from_the_error() {
+    fn the_missing_object_is_read_from_the_error() {
         for (text, want) in [
             ("Error response from daemon: service wbe not found", Some((Kind::Service, "wbe"))),
             ("db: Error response from daemon: service wbe not found", Some((Kind::Service, "wbe"))),

@@ -1,7 +1,7 @@
 //! The output of the `inspect` commands: JSON, or a template executed for each object.
 //!
-//! The API leaves out empty fields. Docker's client knows their types and uses zero values; templates do the same here. A field
-//! that does not exist is an error.
+//! The API leaves out empty fields. Docker's client knows their types and uses zero values; templates do the same here.
+//! A field that does not exist is an error.
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_field_is_an_error() {
+    fn an_unknown_field_in_a_template_is_an_error() {
         for (format, reason) in [
             (
                 "{{.Spec.Nmae}}",

@@ -30,8 +30,7 @@ impl Lines {
                 return Err(CliError::Failed(format!("a line of the daemon is larger than {LINE_BYTES_MAX} bytes")));
             }
             let Some(frame) = self.body.frame().await else { return Ok(None) };
-            let frame =
-                frame.map_err(|error| CliError::Failed(format!("the stream of events ended early: {error}")))?;
+            let frame = frame.map_err(|error| CliError::Failed(format!("the daemon's answer ended early: {error}")))?;
             if let Ok(data) = frame.into_data() {
                 self.buffer.extend_from_slice(&data);
             }

@@ -1,7 +1,7 @@
 //! `shoal`, the command line of a cluster: a client of the daemon's HTTP API, with one module per command.
 //!
-//! Data go to standard output, everything else to standard error. Exit status: 0 for success, 1 for a failure, 2 for an invalid command
-//! line; `exec` returns the status of its program.
+//! Data go to standard output, everything else to standard error. Exit status: 0 for success, 1 for a failure, 2 for an
+//! invalid command line; `exec` returns the status of its program.
 
 mod client;
 mod commands;
@@ -9,6 +9,7 @@ mod detach_keys;
 mod error;
 mod files;
 mod filter;
+mod given;
 mod health;
 mod hint;
 mod inspect;
@@ -21,6 +22,7 @@ mod placement;
 mod ports;
 mod progress;
 mod registry;
+mod security;
 mod settings;
 #[cfg(test)]
 mod snapshot;
@@ -34,10 +36,11 @@ mod typed;
 mod usage;
 mod words;
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::Parser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{CommandFactory, Parser};
 
 use crate::client::{Client, TargetArgs};
 use crate::commands::Command;
@@ -55,11 +58,12 @@ struct Cli {
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::try_parse().unwrap_or_else(|error| explain(error).exit());
+    let words: Vec<OsString> = std::env::args_os().collect();
+    let cli = Cli::try_parse_from(&words).unwrap_or_else(|error| explain(error, &words).exit());
     match run(cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            let text = error.to_string();
+            let text = table::printable(&error.to_string());
             if !text.is_empty() {
                 eprintln!("{text}");
             }
@@ -68,8 +72,16 @@ fn main() -> ExitCode {
     }
 }
 
-/// Replaces clap's advice for an unknown flag, which is to pass it as a value, by a reference to the list of Docker's flags.
-fn explain(mut error: clap::Error) -> clap::Error {
+/// Replaces clap's advice for an unknown flag, which is to pass it as a value, by a reference to the list of Docker's
+/// flags. For a command of Docker's client it says what to type, not which name looks alike.
+fn explain(mut error: clap::Error, words: &[OsString]) -> clap::Error {
+    let is_first = || words.iter().all(|word| Cli::command().find_subcommand(word).is_none());
+    if let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand)
+        && let Some(advice) = hint::instead_of(typed).filter(|_| is_first())
+    {
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![advice.into()]));
+    }
     if error.kind() != ErrorKind::UnknownArgument {
         return error;
     }
@@ -88,7 +100,8 @@ fn run(cli: Cli) -> Result<(), CliError> {
         .build()
         .map_err(|error| CliError::Failed(format!("failed to start: {error}")))?;
     let result = runtime.block_on(async {
-        // Commands that change something get no suggestions, because a user might follow one and change the wrong object.
+        // Commands that change something get no suggestions, because a user might follow one and change the wrong
+        // object.
         let looks_up = cli.command.looks_up();
         match cli.command.run(&client).await {
             Err(error) if looks_up => match hint::find(&client, &error).await {
@@ -113,13 +126,26 @@ mod tests {
     }
 
     #[test]
+    fn commands_of_dockers_client_are_answered_with_what_to_type() {
+        for (line, want, unwanted) in [
+            ("shoal logs web", "use 'shoal service logs", "'login'"),
+            ("shoal -H unix:///s compose up", "use 'shoal stack deploy", "'completion'"),
+            ("shoal node logs", "unrecognized subcommand 'logs'", "shoal service logs"),
+        ] {
+            let words: Vec<_> = line.split(' ').map(Into::into).collect();
+            let text = super::explain(super::Cli::try_parse_from(&words).unwrap_err(), &words).to_string();
+            assert!(text.contains(want) && !text.contains(unwanted), "{text}");
+        }
+    }
+
+    #[test]
     fn unknown_flags_are_answered_with_what_helps() {
         for (flag, want) in [
             ("--credential-spec", "are listed in docs/compatibility.md"),
             ("--replica", "a similar argument exists: '--replicas'"),
         ] {
             let error = super::Cli::try_parse_from(["shoal", "service", "create", flag, "x", "image"]).unwrap_err();
-            let text = super::explain(error).to_string();
+            let text = super::explain(error, &[]).to_string();
             assert!(text.contains(&format!("unexpected argument '{flag}' found")) && text.contains(want), "{text}");
             assert!(!text.contains("as a value"), "{text}");
         }

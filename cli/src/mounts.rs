@@ -178,7 +178,8 @@ fn quoted_field(text: &str) -> Result<(String, &str), String> {
     }
 }
 
-/// Removes mounts by target, then adds others, which replace any mount with the same target. Source: docker/cli, `updateMounts`.
+/// Removes mounts by target, then adds others, which replace any mount with the same target. Source: docker/cli,
+/// `updateMounts`.
 pub(crate) fn change(mounts: &mut Vec<Mount>, remove: &[String], add: &[MountFlag]) -> Result<(), CliError> {
     let added: BTreeSet<&String> = add.iter().map(|mount| &mount.0.target).collect();
     if added.len() < add.len() {
@@ -243,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn what_dockers_client_refuses_is_refused() {
+    fn mounts_that_dockers_client_refuses_are_refused() {
         for (text, want) in [
             ("src=q", "target is required"),
             ("type=,dst=/a", "type is required"),

@@ -38,7 +38,7 @@ pub(crate) struct Pieces {
 
 impl Pieces {
     /// Appends bytes that have arrived.
-    pub(crate) fn take_in(&mut self, bytes: &[u8]) {
+    pub(crate) fn feed(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
@@ -87,7 +87,7 @@ mod tests {
             let mut pieces = Pieces::default();
             let mut got = Vec::new();
             for part in [&bytes[..cut], &bytes[cut..]] {
-                pieces.take_in(part);
+                pieces.feed(part);
                 while let Some(piece) = pieces.next().unwrap() {
                     got.push(piece);
                 }

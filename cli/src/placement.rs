@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn malformed_placement_flags_are_refused() {
         for (line, reason) in [
             ("--placement-pref zone", r#"placement preference must be of the format "<strategy>=<arg>""#),
             ("--placement-pref pack=node.labels.a", "unsupported placement preference pack (only spread is supported)"),

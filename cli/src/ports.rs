@@ -38,8 +38,8 @@ impl FromStr for Publish {
     }
 }
 
-/// Parses `target=80,published=8080,protocol=tcp,mode=ingress`. Source: docker/cli, `opts.PortOpt`; the fields `proxy` and
-/// `connections` are specific to shoal.
+/// Parses `target=80,published=8080,protocol=tcp,mode=ingress`. Source: docker/cli, `opts.PortOpt`; the fields `proxy`
+/// and `connections` are specific to shoal.
 fn long(text: &str) -> Result<(PortConfig, PortSettings), String> {
     let mut settings = PortSettings::default();
     let mut port = PortConfig::default();
@@ -79,8 +79,8 @@ fn connections(text: &str) -> Result<NonZeroU32, String> {
     text.parse().map_err(|_| format!("'{text}' is not a number of connections: expected 1 or more"))
 }
 
-/// Parses `[[address:]published:]target[/protocol]`, where both ports may be ranges of the same length. The address is specific to shoal:
-/// Docker's client refuses it for services.
+/// Parses `[[address:]published:]target[/protocol]`, where both ports may be ranges of the same length. The address is
+/// specific to shoal: Docker's client refuses it for services.
 fn short(text: &str) -> Result<(Vec<PortConfig>, Option<IpAddr>), String> {
     let (ports, protocol_name) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = protocol(protocol_name)?;
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn what_docker_does_not_know_is_set_by_labels() {
+    fn options_of_ports_that_docker_lacks_become_labels() {
         let labels = |text: &str| text.parse::<Publish>().unwrap().labels();
         assert_eq!(labels("published=8080,target=80,proxy=v2"), ["shoal.proxy.8080=v2"]);
         assert_eq!(
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_port_is_refused() {
+    fn malformed_ports_are_refused() {
         for (text, reason) in [
             ("", "not a port"),
             ("0-1:80", "not a port"),

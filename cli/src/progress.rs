@@ -17,6 +17,8 @@ use crate::filter::{Filter, query};
 
 mod jobs;
 
+pub(crate) use jobs::Stand;
+
 /// Time between two requests for the service's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Default time for which all tasks have to run before the service counts as converged.
@@ -60,8 +62,8 @@ impl Asked {
     }
 }
 
-/// Waits until the service has converged, cannot converge, or the user interrupts, which does not stop the update. An update that was
-/// rolled back is an error, even though the service then runs well.
+/// Waits until the service has converged, cannot converge, or the user interrupts, which does not stop the update. An
+/// update that was rolled back is an error, even though the service then runs well.
 pub(crate) async fn wait(client: &Client, id: &str, name: &str, asked: Asked, quiet: bool) -> Result<(), CliError> {
     let mut display = if quiet { Display::Silent } else { Display::new() };
     let result = tokio::select! {
@@ -146,6 +148,11 @@ async fn converge(client: &Client, id: &str, name: &str, asked: Asked, display: 
     }
 }
 
+/// Returns how far the present run of a job is.
+pub(crate) fn job(service: &Service, tasks: &[Task]) -> Stand {
+    jobs::look(service, tasks).1
+}
+
 /// Returns the time for which new tasks are watched.
 fn monitor(service: &Service, state: Option<UpdateState>) -> Duration {
     let policy = match state {
@@ -162,7 +169,8 @@ fn monitor(service: &Service, state: Option<UpdateState>) -> Duration {
     }
 }
 
-/// Returns why an update was rolled back, if that is over already: without a task to replace it may be over before it was seen.
+/// Returns why an update was rolled back, if that is over already: without a task to replace it may be over before it
+/// was seen.
 fn rolled_back(state: Option<UpdateState>, asked: Asked, message: &str) -> Option<String> {
     let is_news = state == Some(UpdateState::RollbackCompleted) && asked == Asked::Forward;
     is_news.then(|| message.strip_prefix("rollback completed: ").unwrap_or(message).to_owned())
@@ -176,7 +184,8 @@ fn converged(name: &str, failure: Option<String>, display: &mut Display) -> Resu
     }
 }
 
-/// Counts one task per slot: the one with a desired state up to running. If there are two, the one that has got further counts.
+/// Counts one task per slot: the one with a desired state up to running. If there are two, the one that has got further
+/// counts.
 fn look(service: &Service, tasks: &[Task]) -> Look {
     let mut by_slot: BTreeMap<String, &Task> = BTreeMap::new();
     for task in tasks.iter().filter(|task| task.desired_state <= TaskState::Running) {

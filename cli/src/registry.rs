@@ -3,8 +3,6 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::process::Stdio;
-use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
@@ -12,23 +10,21 @@ use serde::Deserialize;
 use shoal_protocol::image::{HUB, Reference};
 use shoal_protocol::registry_auth::{RegistryAuth, host_of};
 use shoal_protocol::spec::{Platform, TaskTemplate};
-use tokio::io::AsyncWriteExt;
-use tokio::process::Command;
 
 use crate::client::Client;
 use crate::error::CliError;
+
+mod helper;
+pub(crate) mod keeping;
 
 /// The name of Docker Hub in Docker's configuration files.
 const HUB_KEY: &str = "https://index.docker.io/v1/";
 /// Upper bound on the size of the configuration file in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// Timeout for a credential helper. Long, because the helper may ask the user.
-const HELPER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The user name that helpers return with a token.
 const TOKEN_USER: &str = "<token>";
-/// Error text of a helper for an unknown registry. Source: docker-credential-helpers.
-const HELPER_NOT_FOUND: &str = "credentials not found";
-/// The variable with credentials that are preferred to stored ones, as CI jobs set it. Source: Docker CLI 28.3, `DockerEnvConfigKey`.
+/// The variable with credentials that are preferred to stored ones, as CI jobs set it. Source: Docker CLI 28.3,
+/// `DockerEnvConfigKey`.
 const VARIABLE: &str = "DOCKER_AUTH_CONFIG";
 
 /// Flags of `service create` and `service update` that are about registries.
@@ -63,8 +59,8 @@ struct StoredImage {
     repo_digests: Vec<String>,
 }
 
-/// Adds the tag `latest` to a spec's image if it has none, and pins it by digest and platforms unless flags disable that. Returns a warning
-/// if the image could not be pinned.
+/// Adds the tag `latest` to a spec's image if it has none, and pins it by digest and platforms unless flags disable
+/// that. Returns a warning if the image could not be pinned.
 pub(crate) async fn pin(
     client: &Client,
     template: &mut TaskTemplate,
@@ -90,8 +86,8 @@ pub(crate) async fn pin(
     }
 }
 
-/// Returns true if the image was loaded from a file on the daemon's node. No registry knows its digest then, and a query could take as long
-/// as the timeout of an unreachable name server.
+/// Returns true if the image was loaded from a file on the daemon's node. No registry knows its digest then, and a
+/// query could take as long as the timeout of an unreachable name server.
 async fn is_loaded(client: &Client, reference: &Reference) -> bool {
     if reference.digest.is_some() {
         return false;
@@ -125,8 +121,8 @@ fn warning(image: &str) -> String {
     )
 }
 
-/// Returns the user's credentials for the registry of an image in the form of the API; empty credentials if the user has none.
-/// `None` if they were not requested.
+/// Returns the user's credentials for the registry of an image in the form of the API; empty credentials if the user
+/// has none. `None` if they were not requested.
 pub(crate) async fn header(image: &str, args: RegistryArgs) -> Result<Option<String>, CliError> {
     if !args.with_registry_auth {
         return Ok(None);
@@ -174,8 +170,14 @@ impl Files {
             }
             Ok(_) => {}
         }
-        let text = std::fs::read(&path).map_err(|error| failed(&error))?;
-        serde_json::from_slice(&text).map_err(|error| failed(&place(&error)))
+        let bytes = std::fs::read(&path).map_err(|error| failed(&error))?;
+        let text = shoal_protocol::text::decode(&bytes).map_err(|error| failed(&error))?;
+        serde_json::from_str(&text).map_err(|error| failed(&place(&error)))
+    }
+
+    /// Returns the name of the helper that keeps the login for a registry; empty if the file itself does.
+    fn helper(&self, key: &str) -> &str {
+        self.cred_helpers.get(key).unwrap_or(&self.creds_store)
     }
 
     /// Returns the stored credentials for a registry, found by its name or by the host in its address.
@@ -212,12 +214,12 @@ fn path() -> Option<PathBuf> {
 }
 
 /// Returns the name of a registry in Docker's configuration files.
-fn key_of(registry: &str) -> &str {
+pub(crate) fn key_of(registry: &str) -> &str {
     if registry == HUB { HUB_KEY } else { registry }
 }
 
-/// Returns the credentials for a registry in the text of [`VARIABLE`]. If it cannot be read, stored credentials are used after a warning, as
-/// Docker's client does.
+/// Returns the credentials for a registry in the text of [`VARIABLE`]. If it cannot be read, stored credentials are
+/// used after a warning, as Docker's client does.
 fn from_variable(text: &str, registry: &str) -> Option<RegistryAuth> {
     if text.is_empty() {
         return None;
@@ -237,9 +239,21 @@ fn from_variable(text: &str, registry: &str) -> Option<RegistryAuth> {
     }
 }
 
+/// Returns the registry that a user names for a login, as image references do; Docker Hub without a name.
+pub(crate) fn named(server: Option<&str>) -> String {
+    let mut auth = RegistryAuth::default();
+    server.unwrap_or_default().clone_into(&mut auth.serveraddress);
+    auth.registry().to_owned()
+}
+
+/// Returns the login that is stored for a registry; an empty one if there is none.
+pub(crate) async fn stored(registry: &str) -> Result<RegistryAuth, CliError> {
+    credentials(&Files::read()?, registry).await
+}
+
 async fn credentials(files: &Files, registry: &str) -> Result<RegistryAuth, CliError> {
     let key = key_of(registry);
-    let helper = files.cred_helpers.get(key).unwrap_or(&files.creds_store);
+    let helper = files.helper(key);
     let mut auth = if helper.is_empty() { files.find(key)? } else { ask(helper, key).await? };
     if !auth.is_empty() {
         auth.serveraddress = key.to_owned();
@@ -247,7 +261,7 @@ async fn credentials(files: &Files, registry: &str) -> Result<RegistryAuth, CliE
     Ok(auth)
 }
 
-/// Requests credentials from a helper. Source: docker-credential-helpers, "Usage".
+/// Requests credentials from a helper.
 async fn ask(helper: &str, key: &str) -> Result<RegistryAuth, CliError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
@@ -255,32 +269,10 @@ async fn ask(helper: &str, key: &str) -> Result<RegistryAuth, CliError> {
         username: String,
         secret: String,
     }
-    let program = format!("docker-credential-{helper}");
-    let failed =
-        |error: &dyn std::fmt::Display| CliError::Failed(format!("{program} gave no credentials for {key}: {error}"));
-    let run = async {
-        let mut child = Command::new(&program)
-            .arg("get")
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()?;
-        if let Some(mut input) = child.stdin.take() {
-            input.write_all(key.as_bytes()).await?;
-        }
-        child.wait_with_output().await
-    };
-    let output = tokio::time::timeout(HELPER_TIMEOUT, run).await;
-    let output = output.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(|error| failed(&error))?;
-    if !output.status.success() {
-        let said = String::from_utf8_lossy(if output.stdout.is_empty() { &output.stderr } else { &output.stdout });
-        if said.contains(HELPER_NOT_FOUND) {
-            return Ok(RegistryAuth::default());
-        }
-        return Err(failed(&said.trim()));
-    }
-    let answer: Answer = serde_json::from_slice(&output.stdout).map_err(|error| failed(&place(&error)))?;
+    let Some(answer) = helper::call(helper, "get", key.as_bytes()).await? else { return Ok(RegistryAuth::default()) };
+    let answer: Answer = serde_json::from_slice(&answer).map_err(|error| {
+        CliError::Failed(format!("docker-credential-{helper} gave no credentials for {key}: {}", place(&error)))
+    })?;
     let mut auth = RegistryAuth::default();
     if answer.username == TOKEN_USER {
         auth.identitytoken = answer.secret;

@@ -9,9 +9,11 @@ use std::str::FromStr;
 use shoal_protocol::spec::container::{CAPABILITY_ALL, HOST_GATEWAY, Ulimit};
 use shoal_protocol::spec::{ContainerSpec, LogDriver, TaskTemplate};
 
-use crate::spec::set;
+use crate::given::set;
+use crate::security::SecurityOption;
 
-/// The value with which `service update` clears earlier additions or removals. Source: docker/cli, `opts.ResetCapabilities`.
+/// The value with which `service update` clears earlier additions or removals. Source: docker/cli,
+/// `opts.ResetCapabilities`.
 const CAPABILITY_RESET: &str = "RESET";
 
 /// The flags that `service create` and `service update` share.
@@ -29,6 +31,9 @@ pub(crate) struct SettingArgs {
     /// Drop Linux capabilities
     #[arg(long, value_name = "CAPABILITY")]
     cap_drop: Vec<String>,
+    /// Security options: no-new-privileges, seccomp=unconfined, apparmor=unconfined
+    #[arg(long, value_name = "OPTION")]
+    security_opt: Vec<SecurityOption>,
     /// Tune host's OOM preferences (-1000 to 1000)
     #[arg(long, allow_negative_numbers = true, value_name = "N")]
     oom_score_adj: Option<i32>,
@@ -182,13 +187,17 @@ impl SettingArgs {
         set(&mut container.tty, self.tty);
         set(&mut container.oom_score_adj, self.oom_score_adj);
         self.apply_capabilities(container);
+        for option in &self.security_opt {
+            option.apply(container.privileges.get_or_insert_default());
+        }
         if let Some(name) = self.log_driver.as_ref().filter(|name| !name.is_empty()) {
             let options = self.log_opt.iter().map(|Pair(name, value)| (name.clone(), value.clone())).collect();
             template.log_driver = Some(LogDriver { name: name.clone(), options });
         }
     }
 
-    /// Applies the capability flags. Adding a capability undoes an earlier drop and vice versa. If a flag adds and another drops it, it is added.
+    /// Applies the capability flags. Adding a capability undoes an earlier drop and vice versa. If a flag adds and
+    /// another drops it, it is added.
     fn apply_capabilities(&self, container: &mut ContainerSpec) {
         if self.cap_add.is_empty() && self.cap_drop.is_empty() {
             return;
@@ -334,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_created_is_what_dockers_client_sends() {
+    fn flags_give_the_spec_that_dockers_client_sends() {
         let line = "create --init --tty --group 5 --group 12 --host h:1.2.3.4 --host six=::1 --host gate:host-gateway --dns 8.8.8.8 \
                     --dns 1.1.1.1 --dns-search a.b --dns-option ndots:1 --sysctl net.core.somaxconn=7 --cap-add net_admin \
                     --cap-drop CAP_MKNOD --ulimit nofile=1024:2048 --ulimit core=-1 --oom-score-adj -5 --log-driver json-file \
@@ -407,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn what_dockers_client_refuses_is_refused() {
+    fn values_that_dockers_client_refuses_are_refused() {
         for (flag, value) in [
             ("--host", "h"),
             ("--host", ":1.2.3.4"),

@@ -17,6 +17,7 @@ use shoal_protocol::spec::{
 use shoal_protocol::units::{Bytes, NanoCpus, Nanos, go_duration};
 
 use crate::error::CliError;
+use crate::given::set;
 use crate::health::HealthArgs;
 use crate::ports::Publish;
 use crate::settings::SettingArgs;
@@ -67,10 +68,12 @@ pub(crate) struct SpecArgs {
     /// Window used to evaluate the restart policy (ns|us|ms|s|m|h)
     #[arg(long, value_name = "DURATION")]
     restart_window: Option<Nanos>,
-    /// Action when a node fails: reschedule its tasks on other nodes (they run twice if it is only cut off), or wait until it returns or is removed
+    /// Action when a node fails: reschedule its tasks on other nodes (they run twice if it is only cut off), or wait
+    /// until it returns or is removed
     #[arg(long, value_parser = [RESCHEDULE, WAIT], value_name = "POLICY")]
     on_node_loss: Option<String>,
-    /// Time to wait for a failed node before rescheduling its tasks (ns|us|ms|s|m|h) (default 0s, 30s for tasks with data on the node)
+    /// Time to wait for a failed node before rescheduling its tasks (ns|us|ms|s|m|h) (default 0s, 30s for tasks with
+    /// data on the node)
     #[arg(long, value_name = "DURATION")]
     patience: Option<Nanos>,
     /// Time to wait before force killing a container (ns|us|ms|s|m|h)
@@ -300,13 +303,6 @@ impl SpecArgs {
     }
 }
 
-/// Sets `place` if there is a value.
-pub(crate) fn set<T>(place: &mut T, value: Option<T>) {
-    if let Some(value) = value {
-        *place = value;
-    }
-}
-
 /// Removes texts from a list, then adds those that it does not contain.
 pub(crate) fn change_list(list: &mut Vec<String>, remove: &[String], add: &[String]) {
     list.retain(|item| !remove.contains(item));
@@ -351,8 +347,8 @@ fn forget_settings(labels: &mut BTreeMap<String, String>, ports: &[PortConfig]) 
     labels.retain(|label, _| !PortSettings::port_of(label).is_some_and(|port| gone.contains(&port)));
 }
 
-/// Removes published ports by target, then adds others with their labels. Labels of an earlier publication do not apply to
-/// a port that is published again.
+/// Removes published ports by target, then adds others with their labels. Labels of an earlier publication do not apply
+/// to a port that is published again.
 pub(crate) fn change_ports(spec: &mut ServiceSpec, remove: &[PortConfig], add: &[Publish]) {
     let added: Vec<PortConfig> = add.iter().flat_map(|publish| publish.0.clone()).collect();
     let ports = &mut spec.endpoint_spec.ports;
@@ -375,8 +371,8 @@ fn from_environment(name: &str) -> Result<Option<String>, CliError> {
     }
 }
 
-/// Parses the variables of `--env` flags. A `NAME` alone takes its value from this process; if it is not set here, it removes the image's
-/// variable. Source: docker/cli, `opts.ValidateEnv`.
+/// Parses the variables of `--env` flags. A `NAME` alone takes its value from this process; if it is not set here, it
+/// removes the image's variable. Source: docker/cli, `opts.ValidateEnv`.
 pub(crate) fn env_from_flags(flags: &[String]) -> Result<Vec<String>, CliError> {
     let read = |flag: &String| match flag.split_once('=') {
         Some(("", _)) => Err(CliError::Misused(format!("invalid environment variable: {flag}"))),
@@ -387,25 +383,20 @@ pub(crate) fn env_from_flags(flags: &[String]) -> Result<Vec<String>, CliError> 
     flags.iter().map(read).collect()
 }
 
-/// Reads variables from a file with one per line. Skips empty lines, comments that start with `#`, and a `NAME` alone that is not set in
-/// this process. Source: docker/cli, `kvfile`.
+/// Reads variables from a file with one per line. Skips empty lines, comments that start with `#`, and a `NAME` alone
+/// that is not set in this process. Source: docker/cli, `kvfile`.
 pub(crate) fn env_from_file(path: &Path) -> Result<Vec<String>, CliError> {
     let failed = |error: &dyn std::fmt::Display| CliError::Failed(format!("{}: {error}", path.display()));
     let file = std::fs::File::open(path).map_err(|error| failed(&error))?;
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     // The size of a device is not known in advance.
-    let size = file.take(ENV_FILE_BYTES_MAX + 1).read_to_string(&mut text).map_err(|error| failed(&error))?;
+    let size = file.take(ENV_FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| failed(&error))?;
     if size as u64 > ENV_FILE_BYTES_MAX {
         return Err(failed(&format!("larger than {ENV_FILE_BYTES_MAX} bytes")));
     }
     let mut env = Vec::new();
-    // Editors on Windows may write a byte order mark at the start of a file.
-    for line in text
-        .trim_start_matches('\u{feff}')
-        .lines()
-        .map(str::trim_start)
-        .filter(|line| !line.is_empty() && !line.starts_with('#'))
-    {
+    let text = shoal_protocol::text::decode(&bytes).map_err(|error| failed(&error))?;
+    for line in text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (name, value) = line.split_once('=').map_or((line, None), |(name, value)| (name, Some(value)));
         if name.is_empty() {
             return Err(failed(&format!("no variable name on line '{line}'")));

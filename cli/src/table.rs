@@ -19,6 +19,7 @@ pub(crate) fn render<const N: usize>(headings: [&str; N], rows: &[[String; N]]) 
 ///
 /// A column is as wide as its widest cell in consecutive lines. Text after the last tab of a line is not padded.
 pub(crate) fn align(text: &str) -> String {
+    let text = printable(text);
     let lines: Vec<Vec<&str>> = text.lines().map(|line| line.split('\t').collect()).collect();
     let mut widths: Vec<Vec<usize>> = lines.iter().map(|cells| vec![0; cells.len() - 1]).collect();
     let columns = widths.iter().map(Vec::len).max().unwrap_or(0);
@@ -44,6 +45,12 @@ pub(crate) fn align(text: &str) -> String {
     aligned
 }
 
+/// Replaces control characters other than tabs and line ends. Programs in containers and other nodes write texts that
+/// are shown here, and must not move the cursor or change what the terminal shows.
+pub(crate) fn printable(text: &str) -> String {
+    text.chars().map(|char| if char.is_control() && !matches!(char, '\t' | '\n') { ' ' } else { char }).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -56,6 +63,12 @@ mod tests {
             "ID             NAME      PORTS\nzw28l6ocpszc   web       *:80->80/tcp\n"
         );
         assert_eq!(render(["ID", "NAME"], &[]), "ID        NAME\n");
+    }
+
+    #[test]
+    fn nothing_that_is_shown_moves_the_cursor() {
+        assert_eq!(render(["NAME"], &[["a\u{1b}[2J\u{9b}1m\r\u{7}b".to_owned()]]), "NAME\na [2J 1m  b\n");
+        assert_eq!(printable("one\ttwo\nthr\u{e9}e"), "one\ttwo\nthr\u{e9}e");
     }
 
     #[test]

@@ -16,7 +16,8 @@ pub(crate) fn now_nanos() -> i128 {
         .map_or(0, |elapsed| i128::try_from(elapsed.as_nanos()).unwrap_or(i128::MAX))
 }
 
-/// Parses a time in RFC 3339 format of which parts may be missing: the zone is UTC then, and missing parts of the time of day are 0.
+/// Parses a time in RFC 3339 format of which parts may be missing: the zone is UTC then, and missing parts of the time
+/// of day are 0.
 fn parse_moment(text: &str) -> Option<i128> {
     let (date, time) = text.split_once(['T', 't', ' ']).unwrap_or((text, "00"));
     let (time, zone) = time.split_at(time.find(['Z', 'z', '+', '-']).unwrap_or(time.len()));

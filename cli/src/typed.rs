@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{BufRead, IsTerminal, Read, stdin};
 use std::os::fd::AsFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
@@ -24,6 +24,12 @@ pub(crate) fn read_hidden(prompt: &str) -> std::io::Result<String> {
     } else {
         None
     };
+    read_line()
+}
+
+/// Reads a line from standard input after a prompt.
+pub(crate) fn read_shown(prompt: &str) -> std::io::Result<String> {
+    eprint!("{prompt}: ");
     read_line()
 }
 
@@ -59,21 +65,49 @@ pub(crate) struct PassphraseArgs {
 }
 
 impl PassphraseArgs {
-    /// Returns the first line of the file, or asks for the passphrase. Asks for a new one twice, because a mistyped one
-    /// would make the backup useless.
-    pub(crate) fn read(&self, is_new: bool) -> Result<String, CliError> {
-        let text = match &self.passphrase_file {
-            Some(file) => {
-                let failed = |error| CliError::Failed(format!("failed to read {}: {error}", file.display()));
-                let mut text = String::new();
-                fs::File::open(file)
-                    .and_then(|open| open.take(FILE_BYTES_MAX).read_to_string(&mut text))
-                    .map_err(failed)?;
-                text.lines().next().unwrap_or_default().trim().to_owned()
-            }
-            None => ask(is_new).map_err(|error| CliError::Failed(format!("failed to read the passphrase: {error}")))?,
-        };
-        if text.is_empty() { Err(CliError::Failed("the passphrase is empty".to_owned())) } else { Ok(text) }
+    /// Returns the passphrase for a new backup: the first line of the file, or one that is typed twice, because a
+    /// mistyped one would make the backup useless.
+    pub(crate) fn for_sealing(&self) -> Result<String, CliError> {
+        match &self.passphrase_file {
+            Some(file) => in_file(file, &read_file(file)?),
+            None => typed(true),
+        }
+    }
+
+    /// Returns the passphrases with which to try a backup, at least one. Version 0.1 took a file's bytes as they were,
+    /// with a byte order mark or the zeros of UTF-16, and its backups open only with these.
+    pub(crate) fn for_opening(&self) -> Result<Vec<String>, CliError> {
+        let Some(file) = &self.passphrase_file else { return Ok(vec![typed(false)?]) };
+        let bytes = read_file(file)?;
+        let literal = std::str::from_utf8(&bytes).ok().and_then(|text| first_line(text).ok());
+        match (in_file(file, &bytes), literal) {
+            (Ok(meant), Some(literal)) if meant != literal => Ok(vec![meant, literal]),
+            (Ok(only), _) | (Err(_), Some(only)) => Ok(vec![only]),
+            (Err(error), None) => Err(error),
+        }
+    }
+}
+
+fn read_file(file: &Path) -> Result<Vec<u8>, CliError> {
+    let mut bytes = Vec::new();
+    let read = fs::File::open(file).and_then(|open| open.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
+    read.map_err(|error| CliError::Failed(format!("failed to read {}: {error}", file.display())))?;
+    Ok(bytes)
+}
+
+fn in_file(file: &Path, bytes: &[u8]) -> Result<String, CliError> {
+    let failed = |error| CliError::Failed(format!("failed to read {}: {error}", file.display()));
+    first_line(&shoal_protocol::text::decode(bytes).map_err(failed)?)
+}
+
+fn typed(is_new: bool) -> Result<String, CliError> {
+    first_line(&ask(is_new).map_err(|error| CliError::Failed(format!("failed to read the passphrase: {error}")))?)
+}
+
+fn first_line(text: &str) -> Result<String, CliError> {
+    match text.lines().next().unwrap_or_default().trim() {
+        "" => Err(CliError::Failed("the passphrase is empty".to_owned())),
+        line => Ok(line.to_owned()),
     }
 }
 
@@ -104,5 +138,28 @@ impl Hidden {
 impl Drop for Hidden {
     fn drop(&mut self) {
         let _ = tcsetattr(stdin().as_fd(), OptionalActions::Now, &self.before);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_passphrase_is_the_same_however_it_was_saved_and_old_backups_still_open() {
+        let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
+        for (name, bytes, sealing, opening) in [
+            ("plain", b"key\nmore".to_vec(), Some("key"), &["key"][..]),
+            ("Notepad", "\u{feff}key\r\n".into(), Some("key"), &["key", "\u{feff}key"]),
+            ("PowerShell", utf16("\u{feff}key\r\n"), Some("key"), &["key"]),
+            ("UTF-16 without a mark", utf16("ab"), None, &["a\0b\0"]),
+            ("empty", b"\n".to_vec(), None, &[]),
+        ] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            fs::write(&file, bytes).unwrap();
+            let args = PassphraseArgs { passphrase_file: Some(file.path().to_owned()) };
+            assert_eq!(args.for_sealing().ok().as_deref(), sealing, "{name}");
+            assert_eq!(args.for_opening().unwrap_or_default(), opening, "{name}");
+        }
     }
 }

@@ -1,23 +1,15 @@
-//! Chooses the address on which a node listens for other nodes and the one that it advertises to them. Addresses that the user gave on
-//! joining or initializing a cluster win over the daemon's flags. Pure.
+//! Chooses the address on which a node listens for other nodes and the one that it advertises to them. Addresses that
+//! the user gave on joining or initializing a cluster win over the daemon's flags. Pure.
 
 use std::net::{IpAddr, SocketAddr};
 
+use shoal_api::GivenAddresses;
 use shoal_protocol::subnet::Subnet;
 
 use crate::config::Config;
 
 /// Listen addresses that count as not given: Docker's client sends a default when the user chooses none.
 const LISTEN_UNSAID: [&str; 4] = ["", "0.0.0.0", "0.0.0.0:2377", "[::]:2377"];
-
-/// Addresses as the user gave them, in Docker's syntax: an IP address or a network interface, with or without a port. Empty if not given.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Said {
-    /// Address to listen on for other nodes.
-    pub listen: String,
-    /// Address to advertise to other nodes.
-    pub advertise: String,
-}
 
 /// The addresses that were chosen for a member of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,15 +27,15 @@ pub struct Machine {
     pub interfaces: Vec<(String, IpAddr)>,
     /// Source address of packets to other machines; `None` without a route.
     pub route: Option<IpAddr>,
-    /// The ranges of IPv4 addresses that interfaces and routes use. Wide ones are left out, such as that of a company's whole network: they have
-    /// room for other networks.
+    /// The ranges of IPv4 addresses that interfaces and routes use. Wide ones are left out, such as that of a company's
+    /// whole network: they have room for other networks.
     pub ranges: Vec<Subnet>,
 }
 
 impl Addresses {
-    /// Chooses the addresses. The caller looks up the interfaces each time, as their addresses may change. Error texts follow moby's
-    /// `daemon/cluster/listen_addr.go`.
-    pub fn choose(said: &Said, config: &Config, machine: &Machine) -> Result<Self, String> {
+    /// Chooses the addresses. The caller looks up the interfaces each time, as their addresses may change. Error texts
+    /// follow moby's `daemon/cluster/listen_addr.go`.
+    pub fn choose(said: &GivenAddresses, config: &Config, machine: &Machine) -> Result<Self, String> {
         let kind = "IP address or network interface (with optional port number)";
         let default = config.listen_addr;
         let listen = match said.listen.as_str() {
@@ -62,7 +54,8 @@ impl Addresses {
     }
 }
 
-/// Reads an IP address or the name of an interface. The port is that of `default` unless the text has one. Returns `None` if the text is neither.
+/// Reads an IP address or the name of an interface. The port is that of `default` unless the text has one. Returns
+/// `None` if the text is neither.
 fn read(text: &str, default: SocketAddr, machine: &Machine) -> Result<Option<SocketAddr>, String> {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Ok(Some(address).filter(|address| address.port() != 0));
@@ -121,7 +114,7 @@ mod tests {
             (&[], "two", "", Err("interface two has more than one IPv4 address (10.1.0.1 and 10.1.0.2)")),
         ] {
             let config = Config::parse_from(["shoald"].iter().chain(flags));
-            let said = Said { listen: listen.to_owned(), advertise: advertise.to_owned() };
+            let said = GivenAddresses { listen: listen.to_owned(), advertise: advertise.to_owned() };
             let got = Addresses::choose(&said, &config, &machine);
             let got = got.map(|addresses| format!("{} {}", addresses.listen, addresses.advertised));
             match want {

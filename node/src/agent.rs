@@ -1,7 +1,8 @@
-//! Makes the driver calls that the agent of `shoal-control` decides on: one worker per task, in order, with time limits.
+//! Makes the driver calls that the agent of `shoal-control` decides on: one worker per task, in order, with time
+//! limits.
 //!
-//! This decides nothing. Every call is answered by one report. The end of a container is reported when it happens, so before the answer to the
-//! stop that caused it.
+//! This decides nothing. Every call is answered by one report. The end of a container is reported when it happens, so
+//! before the answer to the stop that caused it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -9,6 +10,9 @@ use std::future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use shoal_containers::driver::files::{FileError, TaskFiles};
+use shoal_containers::driver::{Driver, DriverError, Exit, HealthReport, told};
+use shoal_containers::moves::Moves;
 use shoal_control::core::Withheld;
 use shoal_control::task::{ContainerPlan, DriverCall, DriverReport, Farewell, Running};
 use shoal_protocol::TaskId;
@@ -17,9 +21,6 @@ use tokio::sync::{AcquireError, Semaphore, mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::connection_tracker::ConnectionTracker;
-use crate::driver::files::{FileError, TaskFiles};
-use crate::driver::{Driver, DriverError, Exit, HealthReport, told};
-use crate::moves::Moves;
 
 mod checking;
 
@@ -43,12 +44,12 @@ const DEADLINES: Deadlines = Deadlines {
     remove: Duration::from_secs(60),
 };
 
-/// Upper bound on containers that are prepared at the same time, and on those that are started at the same time. Others wait, so that a hundred
-/// tasks do not stall a node.
+/// Upper bound on containers that are prepared at the same time, and on those that are started at the same time. Others
+/// wait, so that a hundred tasks do not stall a node.
 pub const AT_ONCE_MAX: usize = 4;
 
-/// Upper bound on calls that wait for the worker of one task. The agent never has more than one outstanding, so more is an error of the caller,
-/// and the call is answered as failed.
+/// Upper bound on calls that wait for the worker of one task. The agent never has more than one outstanding, so more is
+/// an error of the caller, and the call is answered as failed.
 pub const CALLS_MAX: usize = 4;
 
 /// Time limit for the end of a container to be reported before its stop is answered.
@@ -56,7 +57,9 @@ const END_SEEN_MAX: Duration = Duration::from_secs(5);
 
 /// Bounds of the backoff between two requests for a container's end or health after the engine dropped the first one.
 const WAIT_AGAIN_MIN: Duration = Duration::from_millis(100);
-const WAIT_AGAIN_MAX: Duration = Duration::from_secs(5);
+const WAIT_AGAIN_MAX: Duration = Duration::from_millis(500);
+/// Interval at which the processes of containers are looked at while their engine does not answer.
+const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// Exit code of a container that disappeared. It was probably killed.
 const VANISHED_CODE: i32 = 137;
@@ -65,9 +68,9 @@ const VANISHED_CODE: i32 = 137;
 pub struct Agent;
 
 impl Agent {
-    /// Starts the shell and returns a handle for calls. Before a task is stopped, its connections in `serving` get time to end. Before it is
-    /// prepared, `moves` brings its volumes. Reports go to `reports`; while that is full, workers wait. When the last handle is dropped, all work
-    /// ends, and containers continue to run.
+    /// Starts the shell and returns a handle for calls. Before a task is stopped, its connections in `serving` get time
+    /// to end. Before it is prepared, `moves` brings its volumes. Reports go to `reports`; while that is full, workers
+    /// wait. When the last handle is dropped, all work ends, and containers continue to run.
     pub fn spawn(
         driver: Arc<dyn Driver>,
         files: TaskFiles,
@@ -126,10 +129,18 @@ struct Shared {
 
 #[derive(Default)]
 struct Tasks {
-    /// Waiting calls of the tasks that have a worker, without those in progress.
-    queues: BTreeMap<TaskId, VecDeque<DriverCall>>,
+    /// The tasks that have a worker.
+    workers: BTreeMap<TaskId, Worker>,
     /// Containers that are watched. Their `ended` becomes true when their end was reported.
     watched: BTreeMap<TaskId, Watched>,
+}
+
+#[derive(Default)]
+struct Worker {
+    /// Waiting calls, without the one in progress.
+    calls: VecDeque<DriverCall>,
+    /// Cancelled when nobody wants the task any more.
+    unwanted: CancellationToken,
 }
 
 struct Watched {
@@ -141,16 +152,19 @@ impl AgentHandle {
     /// Queues a call behind the earlier ones for the same task.
     pub fn call(&self, task: TaskId, call: DriverCall) {
         let mut tasks = self.shared.lock();
-        match tasks.queues.get_mut(&task) {
-            Some(queue) if queue.len() < CALLS_MAX => queue.push_back(call),
-            Some(queue) => {
-                tracing::error!(%task, waiting = queue.len(), "too many driver calls for one task");
+        match tasks.workers.get_mut(&task) {
+            worker if matches!(call, DriverCall::GiveUp(_)) => {
+                worker.iter().for_each(|worker| worker.unwanted.cancel())
+            }
+            Some(worker) if worker.calls.len() < CALLS_MAX => worker.calls.push_back(call),
+            Some(worker) => {
+                tracing::error!(%task, waiting = worker.calls.len(), "too many driver calls for one task");
                 let shared = Arc::clone(&self.shared);
                 let error = "too many driver calls wait".to_owned();
                 tokio::spawn(async move { shared.report(task, DriverReport::Failed { error }).await });
             }
             None => {
-                tasks.queues.insert(task, VecDeque::from([call]));
+                tasks.workers.insert(task, Worker { calls: VecDeque::from([call]), ..Worker::default() });
                 let shared = Arc::clone(&self.shared);
                 tokio::spawn(async move {
                     let cancelled = shared.cancelled.clone();
@@ -160,8 +174,8 @@ impl AgentHandle {
         }
     }
 
-    /// Lets no further containers be created or started, and waits until those in progress are done. A call that is merely cancelled may still
-    /// be carried out by the engine, which would then have a container that nobody removes.
+    /// Lets no further containers be created or started, and waits until those in progress are done. A call that is
+    /// merely cancelled may still be carried out by the engine, which would then have a container that nobody removes.
     pub async fn finish(&self) {
         let Shared { prepares, starts, deadlines, .. } = &*self.shared;
         for (running, deadline) in [(prepares, deadlines.prepare), (starts, deadlines.start)] {
@@ -205,9 +219,9 @@ impl Shared {
 
     fn next_call(&self, task: TaskId) -> Option<DriverCall> {
         let mut tasks = self.lock();
-        let call = tasks.queues.get_mut(&task).and_then(VecDeque::pop_front);
+        let call = tasks.workers.get_mut(&task).and_then(|worker| worker.calls.pop_front());
         if call.is_none() {
-            tasks.queues.remove(&task);
+            tasks.workers.remove(&task);
         }
         call
     }
@@ -231,7 +245,8 @@ impl Shared {
                 }
             }
             DriverCall::Stop { task, grace, farewell: Farewell { notice, drain } } => {
-                // `retired` is kept until the container has ended. Nodes that have not heard of the stop are refused meanwhile, and try another task.
+                // `retired` is kept until the container has ended. Nodes that have not heard of the stop are refused
+                // meanwhile, and try another task.
                 let (retired, ()) = tokio::join!(self.serving.retire(task, drain), tokio::time::sleep(notice));
                 if retired.left > 0 && !drain.is_zero() {
                     tracing::info!(%task, connections = retired.left, ?drain, "stopping task although it still has connections");
@@ -255,6 +270,7 @@ impl Shared {
                 }
                 Err(error) => failure(task, "remove", &error),
             },
+            DriverCall::GiveUp(_) => unreachable!("it is never queued"),
         }
     }
 
@@ -279,9 +295,15 @@ impl Shared {
         let ContainerPlan { task, service, name, .. } = plan;
         tracing::debug!(%task, %service, name, image = plan.spec.image, "preparing a task");
         if !within(self.deadlines.start, "look for the image", self.driver.has_image(&plan.spec.image)).await? {
-            let auth = self.files.credentials(plan.task).await?;
-            // The driver limits the time of a pull. No permit is held meanwhile, so that a slow pull does not delay tasks whose images are there.
-            self.driver.pull(&plan.spec.image, auth.as_ref()).await?;
+            let unwanted = self.lock().workers.get(task).map(|worker| worker.unwanted.clone()).unwrap_or_default();
+            // The driver limits the time of a pull. No permit is held meanwhile, so that a slow pull does not delay
+            // tasks whose images are there.
+            let pull = async {
+                let auth = self.files.credentials(*task).await?;
+                Ok::<_, FileError>(self.driver.pull(&plan.spec.image, auth.as_ref()).await?)
+            };
+            let given_up = || DriverError::Refused("the task is not wanted any more".to_owned());
+            unwanted.run_until_cancelled(pull).await.unwrap_or_else(|| Err(given_up().into()))?;
         }
         let volumes = volume_names(&plan.spec.mounts, &plan.context);
         let _admission = match self.moves.as_ref().filter(|_| !volumes.is_empty()) {
@@ -350,7 +372,15 @@ impl Shared {
         }
     }
 
-    /// Waits for the end of a container. If the engine restarts meanwhile, asks again, because the engine still knows how the container ended.
+    /// Waits until a container has surely ended, whatever its engine knows of it.
+    async fn lost(&self, task: TaskId) {
+        while !self.driver.has_ended(task) {
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// Waits for the end of a container. If the engine restarts meanwhile, asks again, because the engine still knows
+    /// how the container ended.
     async fn wait(&self, task: TaskId) -> Exit {
         let mut delay = WAIT_AGAIN_MIN;
         loop {
@@ -368,7 +398,11 @@ impl Shared {
                     | DriverError::Failed { .. }),
                 ) => {
                     tracing::debug!(%task, error = chain(&error), "failed to wait for a container; retrying");
-                    tokio::time::sleep(delay).await;
+                    // Most containers end with their engine, which takes seconds to be back and tell.
+                    if tokio::time::timeout(delay, self.lost(task)).await.is_ok() {
+                        self.report(task, DriverReport::Lost).await;
+                        tokio::time::sleep(delay).await;
+                    }
                     delay = (delay * 2).min(WAIT_AGAIN_MAX);
                 }
             }

@@ -4,14 +4,17 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::time::Duration;
 
 use clap::{ArgAction, Parser, ValueEnum};
+use shoal_containers::engine::registry::Insecure;
+use shoal_control::images::Rules;
 use shoal_protocol::endpoint::Endpoint;
 use shoal_protocol::spec::{GenericResources, SpecError};
 use shoal_protocol::subnet::Subnet;
+use shoal_protocol::units::{Bytes, Nanos};
 
-use crate::api::listen::TlsFiles;
-use crate::driver::registry::Insecure;
+use shoal_api::listen::TlsFiles;
 
 pub mod file;
 
@@ -35,7 +38,8 @@ const AFTER_HELP: &str = "'shoald config' prints the effective configuration.\n\
 #[derive(Debug, Clone, Parser)]
 #[command(name = "shoald", version, max_term_width = 100, after_help = AFTER_HELP)]
 pub struct Config {
-    /// Configuration file, which flags and environment variables override [default: /etc/shoal/shoald.toml, if it exists]
+    /// Configuration file, which flags and environment variables override [default: /etc/shoal/shoald.toml, if it
+    /// exists]
     #[arg(long = "config", id = "config", env = "SHOALD_CONFIG", value_name = "FILE")]
     pub config_file: Option<PathBuf>,
 
@@ -51,6 +55,17 @@ pub struct Config {
     #[arg(short = 'H', long = "host", env = "SHOALD_HOST", default_value = HOST_DEFAULT, value_name = "URL",
         value_delimiter = ',')]
     pub hosts: Vec<Endpoint>,
+
+    /// Socket that only reads: state, events and logs, without secrets and tokens; as unix://PATH or tcp://HOST:PORT
+    /// (may be repeated)
+    #[arg(long = "read-only-host", env = "SHOALD_READ_ONLY_HOST", value_name = "URL", value_delimiter = ',')]
+    pub read_only_hosts: Vec<Endpoint>,
+
+    /// Let every worker read the logs of this node's tasks, not only those of services that ran on it
+    #[arg(long, env = "SHOALD_WORKERS_READ_ALL_LOGS", value_name = "BOOL", default_value_t = false,
+        action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true",
+        value_parser = clap::builder::BoolishValueParser::new())]
+    pub workers_read_all_logs: bool,
 
     /// Address and port to serve /metrics on, without TLS or authentication
     #[arg(long, env = "SHOALD_METRICS_ADDR", value_name = "HOST:PORT", value_parser = metrics_addr)]
@@ -89,7 +104,8 @@ pub struct Config {
     #[arg(long, env = "SHOALD_ADVERTISE_ADDR", value_name = "IP[:PORT]")]
     pub advertise_addr: Option<Address>,
 
-    /// Listen address for published ports [default: all addresses, or the advertised address if it is a loopback address]
+    /// Listen address for published ports [default: all addresses, or the advertised address if it is a loopback
+    /// address]
     #[arg(long, env = "SHOALD_PUBLISH_ADDR", value_name = "IP")]
     pub publish_addr: Option<IpAddr>,
 
@@ -119,6 +135,32 @@ pub struct Config {
         value_delimiter = ','
     )]
     pub insecure_registries: Vec<Insecure>,
+
+    /// Limit on the processes of a container whose service has none, with the embedded driver [default: half of the
+    /// machine's]
+    #[arg(long, env = "SHOALD_DEFAULT_PIDS_LIMIT", default_value_t = 0, hide_default_value = true, value_name = "N")]
+    pub default_pids_limit: u64,
+
+    /// End a container that has written more than this outside of its volumes, such as 10g; 0 means no limit (without
+    /// Docker Engine)
+    #[arg(long, env = "SHOALD_CONTAINER_WRITE_LIMIT", default_value = "0", value_name = "SIZE")]
+    pub container_write_limit: Bytes,
+
+    /// Time after which an image is removed that neither a container nor a service needs, such as 168h; 'off' keeps it
+    /// (without Docker Engine)
+    #[arg(long, env = "SHOALD_IMAGE_RETENTION", default_value = "168h", value_name = "DURATION")]
+    pub image_retention: Retention,
+
+    /// Free part of the disk below which such images are removed at once; 0 keeps them
+    #[arg(long, env = "SHOALD_IMAGE_MIN_FREE", value_name = "PERCENT", default_value_t = 10,
+        value_parser = clap::value_parser!(u64).range(0..=99))]
+    pub image_min_free: u64,
+
+    /// Remove images that were loaded from archives in the same way; no registry may have them
+    #[arg(long, env = "SHOALD_IMAGE_REMOVE_LOADED", value_name = "BOOL", default_value_t = false, action = ArgAction::Set,
+        num_args = 0..=1, require_equals = true, default_missing_value = "true",
+        value_parser = clap::builder::BoolishValueParser::new())]
+    pub image_remove_loaded: bool,
 
     /// Name of this node [default: the machine's host name]
     #[arg(long, env = "SHOALD_HOSTNAME", value_name = "NAME")]
@@ -243,6 +285,23 @@ impl FromStr for Address {
     }
 }
 
+/// A time for which something is kept; `None`, written `off` or `0`, means for ever.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Retention(pub Option<Duration>);
+
+impl FromStr for Retention {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text == "off" {
+            return Ok(Self(None));
+        }
+        let Nanos(nanos) =
+            text.parse::<Nanos>().map_err(|_| "expected a duration such as 168h or 30m, or off".to_owned())?;
+        Ok(Self(Some(Duration::from_nanos(nanos)).filter(|time| !time.is_zero())))
+    }
+}
+
 /// A label, written `KEY=VALUE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Label {
@@ -283,7 +342,7 @@ impl Config {
     /// Refuses TLS flags that would have no effect: an operator who sets one expects it to protect something.
     fn validate_tls(&self) -> Result<(), String> {
         let uses_tls = self.tls || self.tlsverify;
-        if uses_tls && !self.hosts.iter().any(|host| matches!(host, Endpoint::Tcp(_))) {
+        if uses_tls && !self.all_hosts().any(|(host, _)| matches!(host, Endpoint::Tcp(_))) {
             return Err("--tls and --tlsverify are for the API over TCP: --host names no tcp://HOST[:PORT]".to_owned());
         }
         if !uses_tls && (self.tlscert.is_some() || self.tlskey.is_some()) {
@@ -305,6 +364,12 @@ impl Config {
         })
     }
 
+    /// Returns all sockets of the API, each with true if it only reads.
+    pub fn all_hosts(&self) -> impl Iterator<Item = (&Endpoint, bool)> {
+        let readers = self.read_only_hosts.iter().map(|host| (host, true));
+        self.hosts.iter().map(|host| (host, false)).chain(readers)
+    }
+
     /// Returns the path of the API's first Unix socket; `None` if there are only TCP ports.
     pub fn socket(&self) -> Option<PathBuf> {
         self.hosts.iter().find_map(|host| match host {
@@ -313,9 +378,10 @@ impl Config {
         })
     }
 
-    /// Returns true if this daemon serves its own API on the socket where Docker Engine is expected, so that no engine can be there.
+    /// Returns true if this daemon serves its own API on the socket where Docker Engine is expected, so that no engine
+    /// can be there.
     pub fn is_in_place_of_engine(&self) -> bool {
-        self.hosts.iter().any(|host| {
+        self.all_hosts().any(|(host, _)| {
             host.to_string().replace("/var/run/", "/run/") == self.docker_host.replace("/var/run/", "/run/")
         })
     }
@@ -323,6 +389,12 @@ impl Config {
     /// Returns the labels by key.
     pub fn engine_labels(&self) -> BTreeMap<String, String> {
         self.labels.iter().map(|label| (label.key.clone(), label.value.clone())).collect()
+    }
+
+    /// Returns the rules by which images go that nothing needs.
+    pub fn image_rules(&self) -> Rules {
+        let Retention(kept) = self.image_retention;
+        Rules { kept, free_percent: self.image_min_free, takes_loaded: self.image_remove_loaded }
     }
 
     /// Returns the generic resources that the node offers.
@@ -340,8 +412,8 @@ impl Config {
         }
     }
 
-    /// Returns the address on which published ports listen; `None` means all addresses, as with Docker. An address that the user gives
-    /// on joining a cluster does not count here.
+    /// Returns the address on which published ports listen; `None` means all addresses, as with Docker. An address that
+    /// the user gives on joining a cluster does not count here.
     pub fn publishes(&self) -> Option<IpAddr> {
         let advertised = self.advertised(None).map(|address| address.ip());
         self.publish_addr.or(advertised.filter(IpAddr::is_loopback))
@@ -390,6 +462,7 @@ mod tests {
             (&["--host", "unix:///var/run/docker.sock"], true),
             (&["--host", "unix:///run/docker.sock"], true),
             (&["--host", "unix:///run/docker.sock", "--docker-host", "unix:///run/engine.sock"], false),
+            (&["--read-only-host", "unix:///run/docker.sock"], true),
         ] {
             assert_eq!(parse(arguments).unwrap().is_in_place_of_engine(), want, "{arguments:?}");
         }
@@ -404,6 +477,18 @@ mod tests {
             let got = parse(arguments).unwrap().generic_resources().unwrap();
             assert_eq!(got.variables(), ["DOCKER_RESOURCE_GPU=UUID1,UUID2", "DOCKER_RESOURCE_SSD=2"], "{arguments:?}");
         }
+    }
+
+    #[test]
+    fn images_are_kept_for_a_week_unless_somebody_sets_another_time() {
+        let rules = |arguments: &[&str]| parse(arguments).unwrap().image_rules();
+        let week = Rules { kept: Some(Duration::from_secs(604_800)), free_percent: 10, takes_loaded: false };
+        assert_eq!(rules(&[]), week);
+        for never in ["off", "0", "0s"] {
+            let off = rules(&["--image-retention", never, "--image-min-free", "0", "--image-remove-loaded"]);
+            assert!(off.keep_all() && off.takes_loaded, "{never}");
+        }
+        assert_eq!(rules(&["--image-retention", "1h30m"]).kept, Some(Duration::from_secs(5400)));
     }
 
     #[test]
@@ -428,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_work_is_refused() {
+    fn flags_that_cannot_work_are_refused() {
         for arguments in [
             &["--metrics-addr", "9323"][..],
             &["--join", "10.0.0.1"],
@@ -446,6 +531,9 @@ mod tests {
             &["--label", "=x"],
             &["--generic-resource", "gpu"],
             &["--generic-resource", "gpu=1,gpu=UUID1"],
+            &["--image-retention", "a week"],
+            &["--image-min-free", "100"],
+            &["--container-write-limit", "half"],
             &["--config"],
         ] {
             assert!(parse(arguments).is_err(), "{arguments:?}");

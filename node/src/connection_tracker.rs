@@ -1,7 +1,8 @@
-//! Counts the connections to this node's tasks, both those that this node forwards itself and those that other nodes tunnel here.
+//! Counts the connections to this node's tasks, both those that this node forwards itself and those that other nodes
+//! tunnel here.
 //!
-//! A task that is about to be stopped gets no new connections. They are refused here, so a node that has not heard of the stop yet
-//! tries another task.
+//! A task that is about to be stopped gets no new connections. They are refused here, so a node that has not heard of
+//! the stop yet tries another task.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

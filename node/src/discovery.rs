@@ -1,8 +1,10 @@
-//! Multicast on the local link: announces the address on which this node listens, and receives the same from other nodes.
+//! Multicast on the local link: announces the address on which this node listens, and receives the same from other
+//! nodes.
 //!
-//! [`shoal_control::discovery`] decides when to announce and what to do about received announcements. All nodes use one group and one
-//! UDP port, whatever port they listen on for other nodes; any number of nodes may run on one machine. The link is that of the address
-//! on which the node listens, so containers on a bridge of their own receive nothing. IPv4 only.
+//! [`shoal_control::discovery`] decides when to announce and what to do about received announcements. All nodes use one
+//! group and one UDP port, whatever port they listen on for other nodes; any number of nodes may run on one machine.
+//! The link is that of the address on which the node listens, so containers on a bridge of their own receive nothing.
+//! IPv4 only.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -42,7 +44,8 @@ pub struct BeaconConfig {
     pub cluster: ClusterId,
     /// Announcement that this node sends.
     pub announcement: Announcement,
-    /// Addresses of this node, whose links are tried in this order. Those that do not fit, such as IPv6 addresses, are skipped.
+    /// Addresses of this node, whose links are tried in this order. Those that do not fit, such as IPv6 addresses, are
+    /// skipped.
     pub links: Vec<IpAddr>,
     /// UDP port; differs from [`PORT`] only in tests.
     pub port: u16,
@@ -163,7 +166,8 @@ fn open_on(link: Ipv4Addr, port: u16) -> io::Result<(UdpSocket, UdpSocket)> {
     sender.set_nonblocking(true)?;
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let receiver = rustix::net::socket_with(AddressFamily::INET, SocketType::DGRAM, flags, None)?;
-    // Lets each node on a machine get a copy of what is sent to the group. Datagrams to the machine's own address do not arrive here.
+    // Lets each node on a machine get a copy of what is sent to the group. Datagrams to the machine's own address do
+    // not arrive here.
     sockopt::set_socket_reuseaddr(&receiver, true)?;
     rustix::net::bind(&receiver, &SocketAddrV4::new(GROUP, port))?;
     let receiver = std::net::UdpSocket::from(receiver);

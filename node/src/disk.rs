@@ -1,12 +1,14 @@
-//! The node's store on disk: its identity, its membership, its grants as a voter, the replicated state and its peers' addresses.
+//! The node's store on disk: its identity, its membership, its grants as a voter, the replicated state and its peers'
+//! addresses.
 //!
 //! One thread owns the database: see [`writer`]. A failed write leaves the store as it was.
 //!
-//! The last of the space is kept for what the node must be able to promise, so records are refused a little earlier than leases.
+//! The last of the space is kept for what the node must be able to promise, so records are refused a little earlier
+//! than leases.
 //!
-//! A damaged store is never altered: see [`backend`]. One kind of damage looks like a crash, as detecting it would take a second fsync
-//! for each write: if the process was killed and exactly its last write is damaged as well, the store opens in the state before that
-//! write.
+//! A damaged store is never altered: see [`backend`]. One kind of damage looks like a crash, as detecting it would take
+//! a second fsync for each write: if the process was killed and exactly its last write is damaged as well, the store
+//! opens in the state before that write.
 
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File, OpenOptions, Permissions, TryLockError};
@@ -52,8 +54,8 @@ const LOCK_FILE: &str = "store.lock";
 
 /// Upper bound on batches that wait for the disk. Callers of [`Disk::write`] wait while the queue is full.
 const QUEUE_MAX: usize = 256;
-/// Free space in bytes below which records are refused. Urgent batches, leases and memberships are still written: they take a few
-/// pages, for which the store has a reserve of its own ([`database_file::RESERVE_BYTES`]).
+/// Free space in bytes below which records are refused. Urgent batches, leases and memberships are still written: they
+/// take a few pages, for which the store has a reserve of its own ([`database_file::RESERVE_BYTES`]).
 const FREE_BYTES_MIN: u64 = 1 << 20;
 /// Size of the database's cache in bytes. The daemon has all data in memory, so a small cache is enough.
 const CACHE_BYTES: usize = 4 << 20;
@@ -117,7 +119,7 @@ pub struct KnownPeer {
 pub struct Loaded {
     /// The records, in no particular order.
     pub records: Vec<Record>,
-    /// The node's own keys, as [`crate::identity::AtRest`] has them.
+    /// The node's own keys, as [`shoal_identity::AtRest`] has them.
     pub identity: Option<Vec<u8>>,
     /// The membership in a cluster, in the same form.
     pub cluster: Option<Vec<u8>>,
@@ -207,7 +209,8 @@ pub fn open(data_dir: &Path) -> Result<(Disk, Loaded), DiskError> {
 fn open_on(mount: &Mount, data_dir: &Path) -> Result<(Disk, Loaded), DiskError> {
     let lock = lock(data_dir)?;
     let path = data_dir.join(STORE_FILE);
-    // A crash may have left a new store that is not in place yet. It may hold keys in the clear that this store has only sealed.
+    // A crash may have left a new store that is not in place yet. It may hold keys in the clear that this store has
+    // only sealed.
     remove_new(data_dir)?;
     if !path.try_exists().map_err(|source| io_error("look for", &path, source))? {
         create(mount, data_dir, &path)?;

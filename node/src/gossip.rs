@@ -1,8 +1,8 @@
 //! Membership hints by chitchat: which nodes seem to be alive, and at which addresses. The caller carries the messages.
 //!
-//! Any member could write any node's keys here, so gossip decides only which addresses to dial and which nodes to probe. Messages come
-//! from admitted nodes only. Clusters may have up to [`NODES_MAX`] nodes. Beyond that a node should be refused admission, as a digest
-//! would at some point no longer fit into one message.
+//! Any member could write any node's keys here, so gossip decides only which addresses to dial and which nodes to
+//! probe. Messages come from admitted nodes only. Clusters may have up to [`NODES_MAX`] nodes. Beyond that a node
+//! should be refused admission, as a digest would at some point no longer fit into one message.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,12 +17,12 @@ mod shim;
 
 use shim::Shim;
 
-/// Interval at which each node gossips with three others and looks for changes. Gossip is most of the traffic of an idle cluster, and
-/// failure detection does not depend on it: that uses pings.
+/// Interval at which each node gossips with three others and looks for changes. Gossip is most of the traffic of an
+/// idle cluster, and failure detection does not depend on it: that uses pings.
 pub const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum number of nodes in a cluster. Measured: a handshake between 2,000 nodes in sync takes 12 kB of the 65 kB that a message may
-/// have, and about four times as much when everything has changed.
+/// Maximum number of nodes in a cluster. Measured: a handshake between 2,000 nodes in sync takes 12 kB of the 65 kB
+/// that a message may have, and about four times as much when everything has changed.
 pub const NODES_MAX: usize = 2000;
 
 /// Number of nodes from which a warning is logged.
@@ -34,10 +34,8 @@ const PHI_WINDOW: usize = 100;
 /// Time for which a dead node or a removed key is remembered.
 const GRACE: Duration = Duration::from_secs(600);
 
-/// Maximum size of one value in bytes. All values of a node together should be a few hundred bytes.
-const VALUE_BYTES_MAX: usize = 256;
-
-/// Upper bound on received messages that wait to be decoded. More are dropped, as gossip repeats itself.
+/// Upper bound on received messages that wait to be decoded, and on addresses to meet. More are dropped, as gossip
+/// repeats itself.
 const INBOUND_MAX: usize = 64;
 
 /// Settings of [`Gossip`].
@@ -69,78 +67,51 @@ pub struct Heard {
     pub address: SocketAddr,
     /// Incarnation of the node's process.
     pub incarnation: u64,
-    /// Values that the node has published.
-    pub values: BTreeMap<String, String>,
 }
 
 /// A change that gossip reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GossipEvent {
-    /// All nodes that seem to be alive, without this one. Sent whenever they or their values change.
+    /// All nodes that seem to be alive, without this one. Sent whenever they change.
     Live(BTreeMap<NodeId, Heard>),
 }
 
-/// Spreads liveness and small values between nodes. A trait, so that a simulation can replace it.
-pub trait Membership: Send + Sync {
-    /// Processes a message from the node that advertises `from`. Drops it if too many are waiting.
-    fn received(&self, from: SocketAddr, bytes: Vec<u8>);
-    /// Publishes one of this node's values.
-    fn set(&self, key: &str, value: &str);
-    /// Gossips with an address at once, for example after a node was linked.
-    fn meet(&self, address: SocketAddr);
-}
-
-/// [`Membership`] by chitchat. Dropping the last handle stops it.
+/// Spreads which nodes are alive. Dropping the last handle stops it.
 #[derive(Debug, Clone)]
 pub struct Gossip {
-    requests: mpsc::Sender<Request>,
+    to_meet: mpsc::Sender<SocketAddr>,
     inbound: mpsc::Sender<(SocketAddr, Vec<u8>)>,
     _stop: std::sync::Arc<DropGuard>,
 }
 
-#[derive(Debug)]
-enum Request {
-    Set(String, String),
-    Meet(SocketAddr),
-}
-
 impl Gossip {
-    /// Starts gossiping. Messages to send go to `outbound`, with the advertised address of the receiver. They are dropped while that channel is full.
+    /// Starts gossiping. Messages to send go to `outbound`, with the advertised address of the receiver. They are
+    /// dropped while that channel is full.
     pub async fn spawn(
         config: GossipConfig,
         outbound: mpsc::Sender<(SocketAddr, Vec<u8>)>,
         events: mpsc::Sender<GossipEvent>,
     ) -> Result<Self, GossipError> {
         let (inbound, receiver) = mpsc::channel(INBOUND_MAX);
-        let (requests, requested) = mpsc::channel(INBOUND_MAX);
+        let (to_meet, met) = mpsc::channel(INBOUND_MAX);
         let shim = Shim::new(config.advertise, receiver, outbound);
         let own = config.node;
         let chitchat = chitchat::spawn_chitchat(chitchat_config(config), Vec::new(), &shim)
             .await
             .map_err(|error| GossipError { reason: format!("{error:#}") })?;
         let stop = CancellationToken::new();
-        tokio::spawn(watch(own, chitchat, requested, events, stop.clone()));
-        Ok(Self { requests, inbound, _stop: std::sync::Arc::new(stop.drop_guard()) })
+        tokio::spawn(watch(own, chitchat, met, events, stop.clone()));
+        Ok(Self { to_meet, inbound, _stop: std::sync::Arc::new(stop.drop_guard()) })
     }
-}
 
-impl Membership for Gossip {
-    fn received(&self, from: SocketAddr, bytes: Vec<u8>) {
+    /// Processes a message from the node that advertises `from`. Drops it if too many are waiting.
+    pub fn received(&self, from: SocketAddr, bytes: Vec<u8>) {
         let _ = self.inbound.try_send((from, bytes));
     }
 
-    fn set(&self, key: &str, value: &str) {
-        if value.len() > VALUE_BYTES_MAX || self.requests.try_send(Request::Set(key.into(), value.into())).is_err() {
-            tracing::warn!(
-                key,
-                bytes = value.len(),
-                "failed to publish a value by gossip: it is too long, or too many are waiting"
-            );
-        }
-    }
-
-    fn meet(&self, address: SocketAddr) {
-        let _ = self.requests.try_send(Request::Meet(address));
+    /// Gossips with an address at once, for example after a node was linked.
+    pub fn meet(&self, address: SocketAddr) {
+        let _ = self.to_meet.try_send(address);
     }
 }
 
@@ -166,11 +137,11 @@ fn chitchat_config(config: GossipConfig) -> ChitchatConfig {
     }
 }
 
-/// Carries out requests and reports changes until it is stopped.
+/// Meets others and reports changes until it is stopped.
 async fn watch(
     own: NodeId,
     chitchat: ChitchatHandle,
-    mut requests: mpsc::Receiver<Request>,
+    mut to_meet: mpsc::Receiver<SocketAddr>,
     events: mpsc::Sender<GossipEvent>,
     stop: CancellationToken,
 ) {
@@ -181,17 +152,11 @@ async fn watch(
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
-            request = requests.recv() => match request {
-                Some(Request::Set(key, value)) => {
-                    chitchat.with_chitchat(|chitchat| chitchat.self_node_state().set(&key, &value)).await;
+            address = to_meet.recv() => {
+                if address.is_none_or(|address| chitchat.gossip(address).is_err()) {
+                    break;
                 }
-                Some(Request::Meet(address)) => {
-                    if chitchat.gossip(address).is_err() {
-                        break;
-                    }
-                }
-                None => break,
-            },
+            }
             _ = interval.tick() => {
                 let live = live(own, &chitchat).await;
                 if live.len() >= NODES_ALARM && !alarmed {
@@ -208,7 +173,7 @@ async fn watch(
     let _ = chitchat.initiate_shutdown();
 }
 
-/// Returns the address and values of each live node, those of its newest incarnation.
+/// Returns the address of each live node, that of its newest incarnation.
 async fn live(own: NodeId, chitchat: &ChitchatHandle) -> BTreeMap<NodeId, Heard> {
     chitchat
         .with_chitchat(|chitchat| {
@@ -217,10 +182,8 @@ async fn live(own: NodeId, chitchat: &ChitchatHandle) -> BTreeMap<NodeId, Heard>
             for id in ids {
                 let Ok(node) = id.node_id.parse::<NodeId>() else { continue };
                 let newer = live.get(&node).is_none_or(|known| known.incarnation < id.generation_id);
-                if let Some(state) = chitchat.node_state(&id).filter(|_| newer && node != own) {
-                    let values = state.key_values().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
-                    let (address, incarnation) = (id.gossip_advertise_addr, id.generation_id);
-                    live.insert(node, Heard { address, incarnation, values });
+                if newer && node != own {
+                    live.insert(node, Heard { address: id.gossip_advertise_addr, incarnation: id.generation_id });
                 }
             }
             live

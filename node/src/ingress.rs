@@ -1,8 +1,10 @@
-//! Published ports: listens on every port of the route table, and forwards connections and datagrams to healthy tasks on any node.
+//! Published ports: listens on every port of the route table, and forwards connections and datagrams to healthy tasks
+//! on any node.
 //!
-//! Pure modules make the decisions: [`shoal_control::balance`] chooses the backend, [`shoal_control::connections`] chooses the
-//! connection to end when there are too many, and [`shoal_control::flows`] ends flows of datagrams. This module opens sockets, relays
-//! bytes and reports ports that it could not open. Its owner computes the route table and carries the tunnels to other nodes.
+//! Pure modules make the decisions: [`shoal_control::balance`] chooses the backend, [`shoal_control::connections`]
+//! chooses the connection to end when there are too many, and [`shoal_control::flows`] ends flows of datagrams. This
+//! module opens sockets, relays bytes and reports ports that it could not open. Its owner computes the route table and
+//! carries the tunnels to other nodes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +15,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use shoal_control::flows::{FLOWS_MAX, Flows};
+use shoal_control::quota::Limits;
 use shoal_control::routes::{Backend, Route, RouteTable};
+use shoal_network::room::Room;
 use shoal_protocol::spec::{PortSettings, PublishedPort, Transport};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{NodeId, ServiceId, TaskId, Time};
@@ -44,17 +48,19 @@ use port::Port;
 use tunnel::TunnelError;
 use udp::Upstream;
 
-/// Maximum number of client connections that a node forwards. Beyond that, each new one ends one that exceeds a share or is idle.
+/// Maximum number of client connections that a node forwards. Beyond that, each new one ends one that exceeds a share
+/// or is idle.
 pub const CONNECTIONS_MAX: usize = 8192;
 
-/// Maximum number of tunnels that a node serves for others. More are refused as busy, and the other node tries another backend.
+/// Maximum number of tunnels that a node serves for others. More are refused as busy, and the other node tries another
+/// backend.
 pub const TUNNELS_MAX: usize = 8192;
 
 /// Maximum number of flows of datagrams that a node serves for others. More are refused as busy.
 pub const FLOWS_SERVED_MAX: usize = 4096;
 
-/// Upper bound on bytes of datagrams that wait for tunnels, over all flows. More are dropped.
-const QUEUED_BYTES_MAX: usize = 16 << 20;
+/// Bytes of datagrams that wait for tunnels: over all flows, and of one client. More are dropped.
+const QUEUED_BYTES: Limits = Limits::new(16 << 20, 4 << 20);
 
 /// Label of the one task behind a port in host mode, whose name is not known here.
 const HOST_NAME: &str = "host";
@@ -70,7 +76,8 @@ pub trait TunnelStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> TunnelStream for T {}
 
-/// Opens streams to other nodes, which have to pass them to [`IngressHandle::serve_tunnel`] or [`tunnel::serve_tunnel`].
+/// Opens streams to other nodes, which have to pass them to [`IngressHandle::serve_tunnel`] or
+/// [`tunnel::serve_tunnel`].
 #[async_trait]
 pub trait Tunnels: Send + Sync + 'static {
     /// Opens a stream to `node`. May take long if the node is gone, as the ingress has timeouts of its own.
@@ -99,11 +106,11 @@ pub struct IngressConfig {
     pub serving: Arc<ConnectionTracker>,
     pub metrics: Arc<IngressMetrics>,
     /// Threads that accept TCP connections, and forward those that need no tunnel.
-    pub lanes: Forwarders,
+    pub forwarders: Forwarders,
     /// Runtime of the links to other nodes, on which tunnels are relayed.
     pub links: Handle,
-    /// The addresses of this node's containers, if tasks with ports in host mode can be connected to from their clients' addresses. That does not
-    /// work for clients that are such containers themselves.
+    /// The addresses of this node's containers, if tasks with ports in host mode can be connected to from their
+    /// clients' addresses. That does not work for clients that are such containers themselves.
     pub containers: Option<Subnet>,
 }
 
@@ -117,8 +124,8 @@ impl fmt::Debug for IngressConfig {
     }
 }
 
-/// Returns the number of flows of datagrams that this process can hold: [`FLOWS_MAX`], or a quarter of its file descriptors if that is
-/// less. Each flow to a task of this node takes a descriptor, and any client can begin flows.
+/// Returns the number of flows of datagrams that this process can hold: [`FLOWS_MAX`], or a quarter of its file
+/// descriptors if that is less. Each flow to a task of this node takes a descriptor, and any client can begin flows.
 pub fn flows_max() -> usize {
     let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     descriptors.map_or(FLOWS_MAX, |all| FLOWS_MAX.min(usize::try_from(all / 4).unwrap_or(usize::MAX)))
@@ -131,9 +138,10 @@ struct Shared {
     places: Arc<Places>,
     places_of_nodes: Mutex<BTreeMap<NodeId, Arc<Places>>>,
     /// Limits the clients that wait for a place.
-    waiting: Semaphore,
+    waiting: Room<IpAddr>,
     flows: Mutex<Flows<Upstream>>,
-    queued_bytes: Arc<Semaphore>,
+    /// The bytes of datagrams that wait for tunnels, by client.
+    queued_bytes: Room<IpAddr>,
     served: Semaphore,
     flows_served: Semaphore,
     metrics: Arc<IngressMetrics>,
@@ -151,7 +159,8 @@ struct Wanted {
 #[derive(Debug)]
 pub struct Ingress;
 
-/// A handle on a running ingress. It listens until the last handle is dropped. Connections that are open then continue until they end.
+/// A handle on a running ingress. It listens until the last handle is dropped. Connections that are open then continue
+/// until they end.
 #[derive(Clone)]
 pub struct IngressHandle {
     wanted: Arc<watch::Sender<Wanted>>,
@@ -170,9 +179,9 @@ impl Ingress {
         let shared = Arc::new(Shared {
             places: Places::new(config.connections_max),
             places_of_nodes: Mutex::default(),
-            waiting: Semaphore::new(permit::WAITING_MAX),
+            waiting: Room::new(permit::WAITING),
             flows: Mutex::new(Flows::new(config.flows_max)),
-            queued_bytes: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)),
+            queued_bytes: Room::new(QUEUED_BYTES),
             served: Semaphore::new(TUNNELS_MAX),
             flows_served: Semaphore::new(FLOWS_SERVED_MAX),
             metrics: config.metrics.clone(),
@@ -192,9 +201,9 @@ impl IngressHandle {
         &self.shared.config.links
     }
 
-    /// Replaces the ports to listen on. `table` has those of all nodes. `host` has the ports that tasks of this node publish in host
-    /// mode, each with the task's own address. Connections to backends that are no longer listed continue until they end. Flows get
-    /// another backend with their next datagram.
+    /// Replaces the ports to listen on. `table` has those of all nodes. `host` has the ports that tasks of this node
+    /// publish in host mode, each with the task's own address. Connections to backends that are no longer listed
+    /// continue until they end. Flows get another backend with their next datagram.
     pub fn apply(&self, table: RouteTable, host: BTreeMap<PublishedPort, SocketAddr>) {
         let new = Wanted { table, host };
         self.wanted.send_if_modified(|wanted| {
@@ -219,8 +228,8 @@ impl IngressHandle {
         self.shared.metrics.clone()
     }
 
-    /// Serves a tunnel that another node opened. It only reaches tasks that run here and are behind a published port of the present
-    /// table, at exactly that port.
+    /// Serves a tunnel that another node opened. It only reaches tasks that run here and are behind a published port of
+    /// the present table, at exactly that port.
     pub async fn serve_tunnel(&self, mut stream: impl TunnelStream) -> Result<(), TunnelError> {
         let metrics = &self.shared.metrics;
         let Ok(_permit) = self.shared.served.try_acquire() else {
@@ -358,7 +367,8 @@ async fn close(shared: &Shared, published: PublishedPort, listening: Option<List
     shared.metrics.close(published);
 }
 
-/// Merges both kinds of ports. A port of the route table wins over the same port in host mode, as it is published on every node.
+/// Merges both kinds of ports. A port of the route table wins over the same port in host mode, as it is published on
+/// every node.
 fn routes_of(wanted: &Wanted, here: NodeId) -> RouteTable {
     let host_route = |address: &SocketAddr| {
         let (address, port) = (address.ip(), address.port());
@@ -381,8 +391,8 @@ impl Shared {
         self.flows.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the address from which to connect to a task for a client; `None` for this machine's own. Tasks with ports in host mode see their
-    /// clients, as with Docker.
+    /// Returns the address from which to connect to a task for a client; `None` for this machine's own. Tasks with
+    /// ports in host mode see their clients, as with Docker.
     fn source(&self, task: TaskId, client: SocketAddr) -> Option<SocketAddr> {
         let containers = self.config.containers.filter(|_| task == HOST_TASK)?;
         match client.ip().to_canonical() {

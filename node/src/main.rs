@@ -4,22 +4,30 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
-use shoal_node::api::listen::Tls;
+use shoal_api::listen::Tls;
+use shoal_containers::engine::shutdown::end_all;
 use shoal_node::config::file::{LoadError, Loaded, load};
 use shoal_node::config::{Config, LogFormat, ShowConfig};
-use shoal_node::driver::embedded::shutdown::end_all;
+use shoal_node::log_targets;
 use tracing_subscriber::EnvFilter;
 
 /// Worker threads of the runtime. The daemon waits more than it computes, and each thread costs memory.
 const THREADS: usize = 2;
 
 fn main() -> ExitCode {
-    // A process that forks containers must never have had a second thread, so these subcommands run before anything else.
+    // A process that forks containers must never have had a second thread, so these subcommands run before anything
+    // else.
     let mut arguments = std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned());
     match arguments.next().as_deref() {
-        Some(shoal_node::supervisor::SUBCOMMAND) => return shoal_node::supervisor::main(arguments),
-        Some(shoal_node::supervisor::check::SUBCOMMAND) => return shoal_node::supervisor::check::main(arguments),
-        Some(shoal_node::supervisor::exec::SUBCOMMAND) => return shoal_node::supervisor::exec::main(arguments),
+        Some(shoal_containers::engine::supervisor::SUBCOMMAND) => {
+            return shoal_containers::engine::supervisor::main(arguments);
+        }
+        Some(shoal_containers::engine::supervisor::check::SUBCOMMAND) => {
+            return shoal_containers::engine::supervisor::check::main(arguments);
+        }
+        Some(shoal_containers::engine::supervisor::exec::SUBCOMMAND) => {
+            return shoal_containers::engine::supervisor::exec::main(arguments);
+        }
         Some("man") => return write_man(arguments.next()),
         Some(_) | None => {}
     }
@@ -64,7 +72,8 @@ fn main() -> ExitCode {
 /// The subcommand that ends the containers of a node, for the unit `shoal-containers`.
 const END_CONTAINERS: &str = "end-containers";
 
-/// The packages inside the binaries of this version, one a line with version and licence. A test compares the list with cargo's.
+/// The packages inside the binaries of this version, one a line with version and licence. A test compares the list with
+/// cargo's.
 const LICENCES: &str = include_str!("../licences.txt");
 
 /// Returns true if the arguments are `--version` and `--verbose`.
@@ -147,7 +156,8 @@ fn run(Loaded { config, unknown, .. }: Loaded) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(THREADS).enable_all().build();
     let result = match runtime {
         Ok(runtime) => {
-            // On a worker thread: the main thread would have to be woken for every event, which is the main cost of an idle daemon.
+            // On a worker thread: the main thread would have to be woken for every event, which is the main cost of an
+            // idle daemon.
             let ended = runtime.block_on(runtime.spawn(shoal_node::runtime::run(config)));
             let result =
                 ended.unwrap_or_else(|error| Err(anyhow::Error::new(error).context("the daemon's main task failed")));
@@ -168,7 +178,7 @@ fn run(Loaded { config, unknown, .. }: Loaded) -> ExitCode {
 
 /// Returns the log filter that `--log-level` describes.
 fn filter(config: &Config) -> anyhow::Result<EnvFilter> {
-    let filter = EnvFilter::try_new(&config.log_level)
+    let filter = EnvFilter::try_new(log_targets::present(&config.log_level))
         .map_err(|error| anyhow::anyhow!("--log-level {}: {error}", config.log_level))?;
     // This library warns of every cgroup controller that the machine lacks, for every container.
     Ok(filter.add_directive("libcgroups=error".parse()?))
@@ -190,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_inside_is_listed_by_the_long_version() {
+    fn the_long_version_lists_the_components() {
         let asks = |line: &str| asks_for_contents(line.split_whitespace().map(OsString::from));
         assert!(asks("--version --verbose") && asks("--verbose -V"));
         assert!(!asks("--version") && !asks("--verbose") && !asks("--version --verbose --init"));

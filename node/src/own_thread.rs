@@ -1,7 +1,8 @@
 //! Threads that have a runtime to themselves.
 //!
-//! Tasks that wake each other often, once for every few packets, are fastest on one thread: waking another one costs more than what they
-//! do. The daemon's other threads are not held up by them either, as the kernel divides the processors between all.
+//! Tasks that wake each other often, once for every few packets, are fastest on one thread: waking another one costs
+//! more than what they do. The daemon's other threads are not held up by them either, as the kernel divides the
+//! processors between all.
 
 use std::io;
 use std::thread;
@@ -9,7 +10,8 @@ use std::thread;
 use tokio::runtime::{Builder, Handle};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// A thread that runs only the tasks that are spawned on [`OwnThread::runtime`]. It ends when this is dropped, and its tasks with it.
+/// A thread that runs only the tasks that are spawned on [`OwnThread::runtime`]. It ends when this is dropped, and its
+/// tasks with it.
 #[derive(Debug)]
 pub struct OwnThread {
     runtime: Handle,

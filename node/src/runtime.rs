@@ -1,7 +1,8 @@
 //! The event loop: the only module that knows all shells, and the only one that reads the clock.
 //!
-//! Everything that happens arrives as a command, an event of the transport or an event of the decisions. The decisions answer with actions,
-//! which the loop hands to the shells. The loop never waits for the network: slow work runs in tasks that report back.
+//! Everything that happens arrives as a command, an event of the transport or an event of the decisions. The decisions
+//! answer with actions, which the loop hands to the shells. The loop never waits for the network: slow work runs in
+//! tasks that report back.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,31 +11,32 @@ use std::time::Duration;
 
 use anyhow::Context;
 use prometheus_client::registry::Registry;
+use shoal_api::listen::Tls;
+use shoal_api::{self, Engine, Founding, Hub, Metrics};
+use shoal_containers::driver::Capacity;
+use shoal_containers::engine::StorageOnDemand;
 use shoal_control::drain::End;
 use shoal_protocol::Time;
 use shoal_protocol::value::NodeStatus;
-use shoal_protocol::write::WriteError;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::addresses::{Addresses, Machine};
-use crate::api::listen::Tls;
-use crate::api::{self, Engine, Founding, Hub, Metrics};
 use crate::config::Config;
 use crate::disk::{self, Disk, Loaded};
-use crate::driver::embedded::StorageOnDemand;
-use crate::driver::{Capacity, choice};
 use crate::ingress::Forwarders;
 use crate::own_thread::OwnThread;
 
 pub mod backend;
+mod choice;
 pub mod clock;
 pub mod command;
 mod draining;
 mod files;
 mod finding;
+mod housekeeping;
 mod issuing;
 mod joining;
 mod locating;
@@ -45,6 +47,7 @@ mod membership;
 mod metrics;
 mod moving;
 mod node_health;
+mod parting;
 mod persist;
 mod readiness;
 mod recovering;
@@ -57,9 +60,10 @@ mod standalone;
 use command::{Asked, Command, Loop, Reply};
 use joining::{Joined, Joining};
 use locking::Locked;
-use member::{Member, MemberEvent};
+use member::{Ending, Member, MemberEvent};
 use membership::Stored;
 use metrics::ShellMetrics;
+use parting::{PARTING_MAX, Parting};
 use readiness::Waiting;
 
 /// Time that the daemon keeps running after SIGTERM, so that its last messages are sent.
@@ -86,12 +90,15 @@ struct Daemon {
     events: Arc<Hub>,
     router: axum::Router,
     metrics: ShellMetrics,
-    /// The threads that forward connections. They outlive a membership, so that the connections of running tasks are kept.
-    lanes: Forwarders,
+    /// The threads that forward connections. They outlive a membership, so that the connections of running tasks are
+    /// kept.
+    forwarders: Forwarders,
     /// The thread on which links to other nodes are read and written.
     links: OwnThread,
     member: Option<Member>,
     joining: Option<Joining>,
+    /// The former membership, while its containers end.
+    parting: Option<Parting>,
     locked: Locked,
     waiting: Waiting,
     /// True after SIGTERM, while the node is being drained.
@@ -108,6 +115,8 @@ enum Input {
     Command(Asked),
     Member(MemberEvent),
     Joined(Box<Joined>),
+    /// The containers of the former membership have ended.
+    Parted,
     /// The machine has what this node waited for.
     MachineReady(Box<Loaded>),
     Timer,
@@ -132,19 +141,21 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let status = own_status(&config, addresses.advertised);
     let storage =
         Arc::new(StorageOnDemand::new(&config.data_dir, &status.hostname, config.insecure_registries.clone()));
-    let own = backend::Own { status, is_locked: locked.flag(), missing: waiting.missing(), storage: storage.clone() };
+    let (is_locked, missing, is_output_open) = (locked.flag(), waiting.missing(), config.workers_read_all_logs);
+    let own = backend::Own { status, is_locked, missing, storage: storage.clone(), is_output_open };
+    housekeeping::begin(api_loop.clone(), config.image_rules());
     let backend = backend::NodeBackend::new(api_loop, own, engine.clone(), events.clone());
-    let router = api::router(Arc::new(backend), metrics);
+    let router = shoal_api::router(Arc::new(backend), metrics);
     let ended = CancellationToken::new();
     let serving = serving::serve(&config, tls, &router, &ended).await?;
     std::fs::write(config.data_dir.join("shoald.pid"), format!("{}\n", std::process::id()))
         .context("failed to write shoald.pid")?;
 
-    let lanes = Forwarders::start().context("failed to start the threads that forward connections")?;
+    let forwarders = Forwarders::start().context("failed to start the threads that forward connections")?;
     let links = OwnThread::start("links".to_owned()).context("failed to start the thread for links to other nodes")?;
     let shared = (router, engine, storage, events);
     let mut daemon =
-        Daemon::new((config, addresses), (locked, waiting), (disk, &loaded), shared, counters, (lanes, links));
+        Daemon::new((config, addresses), (locked, waiting), (disk, &loaded), shared, counters, (forwarders, links));
     daemon.start(loaded).await?;
     tracing::info!(advertised = %daemon.addresses.advertised, data_dir = %daemon.config.data_dir.display(), "ready");
     if let Err(error) = machine::notify("READY=1") {
@@ -207,11 +218,11 @@ impl Daemon {
         (disk, loaded): (Disk, &Loaded),
         (router, engine, storage, events): Shared,
         metrics: ShellMetrics,
-        (lanes, links): (Forwarders, OwnThread),
+        (forwarders, links): (Forwarders, OwnThread),
     ) -> Self {
         let incarnation = loaded.incarnation;
         let settings = loaded.settings.clone();
-        let (member, joining, leaving, quitting) = (None, None, false, None);
+        let (member, joining, parting, leaving, quitting) = (None, None, None, false, None);
         Self {
             config,
             addresses,
@@ -224,10 +235,11 @@ impl Daemon {
             events,
             router,
             metrics,
-            lanes,
+            forwarders,
             links,
             member,
             joining,
+            parting,
             locked,
             waiting,
             leaving,
@@ -285,9 +297,9 @@ impl Daemon {
         match (&self.config.token, &self.config.token_file) {
             (Some(token), _) => Ok(token.clone()),
             (None, Some(file)) => {
-                let text =
-                    std::fs::read_to_string(file).with_context(|| format!("failed to read {}", file.display()))?;
-                Ok(text.trim().to_owned())
+                let failed = || format!("failed to read {}", file.display());
+                let bytes = std::fs::read(file).with_context(failed)?;
+                Ok(shoal_protocol::text::decode(&bytes).with_context(failed)?.trim().to_owned())
             }
             (None, None) => anyhow::bail!("--join needs --token or --token-file"),
         }
@@ -303,6 +315,7 @@ impl Daemon {
                 }
             }
             Input::Joined(joined) => self.joined(*joined).await,
+            Input::Parted => self.parted().await,
             Input::MachineReady(loaded) => self.take_part(*loaded).await?,
             Input::Timer => {
                 if let Some(member) = &mut self.member {
@@ -313,13 +326,17 @@ impl Daemon {
             Input::Terminate if self.leaving || !self.begins_to_leave() => return Ok(false),
             Input::Terminate => {}
         }
-        let removed = match &mut self.member {
+        let ending = match &mut self.member {
             Some(member) => member.perform().await,
-            None => false,
+            None => None,
         };
-        if removed {
-            tracing::warn!("this node was removed from the cluster; stopping its tasks");
-            self.end_membership().await;
+        match ending {
+            None => {}
+            Some(Ending::Succession) => self.succeed().await?,
+            Some(Ending::Removed) => {
+                tracing::warn!("this node was removed from the cluster; stopping its tasks");
+                self.part(None);
+            }
         }
         self.quit_if_due().await;
         Ok(!self.leaving || !self.has_left())
@@ -327,6 +344,14 @@ impl Daemon {
 
     /// Starts to drain the node if that is configured. Returns true if the daemon has to wait for that.
     fn begins_to_leave(&mut self) -> bool {
+        if self.parting.is_some() {
+            tracing::info!(
+                "told to end: waiting for this node's containers to end; a second signal ends the daemon at once"
+            );
+            let _ = machine::notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={}", PARTING_MAX.as_micros()));
+            self.leaving = true;
+            return true;
+        }
         let wait = Duration::from_secs(self.config.drain_timeout);
         match &mut self.member {
             Some(member) if self.config.drain_on_exit => member.depart(wait),
@@ -342,7 +367,7 @@ impl Daemon {
 
     /// Returns true once the node is drained or the wait for that is over, and logs the outcome.
     fn has_left(&self) -> bool {
-        let Some(member) = &self.member else { return true };
+        let Some(member) = &self.member else { return self.parting.is_none() };
         match member.may_end() {
             None => return false,
             Some(End::Empty) => tracing::info!("no task is left on this node"),
@@ -357,10 +382,10 @@ impl Daemon {
     async fn next(&mut self, commands: &mut mpsc::Receiver<Asked>, signals: &mut Signals) -> Input {
         let deadline = self.member.as_ref().map(Member::timeout);
         tokio::select! {
-            biased;
             () = signals.terminate() => Input::Terminate,
             happening = next_happening(&mut self.member) => Input::Member(happening),
             joined = joining::next_joined(&mut self.joining) => Input::Joined(Box::new(joined)),
+            () = parting::ended(&mut self.parting) => Input::Parted,
             loaded = self.waiting.over() => Input::MachineReady(Box::new(loaded)),
             Some(asked) = commands.recv() => Input::Command(asked),
             Ok(()) = self.machine.changed() => Input::Moved,
@@ -371,12 +396,7 @@ impl Daemon {
     async fn command(&mut self, command: Command) {
         match command {
             Command::Look(look) => look(self.member.as_ref().map(Member::control), clock::now()),
-            Command::Write { write, reply } => match &mut self.member {
-                Some(member) => member.write(write, reply),
-                None => {
-                    let _ = reply.send(Err(WriteError::NoCluster));
-                }
-            },
+            Command::Ask(ask) => ask(self.member.as_mut()),
             Command::Init { founding, reply } => {
                 let result = self.init(founding).await;
                 let _ = reply.send(result);
@@ -390,42 +410,15 @@ impl Daemon {
                 let result = self.unlock(&key).await;
                 let _ = reply.send(result);
             }
-            Command::UnlockKey { reply } => {
-                let _ = reply.send(self.member.as_ref().map_or(Err(WriteError::NoCluster), Member::unlock_key));
-            }
             Command::Recover { reply } => {
                 let result = self.recover().await;
                 let _ = reply.send(result);
-            }
-            Command::Backup { reply } => {
-                let _ = reply.send(self.member.as_ref().map_or(Err(WriteError::NoCluster), Member::backup));
             }
             Command::Restore { backup, availability, force, reply } => {
                 let result = self.restore(*backup, availability, force).await;
                 let _ = reply.send(result);
             }
             Command::Leave { force, reply } => self.begin_to_quit(force, reply).await,
-            Command::Tokens { reply } => {
-                let _ = reply.send(self.member.as_ref().map_or(Err(WriteError::NoCluster), Member::tokens));
-            }
-            Command::Seal { purpose, data, reply } => {
-                let sealed =
-                    self.member.as_ref().map_or(Err(WriteError::NoCluster), |member| member.seal(purpose, &data));
-                let _ = reply.send(sealed);
-            }
-            Command::Holds { id, data, reply } => {
-                let holds = self.member.as_ref().map_or(Err(WriteError::NoCluster), |member| member.holds(id, &data));
-                let _ = reply.send(holds);
-            }
-            Command::Rotate { what, version, reply } => match &mut self.member {
-                Some(member) => member.rotate(&what, version, reply),
-                None => {
-                    let _ = reply.send(Err(WriteError::NoCluster));
-                }
-            },
-            Command::Shells { reply } => {
-                let _ = reply.send(self.member.as_ref().map(Member::shells));
-            }
         }
     }
 

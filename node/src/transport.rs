@@ -1,20 +1,21 @@
 //! The transport: authenticated links between nodes over one TCP port, with Noise and Yamux.
 //!
-//! Every connection begins with the handshake `/shoal/hello/1`, in which both sides present a certificate for the key that Noise has
-//! proved. Before that a connection can only be used to join (`/shoal/join/3`), and it is closed after a timeout. Two nodes that
-//! admitted each other keep one link: the control stream `/shoal/control/3`, and beside it streams for tunnels, API calls, certificate
-//! renewals and secrets. This module makes no decisions about the cluster: its owner tells it who is a member, who is banned and who
-//! may join.
+//! Every connection begins with the handshake `/shoal/hello/1`, in which both sides present a certificate for the key
+//! that Noise has proved. Before that a connection can only be used to join (`/shoal/join/3`), and it is closed after a
+//! timeout. Two nodes that admitted each other keep one link: the control stream `/shoal/control/3`, and beside it
+//! streams for tunnels, API calls, certificate renewals and secrets. This module makes no decisions about the cluster:
+//! its owner tells it who is a member, who is banned and who may join.
 //!
-//! Some protocols have several names, one for each level ([`Level`]) that this version works with. The dialling node proposes the highest
-//! first, so both nodes know what the other one reads. If they have nothing in common, the owner learns that the other node is there and
-//! *incompatible*.
+//! Some protocols have several names, one for each level ([`Level`]) that this version works with. The dialling node
+//! proposes the highest first, so both nodes know what the other one reads. If they have nothing in common, the owner
+//! learns that the other node is there and *incompatible*.
 //!
-//! Members are dialled until there is a link. A link ends when its connection ends or when nothing was received on it for four seconds.
+//! Members are dialled until there is a link. A link ends when its connection ends or when nothing was received on it
+//! for four seconds.
 //!
-//! Measured on two cores shared with other work (load 13): 512 MiB through one tunnel between two nodes in one process take 1.9 s of
-//! CPU for both ends together, 101 MiB/s by the clock. Yamux sizes its windows itself (up to 1 GiB for a connection). The cost is
-//! encryption, not waiting for windows.
+//! Measured on two cores shared with other work (load 13): 512 MiB through one tunnel between two nodes in one process
+//! take 1.9 s of CPU for both ends together, 101 MiB/s by the clock. Yamux sizes its windows itself (up to 1 GiB for a
+//! connection). The cost is encryption, not waiting for windows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -32,7 +33,7 @@ use shoal_protocol::{Level, NodeId, TaskId, WallTime};
 use tokio::sync::{mpsc, oneshot};
 use zeroize::Zeroizing;
 
-use crate::identity::{Lock, ManagerKey, Membership, NodeKey};
+use shoal_identity::{Lock, ManagerKey, Membership, NodeKey};
 
 mod behaviour;
 mod event_loop;
@@ -87,14 +88,14 @@ pub enum TransportError {
     Listen { address: SocketAddr, source: io::Error },
     /// The key or the membership is damaged.
     #[error(transparent)]
-    Identity(#[from] crate::identity::IdentityError),
+    Identity(#[from] shoal_identity::IdentityError),
     /// The encryption could not be set up.
     #[error("failed to set up Noise: {0}")]
     Noise(String),
 }
 
-/// An event of the transport. For each node the order is `Up`, its messages, `Down`. A stream may be reported shortly before the `Up`
-/// or after the `Down` of its node.
+/// An event of the transport. For each node the order is `Up`, its messages, `Down`. A stream may be reported shortly
+/// before the `Up` or after the `Down` of its node.
 #[derive(Debug)]
 pub enum TransportEvent {
     /// There is a new link to a node.
@@ -107,7 +108,8 @@ pub enum TransportEvent {
     },
     /// The link to a node is gone: the connection broke, fell silent or was closed.
     Down { node: NodeId },
-    /// A member answers but speaks no control protocol that this cluster can use. Reported again every few seconds for as long as that is so.
+    /// A member answers but speaks no control protocol that this cluster can use. Reported again every few seconds for
+    /// as long as that is so.
     Incompatible { node: NodeId },
     /// A linked node sent a message.
     Message { from: NodeId, message: PeerMessage },
@@ -290,7 +292,8 @@ pub struct PeerInfo {
     pub round_trip: Option<Duration>,
 }
 
-/// Binds the port and starts the transport. It stops when the last handle is dropped or [`TransportHandle::shutdown`] is called.
+/// Binds the port and starts the transport. It stops when the last handle is dropped or [`TransportHandle::shutdown`]
+/// is called.
 pub async fn spawn(
     config: TransportConfig,
     events: mpsc::Sender<TransportEvent>,
@@ -318,8 +321,8 @@ impl TransportHandle {
         self.shared.advertise
     }
 
-    /// Queues a message for a linked node. Returns false and drops the message if there is no link, if the queue is full, or if the node runs
-    /// a version that does not know such a message. Never waits.
+    /// Queues a message for a linked node. Returns false and drops the message if there is no link, if the queue is
+    /// full, or if the node runs a version that does not know such a message. Never waits.
     pub fn send(&self, to: NodeId, message: &PeerMessage, priority: Priority) -> bool {
         let Some(link) = self.shared.link(to) else { return false };
         // The highest level that a message can have is that of this version.
@@ -347,7 +350,8 @@ impl TransportHandle {
         self.peers().into_iter().find(|peer| peer.address == address).map(|peer| peer.node)
     }
 
-    /// Replaces the members to keep links with. Those without a link are dialled until there is one. Links to other nodes stay.
+    /// Replaces the members to keep links with. Those without a link are dialled until there is one. Links to other
+    /// nodes stay.
     pub fn set_peers(&self, peers: BTreeMap<NodeId, Vec<SocketAddr>>) {
         self.shared.change(|wanted| wanted.peers = Some(peers));
     }
@@ -368,15 +372,16 @@ impl TransportHandle {
         self.shared.change(|wanted| wanted.check = true);
     }
 
-    /// Replaces this node's membership and presents the new certificate on all links, which stay. Links to members of another cluster
-    /// are closed; without a membership all links are.
+    /// Replaces this node's membership and presents the new certificate on all links, which stay. Links to members of
+    /// another cluster are closed; without a membership all links are.
     pub fn set_membership(&self, membership: Option<Membership>) -> Result<(), TransportError> {
         self.shared.admission_mut().set_membership(membership)?;
         self.shared.change(|wanted| (wanted.check, wanted.retry, wanted.introduce) = (true, true, true));
         Ok(())
     }
 
-    /// Replaces the roots and members of the replicated state, which decide who is admitted. Links to nodes that are no longer admitted are closed.
+    /// Replaces the roots and members of the replicated state, which decide who is admitted. Links to nodes that are no
+    /// longer admitted are closed.
     pub fn set_trust(&self, document: shoal_control::core::Trust) -> Result<(), TransportError> {
         self.shared.admission_mut().set_document(document)?;
         self.shared.change(|wanted| (wanted.check, wanted.retry) = (true, true));
@@ -395,7 +400,8 @@ impl TransportHandle {
         }
     }
 
-    /// Dials an address with a new connection. Returns true if `node` is there and completes a handshake within `timeout`.
+    /// Dials an address with a new connection. Returns true if `node` is there and completes a handshake within
+    /// `timeout`.
     pub async fn probe(&self, node: NodeId, address: SocketAddr, timeout: Duration) -> bool {
         let answers = async {
             let (reply, answer) = oneshot::channel();
@@ -410,7 +416,8 @@ impl TransportHandle {
         self.open(node, protocols::TUNNEL).await
     }
 
-    /// Opens a tunnel for datagrams to a linked node. If the node's version does not support them, the first read fails.
+    /// Opens a tunnel for datagrams to a linked node. If the node's version does not support them, the first read
+    /// fails.
     pub async fn open_datagrams(&self, node: NodeId) -> io::Result<PeerStream> {
         self.open(node, protocols::DATAGRAMS).await
     }
@@ -433,10 +440,10 @@ impl TransportHandle {
 
     async fn open(&self, node: NodeId, protocol: libp2p::StreamProtocol) -> io::Result<PeerStream> {
         let link = self.shared.link(node).ok_or(io::ErrorKind::NotConnected)?;
-        let permit = link.opened.clone().try_acquire_owned().map_err(|_| io::ErrorKind::QuotaExceeded)?;
+        let place = self.shared.opened.try_take(node).ok_or(io::ErrorKind::QuotaExceeded)?;
         let opening = self.open_on(link.peer_id, link.connection, vec![protocol]);
         let stream = tokio::time::timeout(OPEN_TIMEOUT, opening).await.map_err(|_| io::ErrorKind::TimedOut)??;
-        Ok(PeerStream::bound(stream, link.ending(), permit))
+        Ok(PeerStream::bound(stream, link.ending(), place))
     }
 
     async fn open_on(
@@ -452,8 +459,8 @@ impl TransportHandle {
     }
 }
 
-/// Reports a request of another node to the transport's owner and waits for the decision. Returns `None` if there is none within `limit`, which
-/// includes the time for which the event waits behind others.
+/// Reports a request of another node to the transport's owner and waits for the decision. Returns `None` if there is
+/// none within `limit`, which includes the time for which the event waits behind others.
 async fn decide<T>(
     events: &mpsc::Sender<TransportEvent>,
     limit: Duration,

@@ -1,4 +1,5 @@
-//! The docker driver against a real engine: the suite for all drivers, and the properties of an engine that several nodes share.
+//! The docker driver against a real engine: the suite for all drivers, and the properties of an engine that several
+//! nodes share.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,21 +7,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use shoal_containers::conformance::{self, TestImage, test_node};
+use shoal_containers::docker::{DockerConfig, DockerDriver};
+use shoal_containers::driver::files::{KnownFiles, TaskFiles};
+use shoal_containers::driver::{Driver, DriverError};
 use shoal_control::overlay::Attachment;
 use shoal_control::task::plan::{LABEL_CLUSTER, container_plan};
 use shoal_control::task::{
     ContainerPlan, DriverCall, DriverReport, Farewell, FoundState, NodeIdentity, ServiceAnnotations, Wanted,
 };
+use shoal_network::overlay::{Overlay, OverlayMetrics};
 use shoal_node::agent::Agent;
-use shoal_node::driver::conformance::{self, TestImage, test_node};
-use shoal_node::driver::docker::{DockerConfig, DockerDriver};
-use shoal_node::driver::files::{KnownFiles, TaskFiles};
-use shoal_node::driver::{Driver, DriverError};
-use shoal_node::overlay::{Overlay, OverlayMetrics};
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::{ContainerSpec, PortConfig, PublishMode, TaskTemplate};
 use shoal_protocol::subnet::Subnet;
-use shoal_protocol::{NodeId, ObjectId, ServiceId, TaskId, TaskState};
+use shoal_protocol::{ObjectId, ServiceId, TaskId, TaskState};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
@@ -41,10 +42,19 @@ async fn connect(node: &NodeIdentity) -> anyhow::Result<DockerDriver> {
 }
 
 async fn connect_to(host: String, node: &NodeIdentity) -> anyhow::Result<DockerDriver> {
-    let (hostname, overlay) =
-        (node.hostname.clone(), Overlay::start(node.id, Handle::current(), OverlayMetrics::default())?);
-    let config = DockerConfig { host: Some(host), node: node.id, cluster: Some(node.cluster), hostname, overlay };
-    Ok(DockerDriver::connect(config).await?)
+    Ok(DockerDriver::connect(config(host, node)?).await?)
+}
+
+fn config(host: String, node: &NodeIdentity) -> anyhow::Result<DockerConfig> {
+    Ok(DockerConfig {
+        host: Some(host),
+        node: node.id,
+        cluster: Some(node.cluster),
+        hostname: node.hostname.clone(),
+        data_dir: std::env::temp_dir(), // only containers in networks need it
+        container_pool: "10.212.0.0/16".parse()?,
+        overlay: Overlay::start(node.id, Handle::current(), OverlayMetrics::default())?,
+    })
 }
 
 fn plan(node: &NodeIdentity, image: &TestImage, number: u128, host_port: u16) -> ContainerPlan {
@@ -141,10 +151,8 @@ async fn an_engine_that_is_not_there_is_an_error() -> anyhow::Result<()> {
     engine_host()?;
     let dir = tempfile::tempdir()?;
     let host = format!("unix://{}/docker.sock", dir.path().display());
-    let overlay = Overlay::start(NodeId(1), Handle::current(), OverlayMetrics::default())?;
-    let hostname = "test".to_owned();
-    let config = DockerConfig { host: Some(host.clone()), node: NodeId(1), cluster: None, hostname, overlay };
-    let error = DockerDriver::connect(config).await.err().context("connected to nothing")?;
+    let error =
+        DockerDriver::connect(config(host.clone(), &test_node())?).await.err().context("connected to nothing")?;
     ensure!(error.to_string().contains(&host), "{error}");
     Ok(())
 }
@@ -170,7 +178,8 @@ async fn addresses_of_a_cluster_that_was_left_are_free() -> anyhow::Result<()> {
     let made = driver.open_network(&place(1, "10.77.1.0/24")?).await;
     let refused = driver.open_network(&place(2, "10.77.2.0/24")?).await;
     docker("network rm shop_default")?;
-    // This engine's bridges are in a network namespace of their own, so the node cannot be connected to the one that was created.
+    // This engine's bridges are in a network namespace of their own, so the node cannot be connected to the one that
+    // was created.
     let error = made.err().context("connected")?.to_string();
     ensure!(error.starts_with("failed to connect this node to the network net1"), "{error}");
     let error = refused.err().context("a user's network was taken")?.to_string();
@@ -230,7 +239,10 @@ async fn an_end_is_seen_across_a_restart_of_the_engine() -> anyhow::Result<()> {
 
     engine.command("down", &["--keep"])?;
     engine.command("up", &[])?;
-    let report = next().await?;
+    let mut report = next().await?;
+    if report == DriverReport::Lost {
+        report = next().await?; // the daemon saw that the process is gone before the engine answered
+    }
     ensure!(matches!(report, DriverReport::Exited { .. }), "{report:?}");
     agent.call(task, DriverCall::Stop { task, grace: Duration::from_secs(1), farewell: Farewell::default() });
     agent.call(task, DriverCall::Remove(task));

@@ -1,5 +1,5 @@
-//! The embedded driver with real containers. Needs root and `cc`, and `musl-gcc` and Docker Engine's programs where it is compared with them; each
-//! test has a network namespace of its own and leaves nothing behind.
+//! The embedded driver with real containers. Needs root and `cc`, and `musl-gcc` and Docker Engine's programs where it
+//! is compared with them; each test has a network namespace of its own and leaves nothing behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,15 +15,15 @@ use anyhow::{Context, ensure};
 use futures::StreamExt;
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_change, unmount};
 use sha2::{Digest, Sha256};
+use shoal_containers::conformance::{self, TestImage};
+use shoal_containers::driver::{Driver, DriverError, HealthReport, LogQuery};
+use shoal_containers::engine::bundle::{BundleDir, State};
+use shoal_containers::engine::cgroup;
+use shoal_containers::engine::volumes::VolumeRecord;
+use shoal_containers::engine::{EmbeddedConfig, EmbeddedDriver};
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::{ContainerPlan, FoundState, NodeIdentity, Running};
-use shoal_node::driver::conformance::{self, TestImage};
-use shoal_node::driver::embedded::bundle::{BundleDir, State};
-use shoal_node::driver::embedded::cgroup;
-use shoal_node::driver::embedded::volumes::VolumeRecord;
-use shoal_node::driver::embedded::{EmbeddedConfig, EmbeddedDriver};
-use shoal_node::driver::{Driver, DriverError, HealthReport, LogQuery};
-use shoal_node::overlay::{Overlay, OverlayMetrics};
+use shoal_network::overlay::{Overlay, OverlayMetrics};
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::container::Privileges;
 use shoal_protocol::spec::mount::{BindOptions, MountKind, Propagation, VolumeOptions};
@@ -87,7 +87,8 @@ impl Node {
     /// Makes a node whose data directory is below this one.
     async fn new_in(directory: &Path) -> anyhow::Result<(Self, EmbeddedDriver)> {
         let mut identity = conformance::test_node();
-        // Names on the host begin with the node's identifier. Identifiers from the same moment begin alike, so a hash is used.
+        // Names on the host begin with the node's identifier. Identifiers from the same moment begin alike, so a hash
+        // is used.
         identity.id = NodeId::from_public_key(&Sha256::digest(identity.id.to_string()).into());
         let overlay = Overlay::start(identity.id, Handle::current(), OverlayMetrics::default())?;
         let node = Self { data: tempfile::tempdir_in(directory)?, identity, overlay, image: TestImage::build()? };
@@ -110,6 +111,8 @@ impl Node {
             insecure_registries: Vec::new(),
             overlay: self.overlay.clone(),
             supervisor_exe: env!("CARGO_BIN_EXE_shoald").into(),
+            processes: 0,
+            write_limit_bytes: 0,
         }
     }
 
@@ -219,6 +222,9 @@ fn probe_layer() -> anyhow::Result<Vec<u8>> {
 #[test]
 fn a_container_is_confined() {
     isolated(async {
+        // As for a daemon that was started with nohup. A container's programs must not inherit it.
+        // SAFETY: this sets no handler.
+        unsafe { libc::signal(libc::SIGQUIT, libc::SIG_IGN) };
         let (node, driver) = Node::new().await?;
         let image = TestImage::from_layer("shoal-test/probe:latest", &probe_layer()?)?;
         driver.load_image(&mut &image.archive[..]).await?;
@@ -266,10 +272,14 @@ fn a_container_is_confined() {
             driver.remove(plan.task).await?;
         }
 
-        let mut plan = node.plan(2, "grep -E '^(Seccomp|NoNewPrivs|CapEff|CapBnd|Groups):' /proc/self/status; cat /proc/keys; ls /sys/firmware; ls /proc/self/fd; ps; cat /proc/1/mountinfo | grep -c shm");
+        let mut plan = node.plan(2, "grep -E '^(Seccomp|NoNewPrivs|CapEff|CapBnd|Groups|SigIgn):' /proc/self/status; cat /proc/keys; ls /sys/firmware /sys/fs/cgroup/systemd; ls /sys/devices/system/cpu/cpu0/thermal_throttle; ls /proc/self/fd; ps; cat /proc/1/mountinfo | grep -c shm");
         plan.spec.user = "65534".to_owned();
         let answers = output(&driver, &plan).await?;
         assert!(answers.contains(&"Seccomp:\t2".to_owned()), "{answers:#?}");
+        let ignored = answers.iter().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:\t")?, 16).ok());
+        // The C library keeps signals 32 and 33 for itself, and lets nobody change them.
+        assert_eq!(ignored.map(|signals| signals & !(0b11 << 31)), Some(0), "{answers:#?}");
+        assert!(!answers.iter().any(|line| line.contains("_throttle_") || line.contains(".slice")), "{answers:#?}");
         assert!(answers.contains(&"NoNewPrivs:\t0".to_owned()), "{answers:#?}");
         assert!(answers.contains(&"CapEff:\t0000000000000000".to_owned()), "{answers:#?}");
         assert!(
@@ -380,6 +390,36 @@ fn output_is_bounded_and_never_blocks() {
 }
 
 #[test]
+fn a_container_that_writes_too_much_is_ended_and_its_files_are_removed() {
+    isolated(async {
+        let (node, driver) = Node::new().await?;
+        drop(driver);
+        let driver = EmbeddedDriver::open_alone(EmbeddedConfig { write_limit_bytes: 4 << 20, ..node.config() }).await?;
+        let write = |file: &str| format!("busybox dd if=/dev/zero of={file} bs=1M count=5; busybox sleep 1000");
+        let (mut modest, greedy) = (node.plan(1, &write("/data/file")), node.plan(2, &write("/file")));
+        let (source, target) = ("data".to_owned(), "/data".to_owned());
+        modest.spec.mounts.push(Mount { kind: MountKind::Volume, source, target, ..Mount::default() });
+        start(&driver, &modest).await?;
+        let written = node.data.path().join("volumes/data/_data/file");
+        let deadline = Instant::now() + PATIENCE;
+        while !fs::metadata(&written).is_ok_and(|file| file.len() == 5 << 20) {
+            ensure!(Instant::now() < deadline, "the volume was not written");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        start(&driver, &greedy).await?;
+        let exit = tokio::select! {
+            biased;
+            exit = driver.wait(modest.task) => anyhow::bail!("its volume counted: {exit:?}"),
+            exit = tokio::time::timeout(PATIENCE, driver.wait(greedy.task)) => exit??,
+        };
+        ensure!(exit.code == 137 && exit.error.starts_with("wrote more than 4MiB"), "{exit:?}");
+        ensure!(fs::read_dir(node.container(&greedy).join("upper"))?.count() == 0, "its files are left");
+        ensure!(BundleDir(node.container(&modest)).exit()?.is_none(), "its neighbour has ended");
+        node.close(driver).await
+    });
+}
+
+#[test]
 fn a_read_only_container_writes_nowhere() {
     isolated(async {
         let (node, driver) = Node::new().await?;
@@ -478,10 +518,10 @@ fn nodes_of_one_machine_do_not_collide_and_reach_their_containers() {
             let again = start(&driver, &ContainerPlan { task: TaskId(plan.task.0 + 1), ..plan.clone() }).await?;
             let answer = tokio::task::block_in_place(|| get(again.address.context("no address")?))?;
             ensure!(answer.contains(&plan.spec.hostname), "{answer}");
-            let refused = driver.remove_image(&image.reference).await;
+            let refused = driver.remove_image(&image.reference, false).await;
             ensure!(matches!(refused, Err(DriverError::Refused(_))), "{refused:?}");
             driver.remove(TaskId(plan.task.0 + 1)).await?;
-            driver.remove_image(&image.reference).await?;
+            driver.remove_image(&image.reference, false).await?;
             ensure!(driver.images().await?.is_empty());
             node.close(driver).await?;
         }
@@ -490,7 +530,7 @@ fn nodes_of_one_machine_do_not_collide_and_reach_their_containers() {
 }
 
 #[test]
-fn what_another_node_or_a_crash_left_is_removed() {
+fn leftovers_of_another_node_or_a_crash_are_removed() {
     isolated(async {
         let (node, driver) = Node::new().await?;
         let plan = node.plan(1, "sleep 1000");
@@ -525,6 +565,8 @@ fn without_root_it_names_the_other_driver() {
                 insecure_registries: Vec::new(),
                 overlay: Overlay::start(NodeId(1), Handle::current(), OverlayMetrics::default()).unwrap(),
                 supervisor_exe: Path::new("/nonexistent").to_owned(),
+                processes: 0,
+                write_limit_bytes: 0,
             };
             EmbeddedDriver::open_alone(config).await.err().map(|error| error.to_string())
         })

@@ -1,5 +1,6 @@
-//! Images as builders write them: each row of the table makes one, and runs it on Docker Engine and on the embedded driver. What its program
-//! sees has to be the same: arguments, variables, user, and the tree of files. Needs root, busybox, and the engine that `scripts/test` starts.
+//! Images as builders write them: each row of the table makes one, and runs it on Docker Engine and on the embedded
+//! driver. What its program sees has to be the same: arguments, variables, user, and the tree of files. Needs root,
+//! busybox, and the engine that `scripts/test` starts.
 //!
 //! `SHOAL_ODD_IMAGES=TEXT` tries only the rows whose name or builder has this text.
 
@@ -10,13 +11,13 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use futures::StreamExt;
 use sha2::{Digest, Sha256};
+use shoal_containers::conformance::test_node;
+use shoal_containers::docker::{DockerConfig, DockerDriver};
+use shoal_containers::driver::{Driver, LogQuery};
+use shoal_containers::engine::{EmbeddedConfig, EmbeddedDriver};
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::{ContainerPlan, NodeIdentity};
-use shoal_node::driver::conformance::test_node;
-use shoal_node::driver::docker::{DockerConfig, DockerDriver};
-use shoal_node::driver::embedded::{EmbeddedConfig, EmbeddedDriver};
-use shoal_node::driver::{Driver, LogQuery};
-use shoal_node::overlay::{Overlay, OverlayMetrics};
+use shoal_network::overlay::{Overlay, OverlayMetrics};
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::{ContainerSpec, Limits, NodeNetwork};
 use shoal_protocol::{NodeId, ServiceId, TaskId};
@@ -56,7 +57,8 @@ impl Sides {
              SHOAL_TEST_DOCKER_HOST=unix://DIR/docker.sock",
         )?;
         let mut node = test_node();
-        // Names on the host begin with the node's identifier. Identifiers from the same moment begin alike, so a hash is used.
+        // Names on the host begin with the node's identifier. Identifiers from the same moment begin alike, so a hash
+        // is used.
         node.id = NodeId::from_public_key(&Sha256::digest(node.id.to_string()).into());
         let overlay = Overlay::start(node.id, Handle::current(), OverlayMetrics::default())?;
         let hostname = node.hostname.clone();
@@ -65,6 +67,8 @@ impl Sides {
             node: node.id,
             cluster: Some(node.cluster),
             hostname: hostname.clone(),
+            data_dir: data.to_owned(),
+            container_pool: "10.213.0.0/16".parse()?,
             overlay: overlay.clone(),
         };
         let embedded = EmbeddedConfig {
@@ -76,6 +80,8 @@ impl Sides {
             insecure_registries: Vec::new(),
             overlay,
             supervisor_exe: env!("CARGO_BIN_EXE_shoald").into(),
+            processes: 0,
+            write_limit_bytes: 0,
         };
         Ok(Self {
             engine: DockerDriver::connect(docker).await?,
@@ -198,7 +204,8 @@ async fn lines(driver: &dyn Driver, task: TaskId) -> anyhow::Result<Vec<String>>
     lines.into_iter().map(|line| Ok(String::from_utf8_lossy(&line?.bytes).trim_end_matches('\n').to_owned())).collect()
 }
 
-/// Returns a line without what depends on the moment or the file system: the time of new files, and sizes and links of directories.
+/// Returns a line without what depends on the moment or the file system: the time of new files, and sizes and links of
+/// directories.
 fn comparable(line: &str) -> String {
     let fields: Vec<&str> = line.splitn(8, '|').collect();
     let [kind, mode, owner, device, mut size, mut links, time, name] = fields[..] else { return line.to_owned() };

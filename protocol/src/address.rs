@@ -1,7 +1,8 @@
 //! Assignment of a network's addresses to nodes and services.
 //!
-//! A node has *shares* of a network: blocks of addresses that only this node gives to its containers. So a task that is replaced on its
-//! node needs no write by a manager, and a packet finds its node by the block that its destination is in.
+//! A node has *shares* of a network: blocks of addresses that only this node gives to its containers. So a task that is
+//! replaced on its node needs no write by a manager, and a packet finds its node by the block that its destination is
+//! in.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -16,16 +17,19 @@ use crate::subnet::Subnet;
 /// engine. Further ones are refused.
 pub const STANDALONE_MAX: usize = 128;
 
-/// Upper bound on the addresses in a network that rest after they were in use, so that who remembers them reaches nobody else: on each node those of
-/// containers, and those of services in the whole network. Beyond that, the first ones are free at once.
+/// Upper bound on the addresses in a network that rest after they were in use, so that who remembers them reaches
+/// nobody else: on each node those of containers, and those of services in the whole network. Beyond that, the first
+/// ones are free at once.
 pub const RESTING_MAX: usize = 32;
 
-/// Upper bound on the names by which other containers find a standalone container in a network. Further names are left out.
+/// Upper bound on the names by which other containers find a standalone container in a network. Further names are left
+/// out.
 pub const NAMES_MAX: usize = 16;
 /// Upper bound on the bytes of each such name. Longer names are left out.
 pub const NAME_BYTES_MAX: usize = 63;
 
-/// An aligned block of addresses that belongs to one node. Takes five bytes, less than a [`Subnet`], because records have thousands of them.
+/// An aligned block of addresses that belongs to one node. Takes five bytes, less than a [`Subnet`], because records
+/// have thousands of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Share {
     /// The first address of the block.
@@ -52,13 +56,14 @@ impl Share {
     }
 }
 
-/// The addresses of a network that each node and service has. The holder of the catalog lease assigns them, each address at most once.
+/// The addresses of a network that each node and service has. The holder of the catalog lease assigns them, each
+/// address at most once.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shares {
     /// The shares of each node, from which it gives addresses to its containers.
     pub nodes: BTreeMap<NodeId, Vec<Share>>,
-    /// The virtual address of each service, which leads to all of its tasks. Also has services that are gone, up to [`RESTING_MAX`]: nobody else
-    /// gets their addresses yet.
+    /// The virtual address of each service, which leads to all of its tasks. Also has services that are gone, up to
+    /// [`RESTING_MAX`]: nobody else gets their addresses yet.
     pub services: BTreeMap<ServiceId, Ipv4Addr>,
 }
 
@@ -86,8 +91,8 @@ pub struct Demand {
 pub struct NetworkDemand {
     /// Number of addresses needed, including those in use.
     pub addresses: u32,
-    /// Shares that the node gives back. It uses none of them as long as [`Key::Shares`](crate::Key::Shares) has the stamp `seen`, so only a
-    /// write that directly follows that stamp may take them.
+    /// Shares that the node gives back. It uses none of them as long as [`Key::Shares`](crate::Key::Shares) has the
+    /// stamp `seen`, so only a write that directly follows that stamp may take them.
     pub returned: Vec<Share>,
     /// Stamp of [`Key::Shares`](crate::Key::Shares) for which `returned` holds.
     pub seen: Stamp,

@@ -1,8 +1,9 @@
 //! The catalog: what users write, as a history of single writes in which each one names its predecessor.
 //!
-//! Services, nodes, networks, secrets, configs and the cluster's settings belong to it. A write enters the replicated state only once a
-//! majority of the voters has it on disk. This is Raft's log matching (Ongaro and Ousterhout, "In Search of an Understandable Consensus
-//! Algorithm", section 5.3) with a log of one entry: the replicated state is the snapshot, the lease is the election, its epoch is the term.
+//! Services, nodes, networks, secrets, configs and the cluster's settings belong to it. A write enters the replicated
+//! state only once a majority of the voters has it on disk. This is Raft's log matching (Ongaro and Ousterhout, "In
+//! Search of an Understandable Consensus Algorithm", section 5.3) with a log of one entry: the replicated state is the
+//! snapshot, the lease is the election, its epoch is the term.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,9 +13,11 @@ use crate::record::{Record, Stamp};
 /// The place of one write in the history. It stays the same even if a later holder finishes the write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Position {
-    /// The stamp of the write's records: the epoch that first proposed the write, and the number of the proposal in that epoch.
+    /// The stamp of the write's records: the epoch that first proposed the write, and the number of the proposal in
+    /// that epoch.
     pub stamp: Stamp,
-    /// Docker's `Version.Index`. Greater than that of every earlier write, and below 2^53, so that JavaScript can represent it exactly.
+    /// Docker's `Version.Index`. Greater than that of every earlier write, and below 2^53, so that JavaScript can
+    /// represent it exactly.
     pub index: u64,
 }
 

@@ -1,11 +1,12 @@
 //! The wire codec: the only module that names bincode.
 //!
-//! Every frame begins with [`VERSION`]. Decoding is limited in size and never panics. bincode is unmaintained (RUSTSEC-2025-0141) but was
-//! asked for; replacing it changes this module alone.
+//! Every frame begins with [`VERSION`]. Decoding is limited in size and never panics. bincode is unmaintained
+//! (RUSTSEC-2025-0141) but was asked for; replacing it changes this module alone.
 //!
-//! Types grow at their end, so that nodes of two versions understand each other. Fields that a frame lacks are zero, which has to mean the
-//! same as before there was such a field. What a frame has behind the fields that this version knows was added by a later one:
-//! [`decode`] reports it, because this node may write the value again and would lose it, and [`decode_known`] ignores it.
+//! Types grow at their end, so that nodes of two versions understand each other. Fields that a frame lacks are zero,
+//! which has to mean the same as before there was such a field. What a frame has behind the fields that this version
+//! knows was added by a later one: [`decode`] reports it, because this node may write the value again and would lose
+//! it, and [`decode_known`] ignores it.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -73,8 +74,8 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
     Ok(frame)
 }
 
-/// Encodes a value without its last `bytes`, which are those of fields that versions before this one do not know. All of these fields have
-/// to be zero. Versions that refuse further bytes can then read the frame.
+/// Encodes a value without its last `bytes`, which are those of fields that versions before this one do not know. All
+/// of these fields have to be zero. Versions that refuse further bytes can then read the frame.
 pub fn encode_without<T: Serialize>(bytes: usize, value: &T) -> Result<Vec<u8>, CodecError> {
     let mut frame = encode(value)?;
     let cut = frame.split_off(frame.len().saturating_sub(bytes));

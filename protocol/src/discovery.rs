@@ -1,8 +1,9 @@
 //! The multicast datagram with which a node announces itself on its local link when it has lost members of its cluster.
 //!
-//! A datagram tells where one node listens and nothing else. Its tag is a digest over its content and the identifier of the cluster, which the
-//! datagram does not contain: without that identifier one can neither forge a datagram nor tell which clusters are on a link. This keeps out
-//! noise, not attackers: an announcement only decides which node is dialled, and the handshake of the connection proves that node's identity.
+//! A datagram tells where one node listens and nothing else. Its tag is a digest over its content and the identifier of
+//! the cluster, which the datagram does not contain: without that identifier one can neither forge a datagram nor tell
+//! which clusters are on a link. This keeps out noise, not attackers: an announcement only decides which node is
+//! dialled, and the handshake of the connection proves that node's identity.
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_of_this_cluster_is_refused() {
+    fn announcements_of_other_clusters_are_refused() {
         let announcement = Announcement { node: NodeId(2), port: 2377 };
         let bytes = announcement.encode(CLUSTER).unwrap();
         assert_eq!(Announcement::decode(&bytes, ClusterId(8)), Err(AnnouncementError::Foreign));

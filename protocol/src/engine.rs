@@ -1,7 +1,7 @@
 //! The answers of Docker's API: one type for each object, written by the daemon and read by clients.
 //!
-//! The parts that users write are in [`crate::spec`] and [`crate::object`]. Points in time are texts in RFC 3339 format. Source: Docker
-//! Engine API v1.50, field by field as Docker Engine 20.10 answers.
+//! The parts that users write are in [`crate::spec`] and [`crate::object`]. Points in time are texts in RFC 3339
+//! format. Source: Docker Engine API v1.50, field by field as Docker Engine 20.10 answers.
 
 use std::collections::BTreeMap;
 

@@ -19,7 +19,8 @@ pub struct InvalidId {
     pub text: String,
 }
 
-/// Number of digits that are calculated with 64 bits at once. Lists of tasks spend much of their time here, and divisions of 128 bits are slow.
+/// Number of digits that are calculated with 64 bits at once. Lists of tasks spend much of their time here, and
+/// divisions of 128 bits are slow.
 const CHUNK_CHARS: usize = 12;
 
 fn encode(mut value: u128) -> [u8; ID_CHARS] {
@@ -153,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_id_is_refused() {
+    fn malformed_ids_are_refused() {
         for text in ["", "abc", "zzzzzzzzzzzzzzzzzzzzzzzzz", "ABCDEFGHIJKLMNOPQRSTUVWXY", "0000000000000000000000000é"]
         {
             assert!(text.parse::<NodeId>().is_err(), "{text:?}");

@@ -66,6 +66,11 @@ impl Reference {
         self
     }
 
+    /// Returns the name with a digest and without a tag: `name@digest`.
+    pub fn pinned_by(&self, digest: &str) -> String {
+        format!("{}@{digest}", self.name)
+    }
+
     /// Returns the registry as `HOST` or `HOST:PORT`; [`HUB`] if none is named.
     pub fn registry(&self) -> &str {
         split_host(&self.name).0.unwrap_or(HUB)
@@ -117,7 +122,8 @@ fn is_tag(tag: &str) -> bool {
     tag.len() <= TAG_CHARS_MAX && tag.starts_with(is_word) && tag.chars().all(|c| is_word(c) || c == '.' || c == '-')
 }
 
-/// Splits a name into the registry's host, if it has one, and the rest. A first part without a dot or a colon is a user of Docker Hub.
+/// Splits a name into the registry's host, if it has one, and the rest. A first part without a dot or a colon is a user
+/// of Docker Hub.
 fn split_host(name: &str) -> (Option<&str>, &str) {
     match name.split_once('/') {
         Some((first, rest)) if first.contains(['.', ':']) || first == "localhost" => (Some(first), rest),

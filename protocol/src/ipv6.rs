@@ -29,7 +29,8 @@ impl Ipv6Subnet {
     /// The longest network prefix that leaves room for an IPv4 address.
     pub const PREFIX_MAX: u8 = 96;
 
-    /// Returns the default block of a network: a /64 of unique local addresses, derived from its identifier. Source: RFC 4193.
+    /// Returns the default block of a network: a /64 of unique local addresses, derived from its identifier. Source:
+    /// RFC 4193.
     pub fn of_network(network: ObjectId) -> Self {
         let hash = Sha256::new().chain_update(b"shoal IPv6 subnet").chain_update(network.0.to_le_bytes()).finalize();
         let mut octets = [0; 16];

@@ -1,7 +1,7 @@
 //! JSON by the rules of Go's decoder, which clients of Docker rely on.
 //!
-//! Field names are compared without regard to case, unknown fields are dropped, and `null` gives a field its zero value. Source:
-//! Go, `encoding/json`, `Unmarshal`.
+//! Field names are compared without regard to case, unknown fields are dropped, and `null` gives a field its zero
+//! value. Source: Go, `encoding/json`, `Unmarshal`.
 
 use std::fmt;
 

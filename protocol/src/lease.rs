@@ -13,7 +13,8 @@ pub const SHARDS: u8 = 16;
 /// Upper bound on the voters of a cluster.
 pub const VOTERS_MAX: usize = 7;
 
-/// Names a lease: the catalog lease, which orders all writes of users, or a shard's lease, which schedules the slots of its services.
+/// Names a lease: the catalog lease, which orders all writes of users, or a shard's lease, which schedules the slots of
+/// its services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LeaseId(pub u8);
 
@@ -31,11 +32,11 @@ impl LeaseId {
         LeaseId(1 + (service.0 % u128::from(SHARDS)) as u8)
     }
 
-    /// Returns the weight of `node` for this lease: of the eligible nodes, the one with the greatest weight should hold it (rendezvous
-    /// hashing; Thaler and Ravishankar, "A Name-Based Mapping Scheme for Rendezvous", 1996).
+    /// Returns the weight of `node` for this lease: of the eligible nodes, the one with the greatest weight should hold
+    /// it (rendezvous hashing; Thaler and Ravishankar, "A Name-Based Mapping Scheme for Rendezvous", 1996).
     ///
-    /// Part of the protocol, since all nodes must rank alike: the first 64 bits, big-endian, of the SHA-256 of "shoal lease rank", the
-    /// lease's number and the node's ID in little-endian.
+    /// Part of the protocol, since all nodes must rank alike: the first 64 bits, big-endian, of the SHA-256 of "shoal
+    /// lease rank", the lease's number and the node's ID in little-endian.
     pub fn weight(self, node: NodeId) -> u64 {
         let hash = Sha256::new()
             .chain_update(b"shoal lease rank")
@@ -60,8 +61,8 @@ impl fmt::Display for LeaseId {
     }
 }
 
-/// The version of a voter set: the lineage in the upper 64 bits and the number of voter changes in that lineage, from 1, in the lower ones.
-/// So a set of a later lineage is newer than all sets of earlier ones.
+/// The version of a voter set: the lineage in the upper 64 bits and the number of voter changes in that lineage, from
+/// 1, in the lower ones. So a set of a later lineage is newer than all sets of earlier ones.
 pub type SetVersion = u128;
 
 /// The nodes whose majority grants leases and makes writes durable.
@@ -206,7 +207,8 @@ pub struct Ending {
 /// Messages between candidates and voters. All leases travel in one message per peer and tick.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseMessage {
-    /// Requests leases and returns others. With neither, it only asks whether the voter answers and which leases are free.
+    /// Requests leases and returns others. With neither, it only asks whether the voter answers and which leases are
+    /// free.
     Ask {
         /// Version of the voter set under which the sender counts majorities.
         voters: SetVersion,
@@ -219,13 +221,15 @@ pub enum LeaseMessage {
         /// Leases that the sender no longer uses.
         releases: Vec<Release>,
     },
-    /// A voter's answers to one request. Answers that have to wait for the voter's disk follow in another message of the same round.
+    /// A voter's answers to one request. Answers that have to wait for the voter's disk follow in another message of
+    /// the same round.
     Answers {
         /// Version of the voter set under which the voter grants.
         voters: SetVersion,
         /// Round of the request.
         round: u64,
-        /// False while the voter still collects the grants of the previous voters. It then grants nothing, and `answers` is empty.
+        /// False while the voter still collects the grants of the previous voters. It then grants nothing, and
+        /// `answers` is empty.
         ready: bool,
         /// At most one answer for each requested lease.
         answers: Vec<Answer>,
@@ -239,8 +243,9 @@ pub enum LeaseMessage {
         /// The epoch that ended.
         epoch: u64,
     },
-    /// Tells the receiver the sender's voter set. Sent if the receiver named another set, or one under which the sender no longer grants
-    /// because it accepted a successor. A receiver that knows a newer set answers with [`LeaseMessage::Decided`].
+    /// Tells the receiver the sender's voter set. Sent if the receiver named another set, or one under which the sender
+    /// no longer grants because it accepted a successor. A receiver that knows a newer set answers with
+    /// [`LeaseMessage::Decided`].
     StaleVoters {
         /// The newest set that the sender knows to be decided.
         current: VoterSet,
@@ -261,7 +266,8 @@ pub enum LeaseMessage {
         /// The set that the voter accepted before, with its ballot; `None` if there is none.
         accepted: Option<(Ballot, VoterSet)>,
     },
-    /// Proposes the next set (Paxos phase 2a). A voter that accepts it no longer grants or acknowledges anything under `version`.
+    /// Proposes the next set (Paxos phase 2a). A voter that accepts it no longer grants or acknowledges anything under
+    /// `version`.
     Accept {
         /// Version of the set to replace.
         version: SetVersion,
@@ -295,7 +301,8 @@ pub enum LeaseMessage {
     Grants {
         /// Version of the replaced set.
         version: SetVersion,
-        /// True if the sender already votes under a later set: then it knows all grants of a majority of the replaced one.
+        /// True if the sender already votes under a later set: then it knows all grants of a majority of the replaced
+        /// one.
         is_complete: bool,
         /// The grants, at most one for each lease.
         grants: Vec<Grant>,

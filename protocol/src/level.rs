@@ -1,7 +1,8 @@
 //! The level of a cluster: what all of its members can read.
 //!
-//! Nodes are upgraded one by one, so for a while two versions share a cluster. Until an operator finishes the upgrade, all nodes write only
-//! what the older version reads, and every node can go back to it. What a version adds counts from its own level on.
+//! Nodes are upgraded one by one, so for a while two versions share a cluster. Until an operator finishes the upgrade,
+//! all nodes write only what the older version reads, and every node can go back to it. What a version adds counts from
+//! its own level on.
 
 use std::fmt;
 
@@ -18,12 +19,20 @@ impl Level {
     /// The level of this version, the highest at which it works.
     pub const OWN: Level = Level(3);
 
-    /// From this level on, all members prepare the successor of a task that goes on meanwhile ([`crate::TaskState::Ready`] as desired state).
+    /// From this level on, all members prepare the successor of a task that goes on meanwhile
+    /// ([`crate::TaskState::Ready`] as desired state).
     pub const PREPARES: Level = Level(3);
 
-    /// From this level on, managers let nodes keep addresses in networks that nobody uses ([`crate::address::RESTING_MAX`]), and nodes report which
-    /// ranges their machines use.
+    /// From this level on, managers let nodes keep addresses in networks that nobody uses
+    /// ([`crate::address::RESTING_MAX`]), and nodes report which ranges their machines use.
     pub const NETWORKS: Level = Level(3);
+
+    /// From this level on, managers report since when a majority has gone on
+    /// ([`crate::value::NodeStatus::quorum_since`]).
+    pub const CONTINUITY: Level = Level(3);
+
+    /// From this level on, the tasks of a service share the record of their template ([`crate::value::TemplateRef`]).
+    pub const TEMPLATES: Level = Level(3);
 
     /// Returns the level of a version such as `0.2.0`; `None` if this version does not know it.
     pub fn of(version: &str) -> Option<Level> {

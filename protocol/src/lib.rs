@@ -1,7 +1,8 @@
 //! Types that cross a process boundary in shoal: identifiers, time, specs, task states, replicated records, messages
 //! between nodes, and their codec.
 //!
-//! This package has no I/O, no async code, no clock and no decisions. The daemon and its clients depend on it; it depends on neither.
+//! This package has no I/O, no async code, no clock and no decisions. The daemon and its clients depend on it; it
+//! depends on neither.
 
 #![warn(missing_docs)]
 
@@ -27,6 +28,7 @@ pub mod settings;
 pub mod spec;
 pub mod subnet;
 pub mod task;
+pub mod text;
 pub mod time;
 pub mod token;
 pub mod units;

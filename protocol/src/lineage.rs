@@ -1,4 +1,7 @@
-//! The lineage of a cluster's state: the manager's state from which the cluster was recovered after it lost a majority of its voters.
+//! The lineage of a cluster's state: the manager's state from which the cluster was recovered after it lost a majority
+//! of its voters.
+
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
@@ -8,24 +11,27 @@ use crate::time::WallTime;
 /// Upper bound on former lineages that are remembered.
 const FORMER_LINEAGES_MAX: usize = 64;
 
-/// A recovery of the cluster from one manager's state after a majority of its voters was lost for good. Distinguishes the writes before and
-/// after it, so that a node that was away does not mix them.
+/// A recovery of the cluster from one manager's state after a majority of its voters was lost for good. Distinguishes
+/// the writes before and after it, so that a node that was away does not mix them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
-    /// Time of the recovery in milliseconds since 1970 in the upper 44 bits, random bits in the lower 20. The latest recovery wins everywhere.
-    /// So this is the time by the clock that is furthest ahead, as far as the recovered node knows.
+    /// Time of the recovery in milliseconds since 1970 in the upper 44 bits, random bits in the lower 20. The latest
+    /// recovery wins everywhere. So this is the time by the clock that is furthest ahead, as far as the recovered node
+    /// knows.
     pub id: u64,
     /// Time of the recovery by the node's own clock.
     pub since: WallTime,
     /// The manager whose state was kept.
     pub from: NodeId,
-    /// Earlier lineages, oldest first, each with the index of the last write that was taken over from it.
+    /// Earlier lineages, oldest first, each with the index of the last write that was taken over from it. 0 marks a
+    /// stray one: a recovery of which a majority that lived had no part. That majority went on in this lineage and took
+    /// nothing over from the stray one.
     pub former: Vec<(u64, u64)>,
 }
 
 impl Lineage {
-    /// Returns the lineage after `last` (`None` before the first recovery) that takes over all writes up to `index`. `latest` is the time
-    /// by the clock that is furthest ahead.
+    /// Returns the lineage after `last` (`None` before the first recovery) that takes over all writes up to `index`.
+    /// `latest` is the time by the clock that is furthest ahead.
     pub fn after(
         last: Option<&Self>,
         index: u64,
@@ -35,17 +41,50 @@ impl Lineage {
     ) -> Self {
         let (id, former) = last.map_or((0, Vec::new()), |last| (last.id, last.former.clone()));
         let milliseconds = (latest.0 / 1_000_000).max((id >> 20) + 1);
-        let former: Vec<_> = former.into_iter().chain([(id, index)]).collect();
-        let surplus = former.len().saturating_sub(FORMER_LINEAGES_MAX);
-        Self { id: milliseconds << 20 | random & 0xf_ffff, since: now, from, former: former[surplus..].to_vec() }
+        // A manager that has just joined may be recovered before it has any write.
+        let former = former.into_iter().chain([(id, index.max(1))]).collect();
+        Self { id: milliseconds << 20 | random & 0xf_ffff, since: now, from, former }.shortened()
     }
 
-    /// Returns the index of the last write that this lineage has in common with another one, where `None` is the state before the first
-    /// recovery; 0 if they have none in common.
+    /// Makes this the lineage in which a majority goes on that had no part of the `strays`. It is later than those, so
+    /// everyone follows it.
+    pub fn against(mut self, strays: &BTreeSet<u64>) -> Self {
+        let latest = strays.last().map_or(0, |stray| stray >> 20) + 1;
+        self.id = self.id.max(latest << 20 | self.id & 0xf_ffff);
+        self.former.extend(strays.iter().map(|stray| (*stray, 0)));
+        self.shortened()
+    }
+
+    fn shortened(mut self) -> Self {
+        self.former.drain(..self.former.len().saturating_sub(FORMER_LINEAGES_MAX));
+        self
+    }
+
+    /// Returns whether a majority went on in this lineage that had no part of the lineage `id`.
+    pub fn is_against(&self, id: u64) -> bool {
+        self.former.contains(&(id, 0))
+    }
+
+    /// Returns whether this is a lineage in which a majority went on, rather than a recovery after the loss of one.
+    pub fn is_of_majority(&self) -> bool {
+        self.former.last().is_some_and(|(_, index)| *index == 0)
+    }
+
+    /// Returns whether the majority of the lineage `id` went on in this one or in an earlier one.
+    pub fn has_majority_of(&self, id: u64) -> bool {
+        self.former.windows(2).any(|pair| pair[0].0 == id && pair[0].1 > 0 && pair[1].1 == 0)
+    }
+
+    /// Returns the index of the last write that this lineage has in common with another one, where `None` is the state
+    /// before the first recovery; 0 if they have none in common.
     pub fn shares_with(&self, other: Option<&Self>) -> u64 {
         let (id, former) = other.map_or((0, [].as_slice()), |other| (other.id, other.former.as_slice()));
-        let is_common = |(common, _): &&(u64, u64)| *common == id || former.iter().any(|(former, _)| former == common);
-        self.former.iter().rev().find(is_common).map_or(0, |(_, index)| *index)
+        let taken = self.former.iter().rev().filter(|(_, index)| *index > 0);
+        let mut common = taken.filter_map(|&(common, index)| {
+            let theirs = former.iter().find(|(former, index)| *former == common && *index > 0);
+            theirs.map(|(_, theirs)| index.min(*theirs)).or_else(|| (common == id).then_some(index))
+        });
+        common.next().unwrap_or(0)
     }
 }
 
@@ -60,12 +99,29 @@ mod tests {
         let (one, other) = (after(None, 10, 100), after(None, 12, 200));
         assert!(other.id > one.id);
         assert_eq!((one.shares_with(None), other.shares_with(None)), (10, 12));
-        assert_eq!((one.shares_with(Some(&other)), other.shares_with(Some(&one))), (10, 12));
+        assert_eq!((one.shares_with(Some(&other)), other.shares_with(Some(&one))), (10, 10));
         let later = after(Some(&one), 30, 50);
         assert!(later.id > one.id, "also where a clock was set back");
         assert_eq!(
             (later.shares_with(Some(&one)), later.shares_with(None), later.shares_with(Some(&other))),
             (30, 10, 10)
         );
+    }
+
+    #[test]
+    fn a_majority_that_lives_goes_on_in_a_later_lineage_than_the_stray_ones() {
+        let now = |milliseconds: u64| WallTime(milliseconds * 1_000_000);
+        let after = |last: Option<&Lineage>, index, at| Lineage::after(last, index, NodeId(1), (now(at), now(at)), 5);
+        let (stray, legitimate) = (after(None, 10, 900), after(None, 10, 100));
+        let answer = after(None, 12, 100).against(&BTreeSet::from([stray.id]));
+        assert!(answer.id > stray.id, "also where a clock was ahead");
+        assert!(answer.is_against(stray.id) && !answer.is_against(0) && !stray.is_against(0));
+        assert!(answer.is_of_majority() && !stray.is_of_majority());
+        assert!(answer.has_majority_of(0) && !answer.has_majority_of(stray.id) && !legitimate.has_majority_of(0));
+        assert_eq!((answer.shares_with(Some(&stray)), answer.shares_with(None)), (10, 12));
+        // A manager of it is recovered later.
+        let next = after(Some(&answer), 40, 1_000);
+        assert!(next.has_majority_of(0) && !next.has_majority_of(answer.id) && !next.is_of_majority());
+        assert_eq!((next.shares_with(Some(&answer)), next.shares_with(Some(&stray))), (40, 10));
     }
 }

@@ -1,6 +1,7 @@
 //! Messages between two members of a cluster: one ordered stream of frames in each direction.
 //!
-//! Two nodes agree on the level of their stream when it begins: what both of them can read. A message of a higher level is not sent there.
+//! Two nodes agree on the level of their stream when it begins: what both of them can read. A message of a higher level
+//! is not sent there.
 
 use serde::{Deserialize, Serialize};
 
@@ -66,7 +67,8 @@ pub enum PeerMessage {
         request: RequestNumber,
         /// Epoch that the request named. An answer for an earlier epoch says nothing about a retry that was sent since.
         epoch: u64,
-        /// `None` if this node did nothing because it does not hold the lease under that epoch; the manager then has to ask another node.
+        /// `None` if this node did nothing because it does not hold the lease under that epoch; the manager then has to
+        /// ask another node.
         result: Option<Result<Written, WriteError>>,
     },
     /// Asks the receiver to dial a suspected node on a new connection and to tell whether it answers.
@@ -111,8 +113,8 @@ pub enum PeerMessage {
         /// The records that the write changed.
         records: Vec<Record>,
     },
-    /// Asks for the extent of the receiver's replicated state. Sent by a new holder of the catalog lease to the voters that granted it, and
-    /// by a new voter to the voters that were replaced.
+    /// Asks for the extent of the receiver's replicated state. Sent by a new holder of the catalog lease to the voters
+    /// that granted it, and by a new voter to the voters that were replaced.
     ReportWanted {
         /// Number of the request, repeated in the answer.
         round: u64,
@@ -127,7 +129,8 @@ pub enum PeerMessage {
 }
 
 impl PeerMessage {
-    /// Encodes the message for a node that reads this level. [`PeerMessage::level`] tells if it can read the message at all.
+    /// Encodes the message for a node that reads this level. [`PeerMessage::level`] tells if it can read the message at
+    /// all.
     pub fn encode(&self, level: Level) -> Result<Vec<u8>, CodecError> {
         match self {
             // Version 0.1 refuses fields that it does not know.
@@ -207,7 +210,8 @@ pub enum AppendError {
     Storage(String),
 }
 
-/// Messages of anti-entropy. At most four of them make two replicated states equal, as far as frames have room; the rest follows a second later.
+/// Messages of anti-entropy. At most four of them make two replicated states equal, as far as frames have room; the
+/// rest follows a second later.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum SyncMessage {
     /// The digest of each of the sender's buckets, [`BUCKETS`] in all.

@@ -1,4 +1,5 @@
-//! Order of names in lists: `n2` comes before `n10`. Docker's client has the same, from `github.com/fvbommel/sortorder`.
+//! Order of names in lists: `n2` comes before `n10`. Docker's client has the same, from
+//! `github.com/fvbommel/sortorder`.
 
 use std::cmp::Ordering;
 

@@ -1,6 +1,7 @@
 //! Objects that services refer to: secrets, configs and networks.
 //!
-//! All three are the same kind of record. They differ in the content of [`Object::data`] and in the specs that are accepted.
+//! All three are the same kind of record. They differ in the content of [`Object::data`] and in the specs that are
+//! accepted.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,8 @@ use crate::time::WallTime;
 
 pub mod network;
 
-/// Exclusive upper bound on the size of a secret's or config's data in bytes. Source: SwarmKit, `validation.MaxSecretSize`.
+/// Exclusive upper bound on the size of a secret's or config's data in bytes. Source: SwarmKit,
+/// `validation.MaxSecretSize`.
 pub const DATA_BYTES_LIMIT: usize = 500 * 1024;
 
 /// Bytes that encryption adds to a secret: a nonce and a tag.
@@ -70,7 +72,8 @@ impl Kind {
 pub struct Object {
     /// The metadata of the object.
     pub head: ObjectHead,
-    /// A secret's data, encrypted with the managers' key; a config's data in plain; a network's encoded [`network::NetworkState`].
+    /// A secret's data, encrypted with the managers' key; a config's data in plain; a network's encoded
+    /// [`network::NetworkState`].
     #[serde(with = "serde_bytes")]
     pub data: Vec<u8>,
 }

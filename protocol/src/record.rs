@@ -1,7 +1,7 @@
 //! Replicated records: an envelope that every node can merge, around bytes that only their reader decodes.
 //!
-//! Merging compares envelopes alone, never a clock and never the content's meaning. So nodes of different versions agree on the result even
-//! if one of them cannot read the body.
+//! Merging compares envelopes alone, never a clock and never the content's meaning. So nodes of different versions
+//! agree on the result even if one of them cannot read the body.
 
 use std::fmt;
 
@@ -17,7 +17,8 @@ use crate::object::Kind;
 /// Upper bound on a record's body in bytes. Larger ones are refused when written and when received.
 pub const BODY_BYTES_MAX: usize = 512 * 1024;
 
-/// The schema of a tombstone that every listed node has on disk. No older record of the key can come back, so it need not be kept.
+/// The schema of a tombstone that every listed node has on disk. No older record of the key can come back, so it need
+/// not be kept.
 pub const SCHEMA_COLLECTED: u16 = 0;
 
 /// The name of a slot within its service.
@@ -38,7 +39,8 @@ impl fmt::Display for SlotName {
     }
 }
 
-/// The subject of a record. Variants are appended and never reordered, because their position is part of the wire format.
+/// The subject of a record. Variants are appended and never reordered, because their position is part of the wire
+/// format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Key {
     /// The cluster's own settings ([`crate::value::ClusterObject`]).
@@ -69,10 +71,11 @@ pub enum Key {
     Shares(ObjectId),
     /// The addresses that a node needs in each network ([`crate::address::Demand`]).
     Demand(NodeId),
-    /// A record of any kind that was added later: `tag` tells which. Versions that do not know the kind can still merge the record and pass
-    /// it on. No version below level 3 can read such a key.
+    /// A record of any kind that was added later: `tag` tells which. Versions that do not know the kind can still merge
+    /// the record and pass it on. No version below level 3 can read such a key.
     Other {
-        /// The kind. From [`STATUS_TAGS`] on it is a status of the node `about`, below that a part of the catalog.
+        /// The kind. From [`STATUS_TAGS`] on it is a status of the node `about`, below that a part of the catalog,
+        /// except task templates ([`Key::template`]).
         tag: u8,
         /// Identifies the subject; 0 if there is only one.
         about: u128,
@@ -84,16 +87,30 @@ pub enum Key {
 /// The first tag of [`Key::Other`] whose records are statuses.
 pub const STATUS_TAGS: u8 = 128;
 
+const TEMPLATE_TAG: u8 = 2;
+
 impl Key {
     /// The level of the cluster ([`crate::Level`]); absent while that is [`crate::Level::FIRST`].
     pub const LEVEL: Key = Key::Other { tag: 1, about: 0, part: 0 };
+
+    /// Returns the key of a template that tasks of a service share. `hash` is that of its JSON: see
+    /// [`crate::value::TemplateRef`].
+    pub const fn template(service: ServiceId, hash: u128) -> Key {
+        Key::Other { tag: TEMPLATE_TAG, about: service.0, part: hash }
+    }
+
+    /// Returns the service whose tasks have this template; `None` for keys of other kinds.
+    pub fn template_of(&self) -> Option<ServiceId> {
+        if let Self::Other { tag: TEMPLATE_TAG, about, .. } = *self { Some(ServiceId(about)) } else { None }
+    }
 
     /// Returns the lowest level at which a version can read this key.
     pub fn level(&self) -> Level {
         if matches!(self, Self::Other { .. }) { Level(3) } else { Level::FIRST }
     }
 
-    /// Returns the only node that may author this record, if it is a status; `None` for desired state, which managers write.
+    /// Returns the only node that may author this record, if it is a status; `None` for desired state, which managers
+    /// write.
     pub fn status_of(&self) -> Option<NodeId> {
         match *self {
             Self::NodeStatus(node) | Self::TaskStatus(node, _) | Self::Demand(node) => Some(node),
@@ -139,8 +156,8 @@ impl Key {
         u16::from_le_bytes([hash[0], hash[1]]) % BUCKETS as u16
     }
 
-    /// Returns true if every node with the record keeps it on disk. Node statuses are kept, so that missing nodes are known after an
-    /// outage. Task statuses are not: their node sends them again over each new connection.
+    /// Returns true if every node with the record keeps it on disk. Node statuses are kept, so that missing nodes are
+    /// known after an outage. Task statuses are not: their node sends them again over each new connection.
     pub fn is_durable(&self) -> bool {
         !matches!(self, Self::TaskStatus(..))
     }
@@ -148,8 +165,8 @@ impl Key {
 
 /// The fencing token of a write: of two writes to one key, the greater stamp wins.
 ///
-/// Desired state: the lineage and epoch of the lease under which it was written, and a sequence number of the holder. Status: lineage 0,
-/// the node's incarnation, and a sequence number of the node. Voters: lineage and version.
+/// Desired state: the lineage and epoch of the lease under which it was written, and a sequence number of the holder.
+/// Status: lineage 0, the node's incarnation, and a sequence number of the node. Voters: lineage and version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Stamp {
     /// Identifier of the last recovery (see [`crate::lineage::Lineage`]); 0 before the first.
@@ -190,7 +207,8 @@ impl Record {
 
     /// Returns the hash of the whole record for digests: 128 bits of SHA-256 over a canonical form.
     ///
-    /// The form is defined here and does not depend on an encoder, so that all nodes compute the same hash for equal records.
+    /// The form is defined here and does not depend on an encoder, so that all nodes compute the same hash for equal
+    /// records.
     pub fn hash(&self) -> u128 {
         let mut hash = Sha256::new();
         let mut part = |bytes: &[u8]| {

@@ -10,7 +10,8 @@ use crate::image::HUB;
 /// Upper bound on the length of the header `X-Registry-Auth`; a longer one is refused.
 pub const HEADER_CHARS_MAX: usize = 16 * 1024;
 
-/// Credentials for one registry; an empty text means that a field is absent. Source: Docker Engine API v1.50, `AuthConfig`.
+/// Credentials for one registry; an empty text means that a field is absent. Source: Docker Engine API v1.50,
+/// `AuthConfig`.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ZeroizeOnDrop)]
 pub struct RegistryAuth {
     /// Name of the user.
@@ -37,8 +38,14 @@ impl RegistryAuth {
         [username, password, identitytoken, registrytoken].iter().all(|text| text.is_empty())
     }
 
-    /// Returns true if the credentials may be sent to this registry, named as in image references. This keeps them from another registry if
-    /// a service's image is changed to one from there. Credentials that name no registry may be sent to any.
+    /// Returns the registry that the credentials name, as image references do; [`HUB`] if they name none.
+    pub fn registry(&self) -> &str {
+        if self.serveraddress.is_empty() { HUB } else { named(&self.serveraddress) }
+    }
+
+    /// Returns true if the credentials may be sent to this registry, named as in image references. This keeps them from
+    /// another registry if a service's image is changed to one from there. Credentials that name no registry may be
+    /// sent to any.
     pub fn is_for(&self, registry: &str) -> bool {
         self.serveraddress.is_empty() || named(&self.serveraddress).eq_ignore_ascii_case(named(registry))
     }
@@ -70,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_docker_sends_is_read_and_never_shown() {
+    fn logins_of_dockers_client_are_read_and_never_shown() {
         let auth: RegistryAuth = serde_json::from_str(
             r#"{"username":"u","password":"hidden","auth":"","email":"a@b","serveraddress":"r:5000"}"#,
         )

@@ -31,13 +31,15 @@ pub const POOL_PREFIX_MAX: u8 = 29;
 /// The settings of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSettings {
-    /// Number of past tasks that a slot keeps, at most [`TASK_HISTORY_MAX`]. The last past task is kept even if this is 0.
+    /// Number of past tasks that a slot keeps, at most [`TASK_HISTORY_MAX`]. The last past task is kept even if this
+    /// is 0.
     pub task_history: u64,
     /// Validity of newly issued certificates in nanoseconds: [`CERTIFICATE_MIN`] to [`CERTIFICATE_MAX`].
     pub certificate_ns: u64,
     /// True if the managers' keys are encrypted on disk with an unlock key that operators keep.
     pub auto_lock: bool,
-    /// Address ranges from which networks get their blocks, in this order; empty means 10.0.0.0/8. Set once, when the cluster is created.
+    /// Address ranges from which networks get their blocks, in this order; empty means 10.0.0.0/8. Set once, when the
+    /// cluster is created.
     pub pools: Vec<Subnet>,
     /// Prefix length of the block that a network gets from a pool.
     pub pool_prefix: u8,
@@ -118,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn settings_out_of_range_are_refused() {
         let with = |change: fn(&mut ClusterSettings)| {
             let mut settings = ClusterSettings::default();
             change(&mut settings);

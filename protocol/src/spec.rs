@@ -1,8 +1,10 @@
-//! Specs of services and nodes as Docker's API has them: one type for each object, read and written by the daemon and its clients.
+//! Specs of services and nodes as Docker's API has them: one type for each object, read and written by the daemon and
+//! its clients.
 //!
-//! Every field of the API is here. A field without effect in shoal is either kept and shown again, if no user relies on an effect, or
-//! refused by name ([`mod@validate`]). Records store the JSON that these types write; older versions stored what users sent, which these
-//! types read too. Source: Docker Engine API v1.50, `ServiceSpec`, `TaskSpec`, `NodeSpec`.
+//! Every field of the API is here. A field without effect in shoal is either kept and shown again, if no user relies on
+//! an effect, or refused by name ([`mod@validate`]). Records store the JSON that these types write; older versions
+//! stored what users sent, which these types read too. Source: Docker Engine API v1.50, `ServiceSpec`, `TaskSpec`,
+//! `NodeSpec`.
 
 use std::collections::BTreeMap;
 
@@ -81,7 +83,8 @@ pub struct ServiceSpec {
 }
 
 impl ServiceSpec {
-    /// Returns the networks that tasks are attached to: those of the task template, or those of the service if the template has none.
+    /// Returns the networks that tasks are attached to: those of the task template, or those of the service if the
+    /// template has none.
     pub fn networks(&self) -> &[NetworkAttachment] {
         if self.task_template.networks.is_empty() { &self.networks } else { &self.task_template.networks }
     }
@@ -316,8 +319,8 @@ pub struct EndpointSpec {
     pub ports: Vec<PortConfig>,
 }
 
-/// A published port. Also part of stored records, where all fields are written because the codec is positional. Source: Docker Engine
-/// API v1.50, `EndpointPortConfig`.
+/// A published port. Also part of stored records, where all fields are written because the codec is positional. Source:
+/// Docker Engine API v1.50, `EndpointPortConfig`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct PortConfig {
@@ -334,7 +337,8 @@ pub struct PortConfig {
 }
 
 impl Serialize for PortConfig {
-    /// Leaves out an empty name and an unassigned port in formats with field names, as Docker does. The positional codec writes every field.
+    /// Leaves out an empty name and an unassigned port in formats with field names, as Docker does. The positional
+    /// codec writes every field.
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         use serde::ser::SerializeStruct;
         let Self { name, protocol, target_port, published_port, publish_mode } = self;
@@ -388,7 +392,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_docker_cli_sends_is_read() {
+    fn specs_of_dockers_client_are_read() {
         let spec: ServiceSpec = crate::json::read(
             r#"{"Name":"web","Labels":{},"TaskTemplate":{"ContainerSpec":{"Image":"lab/web:1","Init":false,
             "DNSConfig":{},"Isolation":"default"},"Resources":{"Limits":{},"Reservations":null},"Placement":{},"ForceUpdate":0,

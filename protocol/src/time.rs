@@ -40,9 +40,15 @@ impl Sub<Duration> for Time {
 pub struct WallTime(pub u64);
 
 impl WallTime {
-    /// Parses a time in RFC 3339 format. Returns `None` also before 1970, as for the zero time of Docker, and after 2554.
+    /// Parses a time in RFC 3339 format. Returns `None` also before 1970, as for the zero time of Docker, and
+    /// after 2554.
     pub fn parse(text: &str) -> Option<Self> {
         u64::try_from(parse_rfc3339(text)?).ok().map(Self)
+    }
+
+    /// Returns the time since `earlier`, or zero if it lies in the future.
+    pub fn since(self, earlier: WallTime) -> Duration {
+        Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 }
 
@@ -59,7 +65,8 @@ pub fn parse_rfc3339(text: &str) -> Option<i128> {
     OffsetDateTime::parse(text, &Rfc3339).ok().map(OffsetDateTime::unix_timestamp_nanos)
 }
 
-/// Formats seconds since 1970 as Docker's client does in the UTC zone. Returns an empty text for years of more than four digits.
+/// Formats seconds since 1970 as Docker's client does in the UTC zone. Returns an empty text for years of more than
+/// four digits.
 pub fn utc(secs: i64) -> String {
     OffsetDateTime::from_unix_timestamp(secs).map(|time| date_and_clock(time, ' ') + " +0000 UTC").unwrap_or_default()
 }
@@ -139,7 +146,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn what_is_written_is_read_back(nanos: u64) {
+        fn a_printed_time_is_parsed_back(nanos: u64) {
             proptest::prop_assert_eq!(WallTime::parse(&WallTime(nanos).to_string()), Some(WallTime(nanos)));
         }
 

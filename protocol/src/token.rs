@@ -1,7 +1,7 @@
 //! Join tokens in Swarm's format: `SWMTKN-1-<digest of the root certificate>-<secret>`.
 //!
-//! With the digest, a joining node verifies the cluster before it sends the secret. The secret proves to the cluster which role the node
-//! may have. Source: SwarmKit, `ca.GenerateJoinToken`.
+//! With the digest, a joining node verifies the cluster before it sends the secret. The secret proves to the cluster
+//! which role the node may have. Source: SwarmKit, `ca.GenerateJoinToken`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -31,11 +31,11 @@ pub enum Role {
 pub struct RoleGrant {
     /// Role of the node.
     pub role: Role,
-    /// Index of the node's record that granted the role. A peer whose record has a lower index has not received the grant yet; a record
-    /// with a greater index may have revoked it.
+    /// Index of the node's record that granted the role. A peer whose record has a lower index has not received the
+    /// grant yet; a record with a greater index may have revoked it.
     pub index: u64,
-    /// Key generation of the root that signed the certificate; 0 if that root is not known. A role signed by a former root only
-    /// counts if a record confirms it.
+    /// Key generation of the root that signed the certificate; 0 if that root is not known. A role signed by a former
+    /// root only counts if a record confirms it.
     pub key_generation: u64,
 }
 

@@ -87,7 +87,8 @@ impl FromStr for NanoCpus {
     }
 }
 
-/// Multiplies a decimal number by a unit exactly, and drops any fraction of the result. `None` if it is malformed or too large.
+/// Multiplies a decimal number by a unit exactly, and drops any fraction of the result. `None` if it is malformed or
+/// too large.
 fn scale(value: &str, unit: u64) -> Option<u64> {
     let (whole, fraction) = value.split_once('.').unwrap_or((value, ""));
     if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {

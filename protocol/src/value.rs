@@ -22,8 +22,10 @@ use crate::token::RoleGrant;
 use crate::write::Written;
 
 mod cluster;
+mod template_ref;
 
 pub use cluster::{ClusterObject, FORMER_ROOTS_MAX};
+pub use template_ref::TemplateRef;
 
 /// The schema version that this version writes for every kind of body.
 pub const SCHEMA: u16 = 1;
@@ -64,6 +66,8 @@ pub enum Value {
     Demand(Demand),
     /// The cluster's level, for [`Key::LEVEL`].
     Level(Level),
+    /// JSON of a [`crate::spec::TaskTemplate`], for [`Key::template`].
+    Template(String),
 }
 
 /// The reasons why a record's body cannot be used. The record itself is kept as it is.
@@ -92,8 +96,8 @@ impl Value {
         Self::read(&record.key, record.schema, body).map(Some)
     }
 
-    /// Decodes a body that belongs to `key`. Fields that a newer version added are ignored in statuses, because only the node itself writes
-    /// them. Other records are not read then: a node that changed one would lose these fields.
+    /// Decodes a body that belongs to `key`. Fields that a newer version added are ignored in statuses, because only
+    /// the node itself writes them. Other records are not read then: a node that changed one would lose these fields.
     pub fn read(key: &Key, schema: u16, body: &[u8]) -> Result<Self, ValueError> {
         if schema != SCHEMA {
             return Err(ValueError::Schema(schema));
@@ -114,6 +118,7 @@ impl Value {
             Key::Shares(_) => Self::Shares(codec::decode(body)?),
             Key::Demand(_) => Self::Demand(codec::decode_known(body)?),
             Key::Other { .. } if *key == Key::LEVEL => Self::Level(codec::decode(body)?),
+            Key::Other { .. } if key.template_of().is_some() => Self::Template(codec::decode(body)?),
             Key::Other { tag, .. } => return Err(ValueError::Kind(*tag)),
         };
         value.check(key)?;
@@ -134,6 +139,9 @@ impl Value {
                 rule(slot.tasks.len() <= SLOT_TASKS_MAX, "slot has too many tasks")?;
                 let tasks: BTreeSet<_> = slot.tasks.iter().map(|task| task.id).collect();
                 rule(tasks.len() == slot.tasks.len(), "slot names a task twice")
+            }
+            (Self::Template(json), Key::Other { part, .. }) => {
+                rule(TemplateRef::hash_of(json) == *part, "template has another hash than its key")
             }
             _ => Ok(()),
         }
@@ -157,11 +165,11 @@ impl Value {
                 | (Self::Shares(_), Key::Shares(_))
                 | (Self::Demand(_), Key::Demand(_))
                 | (Self::Level(_), &Key::LEVEL)
-        )
+        ) || matches!(self, Self::Template(_)) && key.template_of().is_some()
     }
 
-    /// Encodes the value as the body of a record. Fields that were added after version 0.1 are left out while they are zero, because that
-    /// version refuses them.
+    /// Encodes the value as the body of a record. Fields that were added after version 0.1 are left out while they are
+    /// zero, because that version refuses them.
     pub fn seal(&self) -> Result<Vec<u8>, CodecError> {
         match self {
             Self::Cluster(value) => codec::encode_without(usize::from(value.shown.is_empty()), value),
@@ -171,7 +179,7 @@ impl Value {
             Self::Service(value) => codec::encode_without(usize::from(value.update.is_none()), value),
             Self::Progress(value) => codec::encode(value),
             Self::Slot(value) => codec::encode(value),
-            Self::NodeStatus(value) => codec::encode_without(usize::from(value.ranges.is_empty()), value),
+            Self::NodeStatus(value) => codec::encode_without(value.unset(), value),
             Self::TaskReport(value) => codec::encode(value),
             Self::Object(value) => codec::encode(value),
             Self::Requests(value) => codec::encode(value),
@@ -179,6 +187,7 @@ impl Value {
             Self::Shares(value) => codec::encode(value),
             Self::Demand(value) => codec::encode(value),
             Self::Level(value) => codec::encode(value),
+            Self::Template(value) => codec::encode(value),
         }
     }
 }
@@ -216,18 +225,21 @@ pub struct ServiceObject {
     pub updated: WallTime,
     /// JSON of [`crate::spec::ServiceSpec`], as the user sent it.
     pub spec: String,
-    /// The spec that a rollback restores: the one before the last write; while an update is unfinished, one with the tasks from before it.
-    /// `None` if the service was never changed, or was rolled back from a version that did not run well.
+    /// The spec that a rollback restores: the one before the last write; while an update is unfinished, one with the
+    /// tasks from before it. `None` if the service was never changed, or was rolled back from a version that did not
+    /// run well.
     pub previous_spec: Option<String>,
     /// True if the last update is a rollback, for which the rollback policy applies.
     pub rolled_back: bool,
     /// Published ports, including the numbers that the cluster chose.
     pub ports: Vec<PortConfig>,
-    /// Encrypted login at the image's registry, a [`crate::registry_auth::RegistryAuth`] as JSON; `None` if none is needed.
+    /// Encrypted login at the image's registry, a [`crate::registry_auth::RegistryAuth`] as JSON; `None` if none is
+    /// needed.
     pub credentials: Option<Sealed>,
     /// Encrypted login for the previous spec.
     pub previous_credentials: Option<Sealed>,
-    /// Index of the write that began the update in progress, if later writes left the tasks' spec alone; `None` if the last write did.
+    /// Index of the write that began the update in progress, if later writes left the tasks' spec alone; `None` if the
+    /// last write did.
     pub update: Option<u64>,
 }
 
@@ -315,7 +327,8 @@ pub enum UpdateState {
     Paused,
     /// All tasks run the new spec.
     Completed,
-    /// The update failed or a user asked for a rollback. Tasks are being replaced, or will be once the previous spec is in force.
+    /// The update failed or a user asked for a rollback. Tasks are being replaced, or will be once the previous spec is
+    /// in force.
     RollbackStarted,
     /// The rollback stopped after a failure and waits for an operator.
     RollbackPaused,
@@ -326,9 +339,9 @@ pub enum UpdateState {
 /// A slot with its current and past tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slot {
-    /// Tasks, the newest first. Those with a desired state up to running are current: one, two during a start-first update, or three
-    /// if the newer one is lost. The others are history: at most [`crate::settings::ClusterSettings::task_history`] that have ended,
-    /// and some that are still ending.
+    /// Tasks, the newest first. Those with a desired state up to running are current: one, two during a start-first
+    /// update, or three if the newer one is lost. The others are history: at most
+    /// [`crate::settings::ClusterSettings::task_history`] that have ended, and some that are still ending.
     pub tasks: Vec<SlotTask>,
 }
 
@@ -352,13 +365,14 @@ pub struct SlotTask {
     pub created: WallTime,
     /// Index of the service whose spec the task runs.
     pub index: u64,
-    /// JSON of [`crate::spec::TaskTemplate`].
-    pub template: String,
+    /// Template that the task runs. The store returns its JSON, wherever that is.
+    pub template: TemplateRef,
     /// Published ports of the service at that index.
     pub ports: Vec<PortConfig>,
     /// The reason why the task has no node, or why the managers ended it before its node did; empty otherwise.
     pub note: String,
-    /// The last state that the node had reported when the managers ended the task because the node failed; `None` otherwise.
+    /// The last state that the node had reported when the managers ended the task because the node failed; `None`
+    /// otherwise.
     pub last_seen: Option<TaskState>,
     /// Generic resources of the node that the task got.
     pub generic: GenericResources,
@@ -397,18 +411,30 @@ pub struct NodeStatus {
     pub granted: RoleGrant,
     /// Generic resources that the node offers.
     pub generic: GenericResources,
-    /// Named volumes of the node, at most [`VOLUMES_MAX`], because tasks are placed where their volumes are. The value is the node that a
-    /// volume is being moved to, this node itself while the volume is copied for a backup, and `None` if nothing waits for its tasks to end.
+    /// Named volumes of the node, at most [`VOLUMES_MAX`], because tasks are placed where their volumes are. The value
+    /// is the node that a volume is being moved to, this node itself while the volume is copied for a backup, and
+    /// `None` if nothing waits for its tasks to end.
     pub volumes: BTreeMap<String, Option<NodeId>>,
-    /// The ranges of addresses that the machine's interfaces and routes use, at most [`RANGES_MAX`]: a network with the same addresses would hide
-    /// other machines from containers.
+    /// The ranges of addresses that the machine's interfaces and routes use, at most [`RANGES_MAX`]: a network with the
+    /// same addresses would hide other machines from containers.
     pub ranges: Vec<Subnet>,
+    /// The moment at which a majority of the voters came together that has gone on without a gap since, by the clock of
+    /// the manager that noticed it first. So all of its managers name the same moment. 0 on workers, and on managers
+    /// without such a majority.
+    pub quorum_since: WallTime,
+    /// The later lineages of which that majority had no part, at most [`STRAYS_MAX`].
+    pub strays: BTreeSet<u64>,
 }
+
+/// Upper bound on the lineages that a node reports as stray. The oldest are left out, as the cluster goes on in a later
+/// one soon.
+pub const STRAYS_MAX: usize = 8;
 
 /// Upper bound on the ranges of addresses that a node reports. Further ones are left out.
 pub const RANGES_MAX: usize = 64;
 
-/// Upper bound on the volumes that a node reports, the first by name. A record has room for this many even with the longest names.
+/// Upper bound on the volumes that a node reports, the first by name. A record has room for this many even with the
+/// longest names.
 pub const VOLUMES_MAX: usize = 512;
 
 /// Start of [`NodeStatus::engine`] on nodes where shoal itself runs the containers.
@@ -418,6 +444,12 @@ impl NodeStatus {
     /// Returns true if the node runs its containers with Docker's engine, which supports more than the embedded driver.
     pub fn has_engine(&self) -> bool {
         !self.engine.starts_with(EMBEDDED)
+    }
+
+    /// Returns the number of fields at the end that say nothing. Each takes one byte.
+    fn unset(&self) -> usize {
+        let unset = [self.strays.is_empty(), self.quorum_since == WallTime(0), self.ranges.is_empty()];
+        unset.into_iter().take_while(|is_unset| *is_unset).count()
     }
 }
 
@@ -446,7 +478,8 @@ pub struct TaskReport {
     pub address: Option<IpAddr>,
     /// Addresses of the task in the cluster's networks.
     pub networks: BTreeMap<ObjectId, Ipv4Addr>,
-    /// True if the task writes to a directory of its node that outlives it. On another node it would start without its data.
+    /// True if the task writes to a directory of its node that outlives it. On another node it would start without its
+    /// data.
     pub keeps_data: bool,
 }
 
@@ -482,6 +515,8 @@ mod tests {
             ("a slot", slot_key, slot(&[1, 2]), true),
             ("a task twice", slot_key, slot(&[1, 1]), false),
             ("too many tasks", slot_key, slot(&many), false),
+            ("a template", Key::template(ServiceId(1), TemplateRef::hash_of("{}")), Value::Template("{}".into()), true),
+            ("a template with a wrong hash", Key::template(ServiceId(1), 7), Value::Template("{}".into()), false),
         ] {
             assert_eq!(read(key, &value).is_ok(), good, "{name}");
         }
@@ -536,8 +571,9 @@ mod round_trip {
             body.extend([3, b'n', b'e', b'w']);
             Value::read(&key, SCHEMA, &body)
         };
-        let ranges = vec!["10.0.0.0/24".parse().unwrap()]; // the last field is there only if it says something
-        let status = Value::NodeStatus(NodeStatus { hostname: "n1".to_owned(), ranges, ..NodeStatus::default() });
+        let strays = BTreeSet::from([7]); // the last field is there only if it says something
+        let status = NodeStatus { hostname: "n1".to_owned(), strays, ..NodeStatus::default() };
+        let status = Value::NodeStatus(status);
         assert_eq!(read(Key::NodeStatus(NodeId(1)), &status), Ok(status));
         let later = Err(ValueError::Codec(CodecError::Later { bytes: 4 }));
         let claim = Value::Claim(Claim { lease: LeaseId(3), holder: NodeId(1) });
@@ -580,13 +616,14 @@ mod round_trip {
         let generic = GenericResources::parse(["gpu=2", "ssd=a", "ssd=b"]).unwrap();
         let given = SlotTask { generic: generic.clone(), ..SlotTask::default() };
         let task = SlotTask { id: TaskId(1), ports: vec![port], ..SlotTask::default() };
-        let id = ServiceId(1);
+        let (id, ranges) = (ServiceId(1), vec!["10.0.0.0/24".parse().unwrap()]);
         for (key, value) in [
             (Key::Service(id), Value::Service(service)),
             (Key::Service(id), Value::Service(scaled)),
             (Key::Slot(id, SlotName::Replica(1)), Value::Slot(Slot { tasks: vec![task, given] })),
             (Key::NodeStatus(NodeId(1)), Value::NodeStatus(NodeStatus::default())),
             (Key::NodeStatus(NodeId(2)), Value::NodeStatus(NodeStatus { generic, ..NodeStatus::default() })),
+            (Key::NodeStatus(NodeId(3)), Value::NodeStatus(NodeStatus { ranges, ..NodeStatus::default() })),
         ] {
             let body = value.seal().unwrap();
             assert_eq!(Value::read(&key, SCHEMA, &body), Ok(value), "{key:?}");

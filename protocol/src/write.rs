@@ -69,7 +69,8 @@ pub enum Write {
         /// JSON of the spec that the user wrote.
         spec: String,
     },
-    /// Drains a node because its daemon is about to stop, or ends that drain. A drain that an operator asked for is kept.
+    /// Drains a node because its daemon is about to stop, or ends that drain. A drain that an operator asked for is
+    /// kept.
     StepAside {
         /// Identifier of the node.
         id: NodeId,
@@ -130,8 +131,8 @@ pub enum Write {
         /// Identifier of the object.
         id: ObjectId,
     },
-    /// Finishes an upgrade: from then on all nodes write what only versions of this level can read. Versions below level 3 do not know this
-    /// request.
+    /// Finishes an upgrade: from then on all nodes write what only versions of this level can read. Versions below
+    /// level 3 do not know this request.
     RaiseLevel {
         /// The new level of the cluster.
         to: Level,
@@ -150,7 +151,8 @@ pub enum CredentialsChange {
 }
 
 impl Write {
-    /// Refuses a write that is invalid regardless of the cluster's state. Every spec is checked here before it is written.
+    /// Refuses a write that is invalid regardless of the cluster's state. Every spec is checked here before it is
+    /// written.
     pub fn check(&self) -> Result<(), WriteError> {
         let checked = match self {
             Self::CreateService { spec, .. } | Self::UpdateService { spec, rollback: false, .. } => {
@@ -256,4 +258,8 @@ pub enum WriteError {
     /// This node is not a member of a cluster.
     #[error("this node is in no cluster")]
     NoCluster,
+    /// The daemon is shutting down. This never goes to another node.
+    #[error("the daemon is shutting down")]
+    #[serde(skip)]
+    ShuttingDown,
 }

@@ -13,6 +13,7 @@ import shutil
 import subprocess
 import sys
 import tarfile
+import types
 
 # A first process without a handler ignores SIGTERM, so this one has one. `wait` is interrupted by a signal, `sleep` is not.
 STAY = """#!/bin/sh
@@ -49,8 +50,8 @@ def file(archive, path, data, mode=0o644, **fields):
     archive.addfile(entry, io.BytesIO(data))
 
 
-def layer():
-    """Returns a file system with busybox and what stands for other programs."""
+def layer(programs):
+    """Returns a file system with busybox, what stands for other programs, and further programs by their paths."""
     busybox = shutil.which("busybox") or sys.exit("needs busybox (Debian: busybox-static)")
     applets = subprocess.run([busybox, "--list"], capture_output=True, text=True, check=True).stdout.split()
     out = io.BytesIO()
@@ -65,6 +66,8 @@ def layer():
         file(archive, "usr/local/bin/entry", ENTRY.encode(), 0o755)
         file(archive, "usr/local/bin/stay", STAY.encode(), 0o755)
         file(archive, "usr/local/bin/python", PYTHON.encode(), 0o755)
+        for path, data in programs.items():
+            file(archive, path, data, 0o755)
         # What stack files name as an entry point.
         for path in ("bin/bash", "cron.sh"):
             file(archive, path, ("#!/bin/sh\nexec /bin/sh \"$@\"\n" if path == "bin/bash" else STAY).encode(), 0o755)
@@ -87,7 +90,8 @@ def full_name(name):
     return name if ":" in name.rsplit("/", 1)[1] else f"{name}:latest"
 
 
-def pack(output, names):
+def pack(output, names, programs=types.MappingProxyType({}), variables=()):
+    """Writes an archive with an image. `variables` are further ones of its environment, each as NAME=VALUE."""
     blobs = {}
 
     def blob(data, media_type):
@@ -98,12 +102,16 @@ def pack(output, names):
     def encoded(value):
         return json.dumps(value, sort_keys=True).encode()
 
-    files = blob(layer(), "application/vnd.oci.image.layer.v1.tar")
+    files = blob(layer(programs), "application/vnd.oci.image.layer.v1.tar")
     config = {
         "architecture": "amd64",
         "os": "linux",
         "created": "1970-01-01T00:00:00Z",
-        "config": {"Entrypoint": ["/usr/local/bin/entry"], "Env": ["PATH=/usr/local/bin:/usr/bin:/bin"], "WorkingDir": "/"},
+        "config": {
+            "Entrypoint": ["/usr/local/bin/entry"],
+            "Env": ["PATH=/usr/local/bin:/usr/bin:/bin", *variables],
+            "WorkingDir": "/",
+        },
         "rootfs": {"type": "layers", "diff_ids": [files["digest"]]},
         "history": [{"created": "1970-01-01T00:00:00Z", "created_by": "images.py"}],
     }

@@ -1,5 +1,5 @@
-//! A cluster of three simulated nodes loses one: its tasks run elsewhere. The decisions are those of the daemon; network,
-//! disks, clocks and containers are simulated, so it takes no root and hardly any time.
+//! A cluster of three simulated nodes loses one: its tasks run elsewhere. The decisions are those of the daemon;
+//! network, disks, clocks and containers are simulated, so it takes no root and hardly any time.
 //!
 //! Run with `cargo run --profile fast -p shoal-tests --example three_nodes`.
 

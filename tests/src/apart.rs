@@ -1,5 +1,5 @@
-//! Keeps the test clusters of one machine apart, so that several tests can run at once: each gets a network of its own, with names of namespaces of its
-//! own.
+//! Keeps the test clusters of one machine apart, so that several tests can run at once: each gets a network of its own,
+//! with names of namespaces of its own.
 
 use std::cell::Cell;
 use std::fs::{self, File};
@@ -22,7 +22,8 @@ thread_local! {
     static IS_APART: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Moves this thread into a network without a way out. Threads and processes that it starts from now on are in there, too.
+/// Moves this thread into a network without a way out. Threads and processes that it starts from now on are in there,
+/// too.
 pub fn stand_apart() -> Result<()> {
     if IS_APART.replace(true) {
         return Ok(());

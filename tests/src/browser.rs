@@ -31,7 +31,8 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts a browser with its profile and temporary files in `directory`; in `namespace`, or in the caller's for `None`.
+    /// Starts a browser with its profile and temporary files in `directory`; in `namespace`, or in the caller's for
+    /// `None`.
     pub fn start(namespace: Option<&Path>, directory: &Path) -> Result<Self> {
         let mut command = match namespace {
             Some(path) => {

@@ -1,7 +1,7 @@
 //! Captures all traffic that crosses a test cluster's switch, and searches it for texts.
 //!
-//! Each frame is searched alone and not kept, so a text that is split over two frames is not found. A test should send the
-//! text more than once.
+//! Each frame is searched alone and not kept, so a text that is split over two frames is not found. A test should send
+//! the text more than once.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};

@@ -1,8 +1,8 @@
-//! Observes PostgreSQL for tests and benchmarks: the rows that it acknowledged, the longest time without one, and whether two servers used the same
-//! directory at the same time.
+//! Observes PostgreSQL for tests and benchmarks: the rows that it acknowledged, the longest time without one, and
+//! whether two servers used the same directory at the same time.
 //!
-//! The server and its client run the scripts in `tests/stacks/database`. The client inserts numbered rows one by one and writes the numbers of the
-//! acknowledged ones to a file.
+//! The server and its client run the scripts in `tests/stacks/database`. The client inserts numbered rows one by one
+//! and writes the numbers of the acknowledged ones to a file.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -62,7 +62,8 @@ pub fn acknowledged(out: &Path) -> Result<BTreeSet<u32>> {
     numbers(whole)
 }
 
-/// Fails if the database lacks a row that it has acknowledged. `stored` is what [`PRINT_ROWS`] printed after `acknowledged` was read.
+/// Fails if the database lacks a row that it has acknowledged. `stored` is what [`PRINT_ROWS`] printed after
+/// `acknowledged` was read.
 pub fn check_rows(acknowledged: &BTreeSet<u32>, stored: &str) -> Result<()> {
     let stored = numbers(stored)?;
     let lost: Vec<&u32> = acknowledged.difference(&stored).collect();
@@ -118,8 +119,8 @@ fn run_twice(is_over: &AtomicBool) -> bool {
     false
 }
 
-/// Returns the directory of each PostgreSQL server on this machine, as device and inode number. That is the server's working directory. Its child
-/// processes are skipped.
+/// Returns the directory of each PostgreSQL server on this machine, as device and inode number. That is the server's
+/// working directory. Its child processes are skipped.
 fn servers() -> Vec<(u64, u64)> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let server = |process: PathBuf| {

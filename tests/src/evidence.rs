@@ -44,8 +44,8 @@ pub fn whoami(lab: &Lab, index: usize, port: u16) -> Result<Seen> {
     Seen::read(&lab.get(index, port, "/", REQUEST_WAIT)?)
 }
 
-/// Sends requests through node `index` until `replicas` different tasks have answered, or the limit of requests is reached.
-/// Returns the tasks that answered. A failed request is an error.
+/// Sends requests through node `index` until `replicas` different tasks have answered, or the limit of requests is
+/// reached. Returns the tasks that answered. A failed request is an error.
 pub fn ask_all(lab: &Lab, index: usize, port: u16, replicas: usize) -> Result<BTreeSet<Seen>> {
     let address = std::net::SocketAddr::new(lab.node(index).address(), port);
     http::in_namespace(lab.client_namespace().as_deref(), || {
@@ -61,14 +61,15 @@ pub fn ask_all(lab: &Lab, index: usize, port: u16, replicas: usize) -> Result<BT
     })
 }
 
-/// Returns the tasks whose containers run, by node. Includes nodes whose daemon is dead, since containers may survive it.
+/// Returns the tasks whose containers run, by node. Includes nodes whose daemon is dead, since containers may survive
+/// it.
 pub fn containers(lab: &Lab) -> BTreeMap<usize, BTreeSet<String>> {
     lab.nodes().map(|node| (node.index, node.tasks().into_keys().collect())).collect()
 }
 
-/// Checks a service that should have `replicas` running replicas and publish `port`. Returns a description of each fault,
-/// or nothing if as many containers run as wanted, each slot has one, and the port of every running node reaches exactly
-/// those.
+/// Checks a service that should have `replicas` running replicas and publish `port`. Returns a description of each
+/// fault, or nothing if as many containers run as wanted, each slot has one, and the port of every running node reaches
+/// exactly those.
 ///
 /// Assumes that no other service runs in the test cluster. Nodes in `excused` are not checked.
 pub fn faults_of(lab: &Lab, port: u16, replicas: usize, excused: &BTreeSet<usize>) -> Vec<String> {

@@ -38,8 +38,8 @@ pub fn get(address: SocketAddr, path: &str, limit: Duration) -> Result<Answer> {
     send(address, &request, |_| false, limit)
 }
 
-/// Sends a request with a JSON body on a new connection and returns the response, which must have a `Content-Length`. Does
-/// not wait for the server to close the connection. `limit` is for the whole exchange.
+/// Sends a request with a JSON body on a new connection and returns the response, which must have a `Content-Length`.
+/// Does not wait for the server to close the connection. `limit` is for the whole exchange.
 pub fn request(address: SocketAddr, method: &str, path: &str, body: &str, limit: Duration) -> Result<Answer> {
     let length = body.len();
     let head = format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n");

@@ -1,11 +1,11 @@
 //! A test cluster: real daemons on one machine, one per node, with ways to cause faults.
 //!
 //! There are two layouts. With `namespaces`, node *i* has the network namespace `shoal-i` and the address 10.78.0.*i*
-//! behind a switch, so that its cable can be cut; a network can have one such test cluster at a time. With `loopback`, node
-//! *i* has the address 127.0.0.*i* in the network namespace of the process that started it.
+//! behind a switch, so that its cable can be cut; a network can have one such test cluster at a time. With `loopback`,
+//! node *i* has the address 127.0.0.*i* in the network namespace of the process that started it.
 //!
-//! A test cluster's state is in its directory. So any process can open it, and [`Lab::down`] removes everything, even if
-//! the process that created it has crashed.
+//! A test cluster's state is in its directory. So any process can open it, and [`Lab::down`] removes everything, even
+//! if the process that created it has crashed.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -144,7 +144,8 @@ impl LabConfig {
     }
 }
 
-/// Returns the directory of the binaries under test: `SHOAL_BIN_DIR`, or else the build directory of the `fast` profile.
+/// Returns the directory of the binaries under test: `SHOAL_BIN_DIR`, or else the build directory of the `fast`
+/// profile.
 pub fn bin_dir() -> Result<PathBuf> {
     match std::env::var_os("SHOAL_BIN_DIR") {
         Some(dir) => fs::canonicalize(&dir).with_context(|| format!("SHOAL_BIN_DIR {}", dir.display())),
@@ -179,8 +180,8 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Sets up the network and the Docker Engines that the driver needs, but starts no daemon. First removes an old test
-    /// cluster in the same directory.
+    /// Sets up the network and the Docker Engines that the driver needs, but starts no daemon. First removes an old
+    /// test cluster in the same directory.
     pub fn create(mut config: LabConfig) -> Result<Self> {
         config.validate()?;
         if let Ok(old) = Self::open(&config.dir) {
@@ -313,8 +314,8 @@ impl Lab {
         }
     }
 
-    /// Kills all processes and removes everything, including the network and the directory. Continues after failures and
-    /// returns the first.
+    /// Kills all processes and removes everything, including the network and the directory. Continues after failures
+    /// and returns the first.
     pub fn down(&self) -> Result<()> {
         let mut results = Vec::new();
         if self.config.layout == Layout::Loopback {

@@ -1,7 +1,8 @@
-//! The shared parts of the tests of whole clusters: test clusters of real daemons, clients for them, and checks from outside.
+//! The shared parts of the tests of whole clusters: test clusters of real daemons, clients for them, and checks from
+//! outside.
 //!
-//! Except for the simulator, nothing here knows shoal's internals. It starts `shoald`, calls `shoal`, looks at processes
-//! and sends HTTP requests, as a user could.
+//! Except for the simulator, nothing here knows shoal's internals. It starts `shoald`, calls `shoal`, looks at
+//! processes and sends HTTP requests, as a user could.
 
 pub mod apart;
 pub mod browser;

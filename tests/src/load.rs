@@ -135,8 +135,8 @@ impl Tally {
         tally
     }
 
-    /// Returns a description of each failure that the fault does not excuse: those of requests that were not open at the
-    /// moment.
+    /// Returns a description of each failure that the fault does not excuse: those of requests that were not open at
+    /// the moment.
     pub fn faults(&self) -> Vec<String> {
         let before = self.failed_before.iter().map(|error| format!("a request before the fault failed: {error}"));
         let after = self.failed_after.iter().map(|error| format!("a request begun after the fault failed: {error}"));

@@ -1,7 +1,8 @@
 //! What released versions stored, sent and offered, and the check that this version still has it.
 //!
-//! `tests/released/` has a folder for each released commit; docs/contributing.md says how one is made. Its texts have one fact in each line,
-//! sorted. So a later version keeps a promise if it has all lines of the earlier ones, besides its own.
+//! `tests/released/` has a folder for each released commit; docs/contributing.md says how one is made. Its texts have
+//! one fact in each line, sorted. So a later version keeps a promise if it has all lines of the earlier ones, besides
+//! its own.
 
 use std::collections::BTreeSet;
 use std::fs;

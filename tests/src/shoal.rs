@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
+use crate::wait::patient;
+
 /// Timeout of one command. The longest ones wait until a service has converged.
 const COMMAND_WAIT: Duration = Duration::from_secs(120);
 
@@ -40,7 +42,7 @@ pub fn run(command: Command, limit: Duration) -> Result<Output> {
 
 /// Runs a command like [`run`], with `input` on its standard input.
 pub fn run_with(mut command: Command, input: String, limit: Duration) -> Result<Output> {
-    let start = Instant::now();
+    let (start, limit) = (Instant::now(), patient(limit));
     let mut child = command
         .stdin(if input.is_empty() { Stdio::null() } else { Stdio::piped() })
         .stdout(Stdio::piped())

@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io::{Read, Write};
-use std::os::fd::OwnedFd;
 use std::process::{Child, Command, ExitStatus};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
@@ -15,11 +14,14 @@ use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
 use crate::wait::wait_until;
 
+/// An escape sequence without effect, which marks the end of a program's output until that was read.
+const LAST: &str = "\u{1b}[?9999l";
+
 /// A program in a terminal. Dropping it kills the program.
 pub struct Terminal {
     ours: File,
     /// Kept open, so that the terminal outlives the program and can still be read.
-    _theirs: OwnedFd,
+    theirs: File,
     child: Child,
     written: Arc<Mutex<Vec<u8>>>,
     size: (u16, u16),
@@ -48,7 +50,7 @@ impl Terminal {
                 command.spawn().with_context(|| format!("run {command:?}"))?
             },
             ours: File::from(ours),
-            _theirs: theirs,
+            theirs: File::from(theirs),
             written: Arc::default(),
             size: (columns, rows),
         };
@@ -108,14 +110,20 @@ impl Terminal {
         .map(drop)
     }
 
-    /// Waits until the program has ended, and returns its exit status.
+    /// Waits until the program has ended and all its output was read. Returns its exit status.
     pub fn wait_end(&mut self, limit: Duration) -> Result<ExitStatus> {
         wait_until("the program ends", limit, || Ok(self.child.try_wait()?.is_some()))?;
+        self.theirs.write_all(LAST.as_bytes())?;
+        wait_until("its output is read", limit, || {
+            let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
+            let place = written.windows(LAST.len()).rposition(|bytes| bytes == LAST.as_bytes());
+            Ok(place.map(|place| written.truncate(place)).is_some())
+        })?;
         Ok(self.child.wait()?)
     }
 
-    /// Returns true if the terminal echoes keys and edits lines, as it does before a program takes it over and after it has
-    /// restored it.
+    /// Returns true if the terminal echoes keys and edits lines, as it does before a program takes it over and after it
+    /// has restored it.
     pub fn is_as_found(&self) -> Result<bool> {
         let modes = tcgetattr(&self.ours)?.local_modes;
         Ok(modes.contains(LocalModes::ICANON | LocalModes::ECHO | LocalModes::ISIG))
@@ -282,7 +290,7 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(20);
 
     #[test]
-    fn what_is_written_is_drawn() {
+    fn escape_sequences_are_drawn() {
         let written =
             "lost\u{1b}[2J\u{1b}[1;1Hone\r\n\u{1b}[38;5;1;49mtwo\u{1b}[0m\u{1b}[2;6Hx\u{1b}[9;9Houtside\u{1b}[?25l";
         let screen = Screen::draw(written, (6, 2));

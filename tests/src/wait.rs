@@ -7,6 +7,12 @@ use anyhow::{Result, bail};
 /// Pause between two checks of a condition.
 const PAUSE: Duration = Duration::from_millis(20);
 
+/// Returns a timeout for this machine: `SHOAL_PATIENCE` times as long, for emulated ones.
+pub fn patient(limit: Duration) -> Duration {
+    let factor = std::env::var("SHOAL_PATIENCE").ok().and_then(|text| text.parse().ok());
+    limit * factor.unwrap_or(1)
+}
+
 /// Waits until `condition` returns a value, and returns that with the time it took. Fails after `limit` with the last
 /// error.
 ///
@@ -16,7 +22,7 @@ pub fn wait_for<T>(
     limit: Duration,
     mut condition: impl FnMut() -> Result<Option<T>>,
 ) -> Result<(T, Duration)> {
-    let start = Instant::now();
+    let (start, limit) = (Instant::now(), patient(limit));
     loop {
         let reason = match condition() {
             Ok(Some(value)) => return Ok((value, start.elapsed())),

@@ -1,7 +1,8 @@
-//! Checks that docs/compatibility.md tells truthfully, for every command and flag of Docker's client, whether shoal has it.
+//! Checks that docs/compatibility.md tells truthfully which commands and flags of Docker's client shoal lacks. Those
+//! that it does not name have to work.
 //!
-//! `tests/compat/commands.txt` lists Docker's commands and flags. The snapshots of the client's help texts list those of
-//! shoal.
+//! `tests/compat/commands.txt` lists Docker's commands and flags. The snapshots of the client's help texts list those
+//! of shoal.
 
 #![expect(clippy::unwrap_used, reason = "what helps tests may fail as tests do")]
 
@@ -11,17 +12,6 @@ use std::path::PathBuf;
 
 use regex::Regex;
 
-/// The verdict in a row of a table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
-    /// `yes` or `differs`.
-    There,
-    /// `not yet`, or `refused` for good.
-    NotYet,
-    /// Any other mark.
-    Other,
-}
-
 /// A row of a table in the document.
 #[derive(Debug, Clone)]
 struct Row {
@@ -30,9 +20,8 @@ struct Row {
     commands: Vec<String>,
     /// Flags that the row is about. Empty if it is about the commands themselves.
     flags: BTreeSet<String>,
-    /// Text of the second column.
-    about: String,
-    verdict: Verdict,
+    /// `yes`, `partly` or `no`.
+    verdict: String,
 }
 
 fn root() -> PathBuf {
@@ -55,7 +44,6 @@ fn rows(document: &str) -> Vec<Row> {
             groups = title.split(", ").filter_map(|part| part.strip_prefix("docker ")).map(str::to_owned).collect();
         }
         let Some(line) = line.strip_prefix('|').filter(|_| !groups.is_empty()) else { continue };
-        let line = line.replace("\\|", "/");
         let columns: Vec<&str> = line.split('|').map(str::trim).collect();
         let [first, about, says, ..] = columns[..] else { continue };
         if first == "command" || first.starts_with("--") {
@@ -64,47 +52,21 @@ fn rows(document: &str) -> Vec<Row> {
         if !first.is_empty() {
             commands = quoted(first);
         }
-        let mut flags: BTreeSet<String> = flag.find_iter(about).map(|found| found.as_str().to_owned()).collect();
-        if about.contains("the same with `--rollback-…`") {
-            let update = flags.iter().filter_map(|flag| flag.strip_prefix("--update-"));
-            let same: Vec<String> = update.map(|rest| format!("--rollback-{rest}")).collect();
-            flags.extend(same);
-        }
-        let verdict = if says.starts_with("yes") || says.starts_with("differs") {
-            Verdict::There
-        } else if says.starts_with("not ") || says.starts_with("refused") {
-            Verdict::NotYet
-        } else {
-            Verdict::Other
-        };
-        let (groups, commands, about) = (groups.clone(), commands.clone(), about.to_owned());
-        rows.push(Row { groups, commands, flags, about, verdict });
+        let flags = flag.find_iter(about).map(|found| found.as_str().to_owned()).collect();
+        let verdict = says.split([':', ' ']).next().unwrap_or_default().to_owned();
+        rows.push(Row { groups: groups.clone(), commands: commands.clone(), flags, verdict });
     }
     rows
 }
 
-/// Returns the document's verdict on a flag of a command, or on the command itself. `None` if the document does not mention
-/// it.
-fn verdict(rows: &[Row], group: &str, command: &str, flag: Option<&str>) -> Option<Verdict> {
+/// Returns true if the document says that shoal lacks a command, or one of its flags.
+fn is_lacking(rows: &[Row], group: &str, command: &str, flag: Option<&str>) -> bool {
     let has = |list: &[String], wanted: &str| list.iter().any(|item| item == wanted);
-    let own: Vec<&Row> = rows.iter().filter(|row| has(&row.groups, group) && has(&row.commands, command)).collect();
-    let command_itself = own.iter().find(|row| row.about.is_empty()).map(|row| row.verdict);
-    let Some(flag) = flag else {
-        return command_itself.or((!own.is_empty()).then_some(Verdict::There));
-    };
-    if command_itself == Some(Verdict::NotYet) {
-        return command_itself;
-    }
-    let of_flag: Vec<Verdict> = own.iter().filter(|row| row.flags.contains(flag)).map(|row| row.verdict).collect();
-    if of_flag.contains(&Verdict::There) {
-        return Some(Verdict::There);
-    }
-    if let Some(verdict) = of_flag.first() {
-        return Some(*verdict);
-    }
-    let says = |words: &str| own.iter().find(|row| row.about.contains(words));
-    let as_create = says("those of `create`").and_then(|_| verdict(rows, group, "create", Some(flag)));
-    as_create.or(says("all others of Docker's").map(|row| row.verdict))
+    let own = rows.iter().filter(|row| has(&row.groups, group) && has(&row.commands, command));
+    own.filter(|row| row.verdict == "no").any(|row| {
+        // What a command lacks as a whole, its flags lack as well.
+        row.flags.is_empty() || flag.is_some_and(|flag| row.flags.contains(flag))
+    })
 }
 
 /// Returns the help text of one of shoal's commands, if the command exists.
@@ -117,38 +79,41 @@ fn has_flag(help: &str, flag: &str) -> bool {
 }
 
 #[test]
-fn every_command_and_flag_of_docker_is_told_of_truly() {
+fn the_page_names_every_command_and_flag_of_docker_that_is_missing() {
     let rows = rows(&read("docs/compatibility.md"));
-    let mut findings = Vec::new();
-    let mut count = 0;
+    let (mut findings, mut known) = (Vec::new(), BTreeSet::new());
     for line in read("tests/compat/commands.txt").lines().filter(|line| !line.starts_with('#')) {
         let mut words = line.split(' ');
         let (group, command) = (words.next().unwrap(), words.next().unwrap());
         let help = help(group, command);
-        let mut check = |what: String, verdict: Option<Verdict>, is_there: bool| {
-            count += 1;
-            findings.extend(match (verdict, is_there) {
-                (Some(Verdict::There), true) | (Some(Verdict::NotYet), false) => None,
-                (Some(Verdict::There), false) => Some(format!("{what}: said to be there, and is not")),
-                (Some(Verdict::NotYet), true) => Some(format!("{what}: said to be not yet there, and is")),
-                (Some(Verdict::Other), _) => Some(format!("{what}: neither yes, differs, not yet nor refused")),
-                (None, _) => Some(format!("{what}: not mentioned")),
-            });
+        let mut check = |what: String, is_lacking: bool, is_there: bool| {
+            if is_lacking == is_there {
+                findings.push(format!("{what}: {}", if is_there { "is there" } else { "is missing" }));
+            }
         };
-        check(format!("{group} {command}"), verdict(&rows, group, command, None), help.is_some());
+        check(format!("{group} {command}"), is_lacking(&rows, group, command, None), help.is_some());
         for flag in words {
             let is_there = help.as_ref().is_some_and(|help| has_flag(help, flag));
-            check(format!("{group} {command} {flag}"), verdict(&rows, group, command, Some(flag)), is_there);
+            check(format!("{group} {command} {flag}"), is_lacking(&rows, group, command, Some(flag)), is_there);
+            known.insert((group.to_owned(), flag.to_owned()));
         }
     }
-    assert!(count > 300, "only {count} commands and flags were looked at");
+    assert!(known.len() > 100, "only {} flags were looked at", known.len());
+    for row in &rows {
+        let is_known = |flag: &String| row.groups.iter().any(|group| known.contains(&(group.clone(), flag.clone())));
+        findings.extend(row.flags.iter().filter(|flag| !is_known(flag)).map(|flag| format!("Docker has no {flag}")));
+        if !matches!(row.verdict.as_str(), "yes" | "partly" | "no") {
+            findings.push(format!("neither yes, partly nor no: {row:?}"));
+        }
+    }
     assert!(findings.is_empty(), "docs/compatibility.md:\n{}", findings.join("\n"));
 }
 
-/// Checks that docs/compatibility.md explains each difference in `tests/compat/differences.txt`.
+/// Checks that a page explains each difference in `tests/compat/differences.txt`.
 #[test]
 fn differences_that_are_listed_are_explained() {
-    let document = read("docs/compatibility.md").split_whitespace().collect::<Vec<_>>().join(" ");
+    let pages = read("docs/compatibility.md") + &read("docs/contributing.md");
+    let document = pages.split_whitespace().collect::<Vec<_>>().join(" ");
     let list = read("tests/compat/differences.txt");
     let mut findings = Vec::new();
     let (mut entries, mut quotes) = (0, 0);
@@ -158,7 +123,7 @@ fn differences_that_are_listed_are_explained() {
             quotes += 1;
             let words = words.split_whitespace().collect::<Vec<_>>().join(" ");
             if !document.contains(&words) {
-                findings.push(format!("'{words}' is not in docs/compatibility.md"));
+                findings.push(format!("'{words}' is in neither page"));
             }
         }
     }

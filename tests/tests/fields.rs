@@ -1,5 +1,4 @@
-//! Checks the table in `docs/compatibility.md` that tells how shoal treats every field that clients send. The table is
-//! generated from the types.
+//! Checks the table in `docs/api.md` of the fields that clients send in vain. It is generated from the types.
 //!
 //! `SHOAL_SNAPSHOTS=write cargo test -p shoal-tests --test fields` writes it.
 
@@ -17,9 +16,9 @@ use shoal_protocol::spec::{NodeSpec, ServiceSpec};
 const BEGIN: &str = "<!-- fields: begin -->\n";
 const END: &str = "<!-- fields: end -->";
 
-/// Fields that are accepted, stored and shown, but have no effect. Fields that are refused because of their type are found
-/// through the type.
-const KEPT: [&str; 20] = [
+/// Fields that are accepted, stored and shown, but have no effect. Fields that are refused because of their type are
+/// found through the type.
+const KEPT: [&str; 19] = [
     "CheckDuplicate",
     "Consistency",
     "DataPathAddr",
@@ -27,7 +26,6 @@ const KEPT: [&str; 20] = [
     "Dispatcher.HeartbeatPeriod",
     "DriverOpts",
     "Isolation",
-    "NetworkRequest.Attachable",
     "NodeSpec.Name",
     "Ports.Name",
     "Raft.ElectionTick",
@@ -78,18 +76,21 @@ fn rows() -> Rows {
     rows
 }
 
+/// Returns the table. Fields that work are not in it.
 fn table() -> String {
-    let mut text = "| object | works | kept and shown | refused by name |\n| --- | --- | --- | --- |\n".to_owned();
+    let mut text = "| object | kept and shown, without effect | refused by name |\n| --- | --- | --- |\n".to_owned();
     let list = |names: &BTreeSet<&str>| names.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ");
-    for (object, [works, kept, refused]) in rows() {
-        text.push_str(&format!("| {object} | {} | {} | {} |\n", list(&works), list(&kept), list(&refused)));
+    for (object, [_, kept, refused]) in rows() {
+        if !kept.is_empty() || !refused.is_empty() {
+            text.push_str(&format!("| {object} | {} | {} |\n", list(&kept), list(&refused)));
+        }
     }
     text
 }
 
 #[test]
 fn the_table_of_fields_is_that_of_the_types() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/compatibility.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/api.md");
     let page = fs::read_to_string(&path).unwrap();
     let (before, rest) = page.split_once(BEGIN).expect("the page says where the table begins");
     let (shown, after) = rest.split_once(END).expect("the page says where the table ends");
@@ -101,7 +102,7 @@ fn the_table_of_fields_is_that_of_the_types() {
 }
 
 #[test]
-fn what_is_kept_or_refused_is_a_field() {
+fn kept_and_refused_names_are_fields() {
     let rows = rows();
     for (place, list) in [(1, &KEPT[..]), (2, &REFUSED)] {
         for full in list {

@@ -1,4 +1,5 @@
-//! Checks that the licence of every dependency permits its use, and that our packages share their dependencies' versions.
+//! Checks that the licence of every dependency permits its use, and that our packages share their dependencies'
+//! versions.
 
 #![expect(clippy::unwrap_used, reason = "what helps tests may fail as tests do")]
 
@@ -144,6 +145,20 @@ fn the_daemon_says_what_is_inside() {
         known == inside,
         "node/licences.txt is out of date: SHOAL_SNAPSHOTS=write cargo test -p shoal-tests --test licences"
     );
+}
+
+#[test]
+fn the_bill_of_materials_has_every_package_that_is_inside() {
+    let output = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/sbom")).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let bill: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(bill["metadata"]["component"]["version"], env!("CARGO_PKG_VERSION"));
+    let (components, inside) = (list(&bill, "components"), inside());
+    assert_eq!(components.len(), inside.lines().count());
+    for (component, line) in components.iter().zip(inside.lines()) {
+        assert!(line.starts_with(&format!("{} {} ", text(component, "name"), text(component, "version"))), "{line}");
+        assert_eq!(text(&component["hashes"][0], "content").len(), 64, "{line}");
+    }
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The recovery from every loss of managers. Lost voters are replaced automatically. If a majority is lost for good at
-//! once, the cluster is recovered from one manager's state. Neither may disturb healthy tasks, and the states before and
-//! after a recovery must not mix.
+//! once, the cluster is recovered from one manager's state. Neither may disturb healthy tasks, and the states before
+//! and after a recovery must not mix.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,6 +12,12 @@ use shoal_protocol::token::Role;
 use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{Key, ServiceId, TaskId};
 use shoal_tests::sim::{self, Options, Sim};
+
+/// Returns the seeds of a test: `count` of them, or the one in SHOAL_SEED.
+fn seeds(count: u64) -> std::ops::Range<u64> {
+    let one = std::env::var("SHOAL_SEED").ok().and_then(|seed| seed.parse::<u64>().ok());
+    one.map_or(0..count, |seed| seed..seed + 1)
+}
 
 fn create(id: u128, replicas: u64) -> Write {
     sim::create(id, &format!("s{id}"), replicas, 0)
@@ -122,7 +128,7 @@ fn a_recovered_cluster_keeps_its_tasks_and_takes_in_who_comes_back() {
 
 /// Two recoveries from the same manager, which has missed a write each time.
 #[test]
-fn what_an_earlier_recovery_lost_stays_listed() {
+fn writes_that_an_earlier_recovery_lost_stay_listed() {
     for seed in 0..5 {
         let mut sim = Sim::new(Options::new(seed, 3));
         ask(&mut sim, 0, create(1, 0)).expect("created");
@@ -205,8 +211,196 @@ fn of_two_recovered_halves_the_later_one_wins() {
     }
 }
 
-/// Random nodes are lost, and random managers recover the cluster, perhaps several at once. In the end there is one state.
-/// It has all writes that were acknowledged since the last recovery.
+/// Cuts some nodes off, which all nodes notice after some seconds. [`Sim::unmute`] ends it.
+fn part(sim: &mut Sim, away: &[usize]) {
+    for &a in away {
+        for b in (0..sim.len()).filter(|b| !away.contains(b)) {
+            sim.mute(a, b);
+            sim.mute(b, a);
+        }
+    }
+    sim.run_for(Duration::from_secs(4));
+    for a in 0..sim.len() {
+        (0..a).for_each(|b| sim.notice(a, b));
+    }
+}
+
+/// Restarts a daemon, which is down for a moment.
+fn restart(sim: &mut Sim, at: usize, down_ms: u64) {
+    sim.crash(at, false);
+    sim.run_for(Duration::from_millis(down_ms));
+    sim.start(at);
+}
+
+/// Somebody types `shoal recover` on a manager that is only cut off, with a worker.
+#[test]
+fn a_majority_that_lives_keeps_its_state_and_takes_the_recovered_side_back() {
+    for seed in 0..10 {
+        let mut sim = managers(seed, 3, 5);
+        ask(&mut sim, 0, create(1, 5)).expect("created");
+        settle(&mut sim, &BTreeMap::from([(ServiceId(1), 5)]));
+        part(&mut sim, &[0, 3]);
+        ask(&mut sim, 1, create(2, 1)).expect("acknowledged by the majority");
+        sim.recover(0).expect("it does not hear the others");
+        ask(&mut sim, 0, create(3, 1)).expect("it goes on alone");
+        ask(&mut sim, 2, create(4, 1)).expect("acknowledged by the majority");
+        let before = running(&sim);
+        sim.run_for(Duration::from_secs(seed));
+        sim.unmute();
+        let healed = sim.now().time;
+        settle(&mut sim, &BTreeMap::from([(ServiceId(1), 5), (ServiceId(2), 1), (ServiceId(4), 1)]));
+        assert!(
+            sim.run_until(Duration::from_secs(60), |sim| (0..5).all(|at| voters(sim, at) == 3)),
+            "three vote again"
+        );
+        println!("seed {seed}: one cluster again after {:?}", sim.now().time.since(healed));
+        assert_eq!(sim.counts.successions, 1);
+        let after = running(&sim);
+        let kept = before.iter().filter(|(at, _)| [1, 2, 4].contains(at)).all(|task| after.contains(task));
+        assert!(kept, "seed {seed}: a task on the side of the majority was replaced: {before:?}, now {after:?}");
+        let told = troubles(&sim, 0);
+        assert!(
+            told.contains("service s3") && !told.contains("s2") && !told.contains("node host"),
+            "seed {seed}: {told}"
+        );
+        assert!((1..3).all(|at| !troubles(&sim, at).contains("recovered")), "seed {seed}: {}", troubles(&sim, 1));
+        ask(&mut sim, 0, create(5, 1)).expect("all is as it was");
+    }
+}
+
+/// All daemons of the majority restart one after the other while the recovered manager is away. Nobody who is up has
+/// seen the time before the recovery, but the majority went on.
+#[test]
+fn a_majority_goes_on_although_each_of_its_daemons_restarts() {
+    for seed in 0..10 {
+        let count = [3, 5][seed as usize % 2];
+        let mut sim = managers(seed, count, count + 1);
+        ask(&mut sim, 1, create(1, 1)).expect("created");
+        part(&mut sim, &[0]);
+        for at in 1..count {
+            if at == 1 + seed as usize % 2 {
+                sim.recover(0).expect("it does not hear the others");
+                ask(&mut sim, 0, create(2, 1)).expect("it goes on alone");
+            }
+            restart(&mut sim, at, 500);
+            sim.run_for(Duration::from_secs(8));
+        }
+        ask(&mut sim, 1, create(3, 1)).expect("acknowledged by the majority");
+        // The last one starts when the recovered manager is back.
+        sim.crash(1, false);
+        sim.unmute();
+        sim.start(1);
+        settle(&mut sim, &BTreeMap::from([(ServiceId(1), 1), (ServiceId(3), 1)]));
+    }
+}
+
+/// Five managers die for good, as it seems, and one is recovered. Later three come back together. They are a majority,
+/// but not one that lived.
+#[test]
+fn a_majority_that_comes_back_from_the_dead_follows_the_recovered_manager() {
+    for seed in 0..10 {
+        let mut sim = managers(seed, 5, 6);
+        ask(&mut sim, 1, create(1, 1)).expect("created");
+        part(&mut sim, &[0]);
+        ask(&mut sim, 1, create(2, 1)).expect("acknowledged by the others");
+        (1..5).for_each(|at| sim.crash(at, true));
+        sim.recover(0).expect("the others are gone");
+        sim.unmute();
+        ask(&mut sim, 0, create(3, 1)).expect("it goes on alone");
+        sim.run_for(Duration::from_secs(30));
+        // They may find each other before they find the recovered one.
+        if seed.is_multiple_of(2) {
+            (1..4).for_each(|at| {
+                sim.mute(0, at);
+                sim.mute(at, 0);
+            });
+        }
+        (1..4).for_each(|at| sim.start(at));
+        sim.run_for(Duration::from_secs(seed));
+        sim.unmute();
+        sim.run_for(Duration::from_secs(30));
+        sim.start(4);
+        settle(&mut sim, &BTreeMap::from([(ServiceId(1), 1), (ServiceId(3), 1)]));
+        assert_eq!(sim.counts.successions, 0);
+        assert!(troubles(&sim, 1).contains("service s2"), "seed {seed}: {}", troubles(&sim, 1));
+    }
+}
+
+/// Managers are recovered at any moment while a majority goes on, in which one daemon after the other may restart. No
+/// write is lost that the majority acknowledged, whatever the clocks say.
+#[test]
+fn no_recovery_takes_a_write_from_a_majority_that_lives() {
+    let (mut recovered, mut succeeded) = (0, 0);
+    for seed in seeds(150) {
+        let mut random = StdRng::seed_from_u64(seed);
+        let count = [3, 3, 4, 5][random.random_range(0..4)];
+        let mut sim = managers(seed, count, count + 1 + (seed % 3) as usize);
+        // The checks of tasks date them by their managers' clocks, so where those are wrong there are no tasks.
+        let are_clocks_wrong = seed % 3 != 0;
+        let hours = |random: &mut StdRng| if are_clocks_wrong { random.random_range(-30..30) } else { 0 };
+        let replicas = u64::from(!are_clocks_wrong);
+        (0..sim.len()).for_each(|at| sim.set_time_of_day(at, hours(&mut random)));
+        let (mut next, mut acknowledged) = (1, BTreeSet::new());
+        for _ in 0..3 {
+            // All but a minority of the managers are on the side that lives.
+            let mut managers: Vec<usize> = (0..count).collect();
+            let voting = |sim: &Sim, at: usize| {
+                let control = sim.hosts()[at].control().expect("it runs");
+                control.leases().voters().contains(sim.hosts()[at].id)
+            };
+            managers.sort_by_cached_key(|at| (!voting(&sim, *at), random.random::<u32>()));
+            let most = if count == 5 { 2 } else { 1 };
+            let mut away = managers[..random.random_range(1..=most)].to_vec();
+            away.extend((count..sim.len()).filter(|_| random.random()));
+            let living: Vec<usize> = (0..count).filter(|at| !away.contains(at)).collect();
+            part(&mut sim, &away);
+            for _ in 0..random.random_range(1..6) {
+                match random.random_range(0..4) {
+                    0 => restart(&mut sim, living[random.random_range(0..living.len())], random.random_range(0..3_000)),
+                    1 => sim.set_time_of_day(random.random_range(0..count), hours(&mut random)),
+                    2 => {
+                        let at = away[0];
+                        if sim.recover(at).is_ok() {
+                            recovered += 1;
+                            let _ = ask(&mut sim, at, create(next, replicas));
+                            next += 1;
+                        }
+                    }
+                    _ => {}
+                }
+                if ask(&mut sim, living[random.random_range(0..living.len())], create(next, replicas)).is_ok() {
+                    acknowledged.insert(ServiceId(next));
+                }
+                next += 1;
+                sim.run_for(Duration::from_millis(random.random_range(0..6_000)));
+            }
+            sim.unmute();
+            // Somebody who restarts now meets the recovered manager first, perhaps.
+            sim.run_for(Duration::from_millis(random.random_range(0..5_000)));
+            if random.random() {
+                restart(&mut sim, living[random.random_range(0..living.len())], random.random_range(0..2_000));
+            }
+            let all_know = |sim: &Sim| (0..count).all(|at| acknowledged.iter().all(|id| knows(sim, at, id.0)));
+            let is_whole = |sim: &Sim| {
+                (0..count).all(|at| {
+                    sim.hosts()[at].control().is_some_and(|control| {
+                        control.has_quorum(sim.now().time) && control.disagrees_for(sim.now().time).is_zero()
+                    })
+                })
+            };
+            let is_done = sim.run_until(Duration::from_secs(120), |sim| all_know(sim) && is_whole(sim));
+            assert!(is_done, "seed {seed}: a write was lost, or no end was found");
+            sim.run_for(Duration::from_secs(random.random_range(0..15)));
+        }
+        assert!(sim.violations().is_empty(), "seed {seed}: {:?}", sim.violations());
+        succeeded += sim.counts.successions;
+    }
+    println!("{recovered} managers were recovered, the cluster went on {succeeded} times");
+    assert!(seeds(150).count() == 1 || recovered > 50 && succeeded > 50);
+}
+
+/// A majority of the managers is lost, and random ones that are left recover the cluster, perhaps several at once. In
+/// the end there is one state. It has all writes that were acknowledged since the last recovery.
 #[test]
 fn recoveries_by_any_node_end_in_one_state() {
     for seed in 0..60 {
@@ -216,18 +410,25 @@ fn recoveries_by_any_node_end_in_one_state() {
         let mut acknowledged = BTreeSet::new();
         let mut next = 2;
         for _ in 0..3 {
+            // A single voter that is only cut off would be a majority that lives.
+            assert!(
+                sim.run_until(Duration::from_secs(120), |sim| (0..3).all(|at| voters(sim, at) == 3)),
+                "seed {seed}"
+            );
             let sides: Vec<bool> = (0..sim.len()).map(|_| random.random()).collect();
             for a in 0..sim.len() {
                 for b in (0..sim.len()).filter(|b| sides[a] != sides[*b]) {
                     sim.mute(a, b);
                 }
             }
+            // No side keeps two of the three managers.
             for at in 0..3 {
-                if random.random_range(0..3) == 0 {
+                let is_second = (0..at).any(|other| sim.hosts()[other].is_running() && sides[other] == sides[at]);
+                if is_second || random.random_range(0..3) == 0 {
                     sim.crash(at, random.random());
                 }
             }
-            sim.run_for(Duration::from_secs(random.random_range(3..12)));
+            sim.run_for(Duration::from_secs(random.random_range(11..20)));
             for at in 0..3 {
                 if sim.hosts()[at].is_running() && random.random() && sim.recover(at).is_ok() {
                     acknowledged.clear();
@@ -263,8 +464,8 @@ fn knows(sim: &Sim, at: usize, id: u128) -> bool {
     sim.hosts()[at].control().is_some_and(|control| control.store().service_spec(ServiceId(id)).is_some())
 }
 
-/// Two of three managers store a write while the third is away. One of the two is put back to an earlier copy of its disk,
-/// and the other one fails. Returns the cluster with those two that know nothing of the write.
+/// Two of three managers store a write while the third is away. One of the two is put back to an earlier copy of its
+/// disk, and the other one fails. Returns the cluster with those two that know nothing of the write.
 fn without_a_witness(seed: u64, faults: Faults) -> Sim {
     let mut sim = managers_with(Options { faults, ..Options::new(seed, 4) }, 3);
     sim.crash(2, false);
@@ -311,7 +512,7 @@ fn without_doubt_in_its_disk_a_manager_helps_to_lose_a_write() {
 }
 
 #[test]
-fn what_a_manager_with_an_earlier_copy_of_its_disk_acknowledges_is_true() {
+fn a_manager_with_an_earlier_copy_of_its_disk_acknowledges_nothing_false() {
     for seed in 0..10 {
         let mut sim = managers(seed, 3, 4);
         sim.crash(2, false);
@@ -331,9 +532,10 @@ fn what_a_manager_with_an_earlier_copy_of_its_disk_acknowledges_is_true() {
     }
 }
 
-/// What a machine with an earlier copy of its disk still has was removed long ago: nobody has even a tombstone any more.
+/// What a machine with an earlier copy of its disk still has was removed long ago: nobody has even a tombstone any
+/// more.
 #[test]
-fn what_was_removed_stays_away_although_an_earlier_copy_of_a_disk_has_it() {
+fn a_removed_service_stays_away_although_an_earlier_copy_of_a_disk_has_it() {
     for seed in 0..6 {
         let mut sim = managers(seed, 3, 4);
         ask(&mut sim, 0, create(1, 2)).expect("all are there");

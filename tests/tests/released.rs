@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use anyhow::{Context, Result, bail, ensure};
+use shoal_identity::Backup;
 use shoal_node::disk;
-use shoal_node::identity::Backup;
 use shoal_protocol::value::Value;
 use shoal_protocol::{Key, Record};
 use shoal_tests::released::{PASSPHRASE, Release, formats};

@@ -1,5 +1,5 @@
-//! The rules of this repository that a script can check: which module may import which, how long files are, and forbidden
-//! words.
+//! The rules of this repository that a script can check: which module may import which, how long files are, and
+//! forbidden words.
 
 #![expect(clippy::unwrap_used, reason = "what helps tests may fail as tests do")]
 
@@ -10,12 +10,9 @@ use std::path::{Path, PathBuf};
 /// Upper bound on the lines of a file, without its tests.
 const LINES_MAX: usize = 500;
 
-/// The modules of the daemon that do I/O. Only the runtime may know all of them.
-const SHELLS: [&str; 9] = ["agent", "api", "discovery", "disk", "driver", "gossip", "ingress", "overlay", "transport"];
-
-/// Exceptions: pairs of a shell and another shell that it may import. The agent drives the drivers, the API serves the
-/// driver's images and output, and drivers connect containers to the cluster's networks.
-const SHELL_IMPORTS: [(&str, &str); 3] = [("agent", "driver"), ("api", "driver"), ("driver", "overlay")];
+/// The modules of the daemon's own package that do I/O. Only the runtime may know all of them. The compiler keeps the
+/// other packages apart.
+const SHELLS: [&str; 6] = ["agent", "discovery", "disk", "gossip", "ingress", "transport"];
 
 /// Names that several modules of the product may have. The first line has words that mean nothing by themselves. With
 /// the others, the modules are about the same thing in different places: what `protocol` defines, `control` decides,
@@ -144,7 +141,8 @@ fn holds(line: &str, text: &str) -> bool {
 
 #[test]
 fn decisions_are_pure() {
-    expect_none(find(&sources(), |source| source.is_below("node/control/src"), &IMPURE));
+    let decides = |source: &Source| source.is_below("node/control/src") || source.is_below("cli/compose/src");
+    expect_none(find(&sources(), decides, &IMPURE));
 }
 
 #[test]
@@ -161,7 +159,7 @@ fn shells_do_not_know_each_other() {
         let of_shell = |source: &Source| {
             source.is_below(&format!("node/src/{shell}")) || source.path.ends_with(format!("node/src/{shell}.rs"))
         };
-        for other in SHELLS.iter().filter(|other| **other != shell && !SHELL_IMPORTS.contains(&(shell, **other))) {
+        for other in SHELLS.iter().filter(|other| **other != shell) {
             findings.extend(find(&sources, of_shell, &[&format!("crate::{other}")]));
         }
         findings.extend(find(&sources, of_shell, &["crate::runtime"]));
@@ -194,10 +192,115 @@ fn files_are_short() {
     expect_none(long.collect());
 }
 
+/// The formatter leaves comments as they are.
+#[test]
+fn comments_are_no_wider_than_code() {
+    const WIDTH_MAX: usize = 120;
+    let mut findings = Vec::new();
+    for source in sources() {
+        let is_wide = |line: &str| line.trim_start().starts_with("//") && line.chars().count() > WIDTH_MAX;
+        let wide = source.text.lines().zip(1..).filter(|(line, _)| is_wide(line));
+        findings.extend(wide.map(|(_, number)| format!("{}:{number} is wider than {WIDTH_MAX}", source.name())));
+    }
+    expect_none(findings);
+}
+
 #[test]
 fn modules_say_what_they_are() {
     let silent = sources().into_iter().filter(|source| !source.is_test() && !source.text.starts_with("//!"));
     expect_none(silent.map(|source| format!("{} does not open with //!", source.name())).collect());
+}
+
+/// Returns the pages of the documentation, with their absolute paths.
+fn pages() -> Vec<(PathBuf, String)> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().canonicalize().unwrap();
+    let folders = ["docs", "docs/design"].map(|folder| fs::read_dir(root.join(folder)).unwrap());
+    let files = folders.into_iter().flatten().map(|entry| entry.unwrap().path());
+    let pages = files.filter(|path| path.extension().is_some_and(|end| end == "md")).chain([root.join("README.md")]);
+    pages.map(|path| (path.clone(), fs::read_to_string(path).unwrap())).collect()
+}
+
+/// Returns the lines of a page that are not in a block of code.
+fn prose(page: &str) -> impl Iterator<Item = &str> {
+    let mut is_code = false;
+    page.lines().filter(move |line| {
+        let is_fence = line.trim_start().starts_with("```");
+        is_code ^= is_fence;
+        !is_code && !is_fence
+    })
+}
+
+/// Returns the anchor that GitHub gives to a heading.
+fn anchor(heading: &str) -> String {
+    let kept = heading.trim().chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_' | ' '));
+    kept.collect::<String>().to_lowercase().replace(' ', "-")
+}
+
+#[test]
+fn links_in_the_documentation_lead_to_a_file_and_a_heading() {
+    let pages = pages();
+    let anchors = |text: &str| -> BTreeSet<String> {
+        prose(text).filter(|line| line.starts_with('#')).map(|line| anchor(line.trim_start_matches('#'))).collect()
+    };
+    let anchors: BTreeMap<&Path, _> = pages.iter().map(|(path, text)| (path.as_path(), anchors(text))).collect();
+    let mut findings = Vec::new();
+    for (path, text) in &pages {
+        let text = prose(text).collect::<Vec<_>>().join(" ");
+        let targets = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for target in targets.filter(|target| !target.starts_with("https://")) {
+            let (file, heading) = target.split_once('#').unwrap_or((target, ""));
+            let file = if file.is_empty() { path.clone() } else { path.with_file_name(file) };
+            let leads = file.canonicalize().is_ok_and(|file| {
+                heading.is_empty() || anchors.get(&*file).is_some_and(|anchors| anchors.contains(heading))
+            });
+            if !leads {
+                findings.push(format!("{}: the link to {target} leads nowhere", path.display()));
+            }
+        }
+    }
+    expect_none(findings);
+}
+
+/// Expands the braces of a name as a shell does: `a{b,c}` stands for `ab` and `ac`.
+fn expand(name: &str) -> Vec<String> {
+    let Some((before, rest)) = name.split_once('{') else { return vec![name.to_owned()] };
+    let (list, after) = rest.split_once('}').unwrap();
+    list.split(',').flat_map(|part| expand(&format!("{before}{part}{after}"))).collect()
+}
+
+/// Pages may name a file by the end of its path.
+#[test]
+fn source_files_that_the_documentation_names_exist() {
+    let sources = sources();
+    let mut findings = Vec::new();
+    for (path, text) in pages() {
+        let text = prose(&text).collect::<Vec<_>>().join(" ");
+        let names = text.split('`').skip(1).step_by(2).filter(|code| code.ends_with(".rs") && !code.contains(' '));
+        let gone = names.flat_map(expand).filter(|name| !sources.iter().any(|source| source.path.ends_with(name)));
+        findings.extend(gone.map(|name| format!("{}: there is no {name}", path.display())));
+    }
+    expect_none(findings);
+}
+
+/// Each row of the tables of advisories and of shared limits names its tests in the last column.
+#[test]
+fn tests_that_prove_something_about_security_exist() {
+    let (sources, pages) = (sources(), pages());
+    let exists = |name: &str| sources.iter().any(|source| source.text.contains(&format!("fn {name}(")));
+    let mut findings = Vec::new();
+    for page in ["security.md", "design/limits.md"] {
+        let (_, text) = pages.iter().find(|(path, _)| path.ends_with(page)).unwrap();
+        let table = prose(text).skip_while(|line| !line.ends_with("| test |")).skip(2);
+        let rows: Vec<&str> = table.take_while(|line| line.starts_with('|')).collect();
+        assert!(rows.len() > 10, "the table of {page} was not found");
+        for row in rows {
+            let named: Vec<&str> = row.rsplit('|').nth(1).unwrap().split('`').skip(1).step_by(2).collect();
+            if named.is_empty() || !named.into_iter().all(exists) {
+                findings.push(format!("{page}: there is no test for {row}"));
+            }
+        }
+    }
+    expect_none(findings);
 }
 
 #[test]
@@ -211,15 +314,8 @@ fn the_words_of_the_glossary_are_used() {
         cells.filter(|cell| !matches!(*cell, "not" | "---") && cell.split(", ").all(|word| !word.contains(' ')));
     let words: Vec<&str> = cells.flat_map(|cell| cell.split(", ")).collect();
     assert!(words.contains(&"whoever") && words.contains(&"anew"), "the table was not found: {words:?}");
-    let pages = fs::read_dir(root.join("docs")).unwrap().chain(fs::read_dir(root.join("docs/design")).unwrap());
-    let pages = pages.map(|page| page.unwrap().path()).filter(|page| {
-        page.extension().is_some_and(|end| end == "md")
-            && !page.ends_with("glossary.md")
-            && !page.ends_with("changelog.md")
-    });
-    let pages = pages
-        .chain([root.join("README.md")])
-        .map(|path| (path.display().to_string(), fs::read_to_string(&path).unwrap()));
+    let pages = pages().into_iter().filter(|(path, _)| !path.ends_with("glossary.md"));
+    let pages = pages.map(|(path, text)| (path.display().to_string(), text));
     let code = sources().into_iter().filter(|source| !source.path.ends_with("tidy.rs"));
     let mut findings = Vec::new();
     for (name, text) in code.map(|source| (source.name(), source.text)).chain(pages) {
@@ -228,6 +324,41 @@ fn the_words_of_the_glossary_are_used() {
             let mut parts = line.split(|c: char| !c.is_alphanumeric());
             if let Some(word) = parts.find(|part| words.iter().any(|word| part.eq_ignore_ascii_case(word))) {
                 findings.push(format!("{name}:{}: '{word}': see docs/glossary.md", number + 1));
+            }
+        }
+    }
+    expect_none(findings);
+}
+
+/// Returns true if a sentence begins with a clause in the place of a person or a part, or has a passive that hides
+/// who acts. Headings and questions may begin so.
+fn is_roundabout(sentence: &str) -> bool {
+    let begins = ["Who ", "What "].iter().any(|word| sentence.starts_with(word)) && !sentence.ends_with('?');
+    begins || ["is told", "are told", "is waited for", "are waited for"].iter().any(|words| holds(sentence, words))
+}
+
+#[test]
+fn sentences_for_users_name_their_subject() {
+    let help = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cli/tests/snapshots/help");
+    let help = fs::read_dir(help).unwrap().map(|entry| entry.unwrap().path());
+    let help = help.map(|path| (path.clone(), fs::read_to_string(path).unwrap()));
+    let mut findings = Vec::new();
+    for (path, text) in pages().into_iter().chain(help) {
+        let text = prose(&text).map(|line| if line.starts_with('#') { "" } else { line }).collect::<Vec<_>>().join(" ");
+        let sentences = text.split(". ").flat_map(|part| part.split("  ")).flat_map(|part| part.split(" | "));
+        let roundabout = sentences.map(str::trim).filter(|sentence| is_roundabout(sentence));
+        findings.extend(roundabout.map(|sentence| format!("{}: {sentence}", path.display())));
+    }
+    expect_none(findings);
+}
+
+#[test]
+fn names_of_tests_name_their_subject() {
+    let mut findings = Vec::new();
+    for source in sources() {
+        for name in source.text.split("fn ").skip(1).filter_map(|rest| rest.split('(').next()) {
+            if ["what_", "who_", "nobody_", "those_"].iter().any(|word| name.starts_with(word)) {
+                findings.push(format!("{}: {name}", source.name()));
             }
         }
     }
@@ -327,7 +458,7 @@ fn unsafe_code_says_why_it_is_sound() {
 }
 
 #[test]
-fn what_follows_a_test_is_read() {
+fn code_after_a_test_is_read() {
     let text = "use a;\n#[cfg(test)]\nmod tests;\nfn b() {}\n#[cfg(test)]\nfn c() {\n    d();\n}\nfn e() {} // f\n";
     let source = Source { path: PathBuf::from("x.rs"), text: text.to_owned() };
     let lines: Vec<&str> = source.code().map(|(_, line)| line.trim()).collect();
@@ -346,5 +477,14 @@ fn the_rules_find_what_they_forbid() {
         ("stream.await?", ".await", true),
     ] {
         assert_eq!(holds(line, text), want, "{line}");
+    }
+    for (sentence, want) in [
+        ("Who may open the socket is root", true),
+        ("What was refused never happens", true),
+        ("A lost node is waited for", true),
+        ("What does it cost?", false),
+        ("The log says who changed it", false),
+    ] {
+        assert_eq!(is_roundabout(sentence), want, "{sentence}");
     }
 }

@@ -151,8 +151,8 @@ fn a_cluster_survives_the_removal_of_its_voter() {
     assert!(created.is_ok(), "the removal was {removed:?}, and now: {created:?}");
 }
 
-/// The voter of two managers is demoted. It takes about three seconds until the other one orders writes. Meanwhile, clients
-/// request to promote the first one again and to demote the other one.
+/// The voter of two managers is demoted. It takes about three seconds until the other one orders writes. Meanwhile,
+/// clients request to promote the first one again and to demote the other one.
 #[test]
 fn changes_of_roles_leave_somebody_who_can_order_writes() {
     let mut stuck = Vec::new();
@@ -190,8 +190,8 @@ fn changes_of_roles_leave_somebody_who_can_order_writes() {
     assert!(stuck.is_empty(), "{} of 20 clusters take no writes two minutes later: {:?}", stuck.len(), stuck[0]);
 }
 
-/// There are four nodes, three of them managers. The manager that schedules is cut off together with the worker for eight
-/// seconds.
+/// There are four nodes, three of them managers. The manager that schedules is cut off together with the worker for
+/// eight seconds.
 #[test]
 fn tasks_on_the_side_of_the_quorum_are_not_restarted() {
     for seed in 0..10 {
@@ -232,9 +232,9 @@ fn a_cluster_survives_the_removal_of_a_live_manager_while_another_is_dead() {
     assert!(created.is_ok(), "the removal was {removed:?}, and now: {created:?}");
 }
 
-/// Two of five managers are cut off, among them the holder. A write that the holder cannot commit becomes visible on the
-/// other one of the two under the next index. The majority gives that index to another write, so a compare-and-set by index
-/// would confuse the two.
+/// Two of five managers are cut off, among them the holder. A write that the holder cannot commit becomes visible on
+/// the other one of the two under the next index. The majority gives that index to another write, so a compare-and-set
+/// by index would confuse the two.
 #[test]
 fn an_index_means_one_content() {
     let mut lost = 0;

@@ -7,10 +7,11 @@ use clap::ArgAction;
 use clap::builder::BoolishValueParser;
 use shoal_protocol::endpoint::{Endpoint, TcpEndpoint};
 
+use super::ssh::Remote;
 use crate::error::CliError;
 
-/// Default address of the daemon.
-const HOST_DEFAULT: &str = "unix:///run/shoal/shoal.sock";
+/// Default socket of the daemon.
+const SOCKET_DEFAULT: &str = "/run/shoal/shoal.sock";
 /// Environment variables for the daemon's address, in the order of their priority.
 const HOST_VARIABLES: [&str; 2] = ["SHOAL_HOST", "DOCKER_HOST"];
 
@@ -46,6 +47,8 @@ pub(crate) enum Target {
     Unix(PathBuf),
     /// A TCP port, with certificates if TLS is used.
     Tcp(TcpEndpoint, Option<TlsFiles>),
+    /// A Unix socket on another machine.
+    Ssh(Remote),
 }
 
 /// The certificates for a TLS connection.
@@ -71,6 +74,7 @@ impl fmt::Display for Target {
         match self {
             Self::Unix(path) => write!(f, "unix://{}", path.display()),
             Self::Tcp(..) => write!(f, "tcp://{}", self.authority()),
+            Self::Ssh(remote) => write!(f, "{remote}"),
         }
     }
 }
@@ -79,7 +83,7 @@ impl Target {
     /// Returns the value for the `Host` header. For a Unix socket, this is a fixed word without a meaning.
     pub(crate) fn authority(&self) -> String {
         match self {
-            Self::Unix(_) => "shoal".to_owned(),
+            Self::Unix(_) | Self::Ssh(_) => "shoal".to_owned(),
             Self::Tcp(tcp, tls) => TcpEndpoint { port: Some(tcp.port(tls.is_some())), ..tcp.clone() }.to_string(),
         }
     }
@@ -88,20 +92,33 @@ impl Target {
 impl TargetArgs {
     /// Returns the address of the daemon. Reads environment variables but no files.
     pub(crate) fn target(&self, variable: impl Fn(&str) -> Option<String>) -> Result<Target, CliError> {
+        let named = HOST_VARIABLES.iter().filter_map(|name| variable(name)).find(|value| !value.is_empty());
+        let host = self.host.clone().or(named).unwrap_or_else(|| format!("unix://{SOCKET_DEFAULT}"));
+        self.target_at(&host, SOCKET_DEFAULT, variable)
+    }
+
+    /// Returns the address that `host` means. `socket` is the path for an `ssh://` that names none.
+    pub(crate) fn target_at(
+        &self,
+        host: &str,
+        socket: &str,
+        variable: impl Fn(&str) -> Option<String>,
+    ) -> Result<Target, CliError> {
         let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
-        let host = self.host.clone().or_else(|| HOST_VARIABLES.iter().find_map(|name| variable(name)));
-        let host = host.unwrap_or_else(|| HOST_DEFAULT.to_owned());
-        let endpoint = host
-            .parse::<Endpoint>()
-            .map_err(|error| CliError::Misused(format!("'{host}' is not the address of a daemon: {error}")))?;
-        match endpoint {
-            Endpoint::Unix(path) => match self.flag_for_tcp() {
-                None => Ok(Target::Unix(path)),
-                Some(flag) => {
-                    Err(CliError::Misused(format!("{flag} is for a daemon at tcp://HOST[:PORT], not for '{host}'")))
-                }
+        let invalid =
+            |why: &dyn fmt::Display| CliError::Misused(format!("'{host}' is not the address of a daemon: {why}"));
+        let target = match host.strip_prefix("ssh://") {
+            Some(remote) => Target::Ssh(Remote::parse(remote, socket).map_err(|why| invalid(&why))?),
+            None => match host.parse::<Endpoint>().map_err(|why| invalid(&why))? {
+                Endpoint::Unix(path) => Target::Unix(path),
+                Endpoint::Tcp(tcp) => return Ok(Target::Tcp(tcp, self.tls(variable)?)),
             },
-            Endpoint::Tcp(tcp) => Ok(Target::Tcp(tcp, self.tls(variable)?)),
+        };
+        match self.flag_for_tcp() {
+            None => Ok(target),
+            Some(flag) => {
+                Err(CliError::Misused(format!("{flag} is for a daemon at tcp://HOST[:PORT], not for '{host}'")))
+            }
         }
     }
 
@@ -118,7 +135,8 @@ impl TargetArgs {
     }
 
     fn tls(&self, variable: impl Fn(&str) -> Option<String>) -> Result<Option<TlsFiles>, CliError> {
-        // As in Docker's client, any value of the variables enables TLS, and so does --tlsverify=false, without verifying the daemon.
+        // As in Docker's client, any value of the variables enables TLS, and so does --tlsverify=false, without
+        // verifying the daemon.
         let verify = self.tlsverify.unwrap_or_else(|| variable("DOCKER_TLS_VERIFY").is_some());
         let uses_tls =
             verify || self.tlsverify.is_some() || self.tls.unwrap_or_else(|| variable("DOCKER_TLS").is_some());
@@ -169,6 +187,7 @@ mod tests {
             (&[], &[("DOCKER_HOST", "unix:///d.sock"), ("SHOAL_HOST", "unix:///s.sock")], "unix:///s.sock"),
             (&[], &[("SHOAL_HOST", ""), ("DOCKER_TLS_VERIFY", "1")], "unix:///run/shoal/shoal.sock"),
             (&["-H", "tcp://"], &[("SHOAL_HOST", "unix:///s.sock")], "tcp://localhost:2375"),
+            (&[], &[("DOCKER_HOST", "ssh://me@h")], "ssh://me@h/run/shoal/shoal.sock"),
             (&["-H", "tcp://[::1]", "--tls"], &[], "tcp://[::1]:2376"),
             (&[], &[("DOCKER_HOST", "tcp://h"), ("DOCKER_TLS_VERIFY", "0")], "tcp://h:2376"),
             (&["--tlsverify=false"], &[("DOCKER_HOST", "tcp://h:9")], "tcp://h:9"),
@@ -184,7 +203,7 @@ mod tests {
                 .unwrap()
             {
                 Target::Tcp(_, tls) => tls,
-                Target::Unix(_) => panic!("no socket was asked for"),
+                Target::Unix(_) | Target::Ssh(_) => panic!("no socket was asked for"),
             };
         assert_eq!(files(&[], &[]), None);
         assert_eq!(files(&["--tls=false"], &[("DOCKER_TLS", "1")]), None);
@@ -200,13 +219,14 @@ mod tests {
     }
 
     #[test]
-    fn what_would_change_nothing_is_refused() {
+    fn hosts_and_flags_that_cannot_work_are_refused() {
         for (flags, want) in [
             (&["--tlsverify"][..], "--tlsverify is for a daemon at tcp://"),
             (&["-H", "tcp://h", "--tlscert", "c"], "--tlscert needs --tlsverify"),
             (&["-H", "/run/x.sock"], "did you mean 'unix:///run/x.sock'?"),
             (&["-H", "unix://relative"], "must be absolute"),
-            (&["-H", "ssh://h"], "ssh:// is not supported"),
+            (&["-H", "ssh://"], "expected ssh://[USER@]HOST"),
+            (&["-H", "ssh://h", "--tls"], "--tls is for a daemon at tcp://"),
         ] {
             let error = target(flags, &[]).unwrap_err();
             assert_eq!(error.exit_status(), 2, "{flags:?}");

@@ -26,7 +26,7 @@ pub(crate) async fn run(client: &Client, args: BackupArgs) -> Result<(), CliErro
             "a backup cannot be written to a terminal; redirect it to a file: shoal backup > FILE".to_owned(),
         ));
     }
-    let passphrase = args.passphrase.read(true)?;
+    let passphrase = args.passphrase.for_sealing()?;
     let bytes = client.post_to("/shoal/backup", &json!({"Passphrase": passphrase}), &mut stdout()).await?;
     eprintln!("{} KiB written, without volumes and images", bytes.div_ceil(1024));
     Ok(())

@@ -9,8 +9,8 @@ use shoal_protocol::engine::{Node, Swarm};
 use super::swarm_update;
 use crate::client::Client;
 use crate::error::CliError;
+use crate::given::set;
 use crate::output::print;
-use crate::spec::set;
 use shoal_protocol::units::Nanos;
 
 /// Time between two requests for the progress.

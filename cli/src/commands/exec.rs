@@ -170,7 +170,7 @@ async fn show(mut from: impl AsyncRead + Unpin, is_raw: bool) -> Result<(), CliE
             0 => return pieces.end(),
             count if is_raw => Stream::Stdout.write(&buffer[..count])?,
             count => {
-                pieces.take_in(&buffer[..count]);
+                pieces.feed(&buffer[..count]);
                 while let Some((stream, bytes)) = pieces.next()? {
                     stream.write(&bytes)?;
                 }
@@ -184,10 +184,11 @@ async fn pass_on(mut to: impl AsyncWrite + Unpin, is_typed: bool, mut watch: Opt
     let stdin = io::stdin().as_fd().try_clone_to_owned();
     let stdin = stdin.map_err(|error| CliError::Failed(format!("failed to open standard input: {error}")))?;
     let (mut stdin, mut buffer) = (File::from_std(stdin.into()), vec![0; BUFFER_BYTES]);
-    // An input that cannot be read counts as ended. A program that stops reading is no failure either: its output tells when it ends.
+    // An input that cannot be read counts as ended. A program that stops reading is no failure either: its output tells
+    // when it ends.
     while is_typed && let Ok(count @ 1..) = stdin.read(&mut buffer).await {
         let (bytes, leaves) = match &mut watch {
-            Some(watch) => watch.take_in(&buffer[..count]),
+            Some(watch) => watch.feed(&buffer[..count]),
             None => (buffer[..count].to_vec(), false),
         };
         if to.write_all(&bytes).await.and(to.flush().await).is_err() {

@@ -2,6 +2,8 @@
 
 mod load;
 mod ls;
+mod prune;
+mod pull;
 mod rm;
 
 use clap::Subcommand;
@@ -17,6 +19,10 @@ pub(crate) enum ImageCommand {
     /// List images
     #[command(visible_alias = "list")]
     Ls(ls::LsArgs),
+    /// Remove unused images
+    Prune(prune::PruneArgs),
+    /// Download an image from a registry
+    Pull(pull::PullArgs),
     /// Remove one or more images
     #[command(visible_alias = "remove")]
     Rm(rm::RmArgs),
@@ -28,6 +34,8 @@ impl ImageCommand {
         match self {
             Self::Load(args) => load::run(client, args).await,
             Self::Ls(args) => ls::run(client, args).await,
+            Self::Prune(args) => prune::run(client, args).await,
+            Self::Pull(args) => pull::run(client, args).await,
             Self::Rm(args) => rm::run(client, args).await,
         }
     }

@@ -88,11 +88,19 @@ pub(crate) async fn run(client: &Client, args: InitArgs) -> Result<(), CliError>
 /// Restores a cluster from a backup.
 async fn restore(client: &Client, file: &Path, args: &InitArgs) -> Result<(), CliError> {
     let failed = |error| CliError::Failed(format!("failed to read {}: {error}", file.display()));
-    let backup = tokio::fs::File::open(file).await.map_err(failed)?;
-    let passphrase = Cursor::new(format!("{}\n", args.passphrase.read(false)?));
+    let mut backup = tokio::fs::File::open(file).await.map_err(failed)?;
+    let mut passphrases = args.passphrase.for_opening()?.into_iter().peekable();
     let force = if args.force_new_cluster { "&force=1" } else { "" };
     let path = format!("/shoal/restore?availability={}{force}", args.availability);
-    let answer = client.upload(&path, passphrase.chain(backup)).await?;
+    let answer = loop {
+        let passphrase = Cursor::new(format!("{}\n", passphrases.next().expect("one is left")));
+        match client.upload(&path, passphrase.chain(backup)).await {
+            Err(error) if passphrases.peek().is_some() && error.to_string().contains("passphrase is wrong") => {
+                backup = tokio::fs::File::open(file).await.map_err(failed)?;
+            }
+            answer => break answer?,
+        }
+    };
     let made: String = decode(&answer)?;
     let nodes: Vec<Node> = client.get("/nodes").await?;
     print(&format!(

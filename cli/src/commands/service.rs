@@ -3,7 +3,7 @@
 mod create;
 mod inspect;
 mod logs;
-mod ls;
+pub(crate) mod ls;
 mod moving;
 mod ps;
 mod rm;
@@ -72,7 +72,7 @@ struct WaitArgs {
     quiet: bool,
 }
 
-fn warn(warnings: &[String]) {
+pub(crate) fn warn(warnings: &[String]) {
     for warning in warnings {
         eprintln!("{warning}");
     }

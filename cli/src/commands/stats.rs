@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_tasks_use_is_listed_as_docker_lists_it() {
+    fn usage_of_tasks_is_listed_as_docker_lists_it() {
         let args = |names: &[&str], format: &str| StatsArgs {
             no_stream: true,
             no_trunc: false,

@@ -107,10 +107,11 @@ fn render(status: &Status) -> String {
     for note in &status.notes {
         text.push_str(&format!("Note: {note}\n"));
     }
-    text
+    table::printable(&text)
 }
 
-/// Describes the link from the node `asked` to another one: the address at its other end, and the time in which the last ping was answered.
+/// Describes the link from the node `asked` to another one: the address at its other end, and the time in which the
+/// last ping was answered.
 fn link(node: &Node, asked: &str) -> (String, String) {
     match &node.link {
         Some(link) => (

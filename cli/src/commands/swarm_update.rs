@@ -7,8 +7,8 @@ use shoal_protocol::spec::cluster::ClusterSpec;
 use super::unlock_key;
 use crate::client::Client;
 use crate::error::CliError;
+use crate::given::set;
 use crate::output::print;
-use crate::spec::set;
 use shoal_protocol::units::Nanos;
 
 /// Settings of a cluster.
@@ -58,7 +58,8 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
     Ok(())
 }
 
-/// Writes the settings of the cluster. Fails if they were changed after they were read. `query` adds requests such as `&rotateWorkerToken=true`.
+/// Writes the settings of the cluster. Fails if they were changed after they were read. `query` adds requests such as
+/// `&rotateWorkerToken=true`.
 pub(crate) async fn write(client: &Client, swarm: &Swarm, query: &str) -> Result<(), CliError> {
     let path = format!("/swarm/update?version={}{query}", swarm.version.index);
     client.post::<_, Value>(&path, &swarm.spec).await.map(drop)

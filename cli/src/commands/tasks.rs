@@ -1,4 +1,4 @@
-//! The listing of tasks for `service ps` and `node ps`.
+//! The listing of tasks for `service ps`, `node ps` and `stack ps`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -49,8 +49,22 @@ const LISTING: Listing = Listing {
 
 /// Prints the tasks that match the filters of `args` and `extra`.
 pub(crate) async fn list(client: &Client, args: &ListArgs, no_resolve: bool, extra: &[Filter]) -> Result<(), CliError> {
+    show(client, find(client, args, extra).await?, args, no_resolve).await
+}
+
+/// Returns the tasks that match the filters of `args` and `extra`.
+pub(crate) async fn find(client: &Client, args: &ListArgs, extra: &[Filter]) -> Result<Vec<Task>, CliError> {
     let filters: Vec<Filter> = args.filter.iter().chain(extra).cloned().collect();
-    let mut tasks: Vec<Task> = client.get(&format!("/tasks?{}", query(&filters))).await?;
+    client.get(&format!("/tasks?{}", query(&filters))).await
+}
+
+/// Prints tasks as a list.
+pub(crate) async fn show(
+    client: &Client,
+    mut tasks: Vec<Task>,
+    args: &ListArgs,
+    no_resolve: bool,
+) -> Result<(), CliError> {
     let services = if no_resolve {
         // Without a name, the identifier is shown.
         tasks.iter_mut().for_each(|task| task.node_hostname.clear());
@@ -104,7 +118,8 @@ pub(crate) fn place<'a>(service: &'a str, task: &'a Task) -> impl Ord + use<'a> 
     (Natural(service), task.slot, node, Reverse(&task.created_at))
 }
 
-/// Describes a task's state and its age. The age is left out if the task's node is gone, because the last report is older than the state.
+/// Describes a task's state and its age. The age is left out if the task's node is gone, because the last report is
+/// older than the state.
 fn current_state(task: &Task, now: i128) -> String {
     let state = capital(task.status.state.name());
     if task.status.state == TaskState::Orphaned {

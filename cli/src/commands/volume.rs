@@ -56,7 +56,8 @@ impl VolumeCommand {
     }
 }
 
-/// Lists the volumes of all nodes, ordered by host name. With `sizes`, the files are counted. Prints a warning for each node that does not answer.
+/// Lists the volumes of all nodes, ordered by host name. With `sizes`, the files are counted. Prints a warning for each
+/// node that does not answer.
 async fn everywhere(client: &Client, sizes: bool) -> Result<Vec<NodeVolumes>, CliError> {
     let mut nodes: Vec<NodeVolumes> = client.get(&format!("/shoal/volumes?size={}", u8::from(sizes))).await?;
     sort_by_name(&mut nodes, |node| &node.hostname);

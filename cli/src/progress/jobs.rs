@@ -8,9 +8,9 @@ use shoal_protocol::spec::ModeKind;
 
 use super::{Look, slot_key};
 
-/// The state of a job.
+/// How far a job or another service is.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Stand {
+pub(crate) enum Stand {
     UnderWay,
     Done,
     /// Some tasks failed and are not restarted, and all others have ended. Has the reason.
@@ -75,7 +75,8 @@ pub(super) fn look(service: &Service, tasks: &[Task]) -> (Look, Stand) {
     (look, stand)
 }
 
-/// Returns true if a task failed and is not restarted. A task that will be restarted keeps its desired state until its successor replaces it.
+/// Returns true if a task failed and is not restarted. A task that will be restarted keeps its desired state until its
+/// successor replaces it.
 fn is_given_up(task: &Task) -> bool {
     task.desired_state == TaskState::Shutdown && matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
 }
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_done_and_at_work_is_told_as_docker_tells_it() {
+    fn progress_of_jobs_is_shown_as_docker_shows_it() {
         let mode = json!({"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 10}});
         let tasks = [
             task(0, 1, "complete"),

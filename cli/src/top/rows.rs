@@ -372,8 +372,8 @@ pub(crate) fn clean(text: &str) -> String {
     text.chars().take(CELL_CHARS_MAX).map(|char| if char.is_control() { ' ' } else { char }).collect()
 }
 
-/// Returns the indexes and widths of the columns that fit. If there is too little room, the widest column shrinks; if that is not enough,
-/// columns are left out by their priority.
+/// Returns the indexes and widths of the columns that fit. If there is too little room, the widest column shrinks; if
+/// that is not enough, columns are left out by their priority.
 pub(crate) fn layout(columns: &[Column], rows: &[Row], width: usize) -> Vec<(usize, usize)> {
     let wanted = |index: usize| {
         let column = &columns[index];

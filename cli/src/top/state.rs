@@ -1,4 +1,5 @@
-//! The state of `shoal top` and its reaction to keys. Pure: keys, readings and events are the input, the visible rows the output.
+//! The state of `shoal top` and its reaction to keys. Pure: keys, readings and events are the input, the visible rows
+//! the output.
 
 use shoal_protocol::engine::Task;
 use std::collections::{BTreeMap, VecDeque};

@@ -1,7 +1,7 @@
 //! The history of the catalog as one node knows it, and what a new holder does with the reports of the voters.
 //!
-//! `docs/design/catalog.md` describes the protocol and why it is safe; the model in `catalog/tests/model.rs` explores it.
-//! In short:
+//! `docs/design/catalog.md` describes the protocol and why it is safe; the model in `catalog/tests/model.rs` explores
+//! it. In short:
 //!
 //! - A voter stores one proposal at a time, beside its replicated state, and only if its state ends with the write that
 //!   the proposal names as its predecessor.

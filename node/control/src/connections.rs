@@ -11,8 +11,10 @@ use std::time::Duration;
 
 use shoal_protocol::Time;
 
+use crate::quota::{Limits, Quota};
+
 /// A client exceeds its share if it has more than 1/8 of all connections.
-const CLIENT_SHARE: usize = 8;
+pub(crate) const CLIENT_SHARE: usize = 8;
 
 /// A port exceeds its share if it has more than 1/2 of all connections.
 const PORT_SHARE: usize = 2;
@@ -34,8 +36,8 @@ pub struct ConnectionId(u64);
 #[derive(Debug)]
 pub struct ConnectionTable<T> {
     open: BTreeMap<ConnectionId, Connection<T>>,
-    of_port: BTreeMap<u16, usize>,
-    of_client: BTreeMap<IpAddr, usize>,
+    of_port: Quota<u16>,
+    of_client: Quota<IpAddr>,
     max: usize,
     next: u64,
     /// Candidates for closing, first to last, and the time at which they were chosen. Some may have ended since.
@@ -63,11 +65,12 @@ pub struct Full;
 impl<T> ConnectionTable<T> {
     /// Returns a table for at most `max` connections; 0 counts as 1.
     pub fn new(max: usize) -> Self {
+        let max = max.max(1);
         Self {
             open: BTreeMap::new(),
-            of_port: BTreeMap::new(),
-            of_client: BTreeMap::new(),
-            max: max.max(1),
+            of_port: Quota::new(Limits::new(max, max / PORT_SHARE)),
+            of_client: Quota::new(Limits::new(max, max / CLIENT_SHARE)),
+            max,
             next: 0,
             chosen: (VecDeque::new(), Time(0)),
         }
@@ -104,16 +107,16 @@ impl<T> ConnectionTable<T> {
         let id = ConnectionId(self.next);
         self.next += 1;
         self.open.insert(id, Connection { port, client, handle });
-        *self.of_port.entry(port).or_default() += 1;
-        *self.of_client.entry(client).or_default() += 1;
+        self.of_port.count(&port, 1);
+        self.of_client.count(&client, 1);
         Ok((id, ended))
     }
 
     /// Removes a connection and returns its handle. Returns `None` if it was already closed to make room.
     pub fn remove(&mut self, id: ConnectionId) -> Option<T> {
         let Connection { port, client, handle } = self.open.remove(&id)?;
-        decrease(&mut self.of_port, port);
-        decrease(&mut self.of_client, client);
+        self.of_port.give_back(&port, 1);
+        self.of_client.give_back(&client, 1);
         Some(handle)
     }
 
@@ -149,20 +152,7 @@ impl<T> ConnectionTable<T> {
 
     /// Returns which shares would be exceeded with `more` additional connections.
     fn excess(&self, port: u16, client: IpAddr, more: usize) -> Excess {
-        let exceeds = |count: Option<&usize>, share| (count.copied().unwrap_or(0) + more) * share > self.max;
-        Excess {
-            client: exceeds(self.of_client.get(&client), CLIENT_SHARE),
-            port: exceeds(self.of_port.get(&port), PORT_SHARE),
-        }
-    }
-}
-
-fn decrease<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) {
-    if let Some(count) = counts.get_mut(&key) {
-        *count -= 1;
-        if *count == 0 {
-            counts.remove(&key);
-        }
+        Excess { client: self.of_client.exceeds(&client, more), port: self.of_port.exceeds(&port, more) }
     }
 }
 
@@ -203,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_more_than_a_share_makes_room() {
+    fn a_client_beyond_its_share_makes_room() {
         const NOW: u64 = LATER.0;
         let one_client = |used| (0..16).map(move |n| (80, 1, used + n));
         let many_clients = |used| (0..16).map(move |n| (80, n as u8 + 1, used + n));
@@ -270,13 +260,12 @@ mod tests {
                     false => {}
                 }
                 prop_assert!(table.len() <= max);
-                prop_assert_eq!(table.of_port.values().sum::<usize>(), table.len());
-                prop_assert_eq!(table.of_client.values().sum::<usize>(), table.len());
+                prop_assert_eq!((table.of_port.total(), table.of_client.total()), (table.len(), table.len()));
             }
             for id in ids {
                 table.remove(id);
             }
-            prop_assert!(table.is_empty() && table.of_port.is_empty() && table.of_client.is_empty());
+            prop_assert_eq!((table.len(), table.of_port.total(), table.of_client.total()), (0, 0, 0));
         }
     }
 }

@@ -33,6 +33,7 @@ mod boot;
 mod catch_up;
 mod changes;
 mod clocks;
+mod continuity;
 mod diagnostics;
 mod disk_full;
 mod drain_status;
@@ -53,9 +54,10 @@ mod record_rules;
 mod repair;
 mod replica;
 mod requests;
-mod restored;
 mod roles;
 mod schedule;
+mod shared_templates;
+mod strays;
 mod sweep;
 mod tasks;
 #[cfg(test)]
@@ -73,6 +75,7 @@ pub use secret_access::Withheld;
 
 use catch_up::CatchUp;
 use clocks::Clocks;
+use continuity::Continuity;
 use keys::Keys;
 use leadership::Leadership;
 use outbox::Outbox;
@@ -83,8 +86,8 @@ use record_rules::{is_catalog, is_of_lineage, lease_of};
 use repair::Repair;
 use replica::Replica;
 use requests::Requests;
-use restored::Restored;
 use schedule::Planner;
+use strays::Strays;
 use sweep::Sweeper;
 use tasks::Tasks;
 use traffic::Traffic;
@@ -111,7 +114,8 @@ pub struct Control {
     // The other nodes, and what this one reports to them of itself.
     nodes: Nodes,
     clocks: Clocks,
-    restored: Restored,
+    continuity: Continuity,
+    strays: Strays,
     own: OwnStatus,
     past: OwnPast,
 
@@ -146,6 +150,7 @@ impl Control {
             random: StdRng::seed_from_u64(boot.seed),
             tasks: Tasks::new(&boot, replica.store()),
             past: OwnPast::new(&boot, now.time),
+            continuity: Continuity::new(&boot, replica.store(), now),
             replica,
             repair: Repair::new(boot.faults),
             catch_up: CatchUp::new(boot.me),
@@ -153,7 +158,7 @@ impl Control {
             leadership: Leadership::new(&boot, now.time),
             nodes: Nodes::new(boot.me, boot.granted, boot.addresses, now.time),
             clocks: Clocks::default(),
-            restored: Restored::default(),
+            strays: Strays::default(),
             own: OwnStatus::new(boot.status, boot.incarnation),
             proposer: Proposer::new(boot.me),
             planner: Planner::new(),
@@ -215,7 +220,7 @@ impl Control {
             }
             Event::Address { node, address } => self.nodes.learn_address(node, address),
             Event::Status(status) => {
-                if self.own.set(status) {
+                if self.own.set(*status) {
                     self.tasks.set_capacity(Capacity::of(self.own.get()));
                     self.report_status();
                 }
@@ -305,14 +310,14 @@ impl Control {
         self.tasks.handle_timeout(now);
         self.leadership.mark_candidates();
         self.requests.set_quorum(self.has_quorum(now.time), now.time);
-        for node in self.restored.tick(self.has_quorum(now.time), now.time) {
-            self.repair.want(node);
-        }
+        self.watch_majority(now);
+        self.watch_strays(now);
         self.start_comparisons(now);
         let holder = self.leadership.leases().holder(LeaseId::CATALOG).map(|(holder, _)| holder);
         self.requests.expire(holder, (self.replica.store(), &self.nodes), now.time, &mut self.outbox);
         if !self.proposer.is_busy() {
-            self.leadership.propose_voters(self.replica.store(), &self.nodes, now.time);
+            let is_alone = self.outlive_strays(now);
+            self.leadership.propose_voters(self.replica.store(), &self.nodes, is_alone, now.time);
         }
         self.readmit_members(now);
         self.keep_number(now);
@@ -337,7 +342,8 @@ impl Control {
     fn peer_down(&mut self, node: NodeId, now: Now) {
         self.repair.forget(node);
         self.clocks.lost(node);
-        self.restored.forget(node);
+        self.strays.forget(node);
+        self.continuity.forget(node);
         self.nodes.disconnect(node, now.time);
         self.leadership.mark_candidates();
     }
@@ -357,8 +363,12 @@ impl Control {
     /// Writes the status that this node reports of itself.
     fn report_status(&mut self) {
         let mut status = self.own.report(self.leadership.ready_voter_set(), self.nodes.own_certificate());
-        if self.replica.store().level() < Level::NETWORKS {
+        let level = self.replica.store().level();
+        if level < Level::NETWORKS {
             status.ranges.clear();
+        }
+        if level >= Level::CONTINUITY {
+            (status.quorum_since, status.strays) = (self.continuity.name(), self.strays.proven());
         }
         let address = status.address;
         if let Some(stamp) = self.own.status_stamp(self.past.is_unproven()) {

@@ -1,8 +1,8 @@
 //! Decides when to dial which member, and keeps what fails from costing much.
 //!
-//! A member without a link is dialled until there is one, with one attempt at a time. An attempt that reaches the member
-//! is given time, as its handshake may only be slow because one end is short of processor time: beginning again would
-//! take more of that. While the member itself is about to link to this node, this node does not dial. So the more
+//! A member without a link is dialled until there is one, with one attempt at a time. An attempt that reaches the
+//! member is given time, as its handshake may only be slow because one end is short of processor time: beginning again
+//! would take more of that. While the member itself is about to link to this node, this node does not dial. So the more
 //! attempts fail for want of processor time, the fewer are made.
 //!
 //! Attempts that are refused become rarer, and all failed ones together draw on an [`Allowance`]. The caller makes the
@@ -172,8 +172,8 @@ impl Dialer {
         self.targets.contains_key(&node)
     }
 
-    /// Notes that a node may be at an address. Returns whether that is left to the attempts for a member: it has no link,
-    /// and is dialled there already or from now on.
+    /// Notes that a node may be at an address. Returns whether that is left to the attempts for a member: it has no
+    /// link, and is dialled there already or from now on.
     pub fn heard(&mut self, address: SocketAddr, now: Time) -> bool {
         let mut missing = self.targets.values_mut().filter(|target| !target.is_linked);
         let found = missing.find_map(|target| {

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn who_misses_few_becomes_patient_and_who_misses_nobody_nearly_silent() {
+    fn the_fewer_nodes_are_missing_the_less_is_searched() {
         let mut some = discovery(&[2, 3], &[2]);
         let early = run(&mut some, Time(0) + EAGER_FOR);
         assert!(count(&early, Action::Announce) >= 30 && count(&early, Action::AskNames) >= 30, "{early:?}");

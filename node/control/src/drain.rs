@@ -79,17 +79,17 @@ impl Drain {
     }
 
     /// Returns the request to send to a manager, if one is due. [`Drain::answered`] has to follow.
-    pub fn poll(&mut self, sight: DrainStatus, now: Time) -> Option<Ask> {
-        let ask = self.wish(sight).filter(|_| !self.is_asking && now >= self.next_ask)?;
+    pub fn poll(&mut self, status: DrainStatus, now: Time) -> Option<Ask> {
+        let ask = self.wish(status).filter(|_| !self.is_asking && now >= self.next_ask)?;
         self.is_asking = true;
         Some(ask)
     }
 
-    fn wish(&self, sight: DrainStatus) -> Option<Ask> {
-        match (self.is_leaving(), sight.availability?) {
-            (true, Availability::Active | Availability::Pause) => sight.others.then_some(Ask::Drain),
+    fn wish(&self, status: DrainStatus) -> Option<Ask> {
+        match (self.is_leaving(), status.availability?) {
+            (true, Availability::Active | Availability::Pause) => status.others.then_some(Ask::Drain),
             (true, Availability::Drain) => None,
-            (false, _) => sight.is_marked.then_some(Ask::Resume),
+            (false, _) => status.is_marked.then_some(Ask::Resume),
         }
     }
 
@@ -100,20 +100,20 @@ impl Drain {
     }
 
     /// Returns the reason why the daemon may end now, or `None` if it was not told to end or still has to wait.
-    pub fn end(&self, sight: DrainStatus, now: Time) -> Option<End> {
+    pub fn end(&self, status: DrainStatus, now: Time) -> Option<End> {
         let deadline = self.deadline?;
-        match sight.availability {
-            _ if sight.tasks == 0 => Some(End::Empty),
+        match status.availability {
+            _ if status.tasks == 0 => Some(End::Empty),
             // This does not apply to drained nodes: their tasks should leave even if no other node can take them yet.
-            Some(Availability::Active | Availability::Pause) | None if !sight.others => Some(End::Alone),
-            _ if now >= deadline => Some(End::Late(sight.tasks)),
+            Some(Availability::Active | Availability::Pause) | None if !status.others => Some(End::Alone),
+            _ if now >= deadline => Some(End::Late(status.tasks)),
             _ => None,
         }
     }
 
     /// Returns the latest time at which to check again, if there is anything to wait for.
-    pub fn poll_timeout(&self, sight: DrainStatus) -> Option<Time> {
-        let asks = self.wish(sight).filter(|_| !self.is_asking).map(|_| self.next_ask);
+    pub fn poll_timeout(&self, status: DrainStatus) -> Option<Time> {
+        let asks = self.wish(status).filter(|_| !self.is_asking).map(|_| self.next_ask);
         [self.deadline, asks].into_iter().flatten().min()
     }
 }
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_does_to_its_record_is_undone_and_nothing_else_is() {
+    fn only_the_changes_of_a_node_to_its_own_record_are_undone() {
         for before in [
             r#"{"Role":"worker","Availability":"active","Labels":{"zone":"a"}}"#,
             r#"{"Role":"manager","Availability":"pause","Labels":{}}"#,

@@ -12,10 +12,13 @@ use std::time::Duration;
 use shoal_protocol::{TaskId, Time};
 
 use crate::balance::Balancer;
+use crate::connections::{CLIENT_SHARE, network};
+use crate::quota::{Limits, Quota};
 use crate::routes::Route;
 
-/// Upper bound on the flows of a node. At this limit a new flow replaces the oldest one without an answer from its
-/// backend, or else the oldest one. Flows with forged client addresses, which no backend answers, thus only replace
+/// Upper bound on the flows of a node. At this limit a new flow replaces one of a client that has more than 1/8 of
+/// them, the new flow's own client first, or else any. Among these the oldest one without an answer from its backend
+/// goes first, or else the oldest one. Flows with forged client addresses, which no backend answers, thus only replace
 /// each other. The limit is lower than the number of streams on a link to another node, which leaves some for TCP
 /// connections.
 pub const FLOWS_MAX: usize = 1024;
@@ -51,6 +54,7 @@ pub struct Flows<T> {
     /// Flows in the order in which they make room: those without an answer first, then by the time of their last
     /// datagram.
     order: BTreeSet<(bool, Time, FlowKey)>,
+    of_client: Quota<IpAddr>,
     max: usize,
     next: u64,
 }
@@ -87,7 +91,9 @@ pub fn stays(task: TaskId, route: &Route, balancer: &Balancer, now: Time) -> boo
 impl<T> Flows<T> {
     /// Returns a table for at most `max` flows; 0 counts as 1.
     pub fn new(max: usize) -> Self {
-        Self { flows: BTreeMap::new(), order: BTreeSet::new(), max: max.max(1), next: 0 }
+        let max = max.max(1);
+        let of_client = Quota::new(Limits::new(max, (max / CLIENT_SHARE).max(1)));
+        Self { flows: BTreeMap::new(), order: BTreeSet::new(), of_client, max, next: 0 }
     }
 
     /// Returns the number of flows.
@@ -121,8 +127,9 @@ impl<T> Flows<T> {
         let before = self.take(&key);
         let evicted = match self.flows.len() < self.max {
             true => None,
-            false => self.order.first().map(|(.., oldest)| *oldest).and_then(|oldest| self.take(&oldest)),
+            false => self.dispensable(network(key.client.ip())).and_then(|flow| self.take(&flow)),
         };
+        self.of_client.count(&network(key.client.ip()), 1);
         self.order.insert((false, now, key));
         self.flows.insert(key, Flow { id, task, used: now, answered: false, upstream: upstream(id) });
         Ended { before, evicted }
@@ -158,8 +165,16 @@ impl<T> Flows<T> {
         keys.iter().filter_map(|key| self.take(key)).collect()
     }
 
+    /// Returns the flow that makes room for a new one of a client.
+    fn dispensable(&self, client: IpAddr) -> Option<FlowKey> {
+        let greedy = if self.of_client.exceeds(&client, 1) { Some(client) } else { self.of_client.greedy().copied() };
+        let mut keys = self.order.iter().map(|(.., key)| *key);
+        keys.find(|key| greedy.is_none_or(|greedy| network(key.client.ip()) == greedy))
+    }
+
     fn take(&mut self, key: &FlowKey) -> Option<T> {
         let flow = self.flows.remove(key)?;
+        self.of_client.give_back(&network(key.client.ip()), 1);
         self.order.remove(&(flow.answered, flow.used, *key));
         Some(flow.upstream)
     }
@@ -246,6 +261,28 @@ mod tests {
     }
 
     #[test]
+    fn a_client_with_all_flows_makes_room_for_others() {
+        let (mut flows, greedy, other) = (Flows::new(16), IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
+        let mut begin = |client: IpAddr, port: u16, now: Time| {
+            let key = FlowKey { client: SocketAddr::new(client, port), ..key(0) };
+            let mut id = None;
+            let ended = flows.begin(key, TaskId(1), now, |new| {
+                id = Some(new);
+                client
+            });
+            flows.answered(&key, id.unwrap(), now);
+            ended.evicted
+        };
+        for port in 0..16 {
+            assert_eq!(begin(greedy, port, at(9)), None);
+        }
+        assert_eq!([begin(other, 1, at(1)), begin(other, 2, at(1))], [Some(greedy); 2]);
+        for port in 20..90 {
+            assert_eq!(begin(greedy, port, at(10)), Some(greedy), "the other one's are older, but few");
+        }
+    }
+
+    #[test]
     fn a_report_on_an_earlier_flow_does_not_end_a_later_one() {
         let mut flows = Flows::new(8);
         let (old, _) = begin(&mut flows, 1, at(0));
@@ -302,6 +339,7 @@ mod tests {
                     _ => { now = now + Duration::from_secs(seconds); flows.expire(now); }
                 }
                 prop_assert!(flows.len() <= max);
+                prop_assert_eq!(flows.len(), flows.of_client.total());
                 let listed: BTreeSet<_> =
                     flows.flows.iter().map(|(key, flow)| (flow.answered, flow.used, *key)).collect();
                 prop_assert_eq!(&listed, &flows.order);

@@ -321,7 +321,7 @@ impl Leases {
     /// Returns whether a majority of the voters answered recently. Always false on a node that is neither manager nor
     /// voter, as it does not contact them.
     pub fn has_quorum(&self, now: Time) -> bool {
-        self.voters().version > 0 && self.voters_answering(now) >= self.voters().majority()
+        self.voters().version > 0 && self.answering(now).count() >= self.voters().majority()
     }
 
     /// Returns whether this voter may acknowledge a write that was made under this lease, epoch and voter set.

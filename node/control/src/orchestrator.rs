@@ -53,16 +53,16 @@ pub struct Desired {
     pub spec: ServiceSpec,
     /// True if the spec is the service's previous one, restored by a rollback.
     pub rolled_back: bool,
-    /// JSON of the task template, as it is stored with each task.
+    /// JSON of the task template.
     pub template: String,
     /// Published ports, including the numbers that the cluster chose.
     pub ports: Vec<shoal_protocol::spec::PortConfig>,
 }
 
 impl Desired {
-    /// Parses the object of a service. While its update is paused, what is desired is the version from before the update:
-    /// new tasks are of that version, and those of the other one stay as long as they run. `progress` is that of the last
-    /// update.
+    /// Parses the object of a service. While its update is paused, what is desired is the version from before the
+    /// update: new tasks are of that version, and those of the other one stay as long as they run. `progress` is that
+    /// of the last update.
     pub fn now(object: &ServiceObject, progress: Option<&Progress>) -> Result<Self, SpecError> {
         let mut spec = ServiceSpec::read(&object.spec)?;
         let (mut index, mut ports) = (object.index, object.ports.clone());
@@ -107,14 +107,14 @@ impl Desired {
             ports.sort();
             ports
         };
-        let same_template = task.template == self.template
+        let same_template = task.template.is(&self.template)
             || template_of(task).is_some_and(|template| template == self.spec.task_template);
         same_template && sorted(&task.ports) == sorted(&self.ports)
     }
 }
 
 fn template_of(task: &SlotTask) -> Option<TaskTemplate> {
-    validate::read_template(&task.template).ok()
+    validate::read_template(task.template.json()?).ok()
 }
 
 /// The snapshot from which a plan is made.
@@ -124,7 +124,7 @@ pub struct Input<'a> {
     pub service: ServiceId,
     /// Desired state of the service; `None` if it was removed.
     pub desired: Option<&'a Desired>,
-    /// All slots of the service.
+    /// All slots of the service. Their tasks have their templates as JSON.
     pub slots: &'a BTreeMap<SlotName, Slot>,
     /// Returns the report of a node on one of its tasks, if there is one.
     pub report: &'a dyn Fn(NodeId, TaskId) -> Option<&'a TaskReport>,

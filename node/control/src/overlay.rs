@@ -62,8 +62,9 @@ pub struct Plan {
     pub servers: BTreeMap<TaskId, Vec<String>>,
     /// The stacks of tasks on this node that belong to one.
     pub stacks: BTreeMap<TaskId, String>,
-    /// True while this node can still go back to version 0.1, whose DNS server needs port 53 of each container.
-    pub takes_port_53: bool,
+    /// True while this node can still go back to version 0.1. Its DNS server needs port 53 of each container, and its
+    /// router leads nobody out of the networks.
+    pub goes_back: bool,
 }
 
 /// A network that containers of this node are attached to.
@@ -224,10 +225,11 @@ impl Plan {
         self.networks.values().filter(move |network| network.here.values().any(|task| *task == asker))
     }
 
-    /// Resolves a name for a container: in the first of its networks that knows the name or, if it ends with that of a network, in this one.
+    /// Resolves a name for a container: in the first of its networks that knows the name or, if it ends with that of a
+    /// network, in this one.
     ///
-    /// The networks of the container's own stack come first, then all others by name, as with Docker. So two copies of an application that
-    /// share a proxy's network do not find each other's services.
+    /// The networks of the container's own stack come first, then all others by name, as with Docker. So two copies of
+    /// an application that share a proxy's network do not find each other's services.
     pub fn look_up(&self, asker: TaskId, name: &str) -> Lookup {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let stack = self.stacks.get(&asker);

@@ -2,8 +2,8 @@
 //!
 //! A certificate is usually renewed because it will expire. It is renewed at once if its content is outdated, because
 //! the node was promoted or demoted, and if it ends later than it should, because a clock was wrong when it was issued.
-//! Renewal starts long before a certificate expires, so a cluster may be without managers for weeks. Time, the reachable
-//! managers and randomness are arguments; the daemon issues and stores the certificates.
+//! Renewal starts long before a certificate expires, so a cluster may be without managers for weeks. Time, the
+//! reachable managers and randomness are arguments; the daemon issues and stores the certificates.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -47,8 +47,8 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Returns whether the certificate should be renewed: because it ends soon, or because it ends later than one that is
-    /// issued now. Such a one was issued by a clock that was ahead.
+    /// Returns whether the certificate should be renewed: because it ends soon, or because it ends later than one that
+    /// is issued now. Such a one was issued by a clock that was ahead.
     pub fn is_renewal_due(self, now: WallTime) -> bool {
         let left = Duration::from_nanos(self.expires.0.saturating_sub(now.0));
         left <= (self.lifetime / 3).min(RENEW_BEFORE) || left > self.lifetime + SKEW
@@ -94,8 +94,8 @@ impl Renewal {
         Self { random, valid, next, clocks, failures: 0, asked: None, under_way: false, outdated: false }
     }
 
-    /// Records the time, the lifetime of new certificates, and whether the content of the present certificate is outdated.
-    /// A renewal becomes due at once if it is, and is considered at once if the wall clock was set.
+    /// Records the time, the lifetime of new certificates, and whether the content of the present certificate is
+    /// outdated. A renewal becomes due at once if it is, and is considered at once if the wall clock was set.
     pub fn observe(&mut self, outdated: bool, lifetime: Duration, now: Now) {
         if (outdated && !self.outdated) || was_set(self.clocks, now) {
             (self.next, self.failures) = (now.time, 0);

@@ -48,11 +48,11 @@ pub struct Node {
     pub ready: bool,
     /// True while the node is suspected of having failed; it then takes tasks only if no other node fits.
     pub suspect: bool,
-    /// True if the node was declared failed or has left, so its tasks are replaced. A node that is neither ready nor failed
-    /// (it restarts, or was not heard from yet) keeps its tasks and gets no new ones.
+    /// True if the node was declared failed or has left, so its tasks are replaced. A node that is neither ready nor
+    /// failed (it restarts, or was not heard from yet) keeps its tasks and gets no new ones.
     pub failed: bool,
-    /// Time at which this manager declared the node failed; services may wait for its return. `None` if the node left in
-    /// good order.
+    /// Time at which this manager declared the node failed; services may wait for its return. `None` if the node left
+    /// in good order.
     pub failed_since: Option<Time>,
     /// Time at which the node became a member of the cluster.
     pub joined: WallTime,
@@ -84,8 +84,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns a node as its record and its status describe it. Without a status it is not ready: nothing is known of what
-    /// it has.
+    /// Returns a node as its record and its status describe it. Without a status it is not ready: nothing is known of
+    /// what it has.
     pub fn of(spec: &NodeSpec, status: Option<&NodeStatus>) -> Self {
         let node = Self {
             role: spec.role,
@@ -177,8 +177,8 @@ impl Cluster {
         *self.services.entry(service).or_default().entry(node).or_default() += 1;
     }
 
-    /// Counts what a task takes of its node beyond `other`, which is counted there: the two never run together, and count as
-    /// one task.
+    /// Counts what a task takes of its node beyond `other`, which is counted there: the two never run together, and
+    /// count as one task.
     pub fn occupy_beyond(&mut self, node: NodeId, resources: TaskResources<'_>, other: TaskResources<'_>) {
         let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else { return };
         let (own, others) = (resources.reservations, other.reservations);
@@ -333,8 +333,8 @@ fn needs_engine(template: &TaskTemplate) -> bool {
     template.container_spec.tty || has_own_log || template.container_spec.mounts.iter().any(Mount::needs_engine)
 }
 
-/// Chooses the node for one task, or returns how many nodes each filter refused. The task is not counted yet. This looks at every node each time, so
-/// it is the model for tests of [`Placer`], which the orchestrator uses.
+/// Chooses the node for one task, or returns how many nodes each filter refused. The task is not counted yet. This
+/// looks at every node each time, so it is the model for tests of [`Placer`], which the orchestrator uses.
 pub fn place(request: &Request<'_>, cluster: &Cluster) -> Result<NodeId, Refusals> {
     let mut refusals = Refusals::default();
     let mut best = None;
@@ -396,8 +396,8 @@ impl Placer {
         Self { fitting: Tree::new(request, cluster, fitting), refusals }
     }
 
-    /// Returns whether the service's tasks are as even as can be if the next one goes to the node `id`, where it takes the
-    /// place of one that leaves. Left to the order of the nodes if the tasks are spread over groups of them.
+    /// Returns whether the service's tasks are as even as can be if the next one goes to the node `id`, where it takes
+    /// the place of one that leaves. Left to the order of the nodes if the tasks are spread over groups of them.
     pub fn is_even_on(&self, request: &Request<'_>, id: NodeId, cluster: &Cluster) -> bool {
         let Some(best) = self.fitting.best() else { return true };
         let tasks = cluster.tasks_of(request.service).get(&id).copied().unwrap_or(0);

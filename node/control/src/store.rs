@@ -41,6 +41,12 @@ use entry::{Change, Content, Entry, Opened, Removed};
 /// slot. Further reports are refused; anti-entropy brings them once the slot is known.
 pub const REPORTS_AHEAD_MAX: usize = 1024;
 
+/// Upper bound on the size of such a report in bytes, which is the share of one node in memory: 4 MiB.
+const REPORT_AHEAD_BYTES_MAX: usize = 4 * 1024;
+
+/// Upper bound on the size of any report about a task in bytes. Texts in it are cut by the node that writes it.
+const REPORT_BYTES_MAX: usize = 16 * 1024;
+
 /// The outcome of merging a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Merged {
@@ -241,7 +247,11 @@ impl Store {
         let Key::TaskStatus(node, task) = record.key else {
             return Ok(());
         };
-        if self.entries.contains_key(&record.key) || self.is_assigned(node, task) {
+        let (is_ahead, bytes) = (!self.is_assigned(node, task), record.body.as_ref().map_or(0, Vec::len));
+        if bytes > if is_ahead { REPORT_AHEAD_BYTES_MAX } else { REPORT_BYTES_MAX } {
+            return Err(RecordError::BodyTooLarge { bytes });
+        }
+        if !is_ahead || self.entries.contains_key(&record.key) {
             return Ok(());
         }
         let reports = Key::TaskStatus(node, TaskId(0))..=Key::TaskStatus(node, TaskId(u128::MAX));

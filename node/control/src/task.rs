@@ -106,8 +106,8 @@ pub struct Farewell {
 /// A call from the agent to a driver. Calls for one task are made one after another, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DriverCall {
-    /// Gets the image and finds out whether the container can start, while the one that it replaces goes on. Creates it if
-    /// it has no named volumes: those are still in use, or on their way here.
+    /// Gets the image and finds out whether the container can start, while the one that it replaces goes on. Creates it
+    /// if it has no named volumes: those are still in use, or on their way here.
     Check {
         /// Plan of the container that is to replace a running one.
         plan: Box<ContainerPlan>,
@@ -130,6 +130,9 @@ pub enum DriverCall {
     },
     /// Removes a container and everything that belongs to it. Idempotent.
     Remove(TaskId),
+    /// Ends the pull for which the present call for a task waits, as nobody wants the task any more. That call is then
+    /// answered; this one gets no answer of its own.
+    GiveUp(TaskId),
 }
 
 /// A running container.
@@ -150,8 +153,8 @@ pub struct Running {
     pub keeps_data: bool,
 }
 
-/// A report of a driver about one task. Every call is answered by exactly one report. [`DriverReport::Exited`] and
-/// [`DriverReport::Health`] answer no call and may arrive at any time.
+/// A report of a driver about one task. Every call but [`DriverCall::GiveUp`] is answered by exactly one report.
+/// [`DriverReport::Exited`] and [`DriverReport::Health`] answer no call and may arrive at any time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DriverReport {
     /// The image is there, and nothing speaks against the container.
@@ -186,6 +189,8 @@ pub enum DriverReport {
         /// Error to show to users; empty if the exit code explains everything.
         error: String,
     },
+    /// The container does not run any more, but its engine cannot tell yet how it ended.
+    Lost,
     /// The result of the container's health check changed.
     Health {
         /// New result of the health check.

@@ -25,6 +25,9 @@ pub enum Phase {
         running: bool,
         /// False if the task is kept because another slot is without a place and this one would be, too.
         has_place: bool,
+        /// True if a node could not prepare the new task before. The slot is tried again, but the update does not wait
+        /// for it.
+        was_refused: bool,
     },
     /// The slot is between two tasks: the old one is stopping or the new one is starting.
     Moving,
@@ -37,8 +40,8 @@ pub enum Phase {
         /// True if the task was made for the current index, so that an early end counts as a failure of the update.
         updated: bool,
     },
-    /// The update need not wait for the slot: its task is waiting for a restart, had no node before either, or has done its
-    /// work.
+    /// The update need not wait for the slot: its task is waiting for a restart, had no node before either, or has done
+    /// its work.
     Settled,
 }
 
@@ -60,7 +63,7 @@ pub struct Input<'a> {
     pub failures: usize,
     /// The last of those failed tasks, with its error.
     pub failed: Option<(TaskId, &'a str)>,
-    /// The reason why no node takes the task of a slot that is [`Phase::Unplaced`]; `None` if there is no such slot.
+    /// The reason why the new task of a slot cannot start; `None` if there is no such slot.
     pub refusal: Option<&'a str>,
     /// Current time on both clocks.
     pub now: Now,
@@ -84,14 +87,15 @@ struct Dirty {
     running: bool,
     name: SlotName,
     has_place: bool,
+    was_refused: bool,
 }
 
 /// Decides the next step of an update. Does nothing if no slot is dirty and no update is in progress.
 pub fn step(input: &Input<'_>) -> Step {
     let mut dirty: Vec<Dirty> = Vec::new();
     for &(name, phase) in input.slots {
-        if let Phase::Dirty { running, has_place } = phase {
-            dirty.push(Dirty { running, name, has_place });
+        if let Phase::Dirty { running, has_place, was_refused } = phase {
+            dirty.push(Dirty { running, name, has_place, was_refused });
         }
     }
     dirty.sort_unstable();
@@ -107,6 +111,9 @@ pub fn step(input: &Input<'_>) -> Step {
     match progress.state {
         UpdateState::Paused | UpdateState::RollbackPaused => Step::default(),
         UpdateState::Completed | UpdateState::RollbackCompleted if dirty.is_empty() => Step::default(),
+        UpdateState::Completed | UpdateState::RollbackCompleted if dirty.iter().all(|slot| slot.was_refused) => {
+            batch(input, &dirty)
+        }
         UpdateState::Completed | UpdateState::RollbackCompleted => begin(input, &dirty),
         // The previous spec has not been restored yet.
         UpdateState::RollbackStarted if !input.rolls_back => Step::default(),

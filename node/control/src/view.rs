@@ -11,6 +11,7 @@
 //! the consequences of its findings.
 
 mod health;
+mod judging;
 mod queries;
 mod suspicion;
 
@@ -25,7 +26,8 @@ use shoal_protocol::{NodeId, Time};
 pub use health::Health;
 pub use suspicion::PROBE_WAIT;
 
-use suspicion::{Finding, HELPERS, Suspicion};
+use crate::dialer::Allowance;
+use suspicion::Suspicion;
 
 /// Time between two [`Event::Tick`].
 pub const TICK_EVERY: Duration = Duration::from_millis(100);
@@ -80,6 +82,24 @@ const LATE_MAX: Duration = Duration::from_millis(150);
 /// Time that is added to the delay to get the time of mistrust, since answers that wait in queues have to be read
 /// first.
 const MISTRUST_EXTRA: Duration = Duration::from_millis(300);
+
+/// Delay of many ticks together above which this node stops trusting its own observations, although no single one was
+/// very late: it is short of processor time, and so may be the others.
+const SHORTAGE: Duration = Duration::from_millis(500);
+
+/// Upper bound on the remembered delay, so that a shortage is forgotten within five seconds.
+const SHORTAGE_MAX: Duration = Duration::from_secs(1);
+
+/// Part of the time for which ticks may be late: the remembered delay shrinks so much more slowly than time passes.
+const SHORTAGE_PART: u32 = 10;
+
+/// Time without a new or refuted suspicion after which a node judges in spite of a shortage. Its links hold then, so it
+/// is busy and not starved, and may stay busy for ever.
+const STEADY_MIN: Duration = Duration::from_secs(10);
+
+/// Rounds of probes that may begin at once, and the time after which one more may. Each costs three connections, and
+/// nodes that are short of processor time lose many others at once.
+const ROUNDS: (u32, Duration) = (64, Duration::from_secs(1));
 
 /// Pause after a round of probes in which other nodes reached the suspect.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
@@ -196,7 +216,8 @@ struct Peer {
     /// Time of the node's farewell, until its connection ends.
     farewell: Option<Time>,
     suspicion: Option<Suspicion>,
-    /// True from [`Event::Incompatible`] to the next connection. A sign of life then does not mean that the node works with this one.
+    /// True from [`Event::Incompatible`] to the next connection. A sign of life then does not mean that the node works
+    /// with this one.
     is_incompatible: bool,
 }
 
@@ -223,6 +244,11 @@ pub struct View {
     voters: BTreeSet<NodeId>,
     ticked: Time,
     mistrust_until: Time,
+    /// Delay of the last ticks together, of which a [`SHORTAGE_PART`] of the time since has been taken away.
+    late: Duration,
+    /// Time at which a node last became suspect, or was heard again.
+    wavered: Time,
+    rounds: Allowance,
     /// Times at which members recently became suspect.
     fallen: BTreeMap<NodeId, Time>,
     requests: u64,
@@ -241,6 +267,9 @@ impl View {
             voters: BTreeSet::new(),
             ticked: now,
             mistrust_until: Time(0),
+            late: Duration::ZERO,
+            wavered: now,
+            rounds: Allowance::new(ROUNDS.0, ROUNDS.1),
             fallen: BTreeMap::new(),
             requests: 0,
             refuted: 0,
@@ -281,6 +310,9 @@ impl View {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         if peer.farewell.is_some_and(|at| now.since(at) < FAREWELL_ECHO) {
             return;
+        }
+        if peer.health == Health::Suspect {
+            self.wavered = now;
         }
         peer.heard = now;
         peer.farewell = None;
@@ -366,6 +398,8 @@ impl View {
 
     fn on_tick(&mut self, now: Time) {
         let delay = self.scheduling_delay(now);
+        let remembered = self.late.saturating_sub(now.since(self.ticked) / SHORTAGE_PART);
+        self.late = (remembered + delay.min(LATE_MAX)).min(SHORTAGE_MAX);
         self.ticked = now;
         if delay > LATE_MAX {
             self.mistrust_until = self.mistrust_until.max(now + delay + MISTRUST_EXTRA);
@@ -412,72 +446,6 @@ impl View {
         if peer.pinged.is_none_or(|at| now.since(at) >= pause) {
             peer.pinged = Some(now);
             self.actions.push_back(Action::Ping { node });
-        }
-    }
-
-    fn suspect(&mut self, node: NodeId, now: Time) {
-        self.fallen.retain(|_, &mut at| now.since(at) <= BRAKE_WINDOW);
-        self.fallen.insert(node, now);
-        if let Some(peer) = self.peers.get_mut(&node) {
-            peer.suspicion = Some(Suspicion::new(now));
-        }
-        self.set_health(node, Health::Suspect);
-        self.begin_round(node, now);
-    }
-
-    /// Starts a round: probes a suspect on a fresh connection, and asks other live nodes, in turn, to probe it too. A node
-    /// that is late itself waits instead: it would not believe the answers, and probes would make it later still.
-    fn begin_round(&mut self, node: NodeId, now: Time) {
-        if !self.judges(now) {
-            if let Some(suspicion) = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut()) {
-                suspicion.idle_until(now + IDLE_PAUSE);
-            }
-            return;
-        }
-        let is_fit = |(other, peer): &(&NodeId, &Peer)| {
-            **other != node && peer.health == Health::Alive && self.connected.contains(other)
-        };
-        let fit: Vec<NodeId> = self.peers.iter().filter(is_fit).map(|(&other, _)| other).collect();
-        self.requests += 1;
-        let request = self.requests;
-        let turn = usize::try_from(request % fit.len().max(1) as u64).unwrap_or_default();
-        let helpers = fit.iter().cycle().skip(turn).take(HELPERS.min(fit.len())).copied();
-        let Some(suspicion) = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut()) else { return };
-        suspicion.begin_round(request, helpers, now);
-        self.actions.push_back(Action::Probe { node, request });
-        for via in suspicion.helpers() {
-            self.actions.push_back(Action::AskProbe { via, node, request });
-        }
-    }
-
-    fn judge(&mut self, node: NodeId, now: Time) {
-        let (judges, is_braked) = (self.judges(now) && self.hears_majority(), self.is_braked(now));
-        let Some(suspicion) = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut()) else { return };
-        if let Some(until) = suspicion.rests_until {
-            if until <= now || judges && suspicion.is_idle {
-                self.begin_round(node, now);
-            }
-            return;
-        }
-        let age = now.since(suspicion.since);
-        match suspicion.finding(now) {
-            Finding::Waiting => {}
-            Finding::Reachable => self.on_heard(node, now),
-            Finding::Unclear => self.begin_round(node, now),
-            Finding::ReachableByOthers if !judges => {
-                suspicion.is_reached_by_others = true;
-                suspicion.idle_until(now + IDLE_PAUSE);
-            }
-            Finding::ReachableByOthers => {
-                (suspicion.rests_until, suspicion.is_reached_by_others) = (Some(now + ROUND_PAUSE), true);
-            }
-            Finding::Dead if !judges => suspicion.idle_until(now + IDLE_PAUSE),
-            Finding::Dead if is_braked && age < BRAKED_VERDICT_MIN => suspicion.rests_until = Some(now + PROBE_WAIT),
-            Finding::Dead if age < VERDICT_MIN => {}
-            Finding::Dead => {
-                (suspicion.rests_until, suspicion.is_reached_by_others) = (None, false);
-                self.set_health(node, Health::Failed);
-            }
         }
     }
 

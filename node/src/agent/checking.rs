@@ -1,9 +1,12 @@
-//! Finds out whether a container can start while the one that it will replace goes on. So what stops the next version does not stop the present one.
+//! Finds out whether a container can start while the one that it will replace goes on. So what stops the next version
+//! does not stop the present one.
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::time::Duration;
 
+use shoal_containers::driver::DriverError;
+use shoal_containers::driver::files::FileError;
 use shoal_control::task::{ContainerPlan, DriverReport};
 use shoal_protocol::TaskId;
 use shoal_protocol::spec::templates::volume_names;
@@ -11,15 +14,14 @@ use shoal_protocol::spec::{Mount, PublishedPort, Transport};
 use tokio::time::{Instant, sleep};
 
 use super::{Shared, within};
-use crate::driver::DriverError;
-use crate::driver::files::FileError;
 
 /// Time that a port has to become free: the task that had it last may just have ended.
 const PORT_WAIT: Duration = Duration::from_secs(2);
 const PORT_POLL: Duration = Duration::from_millis(50);
 
 impl Shared {
-    /// Prepares a container as far as possible beside its predecessor. If it has named volumes, it is removed again and only the image stays.
+    /// Prepares a container as far as possible beside its predecessor. If it has named volumes, it is removed again and
+    /// only the image stays.
     pub(super) async fn check_successor(&self, mut plan: ContainerPlan, new_ports: &[PublishedPort]) -> DriverReport {
         let (task, name) = (plan.task, plan.name.clone());
         let names = volume_names(&plan.spec.mounts, &plan.context);

@@ -1,15 +1,15 @@
 use std::collections::BTreeSet;
 
+use shoal_containers::conformance::{plan_of, test_node};
+use shoal_containers::driver::Capacity;
+use shoal_containers::driver::files::KnownFiles;
+use shoal_containers::fake::{FakeCall, FakeDriver};
 use shoal_control::task::{NodeIdentity, PlannedFile};
 use shoal_protocol::ServiceId;
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::spec::{ContainerSpec, TaskTemplate};
 
 use super::*;
-use crate::driver::Capacity;
-use crate::driver::conformance::{plan_of, test_node};
-use crate::driver::fake::{FakeCall, FakeDriver};
-use crate::driver::files::KnownFiles;
 
 const SOON: Duration = Duration::from_secs(30);
 const GRACE: Duration = Duration::from_secs(10);
@@ -74,6 +74,7 @@ fn kind(report: &DriverReport) -> String {
         DriverReport::Failed { error } => format!("failed: {error}"),
         DriverReport::Started(_) => "started".to_owned(),
         DriverReport::Exited { code, .. } => format!("exited {code}"),
+        DriverReport::Lost => "lost".to_owned(),
         DriverReport::Health { status, .. } => format!("health {status:?}").to_lowercase(),
         DriverReport::Stopped => "stopped".to_owned(),
         DriverReport::Removed => "removed".to_owned(),
@@ -96,6 +97,19 @@ async fn calls_are_made_in_order_and_an_end_comes_before_its_stop() {
     assert!(bench.driver.list().await.unwrap().is_empty());
     let tasks = bench.agent.shared.lock();
     assert!(tasks.watched.is_empty(), "nothing is kept of a removed task");
+}
+
+#[tokio::test]
+async fn a_pull_ends_when_its_task_is_not_wanted_any_more() {
+    let mut bench = Bench::new();
+    let task = TaskId(1);
+    bench.prepare(task, "fake/far");
+    bench.agent.call(task, DriverCall::GiveUp(task));
+    bench.expect("rejected: the task is not wanted any more").await;
+    bench.agent.call(task, DriverCall::Remove(task));
+    bench.expect("removed").await;
+    bench.agent.call(task, DriverCall::GiveUp(task)); // nothing is in progress
+    assert!(bench.agent.shared.lock().workers.is_empty());
 }
 
 #[tokio::test]
@@ -220,7 +234,7 @@ async fn a_lost_wait_is_taken_up_again() {
 }
 
 #[tokio::test]
-async fn what_somebody_else_removed_has_ended() {
+async fn a_container_that_another_program_removed_has_ended() {
     let mut bench = Bench::new();
     let task = TaskId(1);
     bench.prepare(task, "fake/web");
@@ -307,8 +321,12 @@ async fn failed_stops_are_reported_as_failures() {
 async fn a_task_whose_file_cannot_be_had_is_not_prepared() {
     struct Withholding(Withheld);
     #[async_trait::async_trait]
-    impl crate::driver::files::FileSource for Withholding {
-        async fn content(&self, _: TaskId, _: &PlannedFile) -> Result<crate::driver::files::FileContent, Withheld> {
+    impl shoal_containers::driver::files::FileSource for Withholding {
+        async fn content(
+            &self,
+            _: TaskId,
+            _: &PlannedFile,
+        ) -> Result<shoal_containers::driver::files::FileContent, Withheld> {
             Err(self.0.clone())
         }
 

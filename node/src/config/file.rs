@@ -1,7 +1,8 @@
-//! Loads the daemon's configuration. A flag wins over an environment variable, which wins over the configuration file, which wins over the default.
+//! Loads the daemon's configuration. A flag wins over an environment variable, which wins over the configuration file,
+//! which wins over the default.
 //!
-//! The file's keys are the long names of the flags. Its values go through the parser of the flags, so they have the same meaning and
-//! the same errors, which also name the line.
+//! The file's keys are the long names of the flags. Its values go through the parser of the flags, so they have the
+//! same meaning and the same errors, which also name the line.
 
 use std::any::TypeId;
 use std::ffi::OsString;
@@ -54,7 +55,8 @@ pub struct Loaded {
     command: Command,
     matches: ArgMatches,
     entries: Vec<Entry>,
-    /// Keys in the file that this version does not know. They may be those of a later version that ran on this node before.
+    /// Keys in the file that this version does not know. They may be those of a later version that ran on this node
+    /// before.
     pub unknown: Vec<LoadError>,
     path: Option<PathBuf>,
 }
@@ -70,8 +72,8 @@ struct Entry {
     counts: bool,
 }
 
-/// Loads the configuration from the command line, the environment and the file. `command` has the flags of [`Config`]; the first
-/// argument is the name of the program.
+/// Loads the configuration from the command line, the environment and the file. `command` has the flags of [`Config`];
+/// the first argument is the name of the program.
 pub fn load(command: Command, arguments: Vec<OsString>) -> Result<Loaded, LoadError> {
     load_beside(command, arguments, Path::new(FILE_DEFAULT))
 }
@@ -115,7 +117,8 @@ fn read(command: &Command, path: &Path) -> Result<(Vec<Entry>, Vec<LoadError>), 
     if length > FILE_BYTES_MAX {
         return Err(unreadable(io::Error::other(format!("it has {length} bytes, more than {FILE_BYTES_MAX}"))));
     }
-    let text = fs::read_to_string(path).map_err(unreadable)?;
+    let bytes = fs::read(path).map_err(unreadable)?;
+    let text = shoal_protocol::text::decode(&bytes).map_err(|error| unreadable(error.into()))?;
     let line_of = |at: usize| text.as_bytes()[..at.min(text.len())].iter().filter(|byte| **byte == b'\n').count() + 1;
     let at = |at: usize, reason: String| LoadError::Line { path: path.to_owned(), line: line_of(at), reason };
     let table = DeTable::parse(&text)
@@ -329,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_printed_leads_to_the_same() {
+    fn printed_configuration_loads_as_the_same_configuration() {
         let flags = [
             "--drain-timeout=7",
             "--label",
@@ -345,6 +348,14 @@ mod tests {
         assert_eq!(second.config.hosts, first.config.hosts);
         assert_eq!(second.config.drain_timeout, 7);
         assert_eq!((second.config.tls, second.config.driver), (true, first.config.driver));
+    }
+
+    #[test]
+    fn files_from_other_systems_are_read() {
+        for text in ["\u{feff}hostname = 'a'\r\ninit = true\r\n", "hostname = 'a'\rinit = true\r"] {
+            let config = loaded(text, &[], &[]).unwrap().config;
+            assert_eq!((config.hostname.as_deref(), config.init), (Some("a"), true), "{text:?}");
+        }
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! The file under the database, with a rehearsal mode for opening it.
 //!
-//! redb repairs a store while it opens it, so a damaged store could be altered before the damage is noticed. In a rehearsal, writes are
-//! kept in memory, in order. Once everything was read and found valid, they are carried out in that order with their syncs, so a crash
-//! in between has the same effect as one during redb's own repair.
+//! redb repairs a store while it opens it, so a damaged store could be altered before the damage is noticed. In a
+//! rehearsal, writes are kept in memory, in order. Once everything was read and found valid, they are carried out in
+//! that order with their syncs, so a crash in between has the same effect as one during redb's own repair.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -15,8 +15,8 @@ use super::medium::Medium;
 
 const PAGE_BYTES: u64 = 4096;
 
-/// Number of bytes allocated beyond the end of the file, if the file system supports that. Other programs cannot use them, so the store
-/// can still grow a little on a full disk.
+/// Number of bytes allocated beyond the end of the file, if the file system supports that. Other programs cannot use
+/// them, so the store can still grow a little on a full disk.
 pub(super) const RESERVE_BYTES: u64 = 4 << 20;
 
 /// A handle on the file. Clones share the file.
@@ -34,7 +34,8 @@ struct Inner {
 enum Mode {
     Rehearsing(Rehearsal),
     Live,
-    /// A write failed with this kind of error. Nothing more is written, in particular not the mark that the file was closed properly.
+    /// A write failed with this kind of error. Nothing more is written, in particular not the mark that the file was
+    /// closed properly.
     Dead(io::ErrorKind),
 }
 
@@ -96,8 +97,8 @@ impl Backend {
         if let Mode::Dead(kind) = inner.mode { Err(dead(kind)) } else { inner.file.sync() }
     }
 
-    /// Returns true if the file may not have what the system says it has. Running out of space is no such failure, unless a sync says it:
-    /// then the system has not taken the data.
+    /// Returns true if the file may not have what the system says it has. Running out of space is no such failure,
+    /// unless a sync says it: then the system has not taken the data.
     pub(super) fn is_doubtful(&self) -> bool {
         self.inner().is_doubtful
     }
@@ -255,7 +256,8 @@ fn fill(file: &dyn Medium, offset: u64, out: &mut [u8]) -> io::Result<usize> {
     Ok(filled)
 }
 
-/// Calls `act` for each page that the range touches, with the page's number, the range within the page, and the range within the data.
+/// Calls `act` for each page that the range touches, with the page's number, the range within the page, and the range
+/// within the data.
 fn for_each_page(
     offset: u64,
     len: usize,
@@ -303,8 +305,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(100))]
 
-        /// Compares a rehearsal with a live backend on a copy: all reads agree, the file stays unchanged, and performing the rehearsal
-        /// makes both files equal.
+        /// Compares a rehearsal with a live backend on a copy: all reads agree, the file stays unchanged, and
+        /// performing the rehearsal makes both files equal.
         #[test]
         fn a_rehearsal_reads_as_if_it_were_done(first in proptest::collection::vec(any::<u8>(), 0..20_000), acts in acts()) {
             let [real, copy] = [tempfile::tempfile().unwrap(), tempfile::tempfile().unwrap()];

@@ -1,7 +1,8 @@
-//! The copy of a store from before it was converted from layout 1, with which the program from before the upgrade can start again.
+//! The copy of a store from before it was converted from layout 1, with which the program from before the upgrade can
+//! start again.
 //!
-//! It has the node's keys as they were then. So there is none if the cluster wants them encrypted, and it is removed once the keys change,
-//! the node leaves its cluster, or the next upgrade is finished.
+//! It has the node's keys as they were then. So there is none if the cluster wants them encrypted, and it is removed
+//! once the keys change, the node leaves its cluster, or the next upgrade is finished.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;

@@ -12,8 +12,8 @@ use super::{Batch, KnownPeer, Loaded};
 
 /// The highest version of the layout that this program reads. A store with a greater version is refused.
 ///
-/// From 2 on, the layout's version is the level of what the store has ([`Level`]). So until an upgrade is finished, the program from before
-/// the upgrade can open the store as well. A store of layout 1 is converted.
+/// From 2 on, the layout's version is the level of what the store has ([`Level`]). So until an upgrade is finished, the
+/// program from before the upgrade can open the store as well. A store of layout 1 is converted.
 pub(super) const VERSION: u32 = version_of(Level::OWN);
 
 /// The version of the layout of a store that every program since layout 1 can open.
@@ -165,7 +165,8 @@ pub(super) fn begin(database: &Database, incarnation: u64, first: Option<&[Recor
 
 /// Fills a new store with the content of another one, changed by `batches`. It is on disk when this returns.
 ///
-/// Pages keep remains of replaced data. So the changes are made in memory, and each row of the new store is written only once.
+/// Pages keep remains of replaced data. So the changes are made in memory, and each row of the new store is written
+/// only once.
 pub(super) fn renew(from: &Database, to: &Database, batches: &[&Batch]) -> Result<(), LayoutError> {
     let changed = super::builder().create_with_backend(InMemoryBackend::new())?;
     copy(from, &changed)?;

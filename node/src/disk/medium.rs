@@ -21,11 +21,12 @@ pub(super) trait Medium: fmt::Debug + Send + Sync {
 
     fn sync(&self) -> io::Result<()>;
 
-    /// Allocates the file up to a length that may be beyond its end. If that fails, the store works, but may fail on a full disk.
+    /// Allocates the file up to a length that may be beyond its end. If that fails, the store works, but may fail on a
+    /// full disk.
     fn allocate(&self, len: u64);
 
-    /// Has later reads show what the disk has. After a failed sync Linux takes pages for written that are not, and would show them from
-    /// memory until the next boot.
+    /// Has later reads show what the disk has. After a failed sync Linux takes pages for written that are not, and
+    /// would show them from memory until the next boot.
     fn reload(&self);
 }
 

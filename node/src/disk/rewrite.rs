@@ -1,11 +1,13 @@
-//! Rewrites the store into a new file, which keeps nothing of replaced or removed data and needs nothing of the old file.
+//! Rewrites the store into a new file, which keeps nothing of replaced or removed data and needs nothing of the old
+//! file.
 //!
-//! A database keeps replaced data in pages that it has not used again yet. That must not happen when keys that were in the clear are
-//! sealed. And after a failed sync nobody knows what the disk has of the old file. But the system still shows all of it, and checksums tell
-//! whether that is so.
+//! A database keeps replaced data in pages that it has not used again yet. That must not happen when keys that were in
+//! the clear are sealed. And after a failed sync nobody knows what the disk has of the old file. But the system still
+//! shows all of it, and checksums tell whether that is so.
 //!
-//! The new store is written under another name, read again from the disk, and then renamed to that of the old one, so a crash leaves one of
-//! the two. Then the old file is overwritten. Copies that the file system or the medium keeps elsewhere are out of reach.
+//! The new store is written under another name, read again from the disk, and then renamed to that of the old one, so a
+//! crash leaves one of the two. Then the old file is overwritten. Copies that the file system or the medium keeps
+//! elsewhere are out of reach.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -45,8 +47,8 @@ pub(super) fn rewrite(mount: &Mount, path: &Path, database: Database, batches: &
     Ok(())
 }
 
-/// Fails if the disk does not have the store that was written to it. Some disks that are out of room lose data without an error, such as
-/// loop devices.
+/// Fails if the disk does not have the store that was written to it. Some disks that are out of room lose data without
+/// an error, such as loop devices.
 fn read_back(mount: &Mount, new: &Path) -> Result<(), DiskError> {
     reload(mount, new)?;
     match recall_store(mount, new, true, |_| Ok(())) {
@@ -111,7 +113,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_replaced_is_gone() {
+    async fn a_replaced_key_is_gone_from_the_file() {
         let dir = store().await;
         let (disk, before) = reopened(dir.path());
         disk.write(key(SEALED)).await.unwrap();
@@ -142,7 +144,7 @@ mod tests {
 
     /// Data of another length leaves remains of the replaced data in the pages.
     #[tokio::test]
-    async fn what_is_replaced_is_gone_whatever_its_length() {
+    async fn a_replaced_key_is_gone_whatever_its_length() {
         let mut random = StdRng::seed_from_u64(1);
         for round in 0..40 {
             let dir = tempfile::tempdir().unwrap();
@@ -186,7 +188,8 @@ mod tests {
         let (disk, loaded) = reopened(dir.path());
         assert_eq!(loaded.identity.as_deref(), Some(SEALED));
         disk.close().await;
-        // Autolock was switched off: an unfinished new store with keys in the clear must not stay beside the sealed one.
+        // Autolock was switched off: an unfinished new store with keys in the clear must not stay beside the sealed
+        // one.
         fs::write(&path, &new).unwrap();
         fs::write(dir.path().join(NEW_FILE), &old).unwrap();
         let (disk, loaded) = reopened(dir.path());
@@ -196,7 +199,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_be_rewritten_stays_as_it_is() {
+    async fn a_store_that_cannot_be_rewritten_stays_as_it_is() {
         let dir = store().await;
         let (disk, _) = reopened(dir.path());
         let in_the_way: PathBuf = dir.path().join(NEW_FILE);

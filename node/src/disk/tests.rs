@@ -1,4 +1,5 @@
-//! Tests that acknowledged writes survive, that a damaged store is not altered, and that a full disk works again once it has space.
+//! Tests that acknowledged writes survive, that a damaged store is not altered, and that a full disk works again once
+//! it has space.
 
 mod forgetful;
 
@@ -38,7 +39,7 @@ async fn reopened(dir: &Path, batches: Vec<Batch>) -> Loaded {
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_is_there_again() {
+async fn acknowledged_batches_are_there_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = dir.path().join("not/there/yet");
     let peers = vec![KnownPeer { id: NodeId(4), addresses: vec!["127.0.0.1:2377".parse().unwrap()] }];
@@ -136,7 +137,7 @@ async fn commits_are_timed_and_failures_counted() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_stored_is_refused_alone() {
+async fn a_batch_that_cannot_be_stored_is_refused_alone() {
     let dir = tempfile::tempdir().unwrap();
     let (disk, _) = open(dir.path()).unwrap();
     let unfit = storing(vec![record(1, 1, &vec![0; 3 * BODY_BYTES_MAX])]);
@@ -192,7 +193,8 @@ async fn a_creation_that_was_cut_short_starts_again() {
     assert_eq!(reopened(dir.path(), Vec::new()).await.incarnation, 2);
 }
 
-/// Opens a store that must be refused, and checks that it stays unchanged and that the refusal is quick enough for a start.
+/// Opens a store that must be refused, and checks that it stays unchanged and that the refusal is quick enough for a
+/// start.
 fn refused(dir: &Path) -> DiskError {
     let path = dir.join(STORE_FILE);
     let before = std::fs::read(&path).unwrap();
@@ -241,7 +243,8 @@ async fn a_damaged_store_is_refused_and_left_alone() {
     assert_eq!(open(dir.path()).unwrap().1.records.len(), 50);
 }
 
-/// Damages single bytes all over the store in `dir`. Each time the store must be refused unchanged or contain one of `allowed`.
+/// Damages single bytes all over the store in `dir`. Each time the store must be refused unchanged or contain one of
+/// `allowed`.
 async fn damage_everywhere(dir: &Path, good: &[u8], allowed: &[&[Record]]) {
     let path = dir.join(STORE_FILE);
     let header = (0..400).step_by(7);
@@ -274,8 +277,8 @@ async fn no_damaged_byte_goes_unnoticed() {
     damage_everywhere(dir.path(), &good, &[&records]).await;
 }
 
-/// Does the same for a store whose process was killed. Only the very last write may then be missing, as if it had been cut off before
-/// it was acknowledged.
+/// Does the same for a store whose process was killed. Only the very last write may then be missing, as if it had been
+/// cut off before it was acknowledged.
 #[tokio::test]
 async fn no_damaged_byte_goes_unnoticed_after_a_crash() {
     let dir = tempfile::tempdir().unwrap();
@@ -409,7 +412,8 @@ async fn a_killed_process_loses_nothing_it_acknowledged() {
     assert!(acknowledged > 100);
 }
 
-/// Runs `test` in a mount namespace of its own with a tmpfs of `bytes` on `dir`. Both vanish when the threads in it end.
+/// Runs `test` in a mount namespace of its own with a tmpfs of `bytes` on `dir`. Both vanish when the threads in it
+/// end.
 fn on_a_small_disk(dir: &Path, bytes: u64, test: impl FnOnce() + Send) {
     use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
     use rustix::thread::{UnshareFlags, unshare_unsafe};
@@ -485,7 +489,8 @@ fn a_full_disk_still_takes_leases_and_what_is_urgent() {
             let leases = |epoch: u8| Batch { leases: Some(vec![epoch; 4000]), ..Batch::default() };
             let records = storing(vec![record(1, 1, b"one")]);
             for epoch in 0..100 {
-                // These batches are queued together and may share a transaction. Still, one may fail while the others succeed.
+                // These batches are queued together and may share a transaction. Still, one may fail while the others
+                // succeed.
                 let urgent = Batch { room: Room::Reserve, ..storing(vec![record(2, u64::from(epoch), &[1; 2000])]) };
                 let (stored, refused, urgent) =
                     tokio::join!(disk.write(leases(epoch)), disk.write(records.clone()), disk.write(urgent));

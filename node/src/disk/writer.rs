@@ -1,10 +1,12 @@
-//! The thread that owns the database. It takes all queued batches, writes them in one transaction with one fsync, and then answers each.
+//! The thread that owns the database. It takes all queued batches, writes them in one transaction with one fsync, and
+//! then answers each.
 //!
-//! After an error the database is opened again with the next batch, so a disk that was full works again once it has space.
+//! After an error the database is opened again with the next batch, so a disk that was full works again once it has
+//! space.
 //!
-//! After a failed write or sync, nothing more is written to the file. Linux takes the pages for written that it failed to write: it shows
-//! them until it needs the memory, and never writes them. A store that goes on would refer to pages that are not on the disk. So all of it
-//! is written to a new file.
+//! After a failed write or sync, nothing more is written to the file. Linux takes the pages for written that it failed
+//! to write: it shows them until it needs the memory, and never writes them. A store that goes on would refer to pages
+//! that are not on the disk. So all of it is written to a new file.
 
 use std::fs::File;
 use std::path::PathBuf;

@@ -1,8 +1,9 @@
 //! A transport for chitchat that hands its messages over as bytes.
 //!
-//! chitchat 0.13 does not export its wire codec, which only its own UDP socket can use. So two sockets on the loopback interface do the
-//! encoding. Outgoing messages go from chitchat's socket to this module's and come out as bytes. Incoming bytes go the other way and
-//! come out decoded. Both sockets check the sender of each datagram, since any local process may send some.
+//! chitchat 0.13 does not export its wire codec, which only its own UDP socket can use. So two sockets on the loopback
+//! interface do the encoding. Outgoing messages go from chitchat's socket to this module's and come out as bytes.
+//! Incoming bytes go the other way and come out decoded. Both sockets check the sender of each datagram, since any
+//! local process may send some.
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,7 +17,8 @@ use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport, UdpSocket
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// Timeout for a datagram between the two loopback sockets. Without a datagram by then, the message could not be decoded.
+/// Timeout for a datagram between the two loopback sockets. Without a datagram by then, the message could not be
+/// decoded.
 const LOOPBACK_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Size of the largest datagram over IPv4.

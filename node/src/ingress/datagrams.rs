@@ -1,8 +1,8 @@
 //! Carries datagrams between a node and a task: over a socket on the task's own node, over a stream from other nodes.
 //!
-//! A stream begins like a tunnel, with a request for a task and port and the answer. After that, each datagram is preceded by its
-//! length in two bytes, big-endian. A stream carries one flow. It ends when the near node ends the flow, or when the task turns out not
-//! to listen, as UDP has no other way to report that.
+//! A stream begins like a tunnel, with a request for a task and port and the answer. After that, each datagram is
+//! preceded by its length in two bytes, big-endian. A stream carries one flow. It ends when the near node ends the
+//! flow, or when the task turns out not to listen, as UDP has no other way to report that.
 
 use std::cell::RefCell;
 use std::io;
@@ -17,18 +17,21 @@ use tokio::net::UdpSocket;
 use super::relay;
 use super::tunnel::{self, Refusal, TunnelError};
 
-/// Maximum size of a datagram in bytes, as IPv4 can carry it over UDP (RFC 768, RFC 791). A longer one on a stream is an error.
+/// Maximum size of a datagram in bytes, as IPv4 can carry it over UDP (RFC 768, RFC 791). A longer one on a stream is
+/// an error.
 pub(super) const DATAGRAM_BYTES_MAX: usize = 65_507;
 
 /// Size of the length before each datagram on a stream.
 const LENGTH_BYTES: usize = 2;
 
 thread_local! {
-    /// Buffer for receiving datagrams. Their length is not known before, and thousands of flows cannot have a large buffer each.
+    /// Buffer for receiving datagrams. Their length is not known before, and thousands of flows cannot have a large
+    /// buffer each.
     static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; usize::from(u16::MAX)]);
 }
 
-/// Returns a socket that sends to a task and receives only from it. `source` is the address that the task sees; `None` for one of this machine's own.
+/// Returns a socket that sends to a task and receives only from it. `source` is the address that the task sees; `None`
+/// for one of this machine's own.
 pub(super) fn connect(task: SocketAddr, source: Option<SocketAddr>) -> io::Result<UdpSocket> {
     let family = if task.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
@@ -38,8 +41,8 @@ pub(super) fn connect(task: SocketAddr, source: Option<SocketAddr>) -> io::Resul
     UdpSocket::from_std(socket.into())
 }
 
-/// Sends a datagram to a task. Returns false if there was no room for it. An error means that the task does not listen, which the
-/// kernel learns from earlier datagrams.
+/// Sends a datagram to a task. Returns false if there was no room for it. An error means that the task does not listen,
+/// which the kernel learns from earlier datagrams.
 pub(super) fn send(socket: &UdpSocket, datagram: &[u8]) -> io::Result<bool> {
     // tokio's own call sends nothing on a socket that the runtime has not polled yet.
     match rustix::net::send(socket, datagram, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
@@ -85,7 +88,8 @@ pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> Result<Option
     Ok(Some(datagram))
 }
 
-/// Serves one flow on the far node until it ends. `resolve` returns the address of a task of this node that publishes the container port over UDP.
+/// Serves one flow on the far node until it ends. `resolve` returns the address of a task of this node that publishes
+/// the container port over UDP.
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     mut stream: S,
     resolve: impl Fn(TaskId, u16) -> Option<SocketAddr>,

@@ -53,7 +53,7 @@ pub(super) async fn forward(shared: &Arc<Shared>, port: &Arc<Port>, client: TcpS
     metrics.sub(|port| &port.open, 1);
 }
 
-/// Forwards a connection. It occupies its place on a lane only while that lane relays its bytes.
+/// Forwards a connection. It occupies its place on a forwarder only while that forwarder relays its bytes.
 async fn forward_permitted(shared: &Shared, port: &Arc<Port>, client: TcpStream, place: Place, mut permit: Permit) {
     let metrics = &port.metrics;
     let Some((counted, mut upstream)) = connect(shared, port, &client, &permit).await else {
@@ -82,7 +82,8 @@ async fn forward_permitted(shared: &Shared, port: &Arc<Port>, client: TcpStream,
     }
 }
 
-/// Relays on the runtime that drives the links to other nodes, since a tunnel's bytes would otherwise cross threads once more.
+/// Relays on the runtime that drives the links to other nodes, since a tunnel's bytes would otherwise cross threads
+/// once more.
 async fn relay_on_links(
     shared: &Shared,
     port: &Arc<Port>,
@@ -110,7 +111,8 @@ fn counters(metrics: &PortMetrics, used: &impl Fn()) -> (impl Fn(u64), impl Fn(u
     (count(|port| &port.bytes_in), count(|port| &port.bytes_out))
 }
 
-/// Sends the PROXY protocol header with the client's address to the task, if the port is set to. It precedes all other data.
+/// Sends the PROXY protocol header with the client's address to the task, if the port is set to. It precedes all other
+/// data.
 async fn introduce(port: &Port, client: &TcpStream, upstream: &mut Upstream) -> io::Result<()> {
     let Some(version) = port.proxy() else { return Ok(()) };
     let header = proxy::header(version, client.peer_addr()?, client.local_addr()?);
@@ -123,10 +125,11 @@ async fn introduce(port: &Port, client: &TcpStream, upstream: &mut Upstream) -> 
     }
 }
 
-/// Connects to a backend of the port. Gives up after [`CONNECT_WAIT`], or at once if there is no backend and none is expected.
+/// Connects to a backend of the port. Gives up after [`CONNECT_WAIT`], or at once if there is no backend and none is
+/// expected.
 ///
-/// Slow attempts continue while others are tried, and the first to succeed wins. So a backend is reached even if all of them are slow.
-/// There is at most one attempt per backend at a time.
+/// Slow attempts continue while others are tried, and the first to succeed wins. So a backend is reached even if all of
+/// them are slow. There is at most one attempt per backend at a time.
 async fn connect(
     shared: &Shared,
     port: &Arc<Port>,
@@ -207,7 +210,8 @@ async fn connect_here(shared: &Shared, counted: &Counted, client: &TcpStream) ->
     let connection = connection.ok_or(TunnelError::Answered(Refusal::NoSuchTask))?;
     let address = SocketAddr::new(counted.backend.address, counted.backend.port);
     if let Some(source) = client.peer_addr().ok().and_then(|client| shared.source(counted.task, client)) {
-        // Another program may have changed the rules by which answers return. Then it is better to be unseen than cut off.
+        // Another program may have changed the rules by which answers return. Then it is better to be unseen than cut
+        // off.
         match timeout(ATTEMPT_WAIT, relay::dial(address, Some(source))).await {
             Ok(Ok(task)) => return Ok(Upstream::Task(task, connection)),
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => return Err(error.into()),

@@ -1,9 +1,10 @@
 //! The threads that forward connections.
 //!
-//! Each lane is one thread with a runtime of its own, and a connection to a task of this node stays on its lane. So forwarding needs no
-//! wake-ups or locks across threads, and does not hold up the rest of the daemon, as the kernel divides the processors between them.
-//! Only one lane accepts the connections of a port, and gives each to the lane that has the fewest. If all lanes accepted, each new
-//! connection would wake all of them, and one lane could end up with all long connections while the others are idle.
+//! Each forwarder is one thread with a runtime of its own, and a connection to a task of this node stays on its
+//! forwarder. So forwarding needs no wake-ups or locks across threads, and does not hold up the rest of the daemon, as
+//! the kernel divides the processors between them. Only one forwarder accepts the connections of a port, and gives each
+//! to the forwarder that has the fewest. If all forwarders accepted, each new connection would wake all of them, and
+//! one forwarder could end up with all long connections while the others are idle.
 
 use std::io;
 use std::sync::Arc;
@@ -15,14 +16,14 @@ use tracing::debug;
 
 use crate::own_thread::OwnThread;
 
-/// Maximum number of lanes, however many processors there are.
-const LANES_MAX: usize = 16;
+/// Maximum number of forwarders, however many processors there are.
+const FORWARDERS_MAX: usize = 16;
 
-/// The threads on which TCP connections are accepted, and forwarded if they need no tunnel. They end when the last clone is dropped.
-/// Open ports and connections hold one.
+/// The threads on which TCP connections are accepted, and forwarded if they need no tunnel. They end when the last
+/// clone is dropped. Open ports and connections hold one.
 #[derive(Debug, Clone)]
 pub struct Forwarders {
-    lanes: Arc<[Forwarder]>,
+    forwarders: Arc<[Forwarder]>,
 }
 
 #[derive(Debug)]
@@ -32,27 +33,27 @@ struct Forwarder {
     connections: Arc<AtomicUsize>,
 }
 
-/// A connection's place on a lane, which counts until this is dropped.
+/// A connection's place on a forwarder, which counts until this is dropped.
 pub(super) struct Place(Arc<AtomicUsize>);
 
 impl Forwarders {
     /// Starts a thread for each processor.
     pub fn start() -> io::Result<Self> {
-        let count = thread::available_parallelism().map_or(1, usize::from).min(LANES_MAX);
-        let lane = |number| {
+        let count = thread::available_parallelism().map_or(1, usize::from).min(FORWARDERS_MAX);
+        let forwarder = |number| {
             let thread = OwnThread::start(format!("ingress-{number}"))?;
             thread.runtime().spawn(async { run_in_batches() });
             let runtime = thread.runtime().clone();
             Ok(Forwarder { _thread: Some(thread), ..Forwarder::new(runtime) })
         };
-        let lanes: io::Result<Vec<_>> = (0..count).map(lane).collect();
-        Ok(Self { lanes: lanes?.into() })
+        let forwarders: io::Result<Vec<_>> = (0..count).map(forwarder).collect();
+        Ok(Self { forwarders: forwarders?.into() })
     }
 
-    /// Returns lanes that use the caller's runtime instead of threads.
+    /// Returns forwarders that use the caller's runtime instead of threads.
     #[cfg(test)]
     pub fn here() -> Self {
-        Self { lanes: [Forwarder::new(Handle::current())].into() }
+        Self { forwarders: [Forwarder::new(Handle::current())].into() }
     }
 
     /// Returns the runtime that accepts the connections of a port.
@@ -60,24 +61,24 @@ impl Forwarders {
         &self.own(port).runtime
     }
 
-    /// Runs the future that `forward` returns, which forwards a connection of a port, on one of the lanes.
+    /// Runs the future that `forward` returns, which forwards a connection of a port, on one of the forwarders.
     ///
-    /// This is the lane that accepted the connection, as that needs no wake-up, unless another lane has clearly fewer connections. Then
-    /// it is the one with the fewest.
+    /// This is the forwarder that accepted the connection, as that needs no wake-up, unless another forwarder has
+    /// clearly fewer connections. Then it is the one with the fewest.
     pub(super) fn spawn<F>(&self, port: u16, forward: impl FnOnce(Place) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let own = self.own(port);
-        let least = self.lanes.iter().min_by_key(|lane| lane.count()).unwrap_or(own);
-        let lane = if own.count() * 4 <= least.count() * 5 { own } else { least };
-        lane.connections.fetch_add(1, Ordering::Relaxed);
-        lane.runtime.spawn(forward(Place(lane.connections.clone())));
+        let least = self.forwarders.iter().min_by_key(|forwarder| forwarder.count()).unwrap_or(own);
+        let forwarder = if own.count() * 4 <= least.count() * 5 { own } else { least };
+        forwarder.connections.fetch_add(1, Ordering::Relaxed);
+        forwarder.runtime.spawn(forward(Place(forwarder.connections.clone())));
     }
 
-    /// Returns the lane that accepts for a port. Ports are spread over the lanes by their numbers.
+    /// Returns the forwarder that accepts for a port. Ports are spread over the forwarders by their numbers.
     fn own(&self, port: u16) -> &Forwarder {
-        &self.lanes[usize::from(port) % self.lanes.len()]
+        &self.forwarders[usize::from(port) % self.forwarders.len()]
     }
 }
 
@@ -91,8 +92,9 @@ impl Forwarder {
     }
 }
 
-/// Lets other threads finish their time slice when bytes arrive for this one, instead of preempting them (`SCHED_BATCH`, sched(7)). On
-/// busy processors a task then writes more before its data is read, so each wake-up moves more bytes.
+/// Lets other threads finish their time slice when bytes arrive for this one, instead of preempting them
+/// (`SCHED_BATCH`, sched(7)). On busy processors a task then writes more before its data is read, so each wake-up moves
+/// more bytes.
 fn run_in_batches() {
     let parameter = libc::sched_param { sched_priority: 0 };
     // SAFETY: the parameter outlives the call, which concerns the calling thread alone.
@@ -111,10 +113,10 @@ impl Drop for Place {
 mod tests {
     use super::*;
 
-    /// Gives a connection to a lane. Returns its place there and the name of the thread that forwards it.
-    async fn placed(lanes: &Forwarders, port: u16) -> (Place, Option<String>) {
+    /// Gives a connection to a forwarder. Returns its place there and the name of the thread that forwards it.
+    async fn placed(forwarders: &Forwarders, port: u16) -> (Place, Option<String>) {
         let (told, telling) = tokio::sync::oneshot::channel();
-        lanes.spawn(port, |place| async move {
+        forwarders.spawn(port, |place| async move {
             let _ = told.send((place, thread::current().name().map(str::to_owned)));
         });
         telling.await.unwrap()
@@ -122,47 +124,47 @@ mod tests {
 
     #[tokio::test]
     async fn connections_are_shared_out_evenly() {
-        let lanes = Forwarders { lanes: (0..3).map(|_| Forwarder::new(Handle::current())).collect() };
-        let counts = || -> Vec<usize> { lanes.lanes.iter().map(Forwarder::count).collect() };
-        let first = placed(&lanes, 8081).await;
-        assert_eq!(counts(), [0, 0, 1], "the acceptor's own lane, where all are alike");
-        let _second = (placed(&lanes, 8081).await, placed(&lanes, 8081).await);
+        let forwarders = Forwarders { forwarders: (0..3).map(|_| Forwarder::new(Handle::current())).collect() };
+        let counts = || -> Vec<usize> { forwarders.forwarders.iter().map(Forwarder::count).collect() };
+        let first = placed(&forwarders, 8081).await;
+        assert_eq!(counts(), [0, 0, 1], "the acceptor's own forwarder, where all are alike");
+        let _second = (placed(&forwarders, 8081).await, placed(&forwarders, 8081).await);
         assert_eq!(counts(), [1, 1, 1]);
         drop(first);
         let mut many = Vec::new();
         for _ in 0..30 {
-            many.push(placed(&lanes, 8080).await);
+            many.push(placed(&forwarders, 8080).await);
         }
         let of_many = counts();
         assert_eq!(of_many.iter().sum::<usize>(), 32);
         assert!(of_many.iter().all(|count| (9..=13).contains(count)), "{of_many:?}");
         drop(many);
         assert_eq!(counts(), [1, 1, 0]);
-        let _other = placed(&lanes, 8080).await;
-        assert_eq!(counts(), [1, 1, 1], "the lane that has none, though others have but one");
+        let _other = placed(&forwarders, 8080).await;
+        assert_eq!(counts(), [1, 1, 1], "the forwarder that has none, though others have but one");
     }
 
     #[tokio::test]
     async fn connections_are_forwarded_on_the_lane_they_were_given_to() {
-        let lanes = Forwarders::start().unwrap();
+        let forwarders = Forwarders::start().unwrap();
         let mut held = Vec::new();
-        for number in 0..lanes.lanes.len() {
+        for number in 0..forwarders.forwarders.len() {
             let port = u16::try_from(number).unwrap();
-            let (place, thread) = placed(&lanes, port).await;
+            let (place, thread) = placed(&forwarders, port).await;
             assert_eq!(thread, Some(format!("ingress-{number}")));
             held.push(place);
         }
         drop(held.pop());
-        let last = lanes.lanes.len() - 1;
-        let (_place, thread) = placed(&lanes, 0).await;
-        assert_eq!(thread, Some(format!("ingress-{last}")), "the lane that has none, not the acceptor's");
+        let last = forwarders.forwarders.len() - 1;
+        let (_place, thread) = placed(&forwarders, 0).await;
+        assert_eq!(thread, Some(format!("ingress-{last}")), "the forwarder that has none, not the acceptor's");
     }
 
     #[tokio::test]
     async fn each_lane_is_a_thread_that_preempts_nobody() {
-        let lanes = Forwarders::start().unwrap();
-        for (number, lane) in lanes.lanes.iter().enumerate() {
-            let asked = lane.runtime.spawn(async {
+        let forwarders = Forwarders::start().unwrap();
+        for (number, forwarder) in forwarders.forwarders.iter().enumerate() {
+            let asked = forwarder.runtime.spawn(async {
                 // SAFETY: the call takes no pointer and concerns the calling thread alone.
                 let policy = unsafe { libc::sched_getscheduler(0) };
                 (thread::current().name().map(str::to_owned), policy)

@@ -22,17 +22,19 @@ const BIND_RETRY: Duration = Duration::from_secs(1);
 /// Pause after a connection could not be accepted, so that others can end and free descriptors or memory.
 pub(super) const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
-/// Upper bound on connections that wait in the kernel to be accepted. The kernel lowers it to `net.core.somaxconn` and drops the rest.
+/// Upper bound on connections that wait in the kernel to be accepted. The kernel lowers it to `net.core.somaxconn` and
+/// drops the rest.
 const BACKLOG: u32 = 4096;
 
 /// Opens a TCP port and forwards its connections until `closing` is cancelled. The socket is closed when this returns.
 pub(super) async fn listen(shared: Arc<Shared>, port: Arc<Port>, closing: CancellationToken) {
     let opened = closing.run_until_cancelled(open_port(&shared, &port, open)).await;
     let Some(listener) = opened else { return };
-    let lane = shared.config.lanes.acceptor(port.published.number).clone();
+    let forwarder = shared.config.forwarders.acceptor(port.published.number).clone();
     let (published, of_acceptor) = (port.published, shared.clone());
-    // Aborted together with this future: an acceptor that was left behind would keep the lanes alive, and so itself.
-    let accepting = AbortOnDropHandle::new(lane.spawn(async move {
+    // Aborted together with this future: an acceptor that was left behind would keep the forwarders alive, and so
+    // itself.
+    let accepting = AbortOnDropHandle::new(forwarder.spawn(async move {
         closing.run_until_cancelled(accept(&of_acceptor, &port, listener)).await.unwrap_or(Ok(()))
     }));
     if let Err(error) = accepting.await.map_err(io::Error::other).flatten() {
@@ -68,8 +70,8 @@ pub(super) async fn open_port<T>(shared: &Shared, port: &Port, open: fn(SocketAd
     }
 }
 
-/// Returns the address to listen on, given the node's own address for published ports and that of the service. The node's address is a
-/// limit set by its operator, so a service with another one is refused.
+/// Returns the address to listen on, given the node's own address for published ports and that of the service. The
+/// node's address is a limit set by its operator, so a service with another one is refused.
 pub(super) fn address(own: Option<IpAddr>, wanted: Option<IpAddr>) -> io::Result<Option<IpAddr>> {
     match (own, wanted) {
         (Some(own), Some(wanted)) if !own.is_unspecified() && own != wanted => {
@@ -109,16 +111,19 @@ fn open(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     socket.listen(BACKLOG)?.into_std()
 }
 
-/// Accepts connections, each once the port's limit allows another one. Clients that have to wait do so in the kernel's backlog.
+/// Accepts connections, each once the port's limit allows another one. Clients that have to wait do so in the kernel's
+/// backlog.
 async fn accept(shared: &Arc<Shared>, port: &Arc<Port>, listener: std::net::TcpListener) -> io::Result<()> {
-    // SAFETY: the listener owns its descriptor, which stays open and unchanged until the `AsyncFd` that holds it is dropped.
+    // SAFETY: the listener owns its descriptor, which stays open and unchanged until the `AsyncFd` that holds it is
+    // dropped.
     let listener = unsafe { AsyncFd::register_with_interest(listener, Interest::READABLE) }.map_err(io::Error::from)?;
     loop {
         // Lets the thread's other connections have their turn, however many new ones arrive.
         tokio::task::coop::consume_budget().await;
         let mut waiting = listener.readable().await?;
         let admitted = port.admit().await;
-        // Accepted without tokio, as another lane may forward the connection, and it has to be registered with that lane's runtime only.
+        // Accepted without tokio, as another forwarder may forward the connection, and it has to be registered with
+        // that forwarder's runtime only.
         let accepted = waiting
             .try_io(|listener| Ok(rustix::net::accept_with(listener, SocketFlags::NONBLOCK | SocketFlags::CLOEXEC)?));
         match accepted {
@@ -137,8 +142,8 @@ async fn accept(shared: &Arc<Shared>, port: &Arc<Port>, listener: std::net::TcpL
 fn take(shared: &Arc<Shared>, (port, admitted): (&Arc<Port>, Admitted), client: std::net::TcpStream) {
     port.metrics.add(|port| &port.accepted, 1);
     let (shared, port) = (shared.clone(), port.clone());
-    let (lanes, number) = (shared.config.lanes.clone(), port.published.number);
-    lanes.spawn(number, |place| async move {
+    let (forwarders, number) = (shared.config.forwarders.clone(), port.published.number);
+    forwarders.spawn(number, |place| async move {
         let _admitted = admitted;
         match TcpStream::from_std(client) {
             Ok(client) => forward::forward(&shared, &port, client, place).await,

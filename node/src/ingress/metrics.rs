@@ -1,4 +1,5 @@
-//! Metrics of the ingress: for each published port, for the tasks behind it, and for all ports together, with their OpenMetrics form.
+//! Metrics of the ingress: for each published port, for the tasks behind it, and for all ports together, with their
+//! OpenMetrics form.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -85,7 +86,8 @@ impl PortMetrics {
         which(&self.all).add(amount);
     }
 
-    /// Returns the counters of the tasks that are behind the port now. Those of other tasks vanish with their last connection.
+    /// Returns the counters of the tasks that are behind the port now. Those of other tasks vanish with their last
+    /// connection.
     pub(super) fn backends(&self, route: &BTreeMap<TaskId, Backend>) -> BTreeMap<TaskId, Arc<BackendCounts>> {
         self.metrics.lock().retarget(self.published, route)
     }

@@ -1,5 +1,5 @@
-//! Permits for forwarding a connection. Each connection needs a place among all that the node forwards, and one among those that go to
-//! the same other node. If none is left, [`shoal_control::connections`] decides who gets a place.
+//! Permits for forwarding a connection. Each connection needs a place among all that the node forwards, and one among
+//! those that go to the same other node. If none is left, [`shoal_control::connections`] decides who gets a place.
 
 use std::future;
 use std::net::IpAddr;
@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use shoal_control::connections::{ConnectionId, ConnectionTable, Full};
+use shoal_control::connections::{ConnectionId, ConnectionTable, Full, network};
+use shoal_control::quota::Limits;
 use shoal_protocol::{NodeId, Time};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -18,14 +19,15 @@ use super::port::Port;
 /// Time that a client waits for a place. After that its connection is reset.
 const PLACE_WAIT: Duration = Duration::from_secs(3);
 
-/// Maximum number of clients that wait for a place. The connections of others are reset.
-pub(super) const WAITING_MAX: usize = 1024;
+/// Connections that wait for a place: all, and those of one client. Others are reset.
+pub(super) const WAITING: Limits = Limits::new(1024, 256);
 
-/// Interval at which waiting clients try again without a notification: a connection that becomes idle makes room, but sends none.
+/// Interval at which waiting clients try again without a notification: a connection that becomes idle makes room, but
+/// sends none.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
-/// Divisor for the share of a node's connections that may go to the same other node. The result is below the number of streams of a
-/// link, so that flows of datagrams and API requests have streams left.
+/// Divisor for the share of a node's connections that may go to the same other node. The result is below the number of
+/// streams of a link, so that flows of datagrams and API requests have streams left.
 const NODE_SHARE: usize = 8;
 
 /// The places of connections that share a limit.
@@ -60,14 +62,15 @@ pub(super) struct Permit {
 }
 
 impl Permit {
-    /// Waits until a connection of `client` to `port` may be forwarded; `None` if that takes longer than [`PLACE_WAIT`] or too many clients wait.
+    /// Waits until a connection of `client` to `port` may be forwarded; `None` if that takes longer than [`PLACE_WAIT`]
+    /// or too many wait.
     pub(super) async fn acquire(shared: &Arc<Shared>, port: &Port, client: IpAddr) -> Option<Self> {
         let source = (port.published.number, client);
         if let Ok(permit) = Self::try_acquire(shared, source) {
             return Some(permit);
         }
         shared.metrics.paused.add(1);
-        let _waiting = shared.waiting.try_acquire().ok()?;
+        let _waiting = shared.waiting.try_take(network(client))?;
         let deadline = Instant::now() + PLACE_WAIT;
         while Instant::now() < deadline {
             let _ = timeout_at(deadline.min(Instant::now() + LOOK_AGAIN), shared.places.freed.notified()).await;

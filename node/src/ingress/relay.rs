@@ -19,8 +19,8 @@ use tracing::trace;
 /// Initial size of the buffer for one direction. Small, as there may be thousands of idle connections.
 const BUFFER_MIN: usize = 8 * 1024;
 
-/// Size up to which a buffer grows while reads fill it, so that bulk transfers need few system calls. There is no other buffer, so a
-/// slow reader stops its writer.
+/// Size up to which a buffer grows while reads fill it, so that bulk transfers need few system calls. There is no other
+/// buffer, so a slow reader stops its writer.
 const BUFFER_MAX: usize = 256 * 1024;
 
 /// Idle time after which the kernel probes whether the other end of a connection still exists.
@@ -34,8 +34,8 @@ const KEEPALIVE_PROBES: u32 = 6;
 
 /// Connects to a task and sets the socket options.
 ///
-/// A task on this machine usually answers during the call of `connect`. So the socket is polled at once, and most connections need
-/// neither the runtime's reactor nor a timer.
+/// A task on this machine usually answers during the call of `connect`. So the socket is polled at once, and most
+/// connections need neither the runtime's reactor nor a timer.
 ///
 /// `source` is the address that the task sees; `None` for one of this machine's own.
 pub(super) async fn dial(address: SocketAddr, source: Option<SocketAddr>) -> io::Result<TcpStream> {
@@ -59,8 +59,8 @@ pub(super) async fn dial(address: SocketAddr, source: Option<SocketAddr>) -> io:
     Ok(stream)
 }
 
-/// Binds a socket to the address of a client, so that a task sees that. The driver leads the answers back to this machine. Another port is taken if
-/// the client's own is in use here.
+/// Binds a socket to the address of a client, so that a task sees that. The driver leads the answers back to this
+/// machine. Another port is taken if the client's own is in use here.
 pub(super) fn borrow(socket: &impl AsFd, client: SocketAddr) -> io::Result<()> {
     setsockopt(socket, IpTransparent, &true)?;
     // An earlier connection or flow of the client may still have its port.
@@ -78,8 +78,8 @@ fn is_writable(socket: &impl AsFd) -> bool {
     asked.is_ok() && polled[0].revents() == PollFlags::OUT
 }
 
-/// Disables Nagle's algorithm and enables keep-alive probes, which detect a vanished peer. Idle connections are kept. Connections
-/// inherit these options from the socket that accepts them (Linux).
+/// Disables Nagle's algorithm and enables keep-alive probes, which detect a vanished peer. Idle connections are kept.
+/// Connections inherit these options from the socket that accepts them (Linux).
 pub(super) fn set_up(socket: &impl AsFd) {
     use rustix::net::sockopt;
     let result = sockopt::set_tcp_nodelay(socket, true)
@@ -93,8 +93,8 @@ pub(super) fn set_up(socket: &impl AsFd) {
     }
 }
 
-/// Relays between `client` and a task over TCP until both have ended, or until `evicted` completes. If one direction fails, both are
-/// ended, with a reset instead of an ordinary end.
+/// Relays between `client` and a task over TCP until both have ended, or until `evicted` completes. If one direction
+/// fails, both are ended, with a reset instead of an ordinary end.
 pub(super) async fn relay_tcp(
     mut client: TcpStream,
     mut task: TcpStream,
@@ -120,8 +120,8 @@ pub(super) async fn relay_tcp(
     result
 }
 
-/// Relays between a TCP connection and another kind of stream until both have ended, or until `evicted` completes. `bytes` are called
-/// with the number of bytes from TCP to the stream, and in the other direction.
+/// Relays between a TCP connection and another kind of stream until both have ended, or until `evicted` completes.
+/// `bytes` are called with the number of bytes from TCP to the stream, and in the other direction.
 pub(super) async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
     mut tcp: TcpStream,
     stream: S,
@@ -158,7 +158,8 @@ where
     }
 }
 
-/// Copies until the reader ends. Returns the writer, which the caller has to shut down; the other direction may continue.
+/// Copies until the reader ends. Returns the writer, which the caller has to shut down; the other direction may
+/// continue.
 async fn copy<W: AsyncWrite + Unpin>(
     mut reader: impl AsyncRead + Unpin,
     mut writer: W,

@@ -59,7 +59,7 @@ fn config(node: NodeId, connections_max: usize) -> IngressConfig {
         clock: Arc::new(move || Time(u64::try_from(start.elapsed().as_millis()).unwrap())),
         serving: Arc::default(),
         metrics: Arc::default(),
-        lanes: Forwarders::here(),
+        forwarders: Forwarders::here(),
         links: Handle::current(),
         containers: None,
     }
@@ -194,7 +194,8 @@ async fn both_local_and_remote_tasks_are_reached() {
     let (a, b, port) = (EchoTask::start(b'a').await, EchoTask::start(b'b').await, free_port().await);
     let (near, far) = two_nodes();
     let backends = [(1, HERE, a.address), (2, THERE, b.address)];
-    // The far node uses the same loopback address, so its listener finds the port taken. Only its route table matters here.
+    // The far node uses the same loopback address, so its listener finds the port taken. Only its route table matters
+    // here.
     publish(&near, port, &backends).await;
     far.apply(BTreeMap::from([(tcp(port), route(&backends))]), BTreeMap::new());
     let mut names = std::collections::BTreeSet::new();

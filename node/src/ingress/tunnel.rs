@@ -1,7 +1,7 @@
 //! The first messages on a tunnel between two nodes: the requested task and port, and whether the task was reached.
 //!
-//! A tunnel counts as connected only once the far node has connected to the task. Until then the near node can try another backend.
-//! Both messages are `protocol::codec` frames after two bytes of length.
+//! A tunnel counts as connected only once the far node has connected to the task. Until then the near node can try
+//! another backend. Both messages are `protocol::codec` frames after two bytes of length.
 
 use std::io;
 use std::net::SocketAddr;
@@ -86,8 +86,8 @@ where
     }
 }
 
-/// Serves a tunnel on the far node until it ends. `resolve` returns the address of a task of this node that publishes the container
-/// port, with a value to hold until the tunnel ends. `None` refuses the tunnel.
+/// Serves a tunnel on the far node until it ends. `resolve` returns the address of a task of this node that publishes
+/// the container port, with a value to hold until the tunnel ends. `None` refuses the tunnel.
 pub async fn serve_tunnel<S, H>(
     mut stream: S,
     resolve: impl Fn(TaskId, u16) -> Option<(SocketAddr, H)>,
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_request_is_refused() {
+    async fn malformed_requests_for_tunnels_are_refused() {
         for (bytes, want) in [
             (&[0xff, 0xff, 1, 2][..], "larger than"),
             (&[0, 0][..], "empty"),

@@ -16,8 +16,8 @@ mod flow;
 
 pub(super) use flow::Upstream;
 
-use crate::port_socket::{PortSocket, Received};
 use flow::{Flow, Way};
+use shoal_network::port_socket::{PortSocket, Received};
 
 /// Opens a UDP port and forwards its datagrams until `closing` is cancelled. The caller ends the flows.
 pub(super) async fn listen(shared: Arc<Shared>, port: Arc<Port>, closing: CancellationToken) {
@@ -53,7 +53,7 @@ fn forward(shared: &Arc<Shared>, port: &Arc<Port>, socket: &Arc<PortSocket>, key
         let sent = shared
             .flows()
             .sent(&key, |task| port.keeps(task, now), now)
-            .map(|(id, upstream)| (id, upstream.task(), upstream.send(shared, datagram)));
+            .map(|(id, upstream)| (id, upstream.task(), upstream.send(shared, key.client.ip(), datagram)));
         let (id, task, sent) = match sent {
             Some(sent) => sent,
             None => match begin(shared, port, socket, key, &mut tried, datagram) {
@@ -102,7 +102,7 @@ fn begin(
     let ended = shared.flows().begin(key, task, now, |id| {
         let flow = Flow::new(shared, port, socket, key, (id, task));
         let upstream = Upstream::start(flow, counted, way);
-        sent = Some((id, task, upstream.send(shared, datagram)));
+        sent = Some((id, task, upstream.send(shared, key.client.ip(), datagram)));
         upstream
     });
     if ended.evicted.is_some() {

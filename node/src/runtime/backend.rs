@@ -11,39 +11,41 @@ use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
+use shoal_api::listen;
+use shoal_api::read::Source;
+use shoal_api::snapshot::NodeState;
+use shoal_api::status::{LeaseFacts, LinkFacts, NodeFacts, StatusFacts};
+use shoal_api::{
+    ApiError, Backend, Engine, Founding, FromPeer, Hub, Joining, LogLines, Reserved, Rotation, Snapshot, StatusReport,
+    Want,
+};
+use shoal_containers::driver::exec::{Launched, Program};
+use shoal_containers::driver::inventory::Inventory;
+use shoal_containers::driver::volumes::Volumes;
+use shoal_containers::driver::{Driver, DriverError, ImageInfo, LogQuery, Processes, RemovedImage};
+use shoal_containers::engine::StorageOnDemand;
+use shoal_containers::moves::Moves;
 use shoal_control::core::{Control, Event};
 use shoal_control::renewal::Validity;
 use shoal_control::view::Health;
+use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::engine::{ContainerStats, JoinTokens, TaskReach};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
 use shoal_protocol::spec::Availability;
+use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, Now, ObjectId, TaskId, WallTime};
 use tokio::io::AsyncRead;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
 
 use super::command::{Command, Loop, LoopEnded, MembershipError};
+use super::member::Member;
 use super::readiness::Missing;
 use super::shells::Shells;
-use crate::api::listen;
-use crate::api::read::Source;
-use crate::api::snapshot::NodeState;
-use crate::api::status::{LeaseFacts, LinkFacts, NodeFacts, StatusFacts};
-use crate::api::{
-    ApiError, Backend, Engine, Founding, FromPeer, Hub, Joining, LogLines, Reserved, Rotation, Snapshot, StatusReport,
-    Want,
-};
-use crate::driver::embedded::StorageOnDemand;
-use crate::driver::exec::{Launched, Program};
-use crate::driver::inventory::Inventory;
-use crate::driver::volumes::Volumes;
-use crate::driver::{Driver, DriverError, ImageInfo, LogQuery, Processes};
-use crate::identity::{Backup, Purpose, UnlockKey};
-use crate::moves::Moves;
 use crate::transport::{PeerInfo, PeerStream, TransportHandle};
 
 /// The parts of the node that the API needs outside a cluster, too.
@@ -56,6 +58,8 @@ pub struct Own {
     pub missing: Missing,
     /// The node's images and volumes.
     pub storage: Arc<StorageOnDemand>,
+    /// True if every worker may read the output of the node's tasks.
+    pub is_output_open: bool,
 }
 
 /// The backend of the API, for this node.
@@ -83,8 +87,7 @@ impl NodeBackend {
     }
 
     async fn shells(&self) -> Result<Shells, ApiError> {
-        let shells = self.event_loop.ask(|reply| Command::Shells { reply }).await.map_err(ended)?;
-        shells.ok_or_else(ApiError::not_in_cluster)
+        Ok(self.event_loop.read_member(|member| Ok(member.shells())).await?)
     }
 
     /// Returns the driver of the containers; `None` outside a cluster.
@@ -121,14 +124,11 @@ fn membership_error(error: &MembershipError) -> ApiError {
     }
 }
 
-fn write_ended(error: LoopEnded) -> WriteError {
-    WriteError::NoQuorum(error.to_string())
-}
-
 pub(super) fn node_state(control: &Control, node: NodeId) -> NodeState {
     match control.nodes().health(node) {
         Health::Alive | Health::Restarting { .. } => NodeState::Ready,
-        // Without a majority of the voters no node is declared failed. Users would not see then which nodes do not answer.
+        // Without a majority of the voters no node is declared failed. Users would not see then which nodes do not
+        // answer.
         Health::Suspect if !control.nodes().hears_majority() => NodeState::Down,
         Health::Suspect => NodeState::Suspect,
         Health::Failed | Health::Left => NodeState::Down,
@@ -196,6 +196,10 @@ impl Backend for NodeBackend {
         self.own.status.clone()
     }
 
+    fn is_output_open(&self) -> bool {
+        self.own.is_output_open
+    }
+
     fn events(&self) -> Arc<Hub> {
         self.events.clone()
     }
@@ -237,15 +241,15 @@ impl Backend for NodeBackend {
     }
 
     async fn write(&self, write: Write) -> Result<Written, WriteError> {
-        self.event_loop.ask(|reply| Command::Write { write, reply }).await.map_err(write_ended)?
+        self.event_loop.ask_member(|member, reply| member.write(write, reply)).await
     }
 
     async fn seal(&self, purpose: Purpose, data: Zeroizing<Vec<u8>>) -> Result<Sealed, WriteError> {
-        self.event_loop.ask(|reply| Command::Seal { purpose, data, reply }).await.map_err(write_ended)?
+        self.event_loop.read_member(move |member| member.seal(purpose, &data)).await
     }
 
     async fn holds(&self, id: ObjectId, data: Zeroizing<Vec<u8>>) -> Result<bool, WriteError> {
-        self.event_loop.ask(|reply| Command::Holds { id, data, reply }).await.map_err(write_ended)?
+        self.event_loop.read_member(move |member| member.holds(id, &data)).await
     }
 
     fn is_locked(&self) -> bool {
@@ -270,7 +274,7 @@ impl Backend for NodeBackend {
     }
 
     async fn unlock_key(&self) -> Result<Option<Zeroizing<String>>, ApiError> {
-        Ok(self.event_loop.ask(|reply| Command::UnlockKey { reply }).await.map_err(ended)??)
+        Ok(self.event_loop.read_member(Member::unlock_key).await?)
     }
 
     async fn recover(&self) -> Result<Vec<String>, ApiError> {
@@ -278,7 +282,7 @@ impl Backend for NodeBackend {
     }
 
     async fn backup(&self) -> Result<Backup, ApiError> {
-        Ok(self.event_loop.ask(|reply| Command::Backup { reply }).await.map_err(ended)??)
+        Ok(self.event_loop.read_member(Member::backup).await?)
     }
 
     async fn restore(&self, backup: Backup, availability: Availability, force: bool) -> Result<(), ApiError> {
@@ -291,13 +295,15 @@ impl Backend for NodeBackend {
     }
 
     async fn tokens(&self) -> Result<JoinTokens, ApiError> {
-        let tokens = self.event_loop.ask(|reply| Command::Tokens { reply }).await.map_err(ended)?;
-        let tokens = tokens.map_err(ApiError::from)?;
-        Ok(JoinTokens { worker: tokens.worker, manager: tokens.manager })
+        Ok(self.event_loop.read_member(Member::tokens).await?)
     }
 
     async fn rotate(&self, what: Rotation, version: u64) -> Result<Written, WriteError> {
-        self.event_loop.ask(|reply| Command::Rotate { what, version, reply }).await.map_err(write_ended)?
+        self.event_loop.ask_member(move |member, reply| member.rotate(&what, version, reply)).await
+    }
+
+    async fn changes(&self) -> Result<watch::Receiver<()>, ApiError> {
+        Ok(self.shells().await?.changed.subscribe())
     }
 
     async fn logs(&self, task: TaskId, query: LogQuery) -> Result<LogLines, DriverError> {
@@ -350,10 +356,10 @@ impl Backend for NodeBackend {
         self.shells().await?.moves.ok_or_else(no_volumes)
     }
 
-    async fn remove_image(&self, image: &str) -> Result<(), DriverError> {
+    async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {
         match self.driver().await {
-            Some(driver) => driver.remove_image(image).await,
-            None => self.own.storage.get().await?.remove_image(image).await,
+            Some(driver) => driver.remove_image(image, force).await,
+            None => self.own.storage.get().await?.remove_image(image, force).await,
         }
     }
 
@@ -386,9 +392,11 @@ pub(super) async fn call_peer(
     Ok(response.map(axum::body::Body::new))
 }
 
-/// Returns true if another node may send this request. All nodes may ask for the output, usage and network checks of tasks here, for this
-/// node's volumes and for those that it offers to them. They may drain and resume themselves. Managers may also upload images, run programs
-/// in the containers of tasks and manage volumes. For everything else a node has the replicated state, or asks the holder of a lease.
+/// Returns true if another node may send this request. All nodes may ask for the output of tasks here, of which a
+/// worker gets only that of its own services, for usage and network checks of tasks, for this node's volumes and for
+/// those that it offers to them. They may drain and resume themselves. Managers may also upload images, run programs in
+/// the containers of tasks and manage volumes. For everything else a node has the replicated state, or asks the holder
+/// of a lease.
 fn is_open_to_peers(method: &Method, path: &str, is_manager: bool) -> bool {
     let of_task = path.strip_prefix("/tasks/").and_then(|rest| rest.split_once('/')).map(|(_, what)| what);
     let is_exec = of_task.is_some_and(|what| what == "exec" || what.starts_with("exec/"));
@@ -412,11 +420,11 @@ pub(super) async fn serve_peer(
     stream: PeerStream,
     router: Router,
     from: NodeId,
-    is_manager: bool,
+    role: Role,
 ) -> Result<(), hyper::Error> {
     let guard = axum::middleware::from_fn(move |mut request: Request, next: axum::middleware::Next| async move {
-        if is_open_to_peers(request.method(), request.uri().path(), is_manager) {
-            request.extensions_mut().insert(FromPeer(from));
+        if is_open_to_peers(request.method(), request.uri().path(), role == Role::Manager) {
+            request.extensions_mut().insert(FromPeer(from, role));
             next.run(request).await
         } else {
             ApiError::not_found("page", request.uri().path()).into_response()

@@ -1,17 +1,15 @@
 //! Commands by which the API and other parts of the daemon reach the event loop.
 
+use shoal_api::error::ALREADY_IN_CLUSTER;
+use shoal_api::{Founding, Joining};
 use shoal_control::core::Control;
-use shoal_protocol::object::Sealed;
+use shoal_identity::{Backup, UnlockKey};
+use shoal_protocol::Now;
 use shoal_protocol::spec::Availability;
-use shoal_protocol::write::{Write, WriteError, Written};
-use shoal_protocol::{Now, ObjectId};
+use shoal_protocol::write::WriteError;
 use tokio::sync::{mpsc, oneshot};
-use zeroize::Zeroizing;
 
-use super::shells::Shells;
-use crate::api::error::ALREADY_IN_CLUSTER;
-use crate::api::{Founding, Joining, Rotation};
-use crate::identity::{Backup, Purpose, UnlockKey};
+use super::member::Member;
 
 /// Upper bound on commands that wait for the event loop; then senders wait.
 pub const COMMANDS_MAX: usize = 256;
@@ -19,20 +17,18 @@ pub const COMMANDS_MAX: usize = 256;
 /// A function that reads the state of the decisions on the event loop. It has to be quick, as it blocks the loop.
 pub type Look = Box<dyn FnOnce(Option<&Control>, Now) + Send>;
 
+/// A function that reads or changes this node's membership, as quickly.
+pub(super) type AskMember = Box<dyn FnOnce(Option<&mut Member>) + Send>;
+
 /// Receives the result of a change of this node's membership.
 pub type Reply = oneshot::Sender<Result<(), MembershipError>>;
 
 /// A request to the event loop.
-pub enum Command {
+pub(super) enum Command {
     /// Runs a function on the state of the decisions, which is `None` outside a cluster.
     Look(Look),
-    /// Writes an object of the catalog.
-    Write {
-        /// The change to make.
-        write: Write,
-        /// Receives the result once the write is durable or refused.
-        reply: oneshot::Sender<Result<Written, WriteError>>,
-    },
+    /// Runs a function on this node's membership, which is `None` outside a cluster.
+    Ask(AskMember),
     /// Creates a new cluster.
     Init {
         /// The parameters of the cluster.
@@ -51,11 +47,6 @@ pub enum Command {
     Recover {
         /// Receives the changes in that state that may never have been acknowledged.
         reply: oneshot::Sender<Result<Vec<String>, MembershipError>>,
-    },
-    /// Returns a backup from which the cluster can be restored.
-    Backup {
-        /// Receives the backup.
-        reply: oneshot::Sender<Result<Backup, WriteError>>,
     },
     /// Restores a cluster, with this node as its only manager.
     Restore {
@@ -82,57 +73,6 @@ pub enum Command {
         /// Receives the result.
         reply: Reply,
     },
-    /// Returns the unlock key; `None` if autolock is off.
-    UnlockKey {
-        /// Receives the key.
-        reply: oneshot::Sender<Result<Option<Zeroizing<String>>, WriteError>>,
-    },
-    /// Returns the shells that the API uses directly; `None` outside a cluster.
-    Shells {
-        /// Receives the shells.
-        reply: oneshot::Sender<Option<Shells>>,
-    },
-    /// Returns the join tokens of both roles.
-    Tokens {
-        /// Receives the tokens.
-        reply: oneshot::Sender<Result<Tokens, WriteError>>,
-    },
-    /// Encrypts the data of a new secret, or registry credentials.
-    Seal {
-        /// The object that the data belong to.
-        purpose: Purpose,
-        /// The data to encrypt.
-        data: Zeroizing<Vec<u8>>,
-        /// Receives the encrypted data.
-        reply: oneshot::Sender<Result<Sealed, WriteError>>,
-    },
-    /// Compares the data of a secret with given data.
-    Holds {
-        /// Identifies the secret.
-        id: ObjectId,
-        /// The data to compare with.
-        data: Zeroizing<Vec<u8>>,
-        /// Receives true if the data are equal.
-        reply: oneshot::Sender<Result<bool, WriteError>>,
-    },
-    /// Replaces join tokens, the unlock key or all keys of the cluster, or changes its settings.
-    Rotate {
-        /// The parts to replace.
-        what: Rotation,
-        /// The index of the cluster object that the caller read.
-        version: u64,
-        /// Receives the result.
-        reply: oneshot::Sender<Result<Written, WriteError>>,
-    },
-}
-
-/// The join tokens of a cluster, as text.
-#[derive(Debug, Clone)]
-pub struct Tokens {
-    /// Admits nodes as workers.
-    pub worker: String,
-    /// Admits nodes as managers.
-    pub manager: String,
 }
 
 /// The reason why a change of this node's membership failed.
@@ -168,7 +108,7 @@ pub enum MembershipError {
 }
 
 /// A command with the tracing span of its sender, so that the loop's log messages carry the number of the request.
-pub type Asked = (tracing::Span, Command);
+pub(super) type Asked = (tracing::Span, Command);
 
 /// Sends commands to the event loop. Cheap to clone.
 #[derive(Clone)]
@@ -183,7 +123,7 @@ pub struct LoopEnded;
 
 impl Loop {
     /// Creates the sender of commands, and the receiver for the event loop.
-    pub fn new() -> (Self, mpsc::Receiver<Asked>) {
+    pub(super) fn new() -> (Self, mpsc::Receiver<Asked>) {
         let (commands, receiver) = mpsc::channel(COMMANDS_MAX);
         (Self { commands }, receiver)
     }
@@ -202,8 +142,31 @@ impl Loop {
         receiver.await.map_err(|_| LoopEnded)
     }
 
+    /// Runs a function on this node's membership, and waits for the result that it sends.
+    pub(super) async fn ask_member<T: Send + 'static>(
+        &self,
+        ask: impl FnOnce(&mut Member, oneshot::Sender<Result<T, WriteError>>) + Send + 'static,
+    ) -> Result<T, WriteError> {
+        let command = |reply: oneshot::Sender<_>| {
+            Command::Ask(Box::new(move |member| match member {
+                Some(member) => ask(member, reply),
+                None => drop(reply.send(Err(WriteError::NoCluster))),
+            }))
+        };
+        self.ask(command).await.map_err(|LoopEnded| WriteError::ShuttingDown)?
+    }
+
+    /// Runs a function on this node's membership and returns its result.
+    pub(super) async fn read_member<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Member) -> Result<T, WriteError> + Send + 'static,
+    ) -> Result<T, WriteError> {
+        // The caller may have gone away meanwhile.
+        self.ask_member(move |member, reply| drop(reply.send(read(member)))).await
+    }
+
     /// Sends a command that contains the sender for its result, and waits for the result.
-    pub async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, LoopEnded> {
+    pub(super) async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, LoopEnded> {
         let (sender, receiver) = oneshot::channel();
         self.send(command(sender)).await?;
         receiver.await.map_err(|_| LoopEnded)
@@ -216,11 +179,12 @@ impl Loop {
 
 #[cfg(test)]
 mod tests {
+    use shoal_containers::logged::Logged;
+
     use super::*;
-    use crate::logged::Logged;
 
     #[tokio::test]
-    async fn what_the_loop_logs_of_a_command_is_found_with_the_request() {
+    async fn log_lines_of_a_command_name_its_request() {
         use tracing::Instrument;
         let logged = Logged::capture();
         let (asker, mut commands) = Loop::new();

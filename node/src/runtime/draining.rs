@@ -1,22 +1,20 @@
-//! Drains this node before its daemon ends and makes it active again afterwards. Performs what [`shoal_control::drain`] decides.
+//! Drains this node before its daemon ends and makes it active again afterwards. Performs what [`shoal_control::drain`]
+//! decides.
 
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::Method;
-use axum::response::Response;
-use hyper::service::Service as _;
-use hyper_util::service::TowerToHyperService;
+use shoal_api::read_refusal;
 use shoal_control::core::Control;
 use shoal_control::drain::{Ask, Drain, DrainStatus, End};
 use shoal_protocol::token::Role;
+use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, Time};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use super::backend;
-use crate::api::{ApiError, FromPeer, read_refusal};
 use crate::transport::TransportHandle;
 
 /// Timeout for a manager to write the change.
@@ -75,50 +73,56 @@ impl Draining {
         self.decisions.answered(now);
     }
 
-    /// Sends a request to a manager if it is due. A manager sends it to itself.
-    pub(super) fn ask_if_due(&mut self, control: &Control, own: &Router, transport: &TransportHandle, now: Time) {
-        let sight = self.drain_status(control);
-        let Some(ask) = self.decisions.poll(sight, now) else { return };
-        let own = (control.role() == Role::Manager).then(|| own.clone());
+    /// Has this node's availability changed if that is due. A worker asks a manager. On a manager, this returns the
+    /// write to make.
+    pub(super) fn ask_if_due(
+        &mut self,
+        control: &Control,
+        transport: &TransportHandle,
+        now: Time,
+    ) -> Option<(Write, oneshot::Sender<Result<Written, WriteError>>)> {
+        let ask = self.decisions.poll(self.drain_status(control), now)?;
+        if control.role() == Role::Manager {
+            let (reply, written) = oneshot::channel::<Result<Written, WriteError>>();
+            self.note_answer(ask, async {
+                let ended = |_| WriteError::ShuttingDown.to_string();
+                written.await.map_err(ended)?.map(drop).map_err(|error| error.to_string())
+            });
+            return Some((Write::StepAside { id: self.me, is_back: ask == Ask::Resume }, reply));
+        }
         let managers = transport.peers().into_iter().filter(|peer| peer.granted.role == Role::Manager);
         let managers: Vec<NodeId> = managers.map(|peer| peer.node).collect();
         let manager = managers.get(self.asked % managers.len().max(1)).copied();
         self.asked += 1;
-        let (sender, me, transport) = (self.sender.clone(), self.me, transport.clone());
+        let transport = transport.clone();
+        self.note_answer(ask, async move {
+            let manager = manager.ok_or("no manager is connected")?;
+            let response = backend::call_peer(&transport, manager, request(ask)?).await;
+            match response.map_err(|error| error.to_string())? {
+                response if response.status().is_success() => Ok(()),
+                response => Err(read_refusal(response).await),
+            }
+        });
+        None
+    }
+
+    /// Waits in the background for the answer to a request.
+    fn note_answer(&self, ask: Ask, answer: impl Future<Output = Result<(), String>> + Send + 'static) {
+        let sender = self.sender.clone();
         tokio::spawn(async move {
-            let call = async {
-                let request = request(ask, me)?;
-                match (own, manager) {
-                    (Some(router), _) => Ok(answer_of(router, request).await),
-                    (None, Some(manager)) => backend::call_peer(&transport, manager, request).await,
-                    (None, None) => Err(ApiError::unavailable("no manager is connected")),
-                }
-            };
-            let answer = match tokio::time::timeout(ASK_TIMEOUT, call).await {
-                Ok(Ok(response)) if response.status().is_success() => Ok(ask),
-                Ok(Ok(response)) => Err(read_refusal(response).await),
-                Ok(Err(error)) => Err(error.to_string()),
-                Err(_) => Err(format!("no answer within {} s", ASK_TIMEOUT.as_secs())),
-            };
+            let late = || Err(format!("no answer within {} s", ASK_TIMEOUT.as_secs()));
+            let answer = tokio::time::timeout(ASK_TIMEOUT, answer).await.unwrap_or_else(|_| late());
             // The membership may have ended meanwhile.
-            let _ = sender.send(answer).await;
+            let _ = sender.send(answer.map(|()| ask)).await;
         });
     }
 }
 
-fn request(ask: Ask, me: NodeId) -> Result<Request, ApiError> {
+fn request(ask: Ask) -> Result<Request, String> {
     let path = match ask {
         Ask::Drain => "/shoal/self/drain",
         Ask::Resume => "/shoal/self/resume",
     };
     let request = Request::builder().method(Method::POST).uri(path).header("host", "shoal");
-    // The extension is for this node's own API. Another node learns the sender from the connection.
-    request.extension(FromPeer(me)).body(Body::empty()).map_err(|error| ApiError::internal(error.to_string()))
-}
-
-async fn answer_of(router: Router, request: Request) -> Response {
-    match TowerToHyperService::new(router).call(request).await {
-        Ok(response) => response,
-        Err(never) => match never {},
-    }
+    request.body(Body::empty()).map_err(|error| error.to_string())
 }

@@ -1,15 +1,18 @@
-//! Provides the secrets, configs and registry credentials of this node's tasks. They come from the replicated state. What only managers can
-//! decrypt comes from a manager.
+//! Provides the secrets, configs and registry credentials of this node's tasks. They come from the replicated state.
+//! What only managers can decrypt comes from a manager.
 //!
-//! [`shoal_control::core::secret_access`] decides what a task may have. The manager that hands it out checks that, also for its own tasks.
+//! [`shoal_control::core::secret_access`] decides what a task may have. The manager that hands it out checks that, also
+//! for its own tasks.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use rand::seq::SliceRandom;
+use shoal_containers::driver::files::{FileContent, FileSource, TaskFiles};
 use shoal_control::core::{Withheld, secret_access};
 use shoal_control::task::PlannedFile;
+use shoal_identity::{Purpose, open_secret, seal_secret};
 use shoal_protocol::object::{FileSpec, Sealed};
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::token::Role;
@@ -19,8 +22,6 @@ use tokio::sync::{mpsc, oneshot};
 use zeroize::Zeroizing;
 
 use super::member::{Member, Waiting};
-use crate::driver::files::{FileContent, FileSource, TaskFiles};
-use crate::identity::{Purpose, open_secret, seal_secret};
 use crate::transport::{Hidden, SecretError, TransportHandle};
 
 /// Upper bound on requests that wait for the event loop; then senders wait.

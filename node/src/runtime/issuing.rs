@@ -1,9 +1,12 @@
 //! A manager's work with the cluster's keys: returns and rotates them, admits nodes and issues certificates.
 
+use shoal_api::Rotation;
 use shoal_control::core::Trust;
 use shoal_control::core::keys::{self, Relocking};
 use shoal_control::renewal::Source;
+use shoal_identity::{ClusterSecrets, IdentityError, ManagerKey, Membership, Root, next_edition};
 use shoal_protocol::NodeId;
+use shoal_protocol::engine::JoinTokens;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
 use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::ClusterObject;
@@ -12,11 +15,8 @@ use tokio::sync::oneshot;
 use zeroize::Zeroizing;
 
 use super::clock;
-use super::command::Tokens;
 use super::member::{Member, Waiting};
 use super::renewing::{Issuer, Wanted};
-use crate::api::Rotation;
-use crate::identity::{ClusterSecrets, IdentityError, ManagerKey, Membership, Root, next_edition};
 use crate::transport::{self, JOIN_PEERS_MAX, JoinRefusal, JoinReply, JoinRequest, Renewed};
 
 impl Member {
@@ -52,10 +52,10 @@ impl Member {
     }
 
     /// Returns the join tokens of both roles.
-    pub(super) fn tokens(&self) -> Result<Tokens, WriteError> {
+    pub(super) fn tokens(&self) -> Result<JoinTokens, WriteError> {
         let (secrets, root) = self.secrets()?;
         let token = |role| secrets.token(&root, role).to_string();
-        Ok(Tokens { worker: token(Role::Worker), manager: token(Role::Manager) })
+        Ok(JoinTokens { worker: token(Role::Worker), manager: token(Role::Manager) })
     }
 
     /// Returns the unlock key; `None` if autolock is off.
@@ -106,8 +106,8 @@ impl Member {
         Ok(changed)
     }
 
-    /// Creates the next key generation and requests the write of it. The key is encrypted for the connected managers; the others fetch it
-    /// from a manager later.
+    /// Creates the next key generation and requests the write of it. The key is encrypted for the connected managers;
+    /// the others fetch it from a manager later.
     pub(super) fn rotate_keys(&mut self) {
         match self.next_edition() {
             Ok(cluster) => {
@@ -152,7 +152,8 @@ impl Member {
         }
     }
 
-    /// Handles a node's request to join. The token's secret determines the role. The node is admitted once that is written.
+    /// Handles a node's request to join. The token's secret determines the role. The node is admitted once that is
+    /// written.
     pub(super) fn join_request(
         &mut self,
         request: JoinRequest,

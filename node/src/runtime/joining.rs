@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_identity::{Membership, NodeKey};
 use shoal_protocol::spec::Availability;
 use shoal_protocol::token::{InvalidToken, JoinToken};
 use tokio::sync::{mpsc, oneshot};
@@ -12,8 +13,6 @@ use super::Daemon;
 use super::command::{MembershipError, Reply};
 use super::member::EVENTS_MAX;
 use super::membership::{Start, Stored, wall};
-use crate::api;
-use crate::identity::{Membership, NodeKey};
 use crate::transport::{self, JoinError, JoinRefusal, JoinReply, TransportConfig, TransportEvent, TransportHandle};
 
 /// Pause between two attempts to join with `--join`.
@@ -84,11 +83,15 @@ pub(super) async fn next_joined(joining: &mut Option<Joining>) -> Joined {
 
 impl Daemon {
     /// Starts to join for a user who waits for the result.
-    pub(super) fn join_for(&mut self, wanted: api::Joining, reply: Reply) -> Result<(), (Reply, MembershipError)> {
-        if self.member.is_some() || self.joining.is_some() || self.locked.is_locked() {
-            return Err((reply, MembershipError::Member));
+    pub(super) fn join_for(
+        &mut self,
+        wanted: shoal_api::Joining,
+        reply: Reply,
+    ) -> Result<(), (Reply, MembershipError)> {
+        if let Err(error) = self.may_begin() {
+            return Err((reply, error));
         }
-        let api::Joining { seeds, token, availability, addresses } = wanted;
+        let shoal_api::Joining { seeds, token, availability, addresses } = wanted;
         if let Err(error) = self.locate(addresses) {
             return Err((reply, error));
         }
@@ -103,7 +106,8 @@ impl Daemon {
         }
     }
 
-    /// Starts to join for the flag `--join`, and retries until that succeeds. With `stored`, the node returns as the same member.
+    /// Starts to join for the flag `--join`, and retries until that succeeds. With `stored`, the node returns as the
+    /// same member.
     pub(super) fn join(&mut self, token: &str, stored: Option<Stored>) -> Result<(), InvalidToken> {
         let (seeds, token) = (self.config.join.clone(), token.parse()?);
         let key = stored.as_ref().map_or_else(NodeKey::generate, |stored| stored.key.clone());
@@ -150,7 +154,8 @@ impl Daemon {
             }
             Err(Failure { reason, is_banned, is_final }) => {
                 tracing::warn!(%reason, "failed to join");
-                // Without a token the managers admit this node if they list it. Or its clock was wrong, and the certificate has not expired.
+                // Without a token the managers admit this node if they list it. Or its clock was wrong, and the
+                // certificate has not expired.
                 let needs_none =
                     |stored: &mut Arc<Stored>| is_final || stored.needs_token().is_ok_and(|needed| !needed);
                 if let Some(stored) = attempt.stored.take_if(needs_none).and_then(Arc::into_inner) {
@@ -158,7 +163,8 @@ impl Daemon {
                     return log_failure(resumed.map_err(|error| MembershipError::Failed(format!("{error:#}"))));
                 }
                 if attempt.again {
-                    // An earlier attempt was admitted without this node knowing it, and then removed. So the node needs a new identity.
+                    // An earlier attempt was admitted without this node knowing it, and then removed. So the node needs
+                    // a new identity.
                     let is_another = is_banned && attempt.stored.is_none();
                     let key = if is_another { NodeKey::generate() } else { attempt.key };
                     self.try_to_join(Attempt { key, ..attempt }, None, JOIN_AGAIN_AFTER);
@@ -231,10 +237,10 @@ mod tests {
     use std::net::{Ipv4Addr, SocketAddr};
 
     use shoal_control::core::bootstrap;
+    use shoal_identity::create_cluster;
     use shoal_protocol::{NodeId, WallTime};
 
     use super::*;
-    use crate::identity::create_cluster;
 
     const OTHER: NodeId = NodeId(9);
 

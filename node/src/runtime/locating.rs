@@ -1,9 +1,11 @@
-//! The addresses of this node as a member. What the user gave is on disk; the interfaces are checked at each start and while the daemon runs.
+//! The addresses of this node as a member. What the user gave is on disk; the interfaces are checked at each start and
+//! while the daemon runs.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use shoal_api::GivenAddresses;
 use shoal_control::core::Event;
 use shoal_protocol::value::NodeStatus;
 use tokio::sync::watch;
@@ -11,7 +13,7 @@ use tokio::time::sleep;
 
 use super::command::MembershipError;
 use super::{Daemon, machine};
-use crate::addresses::{Addresses, Machine, Said};
+use crate::addresses::{Addresses, Machine};
 use crate::config::Config;
 use crate::disk::Batch;
 
@@ -39,7 +41,8 @@ pub(super) fn watch() -> watch::Receiver<Machine> {
     receiver
 }
 
-/// Returns the node's addresses as the interfaces are now. A member uses its previous ones if they cannot be determined.
+/// Returns the node's addresses as the interfaces are now. A member uses its previous ones if they cannot be
+/// determined.
 pub(super) fn choose(
     config: &Config,
     settings: &BTreeMap<String, String>,
@@ -60,12 +63,12 @@ fn resolved(settings: &BTreeMap<String, String>) -> Option<Addresses> {
     Some(Addresses { listen: listen.parse().ok()?, advertised: advertised.parse().ok()? })
 }
 
-fn said(settings: &BTreeMap<String, String>, config: &Config) -> Said {
+fn said(settings: &BTreeMap<String, String>, config: &Config) -> GivenAddresses {
     if settings.get(FLAGS) != Some(&flags(config)) {
-        return Said::default();
+        return GivenAddresses::default();
     }
     let text = |name| settings.get(name).cloned().unwrap_or_default();
-    Said { listen: text(LISTEN), advertise: text(ADVERTISE) }
+    GivenAddresses { listen: text(LISTEN), advertise: text(ADVERTISE) }
 }
 
 fn flags(config: &Config) -> String {
@@ -75,10 +78,10 @@ fn flags(config: &Config) -> String {
 
 impl Daemon {
     /// Chooses the addresses for a membership that is about to begin.
-    pub(super) fn locate(&mut self, said: Said) -> Result<(), MembershipError> {
+    pub(super) fn locate(&mut self, said: GivenAddresses) -> Result<(), MembershipError> {
         let chosen = Addresses::choose(&said, &self.config, &machine::addresses());
         self.addresses = chosen.map_err(MembershipError::Invalid)?;
-        let Said { listen, advertise } = said;
+        let GivenAddresses { listen, advertise } = said;
         for (name, text) in [(LISTEN, listen), (ADVERTISE, advertise), (FLAGS, flags(&self.config))] {
             self.settings.insert(name.to_owned(), text);
         }
@@ -87,8 +90,9 @@ impl Daemon {
 
     /// Tells the cluster of the machine's other addresses and routes.
     ///
-    /// The node keeps its advertised address as long as the machine has it: when a tunnel comes up, the default route may lead there, where no
-    /// other node is. Links and gossip go by the address from the start, and find each other again by themselves.
+    /// The node keeps its advertised address as long as the machine has it: when a tunnel comes up, the default route
+    /// may lead there, where no other node is. Links and gossip go by the address from the start, and find each other
+    /// again by themselves.
     pub(super) async fn moved(&mut self) {
         let machine = self.machine.borrow_and_update().clone();
         if self.member.is_none() {
@@ -109,7 +113,7 @@ impl Daemon {
         if let Some(member) = &mut self.member {
             let status = member.control().own_status().clone();
             let (address, ranges) = (Some(self.addresses.advertised), machine.ranges);
-            member.handle(Event::Status(NodeStatus { address, ranges, ..status }));
+            member.handle(Event::Status(Box::new(NodeStatus { address, ranges, ..status })));
         }
     }
 
@@ -146,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_said_counts_until_the_flags_are_others() {
+    fn stored_addresses_apply_until_the_flags_change() {
         let config = Config::parse_from(["shoald"]);
         let setting = |name: &str, text: &str| (name.to_owned(), text.to_owned());
         let settings = BTreeMap::from([

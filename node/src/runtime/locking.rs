@@ -1,11 +1,12 @@
 //! A node whose keys are sealed on its disk, and how it is unlocked.
 //!
-//! Without its keys, the node cannot prove its identity: it has no connections and the other nodes see it as down. Its tasks keep running
-//! as if the daemon were stopped, and its published ports are closed.
+//! Without its keys, the node cannot prove its identity: it has no connections and the other nodes see it as down. Its
+//! tasks keep running as if the daemon were stopped, and its published ports are closed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use shoal_identity::{AtRest, IdentityError, UnlockKey};
 use shoal_protocol::value::Value;
 use shoal_protocol::{ClusterId, Key};
 
@@ -13,7 +14,6 @@ use super::command::MembershipError;
 use super::membership::Stored;
 use super::{Daemon, shells};
 use crate::disk::Loaded;
-use crate::identity::{AtRest, IdentityError, UnlockKey};
 
 /// The stored state of a node that waits for its unlock key; empty if the node is not locked.
 #[derive(Default)]

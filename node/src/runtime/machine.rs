@@ -30,7 +30,8 @@ pub fn routed_address() -> Option<IpAddr> {
 /// The shortest prefix of a range that counts as used, in bits.
 const RANGE_PREFIX_MIN: u8 = 16;
 
-/// Returns the ranges of addresses in the kernel's table of routes, without the wide ones. Source: Linux, `net/ipv4/fib_trie.c`, `fib_route_seq_show`.
+/// Returns the ranges of addresses in the kernel's table of routes, without the wide ones. Source: Linux,
+/// `net/ipv4/fib_trie.c`, `fib_route_seq_show`.
 fn ranges(routes: &str) -> impl Iterator<Item = Subnet> {
     let number = |field: &str| u32::from_str_radix(field, 16).ok().map(u32::from_be);
     let range = move |line: &str| {

@@ -8,9 +8,11 @@ use shoal_control::core::{Action, Control, Event, News, PersistBatch, RequestId}
 use shoal_control::discovery;
 use shoal_control::drain::{Ask, End};
 use shoal_control::task::DriverReport;
+use shoal_identity::Membership;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::spec::{PublishedPort, Transport};
 use shoal_protocol::token::Role;
+use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, TaskId, Time};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -26,8 +28,7 @@ use super::shells::Shells;
 use super::standalone;
 use crate::agent::AgentHandle;
 use crate::disk::KnownPeer;
-use crate::gossip::{Gossip, GossipEvent, Membership as _};
-use crate::identity::Membership;
+use crate::gossip::{Gossip, GossipEvent};
 use crate::ingress::IngressHandle;
 use crate::transport::{JoinRefusal, JoinReply, JoinRequest, Priority, TransportEvent, TransportHandle};
 
@@ -77,6 +78,15 @@ pub(super) enum Waiting {
         role: Role,
         reply: oneshot::Sender<Result<JoinReply, JoinRefusal>>,
     },
+}
+
+/// The reason why the decisions of a member end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ending {
+    /// The cluster goes on from this node's state in a new lineage.
+    Succession,
+    /// This node was removed from the cluster.
+    Removed,
 }
 
 /// The state of a node that is in a cluster.
@@ -131,8 +141,8 @@ impl Member {
 
     /// Waits for the next input. Cancel safe.
     pub(super) async fn next(&mut self) -> MemberEvent {
+        // In no order, so that none of them keeps the others waiting.
         tokio::select! {
-            biased;
             event = self.events.recv() => event.map_or(MemberEvent::Ended("store"), MemberEvent::Event),
             event = self.transport_events.recv() => event.map_or(MemberEvent::Ended("transport"), MemberEvent::Transport),
             report = self.driver_reports.recv() => {
@@ -160,6 +170,7 @@ impl Member {
         self.notes.decided(counts, took);
         notices.into_iter().for_each(|notice| self.notes.note(notice));
         if !changes.is_empty() {
+            self.shells.changed.send_replace(());
             self.reporter.tell(&self.control, &changes, clock::now().wall);
         }
     }
@@ -190,12 +201,12 @@ impl Member {
             MemberEvent::PortErrors => {
                 let port_errors = by_number(&self.port_errors.borrow_and_update());
                 let status = self.control.own_status().clone();
-                self.handle(Event::Status(shoal_protocol::value::NodeStatus { port_errors, ..status }));
+                self.handle(Event::Status(Box::new(NodeStatus { port_errors, ..status })));
             }
             MemberEvent::Volumes => {
                 let volumes = self.volumes.borrow_and_update().clone();
                 let status = self.control.own_status().clone();
-                self.handle(Event::Status(shoal_protocol::value::NodeStatus { volumes, ..status }));
+                self.handle(Event::Status(Box::new(NodeStatus { volumes, ..status })));
             }
             MemberEvent::Ended(shell) => return Err(ShellEnded(shell)),
         }
@@ -274,9 +285,10 @@ impl Member {
         // The transport knows the role before the event about the new connection is handled.
         let peer = self.transport.peers().into_iter().find(|peer| peer.node == from);
         let is_manager = peer.is_some_and(|peer| self.control.roles().is_manager_by(from, peer.granted));
+        let role = if is_manager { Role::Manager } else { Role::Worker };
         let router = self.router.clone();
         tokio::spawn(async move {
-            if let Err(error) = super::backend::serve_peer(stream, router, from, is_manager).await {
+            if let Err(error) = super::backend::serve_peer(stream, router, from, role).await {
                 tracing::debug!(node = %from, %error, "API connection of another node failed");
             }
         });
@@ -321,12 +333,12 @@ impl Member {
         self.handle(Event::Request { request: self.last_request, write });
     }
 
-    /// Performs the actions of the decisions. Returns true if this node was removed from the cluster.
-    pub(super) async fn perform(&mut self) -> bool {
+    /// Performs the actions of the decisions. Returns why they have to end, if they do.
+    pub(super) async fn perform(&mut self) -> Option<Ending> {
         self.find(discovery::Event::Tick);
         self.renew_if_due();
         self.depart_if_due();
-        let mut removed = false;
+        let mut ending = None;
         while let Some(action) = self.control.poll_action() {
             match action {
                 Action::Send { to, message, bulk } => {
@@ -351,11 +363,12 @@ impl Member {
                 Action::Rotate => self.rotate_keys(),
                 Action::Reseal { secret } => self.reseal(secret),
                 Action::ResealCredentials { service } => self.reseal_credentials(service),
-                Action::Removed => removed = true,
+                Action::Succeed => ending = Some(Ending::Succession),
+                Action::Removed => ending = Some(Ending::Removed),
             }
         }
         self.notes.see(&self.control, clock::now().time);
-        removed
+        ending
     }
 
     fn reply(&mut self, request: RequestId, result: Result<Written, WriteError>) {
@@ -405,8 +418,9 @@ impl Member {
     fn keep_peers(&mut self, known: BTreeMap<NodeId, BTreeSet<SocketAddr>>, banned: BTreeSet<NodeId>) {
         let known: BTreeMap<NodeId, Vec<_>> =
             known.into_iter().map(|(node, addresses)| (node, addresses.into_iter().collect())).collect();
-        if let Some(moves) = &self.shells.moves {
-            moves.part_from(&banned);
+        if let Some(moves) = self.shells.moves.clone() {
+            let gone = banned.clone();
+            tokio::task::spawn_blocking(move || moves.part_from(&gone)); // writes to the disk
         }
         self.transport.set_banned(banned);
         self.find(discovery::Event::Known(known.keys().copied().collect()));
@@ -417,7 +431,10 @@ impl Member {
 
     /// Requests to be drained or resumed, if that is due.
     fn depart_if_due(&mut self) {
-        self.departing.ask_if_due(&self.control, &self.router, &self.transport, clock::now().time);
+        let due = self.departing.ask_if_due(&self.control, &self.transport, clock::now().time);
+        if let Some((write, reply)) = due {
+            self.write(write, reply);
+        }
     }
 
     /// Starts to drain this node; `wait` is the upper bound on the time for that.
@@ -455,7 +472,8 @@ impl Member {
     }
 }
 
-/// Converts port errors for the node's status, which has port numbers only. Errors of UDP and SCTP ports name the protocol.
+/// Converts port errors for the node's status, which has port numbers only. Errors of UDP and SCTP ports name the
+/// protocol.
 fn by_number(errors: &BTreeMap<PublishedPort, String>) -> BTreeMap<u16, String> {
     let mut numbers: BTreeMap<u16, String> = BTreeMap::new();
     for (port, error) in errors.iter().take(PORT_ERRORS_MAX) {

@@ -6,21 +6,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use shoal_api::{Engine, Founding};
+use shoal_containers::driver;
+use shoal_containers::driver::files::TaskFiles;
+use shoal_containers::driver::measured::Measured;
+use shoal_containers::moves::{Moves, Reported};
 use shoal_control::core::{Boot, Control, Faults, LeftBehind, bootstrap};
 use shoal_control::lease;
 use shoal_control::overlay::plan;
 use shoal_control::task::DriverReport;
+use shoal_identity::{AtRest, IdentityError, Membership, NodeKey, UnlockKey, create_cluster};
+use shoal_network::overlay::Overlay;
 use shoal_protocol::catalog::Report;
 use shoal_protocol::codec;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::record::{Key, Record};
 use shoal_protocol::subnet::Subnet;
-use shoal_protocol::token::Role;
 use shoal_protocol::value::{ClusterObject, NodeStatus, Value};
 use shoal_protocol::{ClusterId, NodeId, TaskId, WallTime};
 use tokio::sync::mpsc;
 
-use super::command::{MembershipError, Reply};
+use super::command::MembershipError;
 use super::draining::Draining;
 use super::finding::Finder;
 use super::member::{EVENTS_MAX, Member};
@@ -28,24 +34,14 @@ use super::moving::TransportSources;
 use super::renewing::Renewing;
 use super::reporting::Reporter;
 use super::shells::{Shells, TransportTunnels};
-use super::{Daemon, clock, files, persist, shells, standalone};
+use super::{Daemon, choice, clock, files, persist, standalone};
 use crate::agent::{Agent, AgentHandle};
-use crate::api::{Engine, Founding};
 use crate::config::DriverChoice;
 use crate::connection_tracker::ConnectionTracker;
 use crate::disk::{Batch, DiskError, KnownPeer, Loaded};
-use crate::driver::files::TaskFiles;
-use crate::driver::measured::Measured;
-use crate::driver::{self, choice};
 use crate::gossip::{Gossip, GossipConfig, GossipEvent};
-use crate::identity::{AtRest, IdentityError, Membership, NodeKey, UnlockKey, create_cluster};
 use crate::ingress::{self, CONNECTIONS_MAX, Ingress, IngressConfig, IngressHandle};
-use crate::moves::{Moves, Reported};
-use crate::overlay::Overlay;
 use crate::transport::{self, Priority, TransportConfig, TransportEvent, TransportHandle};
-
-/// Time that a leaving node waits for its tasks to move. It is shorter than the timeout of the API's clients.
-const QUIT_WAIT: Duration = Duration::from_secs(30);
 
 /// Upper bound on queued frames and events of gossip. Further ones are dropped, which is safe as gossip repeats itself.
 const GOSSIP_MAX: usize = 64;
@@ -114,9 +110,7 @@ fn reported_volumes(records: &[Record], node: NodeId) -> Reported {
 impl Daemon {
     /// Creates a new cluster with this node as its first manager.
     pub(super) async fn init(&mut self, founding: Founding) -> Result<(), MembershipError> {
-        if self.member.is_some() || self.joining.is_some() || self.locked.is_locked() {
-            return Err(MembershipError::Member);
-        }
+        self.may_begin()?;
         let Founding { settings, shown, availability, addresses } = founding;
         self.locate(addresses)?;
         let failed = |error: anyhow::Error| MembershipError::Failed(format!("{error:#}"));
@@ -158,7 +152,8 @@ impl Daemon {
         self.begin(start, false).await
     }
 
-    /// Returns the addresses at which to look for members: those of `--join` or, without any, those by which the node joined.
+    /// Returns the addresses at which to look for members: those of `--join` or, without any, those by which the node
+    /// joined.
     pub(super) fn seeds(&self) -> Vec<String> {
         let joined_by = self.settings.get(SEEDS).map_or("", String::as_str);
         let joined_by = joined_by.split(',').filter(|seed| !seed.is_empty()).map(str::to_owned);
@@ -238,7 +233,8 @@ impl Daemon {
         Ok(())
     }
 
-    /// Opens the driver that runs the containers, with the records of this node's disk, and stores the choice that `auto` made.
+    /// Opens the driver that runs the containers, with the records of this node's disk, and stores the choice that
+    /// `auto` made.
     pub(super) async fn open_driver(
         &mut self,
         node: NodeId,
@@ -247,7 +243,7 @@ impl Daemon {
     ) -> anyhow::Result<(Arc<dyn driver::Driver>, Overlay)> {
         let overlay = Overlay::start(node, self.links.runtime().clone(), self.metrics.overlay.clone())
             .context("failed to start the thread for the cluster's networks")?;
-        overlay.apply(plan::first(records)); // for the containers that the driver finds
+        overlay.begin(plan::first(records));
         let hostname = self.hostname();
         let opened = choice::open(&self.config, &hostname, &self.settings, node, cluster, &self.storage, &overlay);
         let opened = opened.await?;
@@ -266,8 +262,8 @@ impl Daemon {
         files: TaskFiles,
         (serving, reports): (Arc<ConnectionTracker>, mpsc::Sender<(TaskId, DriverReport)>),
     ) -> anyhow::Result<(AgentHandle, Option<Arc<Moves>>)> {
-        let givers = || Arc::new(TransportSources(transport.clone()));
-        let moves = driver.volumes().map(|volumes| Moves::open(node, &self.config.data_dir, volumes, givers()));
+        let sources = || Arc::new(TransportSources(transport.clone()));
+        let moves = driver.volumes().map(|volumes| Moves::open(node, &self.config.data_dir, volumes, sources()));
         let moves = moves.transpose().context("failed to read which volumes are on their way")?;
         Ok((Agent::spawn(driver.clone(), files, moves.clone(), serving, reports), moves))
     }
@@ -280,8 +276,8 @@ impl Daemon {
         Ok(())
     }
 
-    /// Chooses the Docker Engine before there is a cluster, if the driver is not configured and an engine answers. So images that users
-    /// load now are stored where tasks look for them.
+    /// Chooses the Docker Engine before there is a cluster, if the driver is not configured and an engine answers. So
+    /// images that users load now are stored where tasks look for them.
     pub(super) async fn find_engine(&mut self) -> anyhow::Result<()> {
         let is_open = self.config.driver == DriverChoice::Auto && !self.settings.contains_key(choice::SETTING);
         let address = self.config.docker_host.parse().ok().filter(|_| is_open && !self.config.is_in_place_of_engine());
@@ -347,7 +343,7 @@ impl Daemon {
             clock: Arc::new(|| clock::now().time),
             serving: Arc::default(),
             metrics: self.metrics.ingress.clone(),
-            lanes: self.lanes.clone(),
+            forwarders: self.forwarders.clone(),
             links: self.links.runtime().clone(),
             containers,
         };
@@ -403,49 +399,6 @@ impl Daemon {
             volumes: driver.volumes().map_or_else(Reported::new, |_| reported),
             ..super::own_status(&self.config, self.addresses.advertised)
         })
-    }
-
-    /// Starts to leave the cluster at a user's request. The node is drained first.
-    pub(super) async fn begin_to_quit(&mut self, force: bool, reply: Reply) {
-        let refusal = match &mut self.member {
-            None => self.leave_locked(force).await,
-            Some(member) if member.membership.role() == Role::Manager && !force => Err(MembershipError::Manager),
-            Some(_) if self.quitting.is_some() => {
-                Err(MembershipError::Failed("this node is leaving already".to_owned()))
-            }
-            Some(member) => {
-                member.depart(QUIT_WAIT);
-                self.quitting = Some(reply);
-                return;
-            }
-        };
-        let _ = reply.send(refusal);
-    }
-
-    /// Leaves the cluster if a user asked for it and the node is drained.
-    pub(super) async fn quit_if_due(&mut self) {
-        let is_due = self.member.as_ref().is_none_or(|member| member.may_end().is_some());
-        let Some(reply) = self.quitting.take_if(|_| is_due) else { return };
-        if let Some(member) = &mut self.member {
-            member.leave(false);
-            member.perform().await;
-            // The released leases have to be sent before the connections close.
-            let _ = tokio::time::timeout(super::FAREWELL, member.settle()).await;
-        }
-        self.end_membership().await;
-        let _ = reply.send(Ok(()));
-    }
-
-    /// Stops and removes all tasks, and deletes the cluster's data from the disk.
-    pub(super) async fn end_membership(&mut self) {
-        let Some(mut member) = self.member.take() else { return };
-        member.ingress.apply(BTreeMap::new(), BTreeMap::new());
-        member.agent.finish().await;
-        shells::stop_all(&member.shells.driver).await;
-        member.close().await;
-        if let Err(error) = self.forget().await {
-            tracing::error!(%error, "failed to remove the cluster's data from the disk");
-        }
     }
 
     /// Deletes the cluster's data from the disk.

@@ -1,5 +1,5 @@
-//! Metrics and log messages about a member's decisions and connections, over all clusters that this daemon joins one after another.
-//! `control` makes the decisions.
+//! Metrics and log messages about a member's decisions and connections, over all clusters that this daemon joins one
+//! after another. `control` makes the decisions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,16 +12,16 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
+use shoal_containers::driver::measured::DriverMetrics;
 use shoal_control::core::{Control, Counts, Notice};
+use shoal_network::overlay::OverlayMetrics;
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::{NodeId, Time};
 
 use super::node_health::HealthMetrics;
 use crate::disk::Disk;
-use crate::driver::measured::DriverMetrics;
 use crate::ingress::metrics::IngressMetrics;
-use crate::overlay::OverlayMetrics;
 
 /// The metrics of the shells, over all clusters that this daemon joins one after another.
 pub(super) struct ShellMetrics {
@@ -136,8 +136,8 @@ impl Default for MemberMetrics {
 }
 
 impl MemberMetrics {
-    /// Creates the counters and registers them. Series with few labels exist from the start, so that a monitor also sees the first
-    /// increase.
+    /// Creates the counters and registers them. Series with few labels exist from the start, so that a monitor also
+    /// sees the first increase.
     pub(super) fn register(registry: &mut Registry, incarnation: u64) -> Self {
         let own = Self::default();
         own.incarnation.set(incarnation);

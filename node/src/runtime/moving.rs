@@ -9,11 +9,11 @@ use axum::extract::Request;
 use axum::http::{Method, StatusCode, header};
 use axum::response::Response;
 use futures::{StreamExt, TryStreamExt};
+use shoal_api::{COPY_HEADER, read_refusal};
+use shoal_containers::moves::{Files, MoveError, Sources};
 use shoal_protocol::NodeId;
 
 use super::backend::call_peer;
-use crate::api::{COPY_HEADER, read_refusal};
-use crate::moves::{Files, MoveError, Sources};
 use crate::transport::TransportHandle;
 
 /// Timeout for a node to begin its response. Before that, the node checks who uses the volume, or writes to its disk.

@@ -1,5 +1,5 @@
-//! Writes batches to the disk in order and reports when the disk becomes full or has room again. Batches that arrive faster than the disk
-//! stores them share a transaction.
+//! Writes batches to the disk in order and reports when the disk becomes full or has room again. Batches that arrive
+//! faster than the disk stores them share a transaction.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::disk::{Batch, Disk, DiskError, KnownPeer};
 
-/// Upper bound on batches that wait for the disk. Then the event loop waits too: this backpressure slows the node down instead of filling
-/// its memory.
+/// Upper bound on batches that wait for the disk. Then the event loop waits too: this backpressure slows the node down
+/// instead of filling its memory.
 pub const QUEUE_MAX: usize = 256;
 
 /// Upper bound on batches that share one transaction.
@@ -22,8 +22,8 @@ const TOGETHER_MAX: usize = 64;
 /// Interval at which the disk's free space is checked.
 const ROOM_CHECK: Duration = Duration::from_secs(1);
 
-/// Starts the task that writes batches. It reports [`Event::Persisted`] or [`Event::PersistFailed`] for each batch, in order, and
-/// [`Event::Storage`] when the disk becomes full or has room again.
+/// Starts the task that writes batches. It reports [`Event::Persisted`] or [`Event::PersistFailed`] for each batch, in
+/// order, and [`Event::Storage`] when the disk becomes full or has room again.
 pub fn spawn(disk: Disk, reports: mpsc::Sender<Event>) -> mpsc::Sender<(u64, PersistBatch)> {
     let (sender, mut batches) = mpsc::channel::<(u64, PersistBatch)>(QUEUE_MAX);
     tokio::spawn(async move {
@@ -70,8 +70,8 @@ pub fn spawn_peers(disk: Disk) -> watch::Sender<Vec<KnownPeer>> {
     sender
 }
 
-/// Writes a batch together with those that wait behind it. If the disk has no room for all, each is tried alone, because leases may still
-/// fit where records do not.
+/// Writes a batch together with those that wait behind it. If the disk has no room for all, each is tried alone,
+/// because leases may still fit where records do not.
 async fn carry(
     (token, first): (u64, PersistBatch),
     batches: &mut mpsc::Receiver<(u64, PersistBatch)>,

@@ -1,21 +1,22 @@
-//! What a member needs of its machine before it takes part in its cluster: an address to listen on, and its Docker Engine.
+//! What a member needs of its machine before it takes part in its cluster: an address to listen on, and its Docker
+//! Engine.
 //!
-//! Both may be there later than the daemon: at a boot, or while an engine is upgraded. The daemon serves its API meanwhile, which says
-//! what is missing, and goes on by itself once it is there.
+//! Both may be there later than the daemon: at a boot, or while an engine is upgraded. The daemon serves its API
+//! meanwhile, which says what is missing, and goes on by itself once it is there.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use shoal_api::Engine;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use super::choice;
 use super::{Daemon, locating, machine};
-use crate::api::Engine;
 use crate::config::Config;
 use crate::disk::Loaded;
-use crate::driver::choice;
 
 /// Time between two attempts.
 pub(super) const RETRY: Duration = Duration::from_secs(1);
@@ -116,7 +117,8 @@ impl Needs {
 }
 
 impl Daemon {
-    /// Begins or resumes the membership that the configuration or the disk asks for, or waits until the machine is ready for it.
+    /// Begins or resumes the membership that the configuration or the disk asks for, or waits until the machine is
+    /// ready for it.
     pub(super) async fn take_part_when_possible(&mut self, loaded: Loaded) -> anyhow::Result<()> {
         let is_member = loaded.cluster.is_some();
         let needs = Needs { config: self.config.clone(), settings: self.settings.clone(), is_member };

@@ -7,10 +7,13 @@ use std::time::Duration;
 use anyhow::Context;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use shoal_control::core::recovery::{self, Recovered};
+use shoal_api::GivenAddresses;
+use shoal_control::core::recovery::{self, Beginning, Recovered};
+use shoal_control::core::{Event, PersistBatch};
 use shoal_control::lease::Durable;
+use shoal_identity::{Backup, ClusterSecrets, Membership, NodeKey, Root};
 use shoal_protocol::catalog::Report;
-use shoal_protocol::codec;
+use shoal_protocol::message::PeerMessage;
 use shoal_protocol::record::Record;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::token::{Role, RoleGrant};
@@ -22,22 +25,23 @@ use tokio::sync::mpsc;
 use super::command::MembershipError;
 use super::member::{EVENTS_MAX, Member};
 use super::membership::{Start, wall};
-use super::{Daemon, clock};
-use crate::addresses::Said;
-use crate::disk::Batch;
-use crate::identity::{Backup, ClusterSecrets, Membership, NodeKey, Root};
-use crate::transport::{self, TransportConfig, TransportEvent, TransportHandle};
+use super::{Daemon, FAREWELL, clock};
+use crate::transport::{self, Priority, TransportConfig, TransportEvent, TransportHandle};
 
 /// Timeout for managers to prove that they are still running, before a cluster goes on without them.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The number of the last batch that the decisions of a lineage store. They count their own from 1.
+const LAST: u64 = u64::MAX;
 
 fn failed(error: impl std::fmt::Display) -> MembershipError {
     MembershipError::Failed(error.to_string())
 }
 
 impl Daemon {
-    /// Lets the cluster continue from this node's state alone, after a majority of the voters was lost for good. The node resumes its
-    /// membership as after a restart, with all its tasks. Returns the changes in the state that may never have been acknowledged.
+    /// Lets the cluster continue from this node's state alone, after a majority of the voters was lost for good. The
+    /// node resumes its membership as after a restart, with all its tasks. Returns the changes in the state that may
+    /// never have been acknowledged.
     pub(super) async fn recover(&mut self) -> Result<Vec<String>, MembershipError> {
         let Some(member) = &self.member else { return Err(MembershipError::NotMember) };
         let refused = |error| match error {
@@ -48,7 +52,40 @@ impl Daemon {
         let enough = member.control.leases().voters().majority();
         let answering = answering(&member.transport, &member.other_voters(), enough).await.into_keys().collect();
         let recovered = member.control.recover(&answering, clock::now(), rand::random()).map_err(refused)?;
-        let Recovered { records, leases, catalog, unsure } = recovered;
+        let unsure = recovered.unsure.clone();
+        self.begin_lineage(recovered).await.map_err(|error| failed(format!("{error:#}")))?;
+        tracing::warn!(
+            ?unsure,
+            "the cluster continues from this node's state alone; the changes in 'unsure' may not have been acknowledged"
+        );
+        Ok(unsure)
+    }
+
+    /// Lets the cluster go on in a new lineage, because a manager was recovered while a majority lived without it.
+    pub(super) async fn succeed(&mut self) -> anyhow::Result<()> {
+        let Some(member) = &self.member else { return Ok(()) };
+        match member.control.succeed(clock::now(), rand::random()) {
+            Ok(recovered) => {
+                tracing::warn!(
+                    "a manager was recovered while a majority lived without it: the cluster goes on in a later lineage"
+                );
+                self.begin_lineage(recovered).await
+            }
+            Err(error) => {
+                tracing::info!(%error, "failed to begin a later lineage; retrying");
+                Ok(())
+            }
+        }
+    }
+
+    /// Ends the decisions and begins again as the only voter of a new lineage. Nothing may happen between `recovered`
+    /// and this: what the old decisions would store or acknowledge is not a part of it.
+    async fn begin_lineage(&mut self, recovered: Recovered) -> anyhow::Result<()> {
+        let Some(member) = &mut self.member else { return Ok(()) };
+        // Earlier statuses of this node were written under the last incarnation. The next ones have to be newer.
+        self.incarnation += 1;
+        member.store_last(&recovered, self.incarnation).await?;
+        let Recovered { records, leases, catalog, .. } = recovered;
         let nodes = member.control.store().listed();
         let start = Start {
             key: member.renewing.key.clone(),
@@ -62,19 +99,10 @@ impl Daemon {
             transport: None,
             seeds: self.seeds(),
         };
-        // Earlier statuses of this node were written under the last incarnation. The next ones have to be newer.
-        self.incarnation += 1;
-        let batch = recovered_batch(&start, self.incarnation).map_err(failed)?;
-        self.disk.write(batch).await.map_err(failed)?;
-        tracing::warn!(
-            ?unsure,
-            "the cluster continues from this node's state alone; the changes in 'unsure' may not have been acknowledged"
-        );
-        self.farewell().await;
-        self.member = None;
-        let begun = self.begin(start, false).await.context("failed to begin again: restart shoald");
-        begun.map_err(|error| failed(format!("{error:#}")))?;
-        Ok(unsure)
+        if let Some(mut member) = self.member.take() {
+            member.part().await;
+        }
+        self.begin(start, false).await.context("failed to begin again: restart shoald")
     }
 
     /// Restores a cluster from a backup, with this node as its only manager. The cluster's remaining members follow it.
@@ -84,10 +112,8 @@ impl Daemon {
         availability: Availability,
         force: bool,
     ) -> Result<(), MembershipError> {
-        if self.member.is_some() || self.joining.is_some() || self.locked.is_locked() {
-            return Err(MembershipError::Member);
-        }
-        self.locate(Said::default())?;
+        self.may_begin()?;
+        self.locate(GivenAddresses::default())?;
         let key = NodeKey::generate();
         let membership = member_of(&backup, &key)?;
         let Backup { applied, records, made, .. } = backup;
@@ -105,9 +131,9 @@ impl Daemon {
         let records = recovery::admitted(records, key.node_id(), availability, wall()).map_err(failed)?;
         let catalog = Report { applied, pending: None };
         let now = wall();
-        let begun = ((now, now), rand::random());
+        let beginning = Beginning { now, latest: now, random: rand::random(), strays: BTreeSet::new() };
         let recovered =
-            recovery::recover(key.node_id(), records, &Durable::default(), catalog, begun).map_err(failed)?;
+            recovery::recover(key.node_id(), records, &Durable::default(), catalog, &beginning).map_err(failed)?;
         let start = Start {
             key,
             membership,
@@ -139,17 +165,6 @@ impl Daemon {
         };
         Ok((self.links.runtime().spawn(transport::spawn(config, sender)).await??, events))
     }
-}
-
-/// Returns the data that have to be on disk before the node continues.
-fn recovered_batch(start: &Start, incarnation: u64) -> Result<Batch, codec::CodecError> {
-    Ok(Batch {
-        records: start.records.clone(),
-        leases: start.leases.as_ref().map(codec::encode).transpose()?,
-        catalog: start.catalog.as_ref().map(codec::encode).transpose()?,
-        incarnation: Some(incarnation),
-        ..Batch::default()
-    })
 }
 
 /// Creates the membership of a new manager in the cluster of a backup.
@@ -209,6 +224,40 @@ async fn answering(
 }
 
 impl Member {
+    /// Stores the beginning of a new lineage, behind all that the present decisions have stored. After a failure they
+    /// go on.
+    async fn store_last(&mut self, recovered: &Recovered, incarnation: u64) -> anyhow::Result<()> {
+        let batch = PersistBatch {
+            records: recovered.records.clone(),
+            leases: Some(recovered.leases.clone()),
+            catalog: Some(recovered.catalog.clone()),
+            incarnation: Some(incarnation),
+            ..PersistBatch::default()
+        };
+        self.persist.send((LAST, batch)).await.context("the store is closed")?;
+        let mut missed = Vec::new();
+        loop {
+            match self.events.recv().await.context("the store is closed")? {
+                Event::Persisted { token: LAST } => return Ok(()),
+                Event::PersistFailed { token: LAST, error } => {
+                    missed.into_iter().for_each(|event| self.handle(event));
+                    anyhow::bail!(error);
+                }
+                other => missed.push(other),
+            }
+        }
+    }
+
+    /// Tells the other nodes that this one will be back in a moment, and closes the connections to them. The decisions
+    /// have no part in this, as they would hand their leases to others.
+    async fn part(&mut self) {
+        for peer in self.transport.peers() {
+            self.transport.send(peer.node, &PeerMessage::Farewell { restarting: true }, Priority::Own);
+        }
+        tokio::time::sleep(FAREWELL).await;
+        self.close().await;
+    }
+
     /// Returns the addresses of the other managers that vote.
     fn other_voters(&self) -> BTreeMap<NodeId, BTreeSet<SocketAddr>> {
         let said = |node| self.control.store().node_status(node).and_then(|status| status.address);

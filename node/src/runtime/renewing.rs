@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_control::renewal::{Renewal, Source, Validity, is_useful};
+use shoal_identity::{AtRest, IdentityError, Lock, Membership, NodeKey, Root};
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
 use shoal_protocol::token::Role;
 use shoal_protocol::{NodeId, Now, Time, WallTime};
 use tokio::sync::{mpsc, watch};
 
 use crate::disk::{Batch, Disk, DiskError};
-use crate::identity::{AtRest, IdentityError, Lock, Membership, NodeKey, Root};
 use crate::transport::{RenewError, Renewed, TransportError, TransportHandle};
 
 /// The reason why a certificate was not renewed. The present one stays in use.
@@ -36,7 +36,8 @@ pub(super) enum RenewalError {
     /// The new certificate is a manager's, but came without the managers' key.
     #[error("the new certificate is a manager's but comes without the managers' key")]
     NoKey,
-    /// The unlock key that came along is not the one that this node knows of. Either this node or the manager is behind.
+    /// The unlock key that came along is not the one that this node knows of. Either this node or the manager is
+    /// behind.
     #[error("the new certificate comes with another unlock key than the cluster's present one")]
     Lock,
     /// The new certificate could not be stored.
@@ -85,15 +86,15 @@ impl Renewing {
         }
     }
 
-    /// Returns true if a renewal is due. `outdated` tells that the certificate no longer matches the cluster's state, and `lifetime` how
-    /// long new ones last.
+    /// Returns true if a renewal is due. `outdated` tells that the certificate no longer matches the cluster's state,
+    /// and `lifetime` how long new ones last.
     pub(super) fn is_due(&mut self, outdated: bool, lifetime: Duration, now: Now) -> bool {
         self.decisions.observe(outdated, lifetime, now);
         self.decisions.poll_timeout().is_some_and(|due| due <= now.time)
     }
 
-    /// Returns the source of the next certificate if a renewal is due. `managers` are connected; `signs` is true if this node can sign its
-    /// own.
+    /// Returns the source of the next certificate if a renewal is due. `managers` are connected; `signs` is true if
+    /// this node can sign its own.
     pub(super) fn due(&mut self, managers: &BTreeSet<NodeId>, signs: bool, now: Now) -> Option<Source> {
         self.decisions.poll(managers, signs, now)
     }
@@ -182,7 +183,8 @@ async fn obtain(
         Membership { root_pem: root.pem().to_owned(), certificate, granted: verified.granted, manager_key, lock };
     let AtRest { identity, membership } = AtRest::of(key, &renewed)?;
     let identity = relocks.then_some(identity);
-    // The disk may still contain the keys unencrypted, or sealed with a key that has leaked. So the old data are overwritten.
+    // The disk may still contain the keys unencrypted, or sealed with a key that has leaked. So the old data are
+    // overwritten.
     disk.write(Batch { identity, cluster: Some(membership), scrub: relocks, ..Batch::default() }).await?;
     if relocks {
         match &renewed.lock {
@@ -199,14 +201,14 @@ mod tests {
     use std::net::{Ipv4Addr, SocketAddr};
     use std::sync::atomic::{AtomicU64, Ordering};
 
+    use shoal_identity::{ClusterSecrets, NodeKey, create_cluster};
+    use shoal_protocol::message::PeerMessage;
     use shoal_protocol::settings::ClusterSettings;
     use shoal_protocol::token::RoleGrant;
 
     use super::*;
     use crate::disk;
-    use crate::identity::{ClusterSecrets, NodeKey, create_cluster};
     use crate::transport::{self, Priority, TransportConfig, TransportEvent};
-    use shoal_protocol::message::PeerMessage;
 
     const DEADLINE: Duration = Duration::from_secs(20);
     const DAY: u64 = 86_400 * 1_000_000_000;

@@ -1,9 +1,12 @@
-//! Publishes events for users. Compares the objects that changed with their last known state. [`crate::api::events::difference`] derives
-//! the events from that.
+//! Publishes events for users. Compares the objects that changed with their last known state.
+//! [`shoal_api::events::difference`] derives the events from that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use shoal_api::Hub;
+use shoal_api::events::difference::{Container, Facts, Kind, Phase, container_events, difference};
+use shoal_api::snapshot::NodeState;
 use shoal_control::core::{ChangeFeed, Control};
 use shoal_control::task::plan::container_plan;
 use shoal_control::task::{NodeIdentity, ServiceAnnotations, Wanted};
@@ -15,9 +18,6 @@ use shoal_protocol::value::TaskReport;
 use shoal_protocol::{Key, NodeId, ObjectId, ServiceId, TaskId, TaskState, WallTime};
 
 use super::backend::node_state;
-use crate::api::Hub;
-use crate::api::events::difference::{Container, Facts, Kind, Phase, container_events, difference};
-use crate::api::snapshot::NodeState;
 
 /// The last known state of all objects, from which events are derived.
 pub(super) struct Reporter {
@@ -216,7 +216,8 @@ fn attributes(control: &Control, task: TaskId, report: &TaskReport) -> BTreeMap<
     let store = control.store();
     let slot = store.slot(report.service, report.slot);
     let template = slot.and_then(|slot| slot.tasks.iter().find(|found| found.id == task));
-    let template: Option<TaskTemplate> = template.and_then(|task| serde_json::from_str(&task.template).ok());
+    let template = template.and_then(|task| store.template(report.service, task));
+    let template: Option<TaskTemplate> = template.and_then(|json| serde_json::from_str(json).ok());
     let (Some(template), Some(spec), Some(cluster)) =
         (template, store.service_spec(report.service), store.cluster().map(|cluster| cluster.id))
     else {

@@ -1,16 +1,17 @@
 //! Opens the API's sockets and the port for metrics, and serves them until the daemon ends.
 //!
-//! A TCP address may be there later than the daemon, or still be taken by somebody else. It is tried again then, while the rest is served.
+//! A TCP address may be there later than the daemon, or still be taken by somebody else. It is tried again then, while
+//! the rest is served.
 
 use std::fmt::Display;
 use std::sync::Arc;
 
 use axum::Router;
+use shoal_api::listen::{ListenError, Listening, TcpSocket, Tls};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::readiness::{Complaints, RETRY};
-use crate::api::listen::{ListenError, Listening, TcpSocket, Tls};
 use crate::config::Config;
 
 /// Serves everything that the configuration names. Fails if a socket can never be opened, or must not be.
@@ -22,12 +23,12 @@ pub(super) async fn serve(
 ) -> Result<Vec<JoinHandle<()>>, ListenError> {
     let mut serving = Vec::new();
     let tls = Arc::new(tls);
-    for host in &config.hosts {
+    for (host, reads_only) in config.all_hosts() {
         let open = {
             let (host, tls) = (host.clone(), tls.clone());
             move || {
                 let (host, tls) = (host.clone(), tls.clone());
-                async move { Listening::open(&host, tls.as_ref().as_ref()).await }
+                async move { Listening::open(&host, tls.as_ref().as_ref(), reads_only).await }
             }
         };
         let first = match open().await {

@@ -5,7 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use shoal_containers::driver::Driver;
+use shoal_containers::moves::Moves;
 use shoal_control::core::Event;
+use shoal_network::overlay::{Links, Outgoing, Overlay};
 use shoal_protocol::{NodeId, WallTime};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -13,10 +16,7 @@ use tokio::time::timeout;
 use super::renewing::Renewing;
 use super::standalone;
 use crate::disk::Disk;
-use crate::driver::Driver;
 use crate::ingress::{TunnelStream, Tunnels};
-use crate::moves::Moves;
-use crate::overlay::{Links, Outgoing, Overlay};
 use crate::transport::TransportHandle;
 
 /// Time in which the containers of a node that leaves its cluster may end by themselves.
@@ -42,6 +42,8 @@ pub struct Shells {
     pub certificate: watch::Receiver<WallTime>,
     /// Sends events to the decisions.
     pub events: mpsc::Sender<Event>,
+    /// Tells that the replicated state of this node has changed.
+    pub changed: watch::Sender<()>,
     /// Keeps the named volumes and moves them between nodes; `None` if the driver supports no volumes.
     pub moves: Option<Arc<Moves>>,
 }
@@ -58,12 +60,12 @@ impl Shells {
         overlay.use_links(TransportLinks(transport.clone()));
         standalone::watch(driver.clone(), events.clone());
         let (disk, certificate) = (renewing.disk.clone(), renewing.expires());
-        Self { node, driver, overlay, transport, disk, certificate, events, moves }
+        Self { node, driver, overlay, transport, disk, certificate, events, changed: watch::Sender::new(()), moves }
     }
 }
 
-/// Stops and removes all containers of a node, and then everything that its driver has set up on this machine. Containers that have not ended
-/// after [`STOP_MAX`] are killed.
+/// Stops and removes all containers of a node, and then everything that its driver has set up on this machine.
+/// Containers that have not ended after [`STOP_MAX`] are killed.
 pub(super) async fn stop_all(driver: &Arc<dyn Driver>) {
     let found = driver.list().await.unwrap_or_else(|error| {
         tracing::error!(%error, "failed to list this node's containers; they stay in the engine");

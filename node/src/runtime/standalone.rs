@@ -1,4 +1,5 @@
-//! Containers that users run with the engine in networks of the cluster. Reports them to the decisions, and reserves addresses for the API.
+//! Containers that users run with the engine in networks of the cluster. Reports them to the decisions, and reserves
+//! addresses for the API.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,20 +7,21 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::{FutureExt, StreamExt};
+use shoal_api::{ApiError, Reserved};
+use shoal_containers::driver::Driver;
+use shoal_containers::driver::standalone::StandaloneContainers;
 use shoal_control::core::Event;
 use shoal_control::overlay::Attachment;
+use shoal_network::overlay::ipv6_of;
 use shoal_protocol::{ObjectId, TaskId};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::command::Loop;
 use super::shells::Shells;
-use crate::api::{ApiError, Reserved};
-use crate::driver::Driver;
-use crate::driver::standalone::StandaloneContainers;
-use crate::overlay::ipv6_of;
 
-/// Interval at which the engine's containers are listed without an event. The engine sends none when a stopped container is connected.
+/// Interval at which the engine's containers are listed without an event. The engine sends none when a stopped
+/// container is connected.
 const LOOK_EVERY: Duration = Duration::from_secs(20);
 
 /// Time that further changes are waited for after a first one.

@@ -1,8 +1,8 @@
 //! A libp2p behaviour that opens and accepts streams on particular connections.
 //!
-//! `libp2p-stream` is similar, but opens streams on any connection to a peer, and drops inbound streams while another one waits. Here
-//! nodes are admitted per connection, and no tunnel of a burst may be lost. So inbound streams are events that name their connection,
-//! and outbound ones are requested for a connection.
+//! `libp2p-stream` is similar, but opens streams on any connection to a peer, and drops inbound streams while another
+//! one waits. Here nodes are admitted per connection, and no tunnel of a burst may be lost. So inbound streams are
+//! events that name their connection, and outbound ones are requested for a connection.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -24,7 +24,8 @@ use libp2p::swarm::{
 use libp2p::{Multiaddr, PeerId};
 use tokio::sync::oneshot;
 
-/// Upper bound on inbound streams of one connection that wait for the event loop. More are dropped, which the opener notices.
+/// Upper bound on inbound streams of one connection that wait for the event loop. More are dropped, which the opener
+/// notices.
 const INBOUND_WAITING_MAX: usize = 512;
 
 /// Receives the opened stream with its protocol, or the error.
@@ -56,8 +57,8 @@ impl Streams {
         Self { accepted, requests: VecDeque::new(), arrived: VecDeque::new() }
     }
 
-    /// Opens a stream on a connection, of the first of these protocols that the peer knows. If the connection ends first, the sender of the
-    /// reply is dropped.
+    /// Opens a stream on a connection, of the first of these protocols that the peer knows. If the connection ends
+    /// first, the sender of the reply is dropped.
     ///
     /// The last protocol is taken for granted if the peer knows none before it, so that data can follow at once.
     pub(super) fn open(

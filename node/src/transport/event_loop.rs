@@ -1,4 +1,5 @@
-//! The transport's event loop: owns libp2p's `Swarm` and the state of every connection. It never waits for the transport's owner.
+//! The transport's event loop: owns libp2p's `Swarm` and the state of every connection. It never waits for the
+//! transport's owner.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -13,8 +14,11 @@ use libp2p::core::{ConnectedPoint, Transport};
 use libp2p::swarm::{self, ConnectionId, NetworkBehaviour, Stream, StreamProtocol, Swarm};
 use libp2p::{PeerId, connection_limits, noise, tcp, yamux};
 use shoal_control::dialer::{Dialer, HANDSHAKE_MAX, REACH_MAX};
+use shoal_control::quota::Limits;
+use shoal_identity::{Certificate, NodeKey};
+use shoal_network::room::{Place, Room};
 use shoal_protocol::{Level, NodeId};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::Instant as TokioInstant;
 
@@ -29,10 +33,10 @@ use super::shared::{Admission, Shared};
 use super::stream::PeerStream;
 use super::wire::Purpose;
 use super::{Refusal, TransportConfig, TransportError, TransportEvent};
-use crate::identity::{self, Certificate};
 
 mod admission;
 mod attempts;
+mod link_streams;
 
 pub(crate) use admission::outdated;
 use admission::{Connection, State};
@@ -53,17 +57,19 @@ const PER_PEER_MAX: u32 = 8;
 /// Maximum number of connections. More are refused.
 const CONNECTIONS_MAX: u32 = 4096;
 
-/// Number of streams on one connection from which yamux ends it; see [`super::link::STREAMS_MAX`].
+/// Number of streams on one connection from which yamux ends it; see [`super::link::STREAMS`].
 const YAMUX_STREAMS_MAX: usize = 4096;
 
-/// Maximum number of joining nodes that are served at the same time. More are told to try again.
-const JOINS_MAX: usize = 16;
+/// Joining nodes that are served at the same time: all, and those from one IPv4 address or IPv6 /64 network. More are
+/// told to try again.
+pub(super) const JOINS: Limits = Limits::new(16, 8);
 
-/// Maximum number of secrets that are handed out at the same time. Other nodes wait a little and are then told to try again.
-const SECRETS_MAX: usize = 8;
+/// Secrets that are handed out at the same time: to all nodes, and to one. More wait a little and are then told to try
+/// again.
+const SECRETS: Limits = Limits::new(8, 2);
 
-/// Upper bound on streams and refusals that wait for the owner. More are dropped.
-const OUTBOX_MAX: usize = 1024;
+/// Streams and refusals that wait for the owner: of all nodes, and of one. More are dropped.
+pub(super) const OUTBOX: Limits = Limits::new(1024, 512);
 
 /// Upper bound on notes that wait for the event loop. Tasks wait while there are more.
 const NOTES_MAX: usize = 256;
@@ -114,7 +120,8 @@ struct Service {
     swarm: Swarm<Behaviour>,
     shared: Arc<Shared>,
     events: mpsc::Sender<TransportEvent>,
-    outbox: VecDeque<TransportEvent>,
+    outbox: VecDeque<(TransportEvent, Place<NodeId>)>,
+    outbox_room: Room<NodeId>,
     notes: mpsc::Sender<Note>,
     connections: BTreeMap<ConnectionId, Connection>,
     dialling: BTreeMap<ConnectionId, (SocketAddr, Dial)>,
@@ -124,8 +131,8 @@ struct Service {
     /// For each node, the reader of its newest link until that has delivered its last event.
     readers: BTreeMap<NodeId, JoinHandle<bool>>,
     limiter: Limiter,
-    joins: Arc<Semaphore>,
-    secrets: Arc<Semaphore>,
+    joins: Room<IpAddr>,
+    secrets: Room<NodeId>,
     refusals: BTreeMap<SocketAddr, (String, Instant)>,
     /// Members whose processes have no common protocol with this node, with the random number of the process.
     incompatible: BTreeMap<NodeId, u64>,
@@ -140,15 +147,15 @@ pub(super) fn start(
     commands: mpsc::Receiver<Command>,
 ) -> Result<Arc<Shared>, TransportError> {
     let TransportConfig { key, listen, mut advertise, membership, clock } = config;
-    // libp2p listens with SO_REUSEPORT, with which two daemons could share a port unnoticed. So the port is first bound without it,
-    // which fails if it is taken.
+    // libp2p listens with SO_REUSEPORT, with which two daemons could share a port unnoticed. So the port is first bound
+    // without it, which fails if it is taken.
     let refused = |source| TransportError::Listen { address: listen, source };
     let listen = std::net::TcpListener::bind(listen).and_then(|listener| listener.local_addr()).map_err(refused)?;
     if advertise.port() == 0 {
         advertise.set_port(listen.port());
     }
     let admission = Admission::new(membership)?;
-    let incarnation = u64::from_le_bytes(identity::random()?);
+    let incarnation = u64::from_le_bytes(shoal_identity::random()?);
     let shared = Shared::new(key.public_key(), (listen, advertise), incarnation, clock, admission);
     let mut swarm = build(&key)?;
     swarm
@@ -160,6 +167,7 @@ pub(super) fn start(
         shared: shared.clone(),
         events,
         outbox: VecDeque::new(),
+        outbox_room: Room::new(OUTBOX),
         notes,
         connections: BTreeMap::new(),
         dialling: BTreeMap::new(),
@@ -167,8 +175,8 @@ pub(super) fn start(
         started: Instant::now(),
         readers: BTreeMap::new(),
         limiter: Limiter::default(),
-        joins: Arc::new(Semaphore::new(JOINS_MAX)),
-        secrets: Arc::new(Semaphore::new(SECRETS_MAX)),
+        joins: Room::new(JOINS),
+        secrets: Room::new(SECRETS),
         refusals: BTreeMap::new(),
         incompatible: BTreeMap::new(),
         complained: None,
@@ -179,7 +187,7 @@ pub(super) fn start(
 }
 
 /// Creates libp2p's `Swarm`, which does not listen yet.
-pub(super) fn build(key: &identity::NodeKey) -> Result<Swarm<Behaviour>, TransportError> {
+pub(super) fn build(key: &NodeKey) -> Result<Swarm<Behaviour>, TransportError> {
     let pair = key.libp2p();
     let noise = noise::Config::new(&pair).map_err(|error| TransportError::Noise(error.to_string()))?;
     let mut yamux = yamux::Config::default();
@@ -225,7 +233,7 @@ impl Service {
                 () = self.shared.changed.notified() => self.on_change(),
                 () = tokio::time::sleep_until(wake) => self.on_timer(),
                 permit = events.reserve(), if !self.outbox.is_empty() => match permit {
-                    Ok(permit) => if let Some(event) = self.outbox.pop_front() { permit.send(event) },
+                    Ok(permit) => if let Some((event, _place)) = self.outbox.pop_front() { permit.send(event) },
                     Err(_) => break,
                 },
                 () = closing.cancelled() => break,
@@ -423,9 +431,10 @@ impl Service {
         }
     }
 
-    fn tell(&mut self, event: TransportEvent) {
-        if self.outbox.len() < OUTBOX_MAX {
-            self.outbox.push_back(event);
+    /// Passes on an event that a node has caused.
+    fn tell(&mut self, cause: NodeId, event: TransportEvent) {
+        if let Some(place) = self.outbox_room.try_take(cause) {
+            self.outbox.push_back((event, place));
         }
     }
 

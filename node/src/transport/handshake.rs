@@ -4,6 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use shoal_control::dialer::HANDSHAKE_MAX;
+use shoal_identity::Certificate;
 use tokio::time::timeout;
 
 use super::Refusal;
@@ -11,7 +12,6 @@ use super::link::Peer;
 use super::shared::Shared;
 use super::stream::PeerStream;
 use super::wire::{self, Hello, HelloReply, Purpose};
-use crate::identity::Certificate;
 
 /// Timeout for writing an answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,8 +1,8 @@
 //! `/shoal/join/3` and `/shoal/renew/1`: how a node gets its first certificate and later ones.
 //!
-//! The node that is asked first presents the cluster's root and its own certificate. The joining node sends its secret only if the
-//! token names that root, the root signed the certificate for the key at the other end of the connection, and the certificate is a
-//! manager's.
+//! The node that is asked first presents the cluster's root and its own certificate. The joining node sends its secret
+//! only if the token names that root, the root signed the certificate for the key at the other end of the connection,
+//! and the certificate is a manager's.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use libp2p::PeerId;
 use libp2p::swarm::ConnectionId;
+use shoal_identity::Root;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::token::{JoinToken, Role};
 use shoal_protocol::{Level, NodeId};
@@ -24,7 +25,6 @@ use super::shared::{self, Shared};
 use super::stream::PeerStream;
 use super::wire::{self, HELLO_TIMEOUT, JoinAnswer, JoinAsk, RenewAnswer};
 use super::{JoinRefusal, JoinReply, JoinRequest, PORT_DEFAULT, Renewed, TransportEvent, TransportHandle, decide};
-use crate::identity::Root;
 
 /// Time that the managers have to decide about a joining node, which takes a write by quorum.
 pub const DECISION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -88,8 +88,8 @@ pub enum RenewError {
 impl TransportHandle {
     /// Joins the cluster of a token through the first of `seeds` (`host[:port]`) that admits this node.
     ///
-    /// The reply is verified: its certificate is valid for this node's key under the root that the token names. The caller has to store
-    /// the membership and call [`TransportHandle::set_membership`].
+    /// The reply is verified: its certificate is valid for this node's key under the root that the token names. The
+    /// caller has to store the membership and call [`TransportHandle::set_membership`].
     pub async fn join(
         &self,
         seeds: &[String],
@@ -200,7 +200,8 @@ impl TransportHandle {
         if !token.is_for_root(root.der()) {
             return Err(JoinError::WrongCluster { address });
         }
-        // The clocks may differ: a manager that was demoted or removed has no certificate of the root that the token names.
+        // The clocks may differ: a manager that was demoted or removed has no certificate of the root that the token
+        // names.
         let seed = root.verify(&certificate, &public_key).map_err(|error| untrusted(error.to_string()))?;
         if seed.granted.role != Role::Manager {
             return Ok(Answer::Managers(managers.into_iter().take(MANAGERS_MAX).collect()));
@@ -293,6 +294,8 @@ pub(super) async fn serve(
 
 /// Tells a joining node that too many others try to join.
 pub(super) async fn refuse_busy(stream: &mut PeerStream) -> io::Result<()> {
+    // A stream that is closed before everything was read is reset, and the answer with it.
+    within(HELLO_TIMEOUT, wire::read::<JoinAsk>(stream)).await?;
     within(HELLO_TIMEOUT, wire::write(stream, &JoinAnswer::Refused(JoinRefusal::Busy))).await
 }
 
@@ -338,7 +341,8 @@ fn introduction(shared: &Shared) -> (JoinAnswer, Option<Role>) {
     (JoinAnswer::Root { root_pem, certificate, managers }, Some(membership.role()))
 }
 
-/// Returns the address at which to dial a joining node. If it does not know its own IP address, the source address is used.
+/// Returns the address at which to dial a joining node. If it does not know its own IP address, the source address is
+/// used.
 fn reachable(advertise: SocketAddr, source: SocketAddr) -> SocketAddr {
     match advertise.ip().is_unspecified() {
         true => SocketAddr::new(source.ip(), advertise.port()),

@@ -1,8 +1,12 @@
 //! Limits how often an address may try to join. Pure: time is an argument.
+//!
+//! A /64 network of IPv6 counts as one address, because who has one address of it usually has them all.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
+
+use shoal_control::connections::network;
 
 /// Number of attempts that an address may make in a burst.
 const BURST: u32 = 20;
@@ -10,8 +14,8 @@ const BURST: u32 = 20;
 /// Time after which an address gets one more attempt.
 const REFILL: Duration = Duration::from_secs(1);
 
-/// Maximum number of addresses that are remembered. An address is forgotten once its whole burst is available again. While the list is
-/// full, other addresses are refused.
+/// Maximum number of addresses that are remembered. When there are more, the one that has its whole burst again first
+/// is forgotten: who has very many addresses gets more attempts then, but keeps nobody else from joining.
 const ADDRESSES_MAX: usize = 1024;
 
 /// A rate limiter for each source address. Source: the token bucket, as virtual scheduling (ITU-T I.371).
@@ -24,11 +28,10 @@ pub(super) struct Limiter {
 impl Limiter {
     /// Counts an attempt and returns true if it is allowed.
     pub(super) fn allow(&mut self, source: IpAddr, now: Instant) -> bool {
-        if self.full_at.len() >= ADDRESSES_MAX {
-            self.full_at.retain(|_, full_at| *full_at > now);
-        }
+        let source = network(source);
         if self.full_at.len() >= ADDRESSES_MAX && !self.full_at.contains_key(&source) {
-            return false;
+            let first = self.full_at.iter().min_by_key(|(_, full_at)| **full_at).map(|(source, _)| *source);
+            first.map(|first| self.full_at.remove(&first));
         }
         let full_at = self.full_at.entry(source).or_insert(now);
         let next = (*full_at).max(now) + REFILL;
@@ -41,7 +44,7 @@ impl Limiter {
 
     /// Gives an attempt back, as it was a legitimate one.
     pub(super) fn refund(&mut self, source: IpAddr) {
-        if let Some(full_at) = self.full_at.get_mut(&source) {
+        if let Some(full_at) = self.full_at.get_mut(&network(source)) {
             *full_at = full_at.checked_sub(REFILL).unwrap_or(*full_at);
         }
     }
@@ -67,13 +70,16 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded() {
+    fn a_stranger_with_many_addresses_keeps_no_node_from_joining() {
         let start = Instant::now();
         let mut limiter = Limiter::default();
+        let in_one_network = |host: u64| IpAddr::V6((0x2001_0db8_u128 << 96 | u128::from(host)).into());
+        assert_eq!((0..100).filter(|host| limiter.allow(in_one_network(*host), start)).count(), BURST as usize);
         for address in 0..5000u32 {
             limiter.allow(IpAddr::V4(address.into()), start);
         }
         assert_eq!(limiter.full_at.len(), ADDRESSES_MAX);
-        assert!(limiter.allow([10, 0, 0, 1].into(), start + REFILL * 2), "old ones are forgotten");
+        assert!(limiter.allow([10, 0, 0, 1].into(), start));
+        assert!(!limiter.allow(in_one_network(1), start), "a used burst is remembered");
     }
 }

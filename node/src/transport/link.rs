@@ -1,7 +1,7 @@
 //! A link: the control stream to an admitted peer, its bounded queues, and the two tasks that read and write it.
 //!
-//! Links to the same node never overlap: the reader of a link waits for that of its predecessor before it reports anything. So the
-//! owner always sees `Up`, messages and `Down` of a node in this order.
+//! Links to the same node never overlap: the reader of a link waits for that of its predecessor before it reports
+//! anything. So the owner always sees `Up`, messages and `Down` of a node in this order.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -11,18 +11,19 @@ use std::time::{Duration, Instant};
 use bytes::{Buf, Bytes, BytesMut};
 use libp2p::PeerId;
 use libp2p::swarm::ConnectionId;
+use shoal_control::quota::Limits;
+use shoal_identity::Certificate;
 use shoal_protocol::codec::{self, CodecError, FRAME_BYTES_MAX};
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::{Level, NodeId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::stream::PeerStream;
 use super::wire::{self, LENGTH_BYTES};
 use super::{Priority, TransportEvent};
-use crate::identity::Certificate;
 
 /// Upper bound on frames in each of a peer's two queues. More are dropped.
 const QUEUE_FRAMES_MAX: usize = 1024;
@@ -45,16 +46,16 @@ const SIGN_OF_LIFE_EVERY: Duration = Duration::from_secs(1);
 /// Time without received data after which a link is closed and dialled again.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(4);
 
-/// The parts in which that time is measured. A part that ends much later than this does not count: this node was not listening, and what
-/// has arrived since is yet to be read.
+/// The parts in which that time is measured. A part that ends much later than this does not count: this node was not
+/// listening, and what has arrived since is yet to be read.
 const SILENCE_PART: Duration = Duration::from_millis(500);
 
 /// A link that received data within this time is considered to work.
 const FRESH: Duration = Duration::from_millis(2500);
 
-/// Maximum number of streams, besides the control stream, that one side may open on a link. Both sides together stay below the limit of
-/// yamux, which would end the connection.
-pub(super) const STREAMS_MAX: usize = 1536;
+/// Streams, besides the control stream, that one side may open: to all nodes together, and to one. Both sides of a link
+/// together stay below the limit of yamux, which would end the connection.
+pub(super) const STREAMS: Limits = Limits::new(24_576, 1536);
 
 /// The peer of a link, as it presented itself in the handshake.
 #[derive(Debug, Clone, Copy)]
@@ -82,10 +83,6 @@ pub(super) struct Link {
     pub(super) level: Level,
     /// The certificate that the peer presented last.
     shown: Mutex<Certificate>,
-    /// Limits the streams that this node opens.
-    pub(super) opened: Arc<Semaphore>,
-    /// Limits the streams that the peer opens.
-    pub(super) accepted: Arc<Semaphore>,
     own: mpsc::Sender<Queued>,
     bulk: mpsc::Sender<Queued>,
     queued: Arc<AtomicUsize>,
@@ -133,8 +130,6 @@ impl Link {
             peer,
             level,
             shown: Mutex::new(peer.certificate),
-            opened: Arc::new(Semaphore::new(STREAMS_MAX)),
-            accepted: Arc::new(Semaphore::new(STREAMS_MAX)),
             own,
             bulk,
             queued: Arc::default(),
@@ -196,9 +191,9 @@ impl Link {
 
     /// Returns true if a new connection to the same node replaces this link.
     ///
-    /// A connection from a restarted process always does, and so does a newer one that the same side dialled, as that side has given up
-    /// the older. If both sides dialled at once, both keep the connection that the node with the lower identifier dialled, unless it
-    /// seems to be dead.
+    /// A connection from a restarted process always does, and so does a newer one that the same side dialled, as that
+    /// side has given up the older. If both sides dialled at once, both keep the connection that the node with the
+    /// lower identifier dialled, unless it seems to be dead.
     pub(super) fn yields_to(&self, new: &Peer, own: NodeId) -> bool {
         if new.incarnation != self.peer.incarnation || new.dialled == self.peer.dialled {
             return true;
@@ -206,7 +201,8 @@ impl Link {
         new.dialled == (own < new.certificate.node) || self.silence() > FRESH
     }
 
-    /// Spawns the link's tasks. The returned task ends after the link's last event was delivered, and returns true if that was `Down`.
+    /// Spawns the link's tasks. The returned task ends after the link's last event was delivered, and returns true if
+    /// that was `Down`.
     pub(super) fn run<E, F>(
         self: &Arc<Self>,
         stream: PeerStream,

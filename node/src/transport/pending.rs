@@ -1,7 +1,8 @@
 //! Bounds the connections from nodes that are not admitted yet, and chooses which one to close when there are too many.
 //!
-//! Each source address has a limited share, and addresses of members have places of their own. So other hosts cannot keep members out.
-//! Members that connect in vain again and again are held to a pace, so that they cannot take this node's processor time.
+//! Each source address has a limited share, and addresses of members have places of their own. So other hosts cannot
+//! keep members out. Members that connect in vain again and again are held to a pace, so that they cannot take this
+//! node's processor time.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,20 +19,22 @@ use libp2p::swarm::{
 use libp2p::{Multiaddr, PeerId};
 use shoal_control::connections::network;
 use shoal_control::dialer::Allowance;
+use shoal_control::quota::Limits;
+use shoal_network::room::{Place, Room};
 use shoal_protocol::Time;
 
 use super::multiaddr::socket_address;
 
-/// Maximum number of unfinished handshakes from addresses without members, and likewise from addresses with members. More are refused.
-const HANDSHAKES_MAX: usize = 64;
+/// Unfinished handshakes from addresses without members, and likewise from addresses with members: all, and those from
+/// one address, or one /64 of IPv6. More are refused.
+const HANDSHAKES: Limits = Limits::new(64, 32);
 
-/// Maximum number of unfinished handshakes from one address, or one /64 of IPv6. More are refused.
-const HANDSHAKES_OF_ONE_MAX: usize = 32;
-
-/// Handshakes from addresses with members that may lead to no link: so many at once, and one more after each such time. More are refused.
+/// Handshakes from addresses with members that may lead to no link: so many at once, and one more after each such time.
+/// More are refused.
 const IN_VAIN: (u32, Duration) = (256, Duration::from_millis(20));
 
-/// Maximum number of nodes that have proved their key but are not admitted yet. When there are more, one of their connections is closed.
+/// Maximum number of nodes that have proved their key but are not admitted yet. When there are more, one of their
+/// connections is closed.
 const STRANGERS_MAX: usize = 32;
 
 /// A connection from a node that is not admitted yet.
@@ -45,8 +48,8 @@ pub(super) struct Stranger<K> {
 
 /// Returns the connection to close if there are too many. `strangers` are in the order in which they connected.
 ///
-/// It is the oldest connection of the address that has most of them, but those that ask to join go last. Among addresses with equally
-/// many, those of members go last.
+/// It is the oldest connection of the address that has most of them, but those that ask to join go last. Among
+/// addresses with equally many, those of members go last.
 pub(super) fn surplus<K: Copy>(strangers: &[Stranger<K>], is_member: impl Fn(IpAddr) -> bool) -> Option<K> {
     if strangers.len() <= STRANGERS_MAX {
         return None;
@@ -59,7 +62,9 @@ pub(super) fn surplus<K: Copy>(strangers: &[Stranger<K>], is_member: impl Fn(IpA
 /// A libp2p behaviour that refuses connections while too many handshakes are unfinished.
 #[derive(Debug)]
 pub(super) struct Handshakes {
-    under_way: BTreeMap<ConnectionId, IpAddr>,
+    under_way: BTreeMap<ConnectionId, Place<IpAddr>>,
+    of_strangers: Room<IpAddr>,
+    of_members: Room<IpAddr>,
     members: BTreeSet<IpAddr>,
     /// Handshakes that members may still begin.
     in_vain: Allowance,
@@ -70,7 +75,14 @@ pub(super) struct Handshakes {
 impl Default for Handshakes {
     fn default() -> Self {
         let in_vain = Allowance::new(IN_VAIN.0, IN_VAIN.1);
-        Self { under_way: BTreeMap::new(), members: BTreeSet::new(), in_vain, started: Instant::now() }
+        Self {
+            under_way: BTreeMap::new(),
+            of_strangers: Room::new(HANDSHAKES),
+            of_members: Room::new(HANDSHAKES),
+            members: BTreeSet::new(),
+            in_vain,
+            started: Instant::now(),
+        }
     }
 }
 
@@ -100,15 +112,12 @@ impl Handshakes {
     fn begin(&mut self, id: ConnectionId, source: IpAddr) -> Result<(), TooMany> {
         let source = network(source);
         let is_member = self.members.contains(&source);
-        let of_source = self.under_way.values().filter(|other| **other == source).count();
-        let alike = self.under_way.values().filter(|other| self.members.contains(*other) == is_member).count();
-        if of_source >= HANDSHAKES_OF_ONE_MAX || alike >= HANDSHAKES_MAX {
-            return Err(TooMany);
-        }
+        let room = if is_member { &self.of_members } else { &self.of_strangers };
+        let place = room.try_take(source).ok_or(TooMany)?;
         if is_member && !self.in_vain.take(Time(0) + self.started.elapsed()) {
             return Err(TooMany);
         }
-        self.under_way.insert(id, source);
+        self.under_way.insert(id, place);
         Ok(())
     }
 }
@@ -175,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_most_connections_loses_the_oldest() {
+    fn the_address_with_most_connections_loses_the_oldest() {
         let alone = |id: usize| stranger(id, [10, 1, 0, u8::try_from(id).unwrap()]);
         let greedy = |id| stranger(id, [10, 9, 9, 9]);
         let joins = |id| Stranger { joins: true, ..greedy(id) };
@@ -201,10 +210,10 @@ mod tests {
         let mut begin = |source: [u8; 4], count: usize| {
             (0..count).filter(|_| handshakes.begin(ids.next().unwrap(), source.into()).is_ok()).count()
         };
-        assert_eq!(begin([10, 9, 9, 9], 400), HANDSHAKES_OF_ONE_MAX);
+        assert_eq!(begin([10, 9, 9, 9], 400), HANDSHAKES.each);
         assert_eq!(begin([10, 1, 0, 1], 1), 1, "another address has its share");
-        assert_eq!((2..200).map(|last| begin([10, 1, 0, last], 1)).sum::<usize>(), HANDSHAKES_MAX - 33);
-        assert_eq!(begin(MEMBER, 400), HANDSHAKES_OF_ONE_MAX);
+        assert_eq!((2..200).map(|last| begin([10, 1, 0, last], 1)).sum::<usize>(), HANDSHAKES.total - 33);
+        assert_eq!(begin(MEMBER, 400), HANDSHAKES.each);
     }
 
     #[test]

@@ -4,12 +4,13 @@ use libp2p::swarm::StreamProtocol;
 use shoal_protocol::Level;
 
 pub(super) const HELLO: StreamProtocol = StreamProtocol::new("/shoal/hello/1");
-/// The protocols by which nodes join, in the order in which they are proposed. The messages are the same; the protocol tells the level that
-/// both nodes know.
+/// The protocols by which nodes join, in the order in which they are proposed. The messages are the same; the protocol
+/// tells the level that both nodes know.
 pub(super) const JOIN: [(StreamProtocol, Level); 2] =
     [(StreamProtocol::new("/shoal/join/3"), Level(3)), (StreamProtocol::new("/shoal/join/1"), Level::FIRST)];
-/// The protocols of the control stream, in the order in which they are proposed, each with the level that both nodes know then. The last one
-/// is not spoken any more: it is how a node notices that the other one is too old, or has no protocol in common with it.
+/// The protocols of the control stream, in the order in which they are proposed, each with the level that both nodes
+/// know then. The last one is not spoken any more: it is how a node notices that the other one is too old, or has no
+/// protocol in common with it.
 pub(super) const CONTROL: [(StreamProtocol, Level); 3] = [
     (StreamProtocol::new("/shoal/control/3"), Level(3)),
     (StreamProtocol::new("/shoal/control/2"), Level::FIRST),

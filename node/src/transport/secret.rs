@@ -1,16 +1,18 @@
-//! `/shoal/secret/2`: gives a node the secrets and registry credentials for its own tasks, which only managers can open.
+//! `/shoal/secret/2`: gives a node the secrets and registry credentials for its own tasks, which only managers can
+//! open.
 //!
-//! There is one request and one answer on a stream of an admitted link, so the identity of the asking node is proved. The transport's
-//! owner decides what may be handed out.
+//! There is one request and one answer on a stream of an admitted link, so the identity of the asking node is proved.
+//! The transport's owner decides what may be handed out.
 
 use std::io;
 
 use serde::{Deserialize, Serialize};
 use shoal_control::core::Withheld;
+use shoal_network::room::Room;
 use shoal_protocol::codec::FRAME_BYTES_MAX;
 use shoal_protocol::token::Role;
 use shoal_protocol::{NodeId, ObjectId, TaskId};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
@@ -61,22 +63,22 @@ pub(super) async fn serve(
     shared: &Shared,
     from: NodeId,
     events: &mpsc::Sender<TransportEvent>,
-    room: &Semaphore,
+    room: &Room<NodeId>,
     stream: &mut PeerStream,
 ) -> io::Result<()> {
     let SecretAsk { task, what } = timeout(HELLO_TIMEOUT, wire::read(stream)).await??;
     let not_yet = |reason: &str| Err(Withheld::NotYet(reason.to_owned()));
     // Held until the answer is sent, which bounds the number of opened secrets in memory.
-    let permit = timeout(HELLO_TIMEOUT, room.acquire()).await;
-    let decision = match permit {
+    let place = timeout(HELLO_TIMEOUT, room.take(from)).await;
+    let decision = match place {
         _ if !is_manager(shared) => not_yet("the asked node is no manager"),
-        Ok(Ok(_)) => {
+        Ok(_) => {
             match decide(events, HELLO_TIMEOUT, |reply| TransportEvent::Secret { from, task, what, reply }).await {
                 Some(decision) => decision,
                 None => not_yet("the asked manager did not decide in time"),
             }
         }
-        Ok(Err(_)) | Err(_) => not_yet("the asked manager hands out too many secrets; try again"),
+        Err(_) => not_yet("the asked manager hands out too many secrets; try again"),
     };
     let answer = match decision {
         Ok(mut bytes) => SecretAnswer::Secret(std::mem::take(&mut *bytes)),

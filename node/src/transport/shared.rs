@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use shoal_control::core::Trust as Document;
+use shoal_identity::{Certificate, Membership, Trust};
+use shoal_network::room::Room;
 use shoal_protocol::{Level, NodeId, WallTime};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::link::Link;
+use super::link::{Link, STREAMS};
 use super::wire::Introduction;
 use super::{PeerInfo, Refusal, TransportError};
-use crate::identity::{Certificate, Membership, Trust};
-use shoal_control::core::Trust as Document;
 
 /// Maximum number of addresses that wait to be dialled once. Further ones replace others.
 pub(super) const DIALS_MAX: usize = 64;
@@ -28,6 +29,10 @@ pub(super) struct Shared {
     pub(super) clock: fn() -> WallTime,
     pub(super) closing: CancellationToken,
     pub(super) changed: Notify,
+    /// The streams that this node has opened to others.
+    pub(super) opened: Room<NodeId>,
+    /// The streams that others have opened to this node.
+    pub(super) accepted: Room<NodeId>,
     links: RwLock<BTreeMap<NodeId, Arc<Link>>>,
     admission: RwLock<Admission>,
     wanted: Mutex<Wanted>,
@@ -45,7 +50,8 @@ pub(super) struct Admission {
     pub(super) banned: BTreeSet<NodeId>,
 }
 
-/// Changes that the owner has requested from the event loop. A newer request replaces an older one, so nothing queues up.
+/// Changes that the owner has requested from the event loop. A newer request replaces an older one, so nothing queues
+/// up.
 #[derive(Debug, Default)]
 pub(super) struct Wanted {
     pub(super) peers: Option<BTreeMap<NodeId, Vec<SocketAddr>>>,
@@ -106,6 +112,8 @@ impl Shared {
             clock,
             closing: CancellationToken::new(),
             changed: Notify::new(),
+            opened: Room::new(STREAMS),
+            accepted: Room::new(STREAMS),
             links: RwLock::default(),
             admission: RwLock::new(admission),
             wanted: Mutex::default(),

@@ -5,29 +5,31 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use libp2p::swarm::Stream;
+use shoal_network::room::Place;
+use shoal_protocol::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// A stream to another node: ordered bytes in both directions, authenticated and encrypted, with backpressure. Shutting it down ends
-/// one direction only. The opener must write first, as the other node learns of the stream with its first bytes.
+/// A stream to another node: ordered bytes in both directions, authenticated and encrypted, with backpressure. Shutting
+/// it down ends one direction only. The opener must write first, as the other node learns of the stream with its first
+/// bytes.
 #[derive(Debug)]
 pub struct PeerStream {
     inner: Bound<Compat<Stream>>,
-    _permit: Option<OwnedSemaphorePermit>,
+    _place: Option<Place<NodeId>>,
 }
 
 impl PeerStream {
     /// Returns a stream that does not depend on a link.
     pub(super) fn new(stream: Stream) -> Self {
-        Self { inner: Bound { inner: stream.compat(), ended: None }, _permit: None }
+        Self { inner: Bound { inner: stream.compat(), ended: None }, _place: None }
     }
 
-    /// Returns a stream that fails once `ended` is cancelled. Without that, streams of a dead connection would hang: libp2p tries to
-    /// send what is left before it closes the connection, which may take minutes to fail.
-    pub(super) fn bound(stream: Stream, ended: CancellationToken, permit: OwnedSemaphorePermit) -> Self {
-        Self { inner: Bound::new(stream.compat(), ended), _permit: Some(permit) }
+    /// Returns a stream that fails once `ended` is cancelled. Without that, streams of a dead connection would hang:
+    /// libp2p tries to send what is left before it closes the connection, which may take minutes to fail.
+    pub(super) fn bound(stream: Stream, ended: CancellationToken, place: Place<NodeId>) -> Self {
+        Self { inner: Bound::new(stream.compat(), ended), _place: Some(place) }
     }
 }
 
@@ -156,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_has_arrived_is_read_before_a_stream_breaks() {
+    async fn bytes_that_have_arrived_are_read_before_a_stream_breaks() {
         let (mut stream, _far, token) = full().await;
         token.cancel();
         let mut read = [0; 4];

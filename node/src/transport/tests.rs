@@ -7,14 +7,14 @@ mod levels;
 mod links;
 mod throughput;
 
+use shoal_identity::{ClusterSecrets, ManagerKey, Root, create_cluster};
+use shoal_protocol::codec;
+use shoal_protocol::settings::CERTIFICATE_DEFAULT;
+use shoal_protocol::token::JoinToken;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use super::*;
-use crate::identity::{ClusterSecrets, ManagerKey, Root, create_cluster};
-use shoal_protocol::codec;
-use shoal_protocol::settings::CERTIFICATE_DEFAULT;
-use shoal_protocol::token::JoinToken;
 
 /// Timeout for any single step, enough for a busy machine.
 const DEADLINE: Duration = Duration::from_secs(20);

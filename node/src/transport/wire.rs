@@ -1,6 +1,7 @@
 //! Frames on streams, and the messages of `/shoal/hello/1`, `/shoal/join/3`, `/shoal/renew/1` and `/shoal/secret/2`.
 //!
-//! A frame is its length in four bytes, big-endian, followed by a frame of `protocol::codec`. A length of zero is a keep-alive without content.
+//! A frame is its length in four bytes, big-endian, followed by a frame of `protocol::codec`. A length of zero is a
+//! keep-alive without content.
 
 use std::io;
 use std::net::SocketAddr;
@@ -42,7 +43,8 @@ pub(crate) enum Purpose {
 pub(crate) struct Introduction {
     /// The certificate, DER.
     pub(super) certificate: Vec<u8>,
-    /// Random number that is drawn when the process starts. It tells a restarted node from a second connection of the same process.
+    /// Random number that is drawn when the process starts. It tells a restarted node from a second connection of the
+    /// same process.
     pub(super) incarnation: u64,
     /// Address at which the node can be dialled.
     pub(super) advertise: SocketAddr,
@@ -64,7 +66,8 @@ pub(crate) enum HelloReply {
     Refused(Refusal, Option<Vec<u8>>),
 }
 
-/// Requests of a joining node. There are two steps, so that the secret is sent only to a manager of the token's cluster.
+/// Requests of a joining node. There are two steps, so that the secret is sent only to a manager of the token's
+/// cluster.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum JoinAsk {
     /// Asks for the cluster's root and the node's certificate.

@@ -1,6 +1,6 @@
 //! Additional programs in containers: they have the restrictions of the container's own program, and end with it.
 
-use shoal_node::driver::exec::{End, Program, Size};
+use shoal_containers::driver::exec::{End, Program, Size};
 use tokio_util::sync::CancellationToken;
 
 use super::health::processes;
@@ -73,7 +73,7 @@ fn a_program_is_confined_as_its_container() {
 }
 
 #[test]
-fn what_enters_a_container_shows_it_nothing_of_the_host() {
+fn a_process_that_enters_a_container_shows_it_nothing_of_the_host() {
     isolated(async {
         let (node, driver) = Node::new().await?;
         let image = TestImage::from_layer("shoal-test/probe:latest", &probe_layer()?)?;
@@ -81,7 +81,8 @@ fn what_enters_a_container_shows_it_nothing_of_the_host() {
         let mut plan = node.plan(1, "");
         plan.spec.image.clone_from(&image.reference);
         plan.spec.command = vec!["/probe".to_owned(), "spy".to_owned(), node.data.path().display().to_string()];
-        plan.spec.capability_add = vec!["SYS_PTRACE".to_owned()]; // without it, the kernel does not let it look at other processes
+        // Without it, the kernel does not let it look at other processes.
+        plan.spec.capability_add = vec!["SYS_PTRACE".to_owned()];
         start(&driver, &plan).await?;
         let wanted = Program { args: vec!["/probe".to_owned()], ..Program::default() };
         for entered in 0..50 {

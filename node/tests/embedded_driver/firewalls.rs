@@ -1,7 +1,8 @@
-//! Containers reach other machines under many conditions of their machine's firewall, whether it was there first or is loaded while they run.
+//! Containers reach other machines under many conditions of their machine's firewall, whether it was there first or is
+//! loaded while they run.
 //!
-//! With the embedded driver each condition has a machine of its own, and all run at the same time, as the daemon looks at the firewall every 30 s.
-//! Docker Engine is tried meanwhile. A difference is part of the table, with its reason.
+//! With the embedded driver each condition has a machine of its own, and all run at the same time, as the daemon looks
+//! at the firewall every 30 s. Docker Engine is tried meanwhile. A difference is part of the table, with its reason.
 
 use std::thread;
 
@@ -126,7 +127,8 @@ impl Condition {
     }
 }
 
-/// Tries conditions one after the other with Docker Engine, on one machine. Returns whether a container reaches another machine under each.
+/// Tries conditions one after the other with Docker Engine, on one machine. Returns whether a container reaches another
+/// machine under each.
 fn try_engine(conditions: &[&Condition]) -> anyhow::Result<Vec<bool>> {
     let files = tempfile::tempdir()?;
     enter(files.path())?;
@@ -155,7 +157,8 @@ fn try_engine(conditions: &[&Condition]) -> anyhow::Result<Vec<bool>> {
     Ok(results)
 }
 
-/// Returns another machine, which knows no way to containers: it answers only what comes from this machine's own address.
+/// Returns another machine, which knows no way to containers: it answers only what comes from this machine's own
+/// address.
 fn stranger() -> anyhow::Result<Neighbour> {
     let neighbour = Neighbour::new(1)?;
     neighbour.run("ip route delete default")?;

@@ -1,4 +1,5 @@
-//! Ports that a task publishes on its node alone: the task sees who calls, also by datagrams, and the rules for that stay.
+//! Ports that a task publishes on its node alone: the task sees who calls, also by datagrams, and the rules for that
+//! stay.
 
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsFd;
@@ -10,6 +11,7 @@ use shoal_protocol::Time;
 use shoal_protocol::spec::{PublishedPort, Transport};
 
 use super::network::{Neighbour, run};
+use super::overlay::{self, with_own_mounts};
 use super::*;
 
 /// Makes a socket in the network of a process.
@@ -50,7 +52,7 @@ fn ingress(node: &Node, driver: &EmbeddedDriver) -> anyhow::Result<IngressHandle
         clock: Arc::new(move || Time(start.elapsed().as_millis() as u64)),
         serving: Arc::default(),
         metrics: Arc::default(),
-        lanes: Forwarders::start()?,
+        forwarders: Forwarders::start()?,
         links: Handle::current(),
         containers: driver.returns_answers(),
     };
@@ -58,13 +60,8 @@ fn ingress(node: &Node, driver: &EmbeddedDriver) -> anyhow::Result<IngressHandle
 }
 
 /// Starts a container and publishes its ports 80 (TCP, as 8080) and 514 in host mode.
-async fn publish(
-    node: &Node,
-    driver: &EmbeddedDriver,
-    ingress: &IngressHandle,
-    number: u128,
-) -> anyhow::Result<Running> {
-    let running = start(driver, &node.plan(number, "sleep 1000")).await?;
+async fn publish(driver: &EmbeddedDriver, ingress: &IngressHandle, plan: &ContainerPlan) -> anyhow::Result<Running> {
+    let running = start(driver, plan).await?;
     let to = running.address.context("no address")?;
     let ports = [(Transport::Tcp, 8080, 80), (Transport::Udp, 514, 514)];
     let ports = ports.map(|(transport, number, port)| (PublishedPort { transport, number }, SocketAddr::new(to, port)));
@@ -86,15 +83,22 @@ pub(crate) async fn until<T>(what: &str, mut attempt: impl FnMut() -> anyhow::Re
 
 #[test]
 fn tasks_see_who_calls_their_ports() {
-    isolated(async {
+    with_own_mounts(async {
         let neighbour = Neighbour::new(1)?;
         let (node, driver) = Node::new().await?;
         let ingress = ingress(&node, &driver)?;
         let client = socket_of(neighbour.pid(), || UdpSocket::bind("0.0.0.0:5000"))?;
         client.set_read_timeout(Some(PATIENCE))?;
         let mut buffer = [0; 64];
-        for number in [1, 2] {
-            let running = publish(&node, &driver, &ingress, number).await?;
+        for number in [1, 2, 3] {
+            let mut plan = node.plan(number, "sleep 1000");
+            if number > 1 {
+                // The router stands between its network and the machine.
+                let last = number as u8;
+                node.overlay.apply(overlay::plan(&[(last, plan.task)]));
+                plan.attachments = vec![overlay::place(last)];
+            }
+            let running = publish(&driver, &ingress, &plan).await?;
             let server = socket_of(running.pid, || UdpSocket::bind("0.0.0.0:514"))?;
             server.set_read_timeout(Some(Duration::from_millis(100)))?;
             let heard = until("datagrams from one socket find the next task", || {
@@ -140,7 +144,7 @@ fn rules_that_are_flushed_are_back_within_a_second() {
         let neighbour = Neighbour::new(1)?;
         let (node, driver) = Node::new().await?;
         let ingress = ingress(&node, &driver)?;
-        let running = publish(&node, &driver, &ingress, 1).await?;
+        let running = publish(&driver, &ingress, &node.plan(1, "sleep 1000")).await?;
         let listener = socket_of(running.pid, || TcpListener::bind("0.0.0.0:80"))?;
         let text = |command: &[&str]| -> anyhow::Result<String> {
             Ok(String::from_utf8_lossy(&Command::new(command[0]).args(&command[1..]).output()?.stdout).into_owned())

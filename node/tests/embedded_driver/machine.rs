@@ -1,5 +1,5 @@
-//! One machine, in network and mount namespaces of the test's own, on which the same containers run with the embedded driver, with the docker
-//! driver, and with Docker Engine alone.
+//! One machine, in network and mount namespaces of the test's own, on which the same containers run with the embedded
+//! driver, with the docker driver, and with Docker Engine alone.
 //!
 //! The machine has an `/etc/resolv.conf` of its own, which a test may write at any time.
 
@@ -9,7 +9,7 @@ use std::process::Command;
 
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_bind, mount_change};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
-use shoal_node::driver::docker::{DockerConfig, DockerDriver};
+use shoal_containers::docker::{DockerConfig, DockerDriver};
 
 use super::network::run;
 use super::*;
@@ -73,6 +73,8 @@ impl Machine {
             node: docker_node.id,
             cluster: Some(docker_node.cluster),
             hostname: docker_node.hostname.clone(),
+            data_dir: files.to_owned(),
+            container_pool: "10.212.0.0/16".parse()?,
             overlay: docker_overlay.clone(),
         });
         Ok(Self { node, embedded, docker: docker.await?, docker_node, docker_overlay, engine })

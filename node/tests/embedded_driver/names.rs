@@ -1,7 +1,8 @@
 //! Names under many conditions of a machine: its resolv.conf(5), its DNS servers, and what a service says of them.
 //!
-//! A container looks up names with glibc and with musl. The result has to be the same with both drivers, and the same as with Docker Engine
-//! alone, where a container called `web` stands for the service. A difference is part of the table, with its reason.
+//! A container looks up names with glibc and with musl. The result has to be the same with both drivers, and the same
+//! as with Docker Engine alone, where a container called `web` stands for the service. A difference is part of the
+//! table, with its reason.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;

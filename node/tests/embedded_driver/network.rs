@@ -16,7 +16,8 @@ fn ipv6_settings() -> anyhow::Result<BTreeMap<String, [String; 2]>> {
     Ok(settings)
 }
 
-/// With the kernel's defaults, a container that sends router advertisements becomes the default route of its host and neighbours.
+/// With the kernel's defaults, a container that sends router advertisements becomes the default route of its host and
+/// neighbours.
 #[test]
 fn no_interface_has_ipv6() {
     isolated(async {

@@ -1,10 +1,11 @@
 //! Machines on which no container can start.
 
-use shoal_node::driver::embedded::EmbeddedDriver;
+use shoal_containers::engine::EmbeddedDriver;
 
 use super::*;
 
-/// Mounts an overlay, which cannot be the writable layer of another one, where only this thread and its children see it.
+/// Mounts an overlay, which cannot be the writable layer of another one, where only this thread and its children see
+/// it.
 fn overlay_in(directory: &Path) -> anyhow::Result<std::path::PathBuf> {
     // SAFETY: only mounts are separated; file descriptor tables stay shared.
     unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }.expect("tests need root");

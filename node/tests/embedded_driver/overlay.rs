@@ -1,17 +1,17 @@
 //! The cluster's networks on one node: what a failed attempt, another program or a killed daemon has left of them.
 
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 use shoal_control::overlay::{Attachment, MTU_DEFAULT, Plan, PlannedNetwork};
-use shoal_node::overlay::{Links, Outgoing, bridge};
+use shoal_network::overlay::{Links, Outgoing, bridge};
 use shoal_protocol::ObjectId;
 use shoal_protocol::address::Share;
 
 use super::host_ports::{socket_of, until};
-use super::network::run;
+use super::network::{Neighbour, run};
 use super::*;
 use tokio::runtime::Handle;
 
@@ -21,7 +21,7 @@ pub(crate) const NETWORK: ObjectId = ObjectId(5);
 const REPAIR_MAX: Duration = Duration::from_secs(50);
 
 /// Runs a test like [`isolated`], and with mounts of its own, since the router is kept by one.
-fn with_own_mounts(test: impl Future<Output = anyhow::Result<()>>) {
+pub(crate) fn with_own_mounts(test: impl Future<Output = anyhow::Result<()>>) {
     // SAFETY: only mounts are separated; file descriptor tables stay shared.
     unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.expect("tests need root");
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).expect("the mounts are its own");
@@ -121,7 +121,7 @@ impl Links for Opened {
 }
 
 #[test]
-fn what_another_program_removes_of_a_network_comes_back() {
+fn parts_of_a_network_that_another_program_removes_come_back() {
     with_own_mounts(async {
         let (node, driver) = Node::new().await?;
         let opened = Arc::new(AtomicUsize::new(0));
@@ -158,6 +158,132 @@ fn what_another_program_removes_of_a_network_comes_back() {
         let rules = in_router(node.identity.id, "nft list table ip shoal")?;
         ensure!(rules.contains("10.0.1.0/24 . 10.0.1.0/24"), "{rules}");
         node.close(driver).await
+    });
+}
+
+#[test]
+fn a_container_in_a_network_reaches_others_through_the_router() {
+    with_own_mounts(async {
+        let neighbour = Neighbour::new(1)?;
+        let (node, driver) = Node::new().await?;
+        let [mut open, mut closed] = [node.plan(1, "sleep 1000"), node.plan(2, "sleep 1000")];
+        node.overlay.apply(plan(&[(2, open.task), (3, closed.task)]));
+        open.attachments = vec![place(2)];
+        closed.attachments = vec![Attachment { is_internal: true, ..place(3) }];
+        closed.is_isolated = true;
+        let [open, closed] = [start(&driver, &open).await?, start(&driver, &closed).await?];
+        let within =
+            |running: &Running, command: &str| run(&format!("nsenter --net --target {} {command}", running.pid));
+        let ping = format!("busybox ping -c 1 -W 1 {}", neighbour.address());
+        within(&open, &ping).context("it has no way out")?;
+        let outside = open.address.context("the machine does not reach it")?;
+        run(&format!("busybox ping -c 1 -W 1 {outside}")).context("the machine does not reach it")?;
+        ensure!(within(&closed, &ping).is_err(), "an internal network has a way out");
+        within(&closed, &format!("ip route add default via {}", address(1)))?;
+        ensure!(within(&closed, &ping).is_err(), "the router leads out who must not leave");
+
+        // Another program removes the way, and a new daemon finds it.
+        in_router(node.identity.id, "ip link delete machine")?;
+        ensure!(within(&open, &ping).is_err(), "nothing was removed");
+        drop(driver);
+        let driver = node.open().await?;
+        until("there is a way out again", || within(&open, &ping)).await?;
+        node.close(driver).await
+    });
+}
+
+#[test]
+fn a_daemon_that_begins_leaves_the_networks_as_they_are() {
+    with_own_mounts(async {
+        let (node, driver) = Node::new().await?;
+        let mut plans = [node.plan(1, "sleep 1000"), node.plan(2, "sleep 1000")];
+        let networks = plan(&[(2, plans[0].task), (3, plans[1].task)]);
+        node.overlay.apply(networks.clone());
+        for (last, plan) in (2..).zip(&mut plans) {
+            plan.attachments = vec![place(last)];
+            start(&driver, plan).await?;
+        }
+        let pid = node.state(&plans[0])?.container.pid;
+        let ping = || run(&format!("nsenter --net --target {pid} busybox ping -c 1 -W 1 {}", address(3)));
+        ping()?;
+        drop(driver);
+        let restarted = Overlay::start(node.identity.id, Handle::current(), OverlayMetrics::default())?;
+        restarted.begin(Plan::default());
+        let driver = EmbeddedDriver::open_alone(EmbeddedConfig { overlay: restarted.clone(), ..node.config() }).await?;
+        // Answered after what came before it.
+        ensure!(restarted.reach(None).await?.is_empty(), "there is no plan yet");
+        ping().context("the new daemon has cut off containers before it knew what they need")?;
+        restarted.apply(networks);
+        until("the new daemon knows the networks", || {
+            ensure!(in_router(node.identity.id, "nft list table ip shoal")?.contains("10.0.1.3"));
+            ping()
+        })
+        .await?;
+        node.close(driver).await
+    });
+}
+
+#[test]
+fn a_client_that_only_reads_learns_that_its_server_is_gone() {
+    with_own_mounts(async {
+        let (node, driver) = Node::new().await?;
+        let mut plans = [node.plan(1, "sleep 1000"), node.plan(2, "sleep 1000")];
+        let mut networks = plan(&[(2, plans[0].task), (3, plans[1].task)]);
+        let services = BTreeMap::from([(address(254), BTreeSet::from([address(3)]))]);
+        networks.networks.entry(NETWORK).and_modify(|network| network.services = services);
+        node.overlay.apply(networks.clone());
+        let mut running = Vec::new();
+        for (last, plan) in (2..).zip(&mut plans) {
+            plan.attachments = vec![place(last)];
+            running.push(start(&driver, plan).await?);
+        }
+        let [client, server] = &running[..] else { anyhow::bail!("there are two") };
+        let listener = socket_of(server.pid, || TcpListener::bind("0.0.0.0:80"))?;
+        for called in [address(254), address(3)] {
+            node.overlay.apply(networks.clone());
+            let connect = || socket_of(client.pid, || TcpStream::connect((called, 80)));
+            let mut reading = until("the server is called", connect).await?;
+            let _connection = listener.accept()?;
+            reading.set_read_timeout(Some(PATIENCE))?;
+            // As if the server's node had died: nothing of it says anything any more.
+            run(&format!("nsenter --net --target {} nft add table ip silent", server.pid))?;
+            run(&format!(
+                "nsenter --net --target {} nft add chain ip silent output {{ type filter hook output priority 0 ; policy drop ; }}",
+                server.pid
+            ))?;
+            let lost = Instant::now();
+            let mut without = networks.clone();
+            without.gone = BTreeSet::from([address(3)]);
+            without.networks.entry(NETWORK).and_modify(|network| {
+                network.services = BTreeMap::from([(address(254), BTreeSet::new())]);
+            });
+            node.overlay.apply(without);
+            let end = reading.read(&mut [0; 1]).err().context("the server has said something")?;
+            ensure!(end.kind() == std::io::ErrorKind::ConnectionReset, "{called}: {end}");
+            ensure!(lost.elapsed() < Duration::from_secs(2), "{called}: it learnt that after {:?}", lost.elapsed());
+            run(&format!("nsenter --net --target {} nft delete table ip silent", server.pid))?;
+        }
+        node.close(driver).await
+    });
+}
+
+#[test]
+fn rules_for_the_bridges_of_an_engine_are_back_within_a_second() {
+    with_own_mounts(async {
+        let node = new_node();
+        let overlay = Overlay::start(node, Handle::current(), OverlayMetrics::default())?;
+        let bridge = add_bridge()?;
+        overlay.apply(plan(&[(2, TaskId(1))]));
+        overlay.bridge(&place(2), &bridge).await?;
+        let is_there = || run(&format!("nft list table bridge shoal-{}", &node.to_string()[..8]));
+        until("the rules are there", is_there).await?;
+        for _ in 0..2 {
+            run("nft flush ruleset")?;
+            let since = Instant::now();
+            until("the rules are back", is_there).await?;
+            ensure!(since.elapsed() < Duration::from_secs(1), "they were back after {:?}", since.elapsed());
+        }
+        Ok(overlay.close().await?)
     });
 }
 

@@ -1,6 +1,6 @@
 //! Supervisors of containers: what they survive, what they leave behind, and what a container can do to them.
 
-use shoal_node::driver::embedded::process::Identity;
+use shoal_containers::engine::process::Identity;
 
 use super::*;
 
@@ -158,7 +158,8 @@ fn a_container_cannot_change_the_program_that_enters_it() {
         node.close(driver).await?;
         // A container could do this if it kept the program open until no process executes it any more.
         let path = format!("/proc/self/fd/{}", held[0].as_raw_fd());
-        let first = &fs::read(&path)?[..1]; // the bytes that are there already, so that this does no harm if the protection fails
+        // The bytes that are there already, so that this does no harm if the protection fails.
+        let first = &fs::read(&path)?[..1];
         let written = fs::File::options().write(true).open(&path).and_then(|mut file| file.write_all(first));
         ensure!(written.is_err(), "the program can be overwritten");
         Ok(())
@@ -178,7 +179,7 @@ fn a_container_with_deep_directories_is_removed() {
 }
 
 #[test]
-fn what_cannot_be_removed_holds_up_no_start() {
+fn a_directory_that_cannot_be_removed_holds_up_no_start() {
     // The test needs a mount that only this thread and those that it starts can see.
     // SAFETY: only mounts are separated; file descriptor tables stay shared.
     unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }.expect("tests need root");

@@ -1,4 +1,5 @@
-//! Makes images from a few lines each, down to single tar entries, because builders write names and attributes that tar libraries refuse.
+//! Makes images from a few lines each, down to single tar entries, because builders write names and attributes that tar
+//! libraries refuse.
 
 use anyhow::Context;
 use serde_json::{Map, Value, json};

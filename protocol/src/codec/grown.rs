@@ -1,8 +1,8 @@
 //! Reads types that have grown: fields that a frame does not have, because an older version wrote it, are zero.
 //!
-//! bincode writes the fields of a type one after the other, without names. It writes false, `None`, empty texts and empty lists as the
-//! byte 0, so a field that was added at the end of a type reads as one of these. Only the outermost type of a frame can grow, which for
-//! an enum is the variant; everything inside of its fields has to be whole.
+//! bincode writes the fields of a type one after the other, without names. It writes false, `None`, empty texts and
+//! empty lists as the byte 0, so a field that was added at the end of a type reads as one of these. Only the outermost
+//! type of a frame can grow, which for an enum is the variant; everything inside of its fields has to be whole.
 
 use std::cell::Cell;
 
@@ -15,7 +15,8 @@ use serde::de::value::U32Deserializer;
 use serde::de::{DeserializeSeed, Deserializer, EnumAccess, IntoDeserializer, SeqAccess, VariantAccess, Visitor};
 use serde::{Deserialize, de};
 
-/// Upper bound on the zeros that stand for one missing field. A type that needs more cannot be added at the end of another one.
+/// Upper bound on the zeros that stand for one missing field. A type that needs more cannot be added at the end of
+/// another one.
 const FIELD_BYTES_MAX: usize = 64;
 
 const MISSING: [u8; FIELD_BYTES_MAX] = [0; FIELD_BYTES_MAX];

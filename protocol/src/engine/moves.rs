@@ -47,8 +47,8 @@ pub struct PlacedVolume {
 pub struct MoveProgress {
     /// Name of the volume.
     pub volume: String,
-    /// `copying` while its containers run, `copied`, `waiting` for them to end, `finishing`, and at last `moved` or `failed`. A backup
-    /// has no `copied`, and ends with `ready`.
+    /// `copying` while its containers run, `copied`, `waiting` for them to end, `finishing`, and at last `moved` or
+    /// `failed`. A backup has no `copied`, and ends with `ready`.
     pub stage: String,
     /// Number of bytes copied so far.
     pub bytes: u64,

@@ -25,7 +25,8 @@ pub struct File {
     pub spec: FileBody,
 }
 
-/// A [`FileSpec`] with its data: the form in which secrets and configs are created and configs are shown. The `Debug` form hides the data.
+/// A [`FileSpec`] with its data: the form in which secrets and configs are created and configs are shown. The `Debug`
+/// form hides the data.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct FileBody {

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// The resources that a container uses. Counters start with the container. Values that the kernel does not count are absent.
+/// The resources that a container uses. Counters start with the container. Values that the kernel does not count are
+/// absent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerStats {
@@ -100,7 +101,8 @@ pub struct MemoryStats {
 }
 
 impl MemoryStats {
-    /// Returns the memory in use without the cache that the kernel reclaims first. Source: docker/cli, `calculateMemUsageUnixNoCache`.
+    /// Returns the memory in use without the cache that the kernel reclaims first. Source: docker/cli,
+    /// `calculateMemUsageUnixNoCache`.
     pub fn used(&self) -> Option<u64> {
         let usage = self.usage?;
         let stats = self.stats.as_ref();

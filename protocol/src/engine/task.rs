@@ -34,7 +34,8 @@ pub struct Task {
     /// Identifier of the node that runs the task; empty until one is chosen.
     #[serde(rename = "NodeID", skip_serializing_if = "is_zero")]
     pub node_id: String,
-    /// Host name of that node, also after the node was removed; empty if it is unknown. Docker's tasks have no such field.
+    /// Host name of that node, also after the node was removed; empty if it is unknown. Docker's tasks have no such
+    /// field.
     #[serde(skip_serializing_if = "is_zero")]
     pub node_hostname: String,
     /// The state that the task's node reports.

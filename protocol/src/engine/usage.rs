@@ -17,7 +17,8 @@ pub struct NodeUsage {
     pub tasks: Vec<TaskUsage>,
 }
 
-/// The resources that one task uses. Counters start with its container. `None` means that the node does not count the value.
+/// The resources that one task uses. Counters start with its container. `None` means that the node does not count the
+/// value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct TaskUsage {

@@ -1,7 +1,7 @@
 //! Zero values of the fields that an answer leaves out.
 //!
-//! The API leaves out fields with zero values. Clients in Go know the types and fill these fields in; templates here have to do the same.
-//! The fields of a type are found by deserializing it from nothing and recording what it asks for.
+//! The API leaves out fields with zero values. Clients in Go know the types and fill these fields in; templates here
+//! have to do the same. The fields of a type are found by deserializing it from nothing and recording what it asks for.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,8 +32,8 @@ impl Zeros {
         zeros
     }
 
-    /// Returns the zero value of the field `name` in the object that the field `parent` holds; `None` if there is no such field. Falls back
-    /// to any field of that name, because the parent is not known inside a loop.
+    /// Returns the zero value of the field `name` in the object that the field `parent` holds; `None` if there is no
+    /// such field. Falls back to any field of that name, because the parent is not known inside a loop.
     pub fn get(&self, parent: &str, name: &str) -> Option<Value> {
         if self.maps.contains(parent) {
             return Some(Value::Null);

@@ -19,7 +19,8 @@ use crate::subnet::Subnet;
 /// Name of the network for published ports, which every cluster has. Source: Docker.
 pub const INGRESS: &str = "ingress";
 
-/// Default range from which networks get their address blocks. Source: SwarmKit, the default address pool and its subnets' size.
+/// Default range from which networks get their address blocks. Source: SwarmKit, the default address pool and its
+/// subnets' size.
 pub const POOL: (Ipv4Addr, u8) = (Ipv4Addr::new(10, 0, 0, 0), 8);
 
 /// Default prefix length of the block that a network gets.
@@ -48,7 +49,8 @@ pub struct NetworkSpec {
     pub internal: bool,
     /// True if standalone containers may be attached.
     pub attachable: bool,
-    /// Options of the driver. Without effect except for the MTU; `encrypted` is not needed, because links between nodes are always encrypted.
+    /// Options of the driver. Without effect except for the MTU; `encrypted` is not needed, because links between nodes
+    /// are always encrypted.
     pub options: BTreeMap<String, String>,
     /// Address blocks; empty if the cluster chooses one.
     pub blocks: Vec<Block>,
@@ -62,8 +64,8 @@ pub struct NetworkState {
 }
 
 impl NetworkState {
-    /// Returns the block from which containers and services get their addresses: the first one, since containers have routes only to
-    /// the block of their own address. `None` if the record has no block.
+    /// Returns the block from which containers and services get their addresses: the first one, since containers have
+    /// routes only to the block of their own address. `None` if the record has no block.
     pub fn block_in_use(self) -> Option<Block> {
         self.blocks.into_iter().next()
     }
@@ -235,7 +237,8 @@ impl NetworkSpec {
     }
 }
 
-/// Checks the settings for IPv6. They are not kept in the spec, because [`NetworkRequest::ipv6`] reads them from the request.
+/// Checks the settings for IPv6. They are not kept in the spec, because [`NetworkRequest::ipv6`] reads them from the
+/// request.
 fn check_ipv6(request: &NetworkRequest) -> Result<(), SpecError> {
     if let Some(mtu) = request.mtu().filter(|mtu| request.enable_ipv6 && *mtu < IPV6_MTU_MIN) {
         return invalid(format!("IPv6 needs an MTU of at least {IPV6_MTU_MIN} bytes: {MTU_OPTION} is {mtu}"));
@@ -351,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn what_dockers_client_sends_is_read() {
+    fn networks_of_dockers_client_are_read() {
         let plain = r#","Scope":"","IPAM":{"Driver":"default","Options":{},"Config":[]},"Internal":false,"Attachable":false,
             "Ingress":false,"ConfigOnly":false,"ConfigFrom":null,"Options":{},"Labels":{},"CheckDuplicate":true,"EnableIPv6":false"#;
         assert_eq!(parse(plain).unwrap(), NetworkSpec { name: "ov".to_owned(), ..NetworkSpec::default() });
@@ -368,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_acted_on_is_refused() {
+    fn unsupported_settings_of_networks_are_refused() {
         for (more, want) in [
             (r#","Driver":"bridge""#, "networks of the cluster cannot have the driver 'bridge': use --driver overlay"),
             (r#","Scope":"local""#, "networks of the scope 'local' are not supported yet"),

@@ -1,5 +1,5 @@
-//! Settings of the cluster that users write, and the requests to create and join a cluster. Source: Docker Engine API v1.50,
-//! `SwarmSpec`, `SwarmInit`, `SwarmJoin`.
+//! Settings of the cluster that users write, and the requests to create and join a cluster. Source: Docker Engine API
+//! v1.50, `SwarmSpec`, `SwarmInit`, `SwarmJoin`.
 
 use std::collections::BTreeMap;
 
@@ -45,7 +45,8 @@ pub struct ClusterSpec {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Orchestration {
-    /// Number of past tasks kept for each slot; a negative one means all. At most [`crate::settings::TASK_HISTORY_MAX`] are kept in any case.
+    /// Number of past tasks kept for each slot; a negative one means all. At most [`crate::settings::TASK_HISTORY_MAX`]
+    /// are kept in any case.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub task_history_retention_limit: Option<i64>,
 }
@@ -176,7 +177,8 @@ impl ClusterSpec {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct InitRequest {
-    /// Address on which the node listens for other nodes: an IP address or the name of an interface, with or without a port.
+    /// Address on which the node listens for other nodes: an IP address or the name of an interface, with or without a
+    /// port.
     pub listen_addr: String,
     /// Address at which other nodes reach this one, in the same form.
     pub advertise_addr: String,
@@ -235,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_zero_leaves_the_settings_as_they_are() {
+    fn zero_values_leave_the_settings_as_they_are() {
         let mut kept = ClusterSpec::of_swarm();
         let sent =
             r#"{"Raft":{"SnapshotInterval":5000},"Labels":{"a":"b"},"Orchestration":{"TaskHistoryRetentionLimit":23}}"#;

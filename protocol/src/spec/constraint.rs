@@ -1,6 +1,7 @@
 //! Placement constraints such as `node.labels.zone==a`.
 //!
-//! This module has the syntax and the comparison of values. The scheduler looks up the values of a node. Source: SwarmKit, `manager/constraint`.
+//! This module has the syntax and the comparison of values. The scheduler looks up the values of a node. Source:
+//! SwarmKit, `manager/constraint`.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -16,7 +17,8 @@ pub struct Constraint {
     pub value: String,
 }
 
-/// The attribute of a node that a constraint compares. Keys are read without regard to case, except for the names of labels.
+/// The attribute of a node that a constraint compares. Keys are read without regard to case, except for the names of
+/// labels.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConstraintKey {
     /// The identifier, `node.id`.
@@ -123,8 +125,8 @@ fn is_within(address: IpAddr, block: IpAddr, prefix: u32) -> Option<bool> {
 }
 
 impl Constraint {
-    /// Returns true if the constraint holds for a node with this address. If the constraint's value is neither an address nor a block, it
-    /// never holds, whichever the operator. Source: SwarmKit, `constraint.NodeMatches`.
+    /// Returns true if the constraint holds for a node with this address. If the constraint's value is neither an
+    /// address nor a block, it never holds, whichever the operator. Source: SwarmKit, `constraint.NodeMatches`.
     pub fn holds_for_ip(&self, actual: Option<IpAddr>) -> bool {
         let Some(actual) = actual else { return false };
         let is_same = match self.value.split_once('/') {
@@ -137,7 +139,8 @@ impl Constraint {
         is_same.is_some_and(|is_same| is_same == self.equal)
     }
 
-    /// Returns true if the constraint holds for a node whose attribute has the value `actual`. A missing attribute counts as empty.
+    /// Returns true if the constraint holds for a node whose attribute has the value `actual`. A missing attribute
+    /// counts as empty.
     pub fn holds_for(&self, actual: &str) -> bool {
         self.value.eq_ignore_ascii_case(actual) == self.equal
     }
@@ -149,7 +152,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn what_docker_reads_is_read() {
+    fn constraints_are_read_as_docker_reads_them() {
         let parsed = |key, equal, value: &str| Ok(Constraint { key, equal, value: value.to_owned() });
         for (text, want) in [
             ("node.hostname==n1", parsed(ConstraintKey::Hostname, true, "n1")),

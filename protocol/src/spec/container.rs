@@ -181,15 +181,72 @@ pub struct Privileges {
     /// SELinux labels of the container.
     #[serde(rename = "SELinuxContext", skip_serializing_if = "Option::is_none")]
     pub selinux_context: Option<SelinuxContext>,
-    /// Profile for the allowed system calls; not supported.
-    #[serde(skip_serializing)]
-    pub seccomp: Unsupported,
-    /// Profile of AppArmor; not supported.
-    #[serde(skip_serializing)]
-    pub app_armor: Unsupported,
+    /// Which system calls are allowed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seccomp: Option<Seccomp>,
+    /// Whether AppArmor confines the container, on nodes that have it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub app_armor: Option<AppArmor>,
     /// True if programs cannot gain privileges, for instance by setuid (`no_new_privs`, prctl(2)).
     #[serde(skip_serializing_if = "is_zero")]
     pub no_new_privileges: bool,
+}
+
+impl Privileges {
+    /// Returns true if the container may use every system call.
+    pub fn allows_all_calls(&self) -> bool {
+        self.seccomp.is_some_and(|seccomp| seccomp.mode == SeccompMode::Unconfined)
+    }
+
+    /// Returns true if AppArmor shall not confine the container.
+    pub fn is_without_app_armor(&self) -> bool {
+        self.app_armor.is_some_and(|app_armor| app_armor.mode == AppArmorMode::Disabled)
+    }
+}
+
+/// The filter for a container's system calls. Source: Docker Engine API v1.50, `Privileges`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Seccomp {
+    /// The kind of filter.
+    pub mode: SeccompMode,
+    /// The filter in Docker's format; not supported.
+    #[serde(skip_serializing)]
+    pub profile: Unsupported,
+}
+
+/// The kind of filter for a container's system calls.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum SeccompMode {
+    /// The default filter.
+    #[default]
+    #[serde(alias = "")]
+    Default,
+    /// Programs may use every call.
+    Unconfined,
+    /// The filter of the request; not supported.
+    Custom,
+}
+
+/// The use of AppArmor for a container. Source: Docker Engine API v1.50, `Privileges`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct AppArmor {
+    /// Whether there is a profile.
+    pub mode: AppArmorMode,
+}
+
+/// Whether a container has a profile of AppArmor.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum AppArmorMode {
+    /// The default profile.
+    #[default]
+    #[serde(alias = "")]
+    Default,
+    /// AppArmor leaves the container alone.
+    Disabled,
 }
 
 /// SELinux labels of a container. Containers have none here, so only the request to disable them is accepted.
@@ -226,7 +283,8 @@ pub enum Isolation {
     HyperV,
 }
 
-/// A container's settings for name resolution. Empty lists mean the node's own. Source: Docker Engine API v1.50, `DNSConfig`.
+/// A container's settings for name resolution. Empty lists mean the node's own. Source: Docker Engine API v1.50,
+/// `DNSConfig`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Dns {
@@ -277,13 +335,15 @@ pub fn capability(text: &str) -> Option<&'static str> {
 /// Checks the settings of a container. Error texts follow Docker's where it has them.
 pub(super) fn validate(settings: &ContainerSpec) -> Result<(), SpecError> {
     if let Some(privileges) = &settings.privileges {
-        let Privileges { credential_spec, selinux_context, seccomp, app_armor, no_new_privileges: _ } = privileges;
+        let Privileges { credential_spec, selinux_context, seccomp, app_armor: _, no_new_privileges: _ } = privileges;
         let SelinuxContext { disable: _, user, role, r#type, level } = selinux_context.unwrap_or_default();
         for (is_given, what) in [
             (credential_spec.is_given, "credential specs are"),
             ([user, role, r#type, level].iter().any(|part| part.is_given), "SELinux labels are"),
-            (seccomp.is_given, "seccomp profiles are"),
-            (app_armor.is_given, "AppArmor profiles are"),
+            (
+                seccomp.is_some_and(|own| own.mode == SeccompMode::Custom || own.profile.is_given),
+                "own seccomp profiles are",
+            ),
         ] {
             if is_given {
                 return unsupported(what);
@@ -346,7 +406,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_docker_cli_sends_is_read_and_nonsense_refused() {
+    fn container_settings_of_dockers_client_are_read_and_nonsense_refused() {
         let read = |json: &str| crate::json::read::<ContainerSpec>(json).unwrap();
         let settings = read(
             r#"{"Init":true,"TTY":true,"Groups":["12"],"Hosts":["1.2.3.4 h"],"DNSConfig":{"Nameservers":["1.1.1.1"],

@@ -125,7 +125,8 @@ impl FileTarget {
     }
 }
 
-/// Checks the secrets and configs of a container. Error texts follow SwarmKit's `validateSecretRefsSpec` where it has them.
+/// Checks the secrets and configs of a container. Error texts follow SwarmKit's `validateSecretRefsSpec` where it has
+/// them.
 pub(super) fn validate(container: &ContainerSpec) -> Result<(), SpecError> {
     let mounts = container.mounts.iter().map(|mount| clean_path(&mount.target));
     let mut paths: BTreeSet<String> = mounts.collect();
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn what_dockers_client_sends_is_read() {
+    fn references_of_dockers_client_are_read() {
         let spec = parse(
             r#""Secrets":[{"File":{"Name":"sec1","UID":"0","GID":"0","Mode":292},"SecretID":"a","SecretName":"sec1"},
             {"File":{"Name":"/etc/key","UID":"33","GID":"","Mode":256},"SecretID":"b","SecretName":"sec2"}],

@@ -1,7 +1,8 @@
 //! Generic resources: user-defined resources of nodes beside CPU and memory, such as GPUs.
 //!
-//! For each kind a node offers either a number (`gpu=2`) or names (`gpu=UUID1`, `gpu=UUID2`). Tasks request numbers, and get that many
-//! names if the node has names. Source: Docker Engine API v1.50, `GenericResources`; SwarmKit, `api/genericresource`.
+//! For each kind a node offers either a number (`gpu=2`) or names (`gpu=UUID1`, `gpu=UUID2`). Tasks request numbers,
+//! and get that many names if the node has names. Source: Docker Engine API v1.50, `GenericResources`; SwarmKit,
+//! `api/genericresource`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -75,7 +76,8 @@ impl Amount {
 pub struct GenericResources(pub BTreeMap<String, Amount>);
 
 impl GenericResources {
-    /// Parses the resources of a node, each as `KIND=NUMBER` or as `KIND=NAME`, once for each name. Source: SwarmKit, `genericresource.Parse`.
+    /// Parses the resources of a node, each as `KIND=NUMBER` or as `KIND=NAME`, once for each name. Source: SwarmKit,
+    /// `genericresource.Parse`.
     pub fn parse<'a>(terms: impl IntoIterator<Item = &'a str>) -> Result<Self, SpecError> {
         let wrong = |reason: String| invalid(format!("could not parse GenericResource: {reason}"));
         let mut values: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -128,7 +130,8 @@ impl GenericResources {
         list
     }
 
-    /// Returns the environment variables that tell a container its task's resources. Source: Docker, `DOCKER_RESOURCE_…`.
+    /// Returns the environment variables that tell a container its task's resources. Source: Docker,
+    /// `DOCKER_RESOURCE_…`.
     pub fn variables(&self) -> Vec<String> {
         let value = |amount: &Amount| match amount {
             Amount::Count(count) => count.to_string(),
@@ -169,8 +172,8 @@ impl GenericResource {
     }
 }
 
-/// Returns the requested number of each kind. A request for a named resource counts as more than any node has, because only numbers can be
-/// requested, as in Docker's scheduler.
+/// Returns the requested number of each kind. A request for a named resource counts as more than any node has, because
+/// only numbers can be requested, as in Docker's scheduler.
 pub fn wanted(resources: &[GenericResource]) -> BTreeMap<String, u64> {
     let mut wanted: BTreeMap<String, u64> = BTreeMap::new();
     for GenericResource { named_resource_spec, discrete_resource_spec } in resources {
@@ -229,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_offers_is_a_number_or_names() {
+    fn offered_resources_are_a_number_or_names() {
         let offered = parse(&["gpu=UUID2", "ssd=3", " gpu = UUID1 "]).unwrap();
         let names = BTreeSet::from(["UUID1".to_owned(), "UUID2".to_owned()]);
         let want = BTreeMap::from([("gpu".to_owned(), Amount::Names(names)), ("ssd".to_owned(), Amount::Count(3))]);

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_docker_cli_sends_is_read_and_nonsense_refused() {
+    fn checks_of_dockers_client_are_read_and_nonsense_refused() {
         let read = |json: &str| crate::json::read::<Healthcheck>(json).unwrap();
         let check = read(r#"{"Test":["CMD-SHELL","true"],"Interval":1000000000,"Retries":2}"#);
         assert_eq!((check.test.len(), check.interval, check.retries, check.timeout), (2, 1_000_000_000, 2, 0));

@@ -4,7 +4,8 @@ use std::ops::{Deref, DerefMut};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// An object that a client may leave out. If absent, it reads as its zero value, equals that value, and is left out of answers too.
+/// An object that a client may leave out. If absent, it reads as its zero value, equals that value, and is left out of
+/// answers too.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Maybe<T> {
     is_given: bool,

@@ -1,4 +1,5 @@
-//! The mode of a service: the number of its tasks, and whether they run on or to completion. Source: Docker Engine API v1.50, `ServiceSpec.Mode`.
+//! The mode of a service: the number of its tasks, and whether they run on or to completion. Source: Docker Engine API
+//! v1.50, `ServiceSpec.Mode`.
 
 use serde::{Deserialize, Serialize};
 

@@ -178,7 +178,8 @@ pub struct TmpfsOptions {
     /// Size in bytes; 0 means half of the node's memory.
     #[serde(skip_serializing_if = "is_zero")]
     pub size_bytes: u64,
-    /// Permission bits of its root directory, such as 0o1777. 0 means those of the image's directory at the target, or else 0o1777.
+    /// Permission bits of its root directory, such as 0o1777. 0 means those of the image's directory at the target, or
+    /// else 0o1777.
     #[serde(skip_serializing_if = "is_zero")]
     pub mode: u32,
     /// Further mount options; not supported.
@@ -213,7 +214,8 @@ impl Mount {
     }
 }
 
-/// Returns an absolute path without `.`, `..` and repeated slashes, without looking at the file system. Source: Go, `filepath.Clean`.
+/// Returns an absolute path without `.`, `..` and repeated slashes, without looking at the file system. Source: Go,
+/// `filepath.Clean`.
 pub fn clean_path(path: &str) -> String {
     let mut parts: Vec<&str> = Vec::new();
     for part in path.split('/') {
@@ -228,7 +230,8 @@ pub fn clean_path(path: &str) -> String {
     format!("/{}", parts.join("/"))
 }
 
-/// Checks the mounts of a container. Error texts follow moby's `container/validate.go` and `volume/mounts` where these have them.
+/// Checks the mounts of a container. Error texts follow moby's `container/validate.go` and `volume/mounts` where these
+/// have them.
 pub(super) fn validate(mounts: &[Mount]) -> Result<(), SpecError> {
     if mounts.len() > MOUNTS_MAX {
         return invalid(format!("ContainerSpec: {} mounts are more than the limit of {MOUNTS_MAX}", mounts.len()));
@@ -317,7 +320,8 @@ pub fn validate_volume_name(name: &str) -> Result<(), SpecError> {
 }
 
 impl Mount {
-    /// Refuses settings that would have an effect in Docker but have none here. They are not written to JSON, so clients have to call this too.
+    /// Refuses settings that would have an effect in Docker but have none here. They are not written to JSON, so
+    /// clients have to call this too.
     pub fn refuse_unsupported(&self) -> Result<(), SpecError> {
         let bind = self.bind_options.clone().unwrap_or_default();
         let tmpfs = self.tmpfs_options.clone().unwrap_or_default();
@@ -387,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn what_dockers_client_sends_is_read_and_written_alike() {
+    fn mounts_of_dockers_client_are_read_and_written_alike() {
         let json = r#"[{"Type":"bind","Source":"/src","Target":"/a","ReadOnly":true,"BindOptions":{"Propagation":"rslave"}},{"Type":"volume","Source":"vv","Target":"/v","VolumeOptions":{"NoCopy":true,"Labels":{"a":"b"},"DriverConfig":{"Name":"local","Options":{"type":"nfs"}}}},{"Type":"tmpfs","Target":"/t","TmpfsOptions":{"SizeBytes":1048576,"Mode":1016}},{"Type":"volume","Target":"/anon"},{"Type":"volume","Source":"xx","Target":"/w","VolumeOptions":{"DriverConfig":{"Name":"local"}}}]"#;
         assert_eq!(serde_json::to_string(&read(json).unwrap()).unwrap(), json);
     }

@@ -1,5 +1,5 @@
-//! Labels of a service that decide where its tasks start, and what happens to them when their node fails. Docker's API has no field for
-//! this, so it is kept in labels, which clients of Docker set and show like any other.
+//! Labels of a service that decide where its tasks start, and what happens to them when their node fails. Docker's API
+//! has no field for this, so it is kept in labels, which clients of Docker set and show like any other.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,8 +13,8 @@ pub const ON_NODE_LOSS: &str = "shoal.on-node-loss";
 /// Label for the time to wait for a failed node before its tasks are started elsewhere, such as `30s`.
 pub const PATIENCE: &str = "shoal.patience";
 
-/// Label for the node on which each update starts the service's tasks, by name or identifier, if it is eligible. Does not pin them to it: a
-/// task that is replaced later starts where its data are.
+/// Label for the node on which each update starts the service's tasks, by name or identifier, if it is eligible. Does
+/// not pin them to it: a task that is replaced later starts where its data are.
 pub const NODE: &str = "shoal.node";
 
 /// Value of [`ON_NODE_LOSS`]: start the tasks on other nodes.
@@ -23,14 +23,15 @@ pub const RESCHEDULE: &str = "reschedule";
 /// Value of [`ON_NODE_LOSS`]: start the tasks nowhere else until their node is back or was removed.
 pub const WAIT: &str = "wait";
 
-/// Default time to wait for a failed node if its task has data there. Longer than a switch or a daemon needs to restart, shorter
-/// than a machine needs to reboot.
+/// Default time to wait for a failed node if its task has data there. Longer than a switch or a daemon needs to
+/// restart, shorter than a machine needs to reboot.
 pub const PATIENCE_WITH_DATA: Duration = Duration::from_secs(30);
 
 /// A service's policy for tasks whose node failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnNodeLoss {
-    /// Start them on other nodes after this time. `None` depends on whether they have data on the node: see [`PATIENCE_WITH_DATA`].
+    /// Start them on other nodes after this time. `None` depends on whether they have data on the node: see
+    /// [`PATIENCE_WITH_DATA`].
     Reschedule(Option<Duration>),
     /// Wait for the node.
     Wait,
@@ -65,7 +66,8 @@ impl OnNodeLoss {
 }
 
 impl ServiceSpec {
-    /// Returns the policy for tasks whose node failed. Invalid labels, which an earlier version accepted, count as absent.
+    /// Returns the policy for tasks whose node failed. Invalid labels, which an earlier version accepted, count as
+    /// absent.
     pub fn on_node_loss(&self) -> OnNodeLoss {
         OnNodeLoss::of(&self.labels).unwrap_or(OnNodeLoss::Reschedule(None))
     }

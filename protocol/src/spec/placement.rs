@@ -58,8 +58,9 @@ pub struct Spread {
     pub spread_descriptor: String,
 }
 
-/// The label of a placement preference. Nodes without the label form a group of their own, as if its value were empty. Other attributes
-/// have no effect, as in Docker's scheduler: they differ for each node, over which tasks are spread anyway.
+/// The label of a placement preference. Nodes without the label form a group of their own, as if its value were empty.
+/// Other attributes have no effect, as in Docker's scheduler: they differ for each node, over which tasks are spread
+/// anyway.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SpreadKey {
     /// A node label, `node.labels.NAME`.

@@ -1,5 +1,6 @@
-//! Settings of published ports that Docker's API has no field for. They are kept in labels of the service, `shoal.<setting>.<published
-//! port>`, followed by `/udp` or optionally `/tcp`. Clients of Docker keep and show them like any label.
+//! Settings of published ports that Docker's API has no field for. They are kept in labels of the service,
+//! `shoal.<setting>.<published port>`, followed by `/udp` or optionally `/tcp`. Clients of Docker keep and show them
+//! like any label.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

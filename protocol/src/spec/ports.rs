@@ -1,7 +1,7 @@
 //! Transport protocols, and the modes of published ports and of service discovery.
 //!
-//! TCP and UDP ports are numbered independently, so a number may be free in one and taken in the other. Docker ignores the case of these
-//! words, and takes unknown ones for the default.
+//! TCP and UDP ports are numbered independently, so a number may be free in one and taken in the other. Docker ignores
+//! the case of these words, and takes unknown ones for the default.
 
 use std::fmt;
 

@@ -6,8 +6,8 @@ use super::{
 };
 
 impl ServiceSpec {
-    /// Returns the spec with its mode written out in full. Docker's clients do not wait for a service without a number of tasks, and fail
-    /// on a job without one. Source: SwarmKit, as captured.
+    /// Returns the spec with its mode written out in full. Docker's clients do not wait for a service without a number
+    /// of tasks, and fail on a job without one. Source: SwarmKit, as captured.
     #[must_use]
     pub fn as_shown(&self) -> Self {
         let mut spec = self.clone();
@@ -32,7 +32,8 @@ impl ServiceSpec {
         spec
     }
 
-    /// Returns the spec with Swarm's defaults filled in, as `?insertDefaults=true` asks for. Source: Docker Engine 20.10, as captured.
+    /// Returns the spec with Swarm's defaults filled in, as `?insertDefaults=true` asks for. Source: Docker Engine
+    /// 20.10, as captured.
     #[must_use]
     pub fn with_defaults(&self) -> Self {
         let mut spec = self.as_shown();

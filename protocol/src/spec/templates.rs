@@ -1,7 +1,7 @@
 //! Templates in specs, which a task's node expands when it prepares the container.
 //!
-//! Allowed in the host name, in values of environment variables, in paths and volume labels of mounts, and in the data of secrets and
-//! configs that have a template driver. Source: SwarmKit, `template`.
+//! Allowed in the host name, in values of environment variables, in paths and volume labels of mounts, and in the data
+//! of secrets and configs that have a template driver. Source: SwarmKit, `template`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,8 @@ use shoal_template::{Dialect, Template, TemplateError};
 /// Upper bound on the templates in one container's spec.
 pub const TEMPLATES_MAX: usize = 256;
 
-/// Upper bound on the expanded size of all templates of one container in bytes, so that the result stays as small as the spec.
+/// Upper bound on the expanded size of all templates of one container in bytes, so that the result stays as small as
+/// the spec.
 pub const EXPANDED_BYTES_MAX: usize = super::SPEC_BYTES_MAX;
 
 /// The values that the templates of a task can use.
@@ -95,7 +96,8 @@ pub fn expand(container: &ContainerSpec, context: &TaskContext) -> Result<Contai
     Ok(expanded)
 }
 
-/// Returns the names of the volumes that a container mounts and that stay on its node. Names that cannot be expanded are left out.
+/// Returns the names of the volumes that a container mounts and that stay on its node. Names that cannot be expanded
+/// are left out.
 pub fn volume_names(mounts: &[Mount], context: &TaskContext) -> BTreeSet<String> {
     let mut expander = Expander { data: None, context, texts: 0, bytes: 0 };
     let volumes = mounts.iter().filter(|mount| mount.is_kept_by_node());
@@ -303,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_filled_in_is_bounded() {
+    fn templates_are_bounded_in_number_and_size() {
         let env = |count: usize, value: &str| ContainerSpec {
             env: vec![format!("A={value}"); count],
             ..ContainerSpec::default()

@@ -1,7 +1,7 @@
 //! Checks of specs that clients send, whichever way they reach the cluster.
 //!
-//! Stored specs are read with [`ServiceSpec::read`] without checks, because a newer version may have accepted more. Error texts follow
-//! SwarmKit's `controlapi/service.go` where it has them.
+//! Stored specs are read with [`ServiceSpec::read`] without checks, because a newer version may have accepted more.
+//! Error texts follow SwarmKit's `controlapi/service.go` where it has them.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +37,8 @@ pub enum SpecError {
     /// The spec contradicts itself or has an invalid value.
     #[error("{0}")]
     Invalid(String),
-    /// The spec requests something that is not supported. The text is the subject with its verb, such as `networks are`.
+    /// The spec requests something that is not supported. The text is the subject with its verb, such as
+    /// `networks are`.
     #[error("{0} not supported yet")]
     Unsupported(String),
 }
@@ -74,8 +75,8 @@ impl ServiceSpec {
 }
 
 impl NodeSpec {
-    /// Parses a spec from a user. It replaces the whole spec, so role and availability are required: a client that leaves them out did not
-    /// ask to change them. Source of the error texts: moby, `convert/node.go`.
+    /// Parses a spec from a user. It replaces the whole spec, so role and availability are required: a client that
+    /// leaves them out did not ask to change them. Source of the error texts: moby, `convert/node.go`.
     pub fn parse(json: &str) -> Result<Self, SpecError> {
         #[derive(Default, Deserialize)]
         #[serde(default, rename_all = "PascalCase")]
@@ -194,7 +195,8 @@ fn refuse_unsupported(template: &TaskTemplate) -> Result<(), SpecError> {
     parts.into_iter().find(|(part, _)| part.is_given).map_or(Ok(()), |(_, what)| unsupported(what))
 }
 
-/// Checks that a name is a DNS label. Underscores are allowed, as in SwarmKit, because stacks name their services `stack_service`.
+/// Checks that a name is a DNS label. Underscores are allowed, as in SwarmKit, because stacks name their services
+/// `stack_service`.
 pub(crate) fn validate_name(name: &str) -> Result<(), SpecError> {
     let ends_well = |char: Option<char>| char.is_some_and(|char| char.is_ascii_alphanumeric());
     let all_fit = name.chars().all(|char| char.is_ascii_alphanumeric() || char == '-' || char == '_');

@@ -12,7 +12,8 @@ use crate::spec::cluster::ClusterSpec;
 use crate::time::WallTime;
 use crate::token::{Role, RoleGrant};
 
-/// Upper bound on the former roots that are remembered. A node whose certificate comes from an older one needs a join token to return.
+/// Upper bound on the former roots that are remembered. A node whose certificate comes from an older one needs a join
+/// token to return.
 pub const FORMER_ROOTS_MAX: usize = 8;
 
 /// Upper bound in bytes on the settings that are only kept to be shown, labels included.
@@ -34,20 +35,21 @@ pub struct ClusterObject {
     pub former_roots: Vec<String>,
     /// Key generation, from 1. The root certificate and the managers' key are always replaced together.
     pub key_generation: u64,
-    /// The nodes that got the managers' key of this generation, each with the key encrypted for that node. The value is empty for a node
-    /// that created the key or gets it over a connection.
+    /// The nodes that got the managers' key of this generation, each with the key encrypted for that node. The value is
+    /// empty for a node that created the key or gets it over a connection.
     pub keys: BTreeMap<NodeId, Vec<u8>>,
     /// True if a user has asked for a new key generation.
     pub rotate: bool,
     /// Settings that users can change.
     pub settings: ClusterSettings,
-    /// Number of the current unlock key, from 1; 0 if there was none yet. While [`ClusterSettings::auto_lock`] is set, managers
-    /// encrypt their keys on disk with it.
+    /// Number of the current unlock key, from 1; 0 if there was none yet. While [`ClusterSettings::auto_lock`] is set,
+    /// managers encrypt their keys on disk with it.
     pub lock: u64,
     /// The root's private key, the join secrets and the unlock key, encrypted with the managers' key.
     #[serde(with = "serde_bytes")]
     pub sealed: Vec<u8>,
-    /// JSON of the settings that are only kept to be shown, as a [`ClusterSpec`]; empty while they are those of [`ClusterSpec::of_swarm`].
+    /// JSON of the settings that are only kept to be shown, as a [`ClusterSpec`]; empty while they are those of
+    /// [`ClusterSpec::of_swarm`].
     pub shown: String,
 }
 
@@ -88,7 +90,8 @@ impl ClusterObject {
         self.settings.check()
     }
 
-    /// Returns true if a node is known to have the managers' key of this generation: it was encrypted for the node, or the node reports it.
+    /// Returns true if a node is known to have the managers' key of this generation: it was encrypted for the node, or
+    /// the node reports it.
     pub fn is_key_known_to(&self, node: NodeId, said: Option<&NodeStatus>) -> bool {
         let is_sealed = self.keys.get(&node).is_some_and(|key| !key.is_empty());
         let says_so =
@@ -96,12 +99,14 @@ impl ClusterObject {
         is_sealed || said.is_some_and(|status| says_so(status.granted))
     }
 
-    /// Returns the number of the unlock key that managers have to encrypt their keys with; `None` if they are not to be encrypted.
+    /// Returns the number of the unlock key that managers have to encrypt their keys with; `None` if they are not to be
+    /// encrypted.
     pub fn wanted_lock(&self) -> Option<u64> {
         self.settings.auto_lock.then_some(self.lock)
     }
 
-    /// Returns the next key generation, with the present root among the former ones. The caller fills in the new root and secrets.
+    /// Returns the next key generation, with the present root among the former ones. The caller fills in the new root
+    /// and secrets.
     pub fn next_edition(&self) -> Self {
         let roots = std::iter::once(&self.root_pem).chain(&self.former_roots);
         Self {

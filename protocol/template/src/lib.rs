@@ -1,8 +1,9 @@
 //! Templates in Go's notation (`text/template`), for `--format` and for specs.
 //!
-//! The lexer makes tokens of a text, the parser a tree, and the evaluator output. Pure: the data are JSON, the output is a text. Supported
-//! are paths, pipelines, variables, `if`, `with`, `range`, comments, trimming and the functions of a [`Dialect`]; Go's other features are
-//! refused by name. Every template ends with output or an error after a bounded number of steps.
+//! The lexer makes tokens of a text, the parser a tree, and the evaluator output. Pure: the data are JSON, the output
+//! is a text. Supported are paths, pipelines, variables, `if`, `with`, `range`, comments, trimming and the functions of
+//! a [`Dialect`]; Go's other features are refused by name. Every template ends with output or an error after a bounded
+//! number of steps.
 //!
 //! Source: Go 1.24, `text/template`; docker/cli 28, `templates`; SwarmKit, `template`.
 
@@ -26,7 +27,8 @@ pub const PAYLOAD_BYTES_MAX: usize = 500 * 1024;
 /// Upper bound on the nesting of blocks and parentheses.
 const DEPTH_MAX: usize = 64;
 
-/// The upper bounds on a template's size and cost. A template that exceeds them is refused, or fails while it is executed.
+/// The upper bounds on a template's size and cost. A template that exceeds them is refused, or fails while it is
+/// executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Limits {
     /// Size of the template in bytes.
@@ -57,7 +59,8 @@ impl Dialect {
         }
     }
 
-    /// Returns the limits. They are strict for specs, because nodes expand these beside other work; a client's user waits for the result.
+    /// Returns the limits. They are strict for specs, because nodes expand these beside other work; a client's user
+    /// waits for the result.
     fn limits(self) -> Limits {
         match self {
             Self::Client => Limits { source: 64 << 10, steps: 1_000_000, bytes: 16 << 20 },
@@ -96,7 +99,8 @@ impl TemplateError {
 /// The arguments are the name of the object, empty at the top, and the name of the field.
 pub type Absent<'a> = &'a dyn Fn(&str, &str) -> Option<Value>;
 
-/// Calls a function that reads data of a task, given its name and argument. Returns an error text if the data are not available.
+/// Calls a function that reads data of a task, given its name and argument. Returns an error text if the data are not
+/// available.
 pub type Read<'a> = &'a dyn Fn(&str, &str) -> Result<String, String>;
 
 /// The behaviour of a template's functions.

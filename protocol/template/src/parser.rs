@@ -1,4 +1,5 @@
-//! Builds the tree of a template from its tokens. Refuses unsupported and undefined names here, before any output is written.
+//! Builds the tree of a template from its tokens. Refuses unsupported and undefined names here, before any output is
+//! written.
 
 use crate::functions::{UNSUPPORTED, has_function};
 use crate::lexer::{Token, TokenKind};

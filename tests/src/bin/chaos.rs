@@ -1,8 +1,8 @@
 //! `scripts/chaos`: causes faults in a test cluster and checks from outside that it keeps its guarantees.
 //!
-//! Every fault hits one node, so a cluster of three managers always keeps its quorum. After each fault: requests that start
-//! later on other nodes never fail; the containers and answers converge; and a restarted daemon keeps its containers. At
-//! the end: no lease has a lower epoch than before, and every acknowledged object exists.
+//! Every fault hits one node, so a cluster of three managers always keeps its quorum. After each fault: requests that
+//! start later on other nodes never fail; the containers and answers converge; and a restarted daemon keeps its
+//! containers. At the end: no lease has a lower epoch than before, and every acknowledged object exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -163,8 +163,8 @@ impl Run {
 
     fn cut(&mut self, victim: usize) -> Result<()> {
         self.under_load("cut", victim, |run| {
-            // Cutting takes some milliseconds, in which the node still accepts requests. Those count as open at the moment
-            // of the fault.
+            // Cutting takes some milliseconds, in which the node still accepts requests. Those count as open at the
+            // moment of the fault.
             run.lab.cut(&[victim])?;
             let moment = Instant::now();
             run.converge("cut node's tasks run elsewhere", &BTreeSet::from([victim])).map(|_| moment)

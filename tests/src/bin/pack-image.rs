@@ -1,8 +1,8 @@
-//! `pack-image BINARY OUTPUT`: packs a static program as a container image. The archive is both an OCI image layout and in
-//! the format of `docker save`, because Debian's engine refuses an archive without `manifest.json`.
+//! `pack-image BINARY OUTPUT`: packs a static program as a container image. The archive is both an OCI image layout and
+//! in the format of `docker save`, because Debian's engine refuses an archive without `manifest.json`.
 //!
-//! Equal input gives an equal archive: it has no times, no owners and a fixed order. Sources: OCI image specification 1.1
-//! (layout, manifest, configuration) and Docker image specification 1.2.
+//! Equal input gives an equal archive: it has no times, no owners and a fixed order. Sources: OCI image specification
+//! 1.1 (layout, manifest, configuration) and Docker image specification 1.2.
 
 use std::error::Error;
 use std::fs;
@@ -42,8 +42,8 @@ fn run(binary: &Path, output: &Path) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Returns Docker's name for the architecture of an ELF program. Refuses a program that needs a loader, because the image
-/// contains nothing but the program.
+/// Returns Docker's name for the architecture of an ELF program. Refuses a program that needs a loader, because the
+/// image contains nothing but the program.
 fn architecture(program: &[u8]) -> Result<&'static str, String> {
     const HEADER_BYTES: usize = 64;
     const INTERPRETER: u32 = 3;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
 use shoal_tests::sim::rivals::{Mix, run};
-use shoal_tests::sim::{Counts, Options, cuts, trace, upgrades, workload};
+use shoal_tests::sim::{Counts, Options, clocks, cuts, trace, upgrades, workload};
 
 /// Upper bound on the seeds that are printed for each kind of violation.
 const SEEDS_NAMED_MAX: usize = 12;
@@ -39,6 +39,8 @@ enum Scenario {
     Rivals,
     /// A minority is cut off for a while, without any other fault
     Cuts,
+    /// Clocks are wrong by up to 30 years while nodes restart and keys are replaced
+    Clocks,
     /// Services are created and removed while nodes and links fail
     Storm,
     /// Nodes are upgraded and set back in any order, without any other fault
@@ -58,6 +60,12 @@ fn main() -> anyhow::Result<ExitCode> {
         let violations = match args.scenario {
             Scenario::Cuts => cuts::run(seed),
             Scenario::Upgrades => upgrades::run(seed).violations,
+            Scenario::Clocks => {
+                let outcome = clocks::run(seed);
+                counts += outcome.counts;
+                simulated = simulated.max(outcome.whole_after);
+                outcome.violations
+            }
             Scenario::Storm => {
                 let report = workload::run(Options::new(seed, args.nodes.unwrap_or(3 + (seed % 7) as usize)));
                 counts += report.counts;
@@ -78,6 +86,7 @@ fn main() -> anyhow::Result<ExitCode> {
     match args.scenario {
         Scenario::Cuts => println!("{seeds} seeds, with a cut in each"),
         Scenario::Upgrades => println!("{seeds} seeds, with an upgrade in each"),
+        Scenario::Clocks => println!("{seeds} seeds, whole after {simulated:?} at most, {counts:?}"),
         Scenario::Storm => println!("{seeds} seeds, {counts:?}"),
         Scenario::Rivals => {
             let [done, denied, refused, unsure] = answers;

@@ -82,8 +82,8 @@ pub(super) fn processes(node: Node<'_>) -> BTreeSet<i32> {
     if has_own(node.lab) { processes_of(&directory(node)) } else { BTreeSet::new() }
 }
 
-/// Returns the processes whose death ends an engine and all its containers: the process that holds its namespaces, and the
-/// first process inside them.
+/// Returns the processes whose death ends an engine and all its containers: the process that holds its namespaces, and
+/// the first process inside them.
 pub fn processes_of(directory: &str) -> BTreeSet<i32> {
     let text = fs::read_to_string(Path::new(directory).join("engine.pid")).unwrap_or_default();
     let Some(holder) = text.split_whitespace().next().and_then(|pid| pid.parse::<i32>().ok()) else {

@@ -23,7 +23,8 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// Starts `count` hosts called `n1` and so on, with the demo image. First removes what an earlier run left in `dir`.
+    /// Starts `count` hosts called `n1` and so on, with the demo image. First removes what an earlier run left in
+    /// `dir`.
     pub fn create(dir: &Path, count: usize) -> Result<Self> {
         remove(dir)?;
         fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;

@@ -1,7 +1,7 @@
 //! Network namespaces, cables and switches, made with iproute2.
 //!
-//! Host *i* is the namespace `<prefix>-i`. Its `eth0` is a cable to port `p<i>` of the namespace `<prefix>-sw`, where two
-//! bridges act as the two switches.
+//! Host *i* is the namespace `<prefix>-i`. Its `eth0` is a cable to port `p<i>` of the namespace `<prefix>-sw`, where
+//! two bridges act as the two switches.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;

@@ -138,8 +138,8 @@ impl Node<'_> {
         let log = File::options().create(true).append(true).open(self.log_path())?;
         let mut command = self.command_on(port)?;
         command.args(flags);
-        // In its own process group the daemon does not get the terminal's interrupt. That is for the process that runs the
-        // test cluster, which cleans up.
+        // In its own process group the daemon does not get the terminal's interrupt. That is for the process that runs
+        // the test cluster, which cleans up.
         command.process_group(0).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let mut child = command.spawn().with_context(|| format!("run {command:?}"))?;
         fs::write(self.dir().join("pid"), child.id().to_string())?;
@@ -279,7 +279,8 @@ impl Node<'_> {
         self.wait_gone("all its processes are gone", || {
             let left = processes();
             process::signal(&process::hold(left.iter().copied()), Signal::KILL);
-            // Process IDs of a shared engine's containers may differ in this PID namespace, so the engine has to kill them.
+            // Process IDs of a shared engine's containers may differ in this PID namespace, so the engine has to kill
+            // them.
             let killed = engine::has_own(self.lab) || engine::kill_tasks(self, &id).is_ok();
             left.is_empty() && killed && process::have_ended(&held)
         })?;
@@ -301,8 +302,8 @@ impl Node<'_> {
         anyhow::Error::new(Command::new(program).args(arguments).exec()).context(format!("run {program}"))
     }
 
-    /// Removes what dead processes leave behind: cgroups and the router, and on loopback also the bridge and the firewall
-    /// rules.
+    /// Removes what dead processes leave behind: cgroups and the router, and on loopback also the bridge and the
+    /// firewall rules.
     pub(super) fn remove_traces(self) -> Result<()> {
         let Ok(id) = self.id() else { return Ok(()) };
         process::remove_cgroups(&id);

@@ -11,7 +11,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-/// Returns the processes that run `shoald` with `data_dir` among their arguments: the daemon, its helpers and supervisors.
+/// Returns the processes that run `shoald` with `data_dir` among their arguments: the daemon, its helpers and
+/// supervisors.
 pub fn of_data_dir(data_dir: &Path) -> BTreeSet<i32> {
     all().into_iter().filter(|pid| is_of_data_dir(*pid, data_dir)).collect()
 }
@@ -38,7 +39,8 @@ pub fn arguments(pid: i32) -> Vec<String> {
     bytes.split(|byte| *byte == 0).filter(|part| !part.is_empty()).map(|p| String::from_utf8_lossy(p).into()).collect()
 }
 
-/// Returns a process that has `variable`, given as `NAME=VALUE`, in its environment. This finds containers of any driver.
+/// Returns a process that has `variable`, given as `NAME=VALUE`, in its environment. This finds containers of any
+/// driver.
 pub fn told(variable: &str) -> Option<i32> {
     let has = |pid: &i32| {
         let variables = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
@@ -125,8 +127,8 @@ pub fn signal(processes: &[OwnedFd], signal: Signal) {
     }
 }
 
-/// Returns true if all processes have ended and closed their files. A process loses its memory, and with it its arguments,
-/// earlier than that. Source: pidfd_open(2), a descriptor is readable once its process has ended.
+/// Returns true if all processes have ended and closed their files. A process loses its memory, and with it its
+/// arguments, earlier than that. Source: pidfd_open(2), a descriptor is readable once its process has ended.
 pub fn have_ended(processes: &[OwnedFd]) -> bool {
     processes.iter().all(|process| {
         let mut waiting = [PollFd::new(process, PollFlags::IN)];
@@ -134,8 +136,8 @@ pub fn have_ended(processes: &[OwnedFd]) -> bool {
     })
 }
 
-/// Unmounts everything below a directory and removes it. Uses `rm`, because containers can nest directories deeper than the
-/// standard library can remove.
+/// Unmounts everything below a directory and removes it. Uses `rm`, because containers can nest directories deeper than
+/// the standard library can remove.
 pub fn remove_directory(directory: &Path) -> Result<()> {
     unmount_below(directory)?;
     let status = Command::new("rm").args(["-rf", "--"]).arg(directory).status().context("run rm")?;
@@ -145,7 +147,8 @@ pub fn remove_directory(directory: &Path) -> Result<()> {
 
 /// Unmounts everything below a directory.
 fn unmount_below(directory: &Path) -> Result<()> {
-    let mounts = fs::read_to_string("/proc/self/mounts").context("read mounts")?;
+    // A test has mounts of its own, and so has its thread.
+    let mounts = fs::read_to_string("/proc/thread-self/mounts").context("read mounts")?;
     let points = mounts.lines().filter_map(|line| line.split(' ').nth(1)).map(PathBuf::from);
     let mut below: Vec<PathBuf> = points.filter(|point| point.starts_with(directory)).collect();
     // Later mounts may lie on top of earlier ones, so they go first.

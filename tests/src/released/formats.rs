@@ -10,13 +10,15 @@ use shoal_protocol::message::PeerMessage;
 use shoal_protocol::object::Object;
 use shoal_protocol::record::{SlotName, Stamp};
 use shoal_protocol::value::{
-    Claim, ClusterObject, NodeObject, NodeStatus, Progress, RequestLog, SCHEMA, ServiceObject, Slot, TaskReport, Value,
+    Claim, ClusterObject, NodeObject, NodeStatus, Progress, RequestLog, SCHEMA, ServiceObject, Slot, TaskReport,
+    TemplateRef, Value,
 };
 use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, Record, ServiceId, TaskId, codec};
 
 use super::sample::samples;
 
-/// Returns a line for each message and record: its kind and its frame in hexadecimal digits. Records have their hash before the frame.
+/// Returns a line for each message and record: its kind and its frame in hexadecimal digits. Records have their hash
+/// before the frame.
 pub fn all() -> Result<Vec<String>> {
     let mut lines = Vec::new();
     for message in samples(|message: &PeerMessage| codec::encode(message).is_ok()) {
@@ -37,6 +39,8 @@ pub fn all() -> Result<Vec<String>> {
     record(&mut lines, |_| Key::Lineage, |value: Lineage| Value::Lineage(value))?;
     record(&mut lines, |_| Key::Shares(object), |value: Shares| Value::Shares(value))?;
     record(&mut lines, |_| Key::Demand(node), |value: Demand| Value::Demand(value))?;
+    let template = |json: &String| Key::template(service, TemplateRef::hash_of(json));
+    record(&mut lines, template, |value: String| Value::Template(value))?;
     Ok(lines)
 }
 

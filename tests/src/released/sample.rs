@@ -14,8 +14,8 @@ const ATTEMPTS: u64 = 20_000;
 /// Texts for fields of any meaning: some types accept only certain ones.
 const TEXTS: [&str; 6] = ["", "a", "name", "10.1.2.0/24", "fd00:1:2:3::/64", "{}"];
 
-/// Returns values of `T` that have each variant of each enum in it at least once, the same ones in each run. Values that `is_valid`
-/// refuses are left out.
+/// Returns values of `T` that have each variant of each enum in it at least once, the same ones in each run. Values
+/// that `is_valid` refuses are left out.
 pub fn samples<T: DeserializeOwned>(is_valid: impl Fn(&T) -> bool) -> Vec<T> {
     let (mut seen, mut values) = (BTreeSet::new(), Vec::new());
     for seed in 0..ATTEMPTS {

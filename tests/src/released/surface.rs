@@ -1,4 +1,5 @@
-//! What programs can rely on: commands, flags, variables, exit codes, routes, fields and metrics, each as a line of text.
+//! What programs can rely on: commands, flags, variables, exit codes, routes, fields and metrics, each as a line of
+//! text.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -275,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_later_version_lacks_is_found() {
+    fn outputs_that_a_later_version_lacks_are_found() {
         let earlier = lines(&json!([{ "Name": "a", "Ports": [], "Error": null }]));
         let grown = lines(&json!([{ "Name": "b", "Ports": [{ "Port": 1 }], "Error": { "Text": "x" }, "More": 1 }]));
         assert_eq!(missing(&earlier, &grown), Vec::<&str>::new());

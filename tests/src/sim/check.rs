@@ -1,4 +1,5 @@
-//! The properties that every run is checked for: safety after each event, and the final state once the faults have ended.
+//! The properties that every run is checked for: safety after each event, and the final state once the faults have
+//! ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -152,9 +153,9 @@ impl Sim {
         control.store().slots(job).filter(|(_, slot)| is_done(slot)).count() as u64
     }
 
-    /// Returns why the cluster is not in its desired state, or `None` if it is. In the desired state every running node has
-    /// the same replicated state, every wanted service has exactly its tasks, running and healthy, and no other container
-    /// runs.
+    /// Returns why the cluster is not in its desired state, or `None` if it is. In the desired state every running node
+    /// has the same replicated state, every wanted service has exactly its tasks, running and healthy, and no other
+    /// container runs.
     pub fn unsettled(&self, wanted: &BTreeMap<ServiceId, u64>) -> Option<String> {
         let running: Vec<&Host> = self.hosts().iter().filter(|host| host.is_running()).collect();
         let digests: BTreeSet<u128> =

@@ -21,8 +21,8 @@ struct Cut {
     one_way: bool,
 }
 
-/// Runs one seed to its end. Returns the kind and the description of each failure: healthy tasks that were restarted, or a
-/// cluster that does not settle.
+/// Runs one seed to its end. Returns the kind and the description of each failure: healthy tasks that were restarted,
+/// or a cluster that does not settle.
 pub fn run(seed: u64) -> Vec<(&'static str, String)> {
     let nodes = 3 + (seed % 5) as usize;
     let mut sim = Sim::new(Options::new(seed, nodes));

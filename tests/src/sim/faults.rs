@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 use shoal_control::core::Event;
+use shoal_control::core::recovery::Recovered;
 use shoal_protocol::write::WriteError;
 
 use super::host::DiskCopy;
@@ -50,10 +51,26 @@ impl Sim {
         let recovered = control.recover(&answering, now, random)?;
         trace::at(self.now.0, index);
         tracing::info!("the cluster is recovered from the state of this node");
+        self.begin_lineage(index, recovered);
+        Ok(())
+    }
+
+    /// Lets the cluster go on in the lineage that a host's decisions ask for.
+    pub(super) fn succeed(&mut self, index: usize) {
+        let (now, random) = (self.hosts[index].clock(self.now()), self.random.random());
+        let succeeded = self.hosts[index].control().map(|control| control.succeed(now, random));
+        if let Some(Ok(recovered)) = succeeded {
+            trace::at(self.now.0, index);
+            tracing::info!("the cluster goes on in a later lineage than a stray one");
+            self.counts.successions += 1;
+            self.begin_lineage(index, recovered);
+        }
+    }
+
+    fn begin_lineage(&mut self, index: usize, recovered: Recovered) {
         self.crash(index, false);
         self.hosts[index].disk_recovered(recovered);
         self.start(index);
-        Ok(())
     }
 
     /// Makes a host's wall clock wrong by `hours`.

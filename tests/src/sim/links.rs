@@ -70,7 +70,8 @@ impl Sim {
         }
     }
 
-    /// Breaks the connection between two hosts, which loses all messages in flight, and opens a new one if the link works.
+    /// Breaks the connection between two hosts, which loses all messages in flight, and opens a new one if the link
+    /// works.
     pub fn reset(&mut self, a: usize, b: usize) {
         if a == b || !self.hosts[a].is_running() || !self.hosts[b].is_running() {
             return;
@@ -92,11 +93,15 @@ impl Sim {
         }
     }
 
-    /// Connects two hosts that are up, unless one of them runs a version that the other one's cluster has left behind.
+    /// Connects two hosts that are up, unless one of them runs a version that the other one's cluster has left behind,
+    /// or does not admit the other one.
     pub(super) fn meet(&mut self, a: usize, b: usize) {
         let wanted = |at: usize| self.hosts[at].control().map_or(Level::FIRST, |control| control.store().level());
         if self.hosts[a].level.min(self.hosts[b].level) >= wanted(a).max(wanted(b)) {
-            return self.connect(a, b);
+            if self.admit_each_other(a, b) {
+                self.connect(a, b);
+            }
+            return;
         }
         for (at, peer) in [(a, b), (b, a)] {
             let (life, node) = (self.hosts[at].life, self.hosts[peer].id);

@@ -19,8 +19,8 @@ static NODE: AtomicUsize = AtomicUsize::new(0);
 /// Identifiers of the nodes, which are printed as `n0`, `n1` and so on.
 static NAMES: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// Prints what simulated nodes log from now on, as far as `filter` lets it through; it has the syntax of `RUST_LOG`. Only
-/// one simulation at a time can be printed.
+/// Prints what simulated nodes log from now on, as far as `filter` lets it through; it has the syntax of `RUST_LOG`.
+/// Only one simulation at a time can be printed.
 ///
 /// # Errors
 /// Fails if the filter is invalid.

@@ -1,8 +1,8 @@
-//! Upgrades a cluster node by node, in any order, with returns to the version before. There is no other fault, so no task may be
-//! restarted, and every write has to succeed.
+//! Upgrades a cluster node by node, in any order, with returns to the version before. There is no other fault, so no
+//! task may be restarted, and every write has to succeed.
 //!
-//! All nodes run the decisions of this version. Those that stand for the version before get no message that it could not read, and start
-//! only on a disk that it could open.
+//! All nodes run the decisions of this version. Those that stand for the version before get no message that it could
+//! not read, and start only on a disk that it could open.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -82,8 +82,8 @@ pub fn run(options: Options) -> Report {
     Report { violations, counts: sim.counts, acknowledged: users.created.len() + users.removed.len() }
 }
 
-/// Returns the spec of a service. Every second one has a health check, every third one a network, and every fifth one is a
-/// job.
+/// Returns the spec of a service. Every second one has a health check, every third one a network, and every fifth one
+/// is a job.
 fn spec(service: ServiceId, replicas: u64) -> String {
     let is_job = is_job(service);
     let check = if service.0.is_multiple_of(2) && !is_job { r#","Healthcheck":{"Test":["CMD","check"]}"# } else { "" };
@@ -178,7 +178,8 @@ impl Users {
         }
     }
 
-    /// Returns the services that may exist in the end: the acknowledged ones, and of the unanswered ones those that exist.
+    /// Returns the services that may exist in the end: the acknowledged ones, and of the unanswered ones those that
+    /// exist.
     fn wanted(&self, sim: &Sim) -> BTreeMap<ServiceId, u64> {
         let mut wanted = self.created.clone();
         let store = sim.hosts().iter().find_map(|host| host.control()).map(|control| control.store());

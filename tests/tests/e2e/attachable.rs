@@ -125,7 +125,8 @@ fn leaves_its_address(node: Node<'_>, task: &Place, shop: &Place) -> Result<()> 
     remove.args(["-H", &engine, "rm", "-f", "shop"]);
     run(remove, COMMAND_WAIT)?.success()?;
     wait_name(task, "shop", None)?;
-    wait_until("its address is given to another container", WAIT, || {
+    // Addresses rest for a minute before they are given to others.
+    wait_until("its address is given to another container", WAIT * 2, || {
         let next = start(node, "next", &["--network", "skynet"])?;
         let is_free = next.address == shop.address;
         if !is_free {
@@ -136,7 +137,8 @@ fn leaves_its_address(node: Node<'_>, task: &Place, shop: &Place) -> Result<()> 
     .map(drop)
 }
 
-/// Checks that a container keeps running without the network after its node has left the cluster, and that the network is removed.
+/// Checks that a container keeps running without the network after its node has left the cluster, and that the network
+/// is removed.
 fn stays_when_its_node_leaves(node: Node<'_>) -> Result<()> {
     docker(node, &["swarm", "leave", "--force"])?.success()?;
     let running = docker(node, &["ps", "--format", "{{.Names}}: {{.Networks}}"])?.success()?;

@@ -1,4 +1,5 @@
-//! Daemons whose wall clocks are wrong by an hour to 30 years, at their start or later, while keys are replaced: none is locked out.
+//! Daemons whose wall clocks are wrong by an hour to 30 years, at their start or later, while keys are replaced: none
+//! is locked out.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};

@@ -1,7 +1,8 @@
-//! Runs PostgreSQL with a client that writes all the time (`tests/stacks/database`), while its service is changed and its machine fails.
+//! Runs PostgreSQL with a client that writes all the time (`tests/stacks/database`), while its service is changed and
+//! its machine fails.
 //!
-//! After each step all acknowledged rows have to be there, and no two servers may ever have used the same directory. The commands are those of
-//! docs/databases.md, so the page is tested as well.
+//! After each step all acknowledged rows have to be there, and no two servers may ever have used the same directory.
+//! The commands are those of docs/databases.md, so the page is tested as well.
 
 use std::fs;
 use std::process::Command;
@@ -22,7 +23,7 @@ const COMMAND_WAIT: Duration = Duration::from_secs(300);
 
 #[test]
 fn a_database_on_a_volume_keeps_what_it_acknowledged() -> Result<()> {
-    on("## On the disk of one machine", "/srv/db", |trial| {
+    on("## Run a database on one machine's disk", "/srv/db", |trial| {
         let shoal = trial.lab.node(1).shoal();
         let home = trial.database()?.index;
         trial.during("an update", || shoal.ok(&["service", "update", "--env-add", "A=b", "db"]).map(drop))?;
@@ -37,9 +38,9 @@ fn a_database_on_a_volume_keeps_what_it_acknowledged() -> Result<()> {
             trial.lab.node(home).start_and_wait(START_WAIT).map(drop)
         })?;
         ensure!(trial.database()?.index == home, "it left its volume");
-        trial.perform("## On the disk of one machine", 3, &[])?;
+        trial.perform("## Run a database on one machine's disk", 3, &[])?;
         // Adapts the command: the test has no terminal, and this server has its socket in /tmp.
-        trial.perform("## Looking inside", 0, &[("-it", "-i"), ("-U postgres", "-h /tmp -U app -d postgres -l")])?;
+        trial.perform("## Open a prompt", 0, &[("-it", "-i"), ("-U postgres", "-h /tmp -U app -d postgres -l")])?;
         trial.back_up(home)?;
         trial.move_volume(home)
     })
@@ -48,8 +49,8 @@ fn a_database_on_a_volume_keeps_what_it_acknowledged() -> Result<()> {
 /// Disconnects the node for longer than the managers wait before they replace a task without local data.
 #[test]
 fn a_database_waits_for_a_machine_that_is_away_for_a_minute() -> Result<()> {
-    on("## On the disk of one machine", "/srv/db", |trial| {
-        trial.perform("## On the disk of one machine", 3, &[])?;
+    on("## Run a database on one machine's disk", "/srv/db", |trial| {
+        trial.perform("## Run a database on one machine's disk", 3, &[])?;
         let home = trial.database()?.index;
         trial.during("a cable that is out for 60 s", || trial.cut(home, Duration::from_secs(60)))?;
         ensure!(trial.database()?.index == home, "it left its volume");
@@ -57,7 +58,8 @@ fn a_database_waits_for_a_machine_that_is_away_for_a_minute() -> Result<()> {
     })
 }
 
-/// A drain and a changed constraint end a database that has its data on the machine. It goes on there, or where its volume is moved.
+/// A drain and a changed constraint end a database that has its data on the machine. It goes on there, or where its
+/// volume is moved.
 fn drained(trial: &Trial<'_>) -> Result<()> {
     let shoal = trial.lab.node(1).shoal();
     let waits = || {
@@ -69,7 +71,7 @@ fn drained(trial: &Trial<'_>) -> Result<()> {
     trial.during("a drain until its volume is moved", || {
         shoal.ok(&["node", "update", "--availability", "drain", &id])?;
         waits()?;
-        trial.perform("## Moving", 0, &[("OTHER", &format!("n{}", 5 - from))])
+        trial.perform("## Move", 0, &[("OTHER", &format!("n{}", 5 - from))])
     })?;
     ensure!(trial.database()?.index == 5 - from, "it is not where its volume is");
     shoal.ok(&["node", "update", "--availability", "active", &id])?;
@@ -91,7 +93,7 @@ fn a_database_is_whole_whichever_machine_dies_as_it_moves() -> Result<()> {
     let seed = std::env::var("SHOAL_SEED").map_or_else(|_| Ok(rand::rng().random()), |seed| seed.parse())?;
     println!("repeat with SHOAL_SEED={seed}");
     let mut random = StdRng::seed_from_u64(seed);
-    on("## On the disk of one machine", "/srv/db", |trial| {
+    on("## Run a database on one machine's disk", "/srv/db", |trial| {
         let began = std::time::Instant::now();
         trial.move_volume(trial.database()?.index)?;
         let undisturbed = began.elapsed();
@@ -119,7 +121,7 @@ fn a_database_is_whole_whichever_machine_dies_as_it_moves() -> Result<()> {
 #[test]
 fn a_database_on_a_shared_directory_never_runs_twice() -> Result<()> {
     let shared = tempfile::tempdir()?;
-    on("## On storage that all machines share", &shared.path().to_string_lossy(), |trial| {
+    on("## Run a database on shared storage", &shared.path().to_string_lossy(), |trial| {
         let shoal = trial.lab.node(1).shoal();
         let home = trial.database()?.id()?;
         let leaves = |home: &str| {
@@ -145,15 +147,15 @@ fn a_database_on_a_shared_directory_never_runs_twice() -> Result<()> {
             wait_until("the machine is down", WAIT, || {
                 Ok(trial.lab.node(1).shoal().json(&["node", "inspect", &lost])?[0]["Status"]["State"] == "down")
             })?;
-            trial.perform("## On storage that all machines share", 3, &[("NODE", &lost)])
+            trial.perform("## Run a database on shared storage", 3, &[("NODE", &lost)])
         })?;
         ensure!(trial.database()?.index != home, "it runs on a machine that is lost");
         Ok(())
     })
 }
 
-/// Starts the database with the commands below a heading of docs/databases.md, and its client, then runs `body`. The client is on node 1, the
-/// database on one of the others.
+/// Starts the database with the commands below a heading of docs/databases.md, and its client, then runs `body`. The
+/// client is on node 1, the database on one of the others.
 fn on(heading: &str, directory: &str, body: impl FnOnce(&Trial<'_>) -> Result<()>) -> Result<()> {
     let cluster = cluster(3, Driver::Embedded, |config| config.managers = 1)?;
     cluster.form()?;
@@ -164,7 +166,8 @@ fn on(heading: &str, directory: &str, body: impl FnOnce(&Trial<'_>) -> Result<()
 
 struct Trial<'a> {
     lab: &'a Lab,
-    /// Directory in which the client records the acknowledged rows, and working directory for the commands of docs/databases.md.
+    /// Directory in which the client records the acknowledged rows, and working directory for the commands of
+    /// docs/databases.md.
     out: tempfile::TempDir,
 }
 
@@ -179,7 +182,8 @@ impl Trial<'_> {
             shoal.ok(&["node", "update", "--label-add", "disk=shared", &node.id()?])?;
         }
         self.perform(heading, 0, &[])?;
-        // Tests cannot pull images. So the image is made of Debian packages, and needs more flags than the one of the page.
+        // Tests cannot pull images. So the image is made of Debian packages, and needs more flags than the one of the
+        // page.
         let image =
             format!("--config source=db,target=/db --env {PATHS} --constraint node.hostname!=n1 {IMAGE} sh /db");
         self.perform(heading, 1, &[])?;
@@ -192,8 +196,8 @@ impl Trial<'_> {
         wait_until("rows are acknowledged", WAIT, || Ok(database::acknowledged(self.out.path())?.len() > 10)).map(drop)
     }
 
-    /// Runs a command of docs/databases.md: the one with this number, counted from 0, below a heading. `instead` has texts to replace in the command,
-    /// with their replacements.
+    /// Runs a command of docs/databases.md: the one with this number, counted from 0, below a heading. `instead` has
+    /// texts to replace in the command, with their replacements.
     fn perform(&self, heading: &str, number: usize, instead: &[(&str, &str)]) -> Result<()> {
         let page = fs::read_to_string(repository().join("docs/databases.md"))?;
         let (_, below) = page.split_once(heading).with_context(|| format!("no heading {heading}"))?;
@@ -215,7 +219,7 @@ impl Trial<'_> {
 
     /// Backs the volume up while the database runs, then replaces the volume by another backup.
     fn back_up(&self, home: usize) -> Result<()> {
-        const HEADING: &str = "## Backups";
+        const HEADING: &str = "## Back up";
         self.during("a backup", || self.perform(HEADING, 0, &[]))?;
         let mut list = Command::new("tar");
         list.arg("-tf").arg(self.out.path().join("db.tar"));
@@ -236,13 +240,14 @@ impl Trial<'_> {
     fn move_volume(&self, home: usize) -> Result<()> {
         let other = 5 - home; // nodes 2 and 3 have the database
         fs::write(self.lab.node(home).data_dir().join("volumes/db/_data/ballast"), ballast()?)?;
-        let move_it = || self.perform("## Moving", 0, &[("OTHER", &format!("n{other}"))]);
+        let move_it = || self.perform("## Move", 0, &[("OTHER", &format!("n{other}"))]);
         self.during("a volume that is moved", move_it)?;
         ensure!(self.database()?.index == other, "it did not move");
         Ok(())
     }
 
-    /// Runs `action` and waits until the database acknowledges rows again. Fails if a row that was ever acknowledged is missing.
+    /// Runs `action` and waits until the database acknowledges rows again. Fails if a row that was ever acknowledged is
+    /// missing.
     fn during(&self, what: &str, action: impl FnOnce() -> Result<()>) -> Result<()> {
         let seen = database::watch(self.out.path(), WAIT, action).with_context(|| what.to_owned())?;
         println!("{what}: {:.1} s without an acknowledged row", seen.longest_silence.as_secs_f64());

@@ -79,7 +79,7 @@ impl Place {
 
     /// Checks the size of packets that the user chose for the network.
     fn has_mtu(&self, mtu: &str) -> Result<()> {
-        let link = output(&self.namespace, &["ip", "link", "show", "eth1"])?;
+        let link = output(&self.namespace, &["ip", "link", "show", "eth0"])?;
         ensure!(link.contains(&format!(" mtu {mtu} ")), "not {mtu}: {link}");
         Ok(())
     }
@@ -132,7 +132,7 @@ impl Place {
 /// Checks that packets with a forged source address are dropped.
 fn forges(place: &Place, to: Ipv4Addr) -> Result<()> {
     http::in_namespace(Some(&place.namespace), || {
-        let added = Command::new("ip").args(["addr", "add", &format!("{FORGED}/32"), "dev", "eth1"]).status()?;
+        let added = Command::new("ip").args(["addr", "add", &format!("{FORGED}/32"), "dev", "eth0"]).status()?;
         ensure!(added.success(), "no second address");
         let connects = |from: Ipv4Addr| -> Result<bool> {
             let socket = socket(AddressFamily::INET, SocketType::STREAM, None)?;

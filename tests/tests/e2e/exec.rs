@@ -1,10 +1,11 @@
-//! Runs programs in the containers of tasks, with `docker exec` of Docker's own client and with `shoal exec` from another node.
+//! Runs programs in the containers of tasks, with `docker exec` of Docker's own client and with `shoal exec` from
+//! another node.
 
 use std::fs::{self, File};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use shoal_node::driver::conformance::TestImage;
+use shoal_containers::conformance::TestImage;
 use shoal_tests::http;
 use shoal_tests::lab::{Driver, Lab};
 use shoal_tests::shoal::text;
@@ -16,7 +17,8 @@ use crate::{WAIT, check, cluster};
 /// Much more than the buffers of sockets and pipes hold.
 const PIPED_BYTES: usize = 8 << 20;
 
-/// Returns a command that runs a program in the container. The arguments are the flags of `exec`, then the program with its own arguments.
+/// Returns a command that runs a program in the container. The arguments are the flags of `exec`, then the program with
+/// its own arguments.
 type Exec<'a> = &'a dyn Fn(&[&str], &[&str]) -> Command;
 
 #[test]
@@ -148,7 +150,8 @@ fn shell(exec: Exec<'_>) -> Result<Terminal> {
     Ok(terminal)
 }
 
-/// Checks that the terminal is restored when the user detaches from a program and when the client is killed by a signal.
+/// Checks that the terminal is restored when the user detaches from a program and when the client is killed by a
+/// signal.
 fn leave(exec: Exec<'_>) -> Result<()> {
     println!("a user who leaves");
     let mut detached = shell(exec)?;

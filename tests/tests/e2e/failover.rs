@@ -1,16 +1,18 @@
 //! Nodes die or are cut off: tasks move, and requests still succeed.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::TcpStream;
+use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use rustix::net::{AddressFamily, SocketType, bind, connect, socket};
 use serde_json::Value;
 use shoal_tests::http;
 use shoal_tests::lab::{IMAGE, Lab, Node};
 use shoal_tests::load::{Load, Tally};
 use shoal_tests::wait::wait_until;
 
+use crate::overlay::wait_found;
 use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, formed, serve, wait_well};
 
 /// Timeout until a client learns that its connection is dead. Nodes close a link after four seconds of silence.
@@ -28,12 +30,13 @@ fn tasks_move(lab: &Lab) -> Result<()> {
         let others: Vec<usize> = (1..=5).filter(|index| *index != victim).collect();
         let load = Load::start(lab, &others[..1], PUBLISHED, 200);
         std::thread::sleep(Duration::from_secs(1));
-        let moment = Instant::now();
-        if cable {
+        // Cutting takes some milliseconds, in which the node still accepts requests. Those are open at the fault.
+        let moment = if cable {
             lab.cut(&[victim])?;
+            Instant::now()
         } else {
-            lab.node(victim).crash()?;
-        }
+            lab.node(victim).crash()?
+        };
         wait_well(lab, 10, &[victim])?;
         println!("node {victim}, cable {cable}: well again after {:.2} s", moment.elapsed().as_secs_f64());
         let tally = Tally::of(&load.stop()?, moment);
@@ -56,8 +59,8 @@ fn connections_to_a_node_that_fell_silent_break() -> Result<()> {
     check(&cluster, connections_break(&cluster))
 }
 
-/// A client's task is on a node that is cut off. The client has to learn of it once the link to that node is closed. Its
-/// own connection leads to a healthy node, so it would notice nothing otherwise.
+/// A client's task is on a node that is cut off. The client has to learn of it once the link to that node is closed.
+/// Its own connection leads to a healthy node, so it would notice nothing otherwise.
 fn connections_break(lab: &Lab) -> Result<()> {
     let place = ["--name", "http", "--constraint", "node.hostname==n3", "-p", &format!("{PUBLISHED}:80")];
     lab.node(1).shoal().ok(&[&CREATE[..], &place, &[IMAGE]].concat())?;
@@ -73,6 +76,42 @@ fn connections_break(lab: &Lab) -> Result<()> {
     println!("{ended:?} after {:.2} s", cut.elapsed().as_secs_f64());
     ensure!(matches!(ended, Ok(0) | Err(ErrorKind::ConnectionReset)), "the connection stays: {ended:?}");
     Ok(())
+}
+
+#[test]
+fn a_client_reaches_a_node_that_is_back_from_the_same_port() -> Result<()> {
+    let cluster = formed(3)?;
+    check(&cluster, reached_from_the_same_port(&cluster))
+}
+
+/// Clients with many connections soon use a port again, also one whose last connection broke as the node fell silent.
+fn reached_from_the_same_port(lab: &Lab) -> Result<()> {
+    const PORT: u16 = 33_333;
+    let shoal = lab.node(1).shoal();
+    shoal.ok(&["network", "create", "-d", "overlay", "app"])?;
+    for (name, place) in [("web", "node.hostname==n3"), ("client", "node.hostname==n1")] {
+        let args = ["--name", name, "--network", "app", "--constraint", place, "--on-node-loss", "wait", IMAGE];
+        shoal.ok(&[&CREATE[..], &args].concat())?;
+    }
+    let client = wait_found(lab, "client", 1)?.into_values().next().context("no client")?;
+    let web = *client.resolve("web")?.context("no web")?.first().context("no virtual address")?;
+    let open = || {
+        http::in_namespace(Some(&client.namespace), || {
+            let socket = socket(AddressFamily::INET, SocketType::STREAM, None)?;
+            bind(&socket, &SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, PORT))?;
+            connect(&socket, &SocketAddrV4::new(web, 80))?;
+            Ok(TcpStream::from(socket))
+        })
+    };
+    let mut stream = open()?;
+    stream.set_read_timeout(Some(BREAK_WAIT))?;
+    lab.cut(&[3])?;
+    let ended = stream.read(&mut [0; 1]).map_err(|error| error.kind());
+    ensure!(ended == Err(ErrorKind::ConnectionReset), "the connection does not break: {ended:?}");
+    drop(stream);
+    lab.heal(&[3])?;
+    wait_until("the service answers again", WAIT, || Ok(client.get(web).is_ok()))?;
+    open().map(drop).context("from the port of the connection that broke")
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Health checks: tasks get no requests before they are healthy, unhealthy tasks are replaced, and an update waits until
-//! its tasks are healthy.
+//! Health checks: tasks get no requests before they are healthy, unhealthy tasks are replaced, and an update waits
+//! until its tasks are healthy.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,8 +16,8 @@ use crate::{PUBLISHED, START_WAIT, WAIT, check, cluster, formed, wait_well};
 
 const REPLICAS: usize = 3;
 
-/// Time for which a new task answers every request with 503. It is longer than a health check that would accept the task
-/// too early.
+/// Time for which a new task answers every request with 503. It is longer than a health check that would accept the
+/// task too early.
 const WARM_UP: Duration = Duration::from_millis(1_000);
 
 /// Requests per second.

@@ -39,8 +39,8 @@ fn sayings() -> [(&'static str, Vec<u8>); 4] {
     ]
 }
 
-/// Sends every message to a node on every protocol at once, each on a new connection with a new key. The node must close
-/// every connection without an answer. Returns the number of connections.
+/// Sends every message to a node on every protocol at once, each on a new connection with a new key. The node must
+/// close every connection without an answer. Returns the number of connections.
 pub(crate) fn intrude(namespace: Option<PathBuf>, address: SocketAddr) -> Result<usize> {
     http::in_namespace(namespace.as_deref(), || {
         // A runtime with other threads would leave the namespace, which only this thread has entered.

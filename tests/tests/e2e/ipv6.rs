@@ -67,8 +67,8 @@ fn talk(lab: &Lab) -> Result<()> {
     loses_a_node(lab, shop, &http)
 }
 
-/// Linux ignores router advertisements once it forwards IPv6, so a machine could lose its default route. Checks that the
-/// daemon prevents that.
+/// Linux ignores router advertisements once it forwards IPv6, so a machine could lose its default route. Checks that
+/// the daemon prevents that.
 fn hears_routers(node: Node<'_>) -> Result<()> {
     let read = |name: &str| {
         let path = format!("/proc/sys/net/ipv6/conf/{name}");

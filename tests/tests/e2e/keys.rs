@@ -5,8 +5,8 @@ use std::fs;
 use std::net::SocketAddr;
 
 use anyhow::{Context, Result, bail, ensure};
+use shoal_identity::{ClusterSecrets, ManagerKey, Membership, NodeKey, Root, open_secret};
 use shoal_node::disk::{self, Loaded};
-use shoal_node::identity::{ClusterSecrets, ManagerKey, Membership, NodeKey, Root, open_secret};
 use shoal_node::transport::{self, TransportConfig, TransportEvent};
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
 use shoal_protocol::token::{Role, RoleGrant};

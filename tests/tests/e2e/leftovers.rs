@@ -1,5 +1,5 @@
-//! Daemons are killed at random moments while services in networks are created, scaled and removed. Afterwards each node
-//! has exactly the network parts that its running tasks need, and none after it has left the cluster.
+//! Daemons are killed at random moments while services in networks are created, scaled and removed. Afterwards each
+//! node has exactly the network parts that its running tasks need, and none after it has left the cluster.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -168,8 +168,8 @@ fn found(node: Node<'_>) -> Result<Parts> {
     let destination =
         |route: &str| block(route.trim_start_matches("unreachable ").split(['/', ' ']).next().unwrap_or(""));
     Ok(Parts {
-        // An element is `10.0.1.2 . 10.0.1.2 : 10.0.1.1`: a task that reaches itself, and the client address that it sees
-        // then.
+        // An element is `10.0.1.2 . 10.0.1.2 : 10.0.1.1`: a task that reaches itself, and the client address that it
+        // sees then.
         tasks: elements.split(',').filter_map(|way| Some(way.trim().split_once(" . ")?.0.to_owned())).collect(),
         own: own.lines().filter_map(|line| line.split_whitespace().nth(3)).map(without_prefix).collect(),
         routes: routes.lines().map(destination).collect(),

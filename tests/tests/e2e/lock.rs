@@ -7,8 +7,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use shoal_identity::{AtRest, UnlockKey};
 use shoal_node::disk;
-use shoal_node::identity::{AtRest, UnlockKey};
 use shoal_protocol::codec;
 use shoal_tests::lab::{IMAGE, Lab, Node};
 use shoal_tests::shoal::{Output, run_with, text};
@@ -83,7 +83,8 @@ fn locked(lab: &Lab) -> Result<()> {
     rotated(lab, &key)
 }
 
-/// The unlock key is replaced while node 2 is off. Node 2 accepts the old key once more, and only the new one after that.
+/// The unlock key is replaced while node 2 is off. Node 2 accepts the old key once more, and only the new one after
+/// that.
 fn rotated(lab: &Lab, old: &str) -> Result<()> {
     lab.node(2).kill_daemon()?;
     wait_until("node 2 is down", WAIT, || Ok(state(lab, 3, "n2")? == "Down"))?;
@@ -135,7 +136,8 @@ fn promoted(lab: &Lab) -> Result<()> {
     wait_until("all nodes are ready", WAIT, || lab.all_ready()).map(|_| ())
 }
 
-/// Creates a cluster that is locked from the start, with all other flags of `swarm init`. Then leaves it without the key.
+/// Creates a cluster that is locked from the start, with all other flags of `swarm init`. Then leaves it without the
+/// key.
 fn made_locked(lab: &Lab) -> Result<()> {
     let node = lab.node(3);
     node.shoal().ok(&["leave", "--force"])?;
@@ -188,7 +190,8 @@ fn keys_of(lab: &Lab, node: Node<'_>) -> Result<Vec<Vec<u8>>> {
     let (key, membership) = AtRest::open(&identity, &membership, None)?;
     ensure!(lab.node(1).id()? == key.node_id().to_string(), "another node's");
     let manager_key = codec::encode(membership.manager_key.as_ref().context("not a manager")?)?;
-    // The seed is the first half of the private key. The first byte of the encoded managers' key is the codec's version.
+    // The seed is the first half of the private key. The first byte of the encoded managers' key is the codec's
+    // version.
     Ok(vec![identity[..32].to_vec(), manager_key[1..].to_vec()])
 }
 

@@ -69,8 +69,8 @@ impl Follow {
         wait_until(what, WAIT, || Ok(last(self.numbers()?) > before + MORE)).map(drop)
     }
 
-    /// Waits until all lines that exist on the nodes have arrived, and checks that each one arrived once and that none is
-    /// missing.
+    /// Waits until all lines that exist on the nodes have arrived, and checks that each one arrived once and that none
+    /// is missing.
     fn wait_whole(&mut self, lab: &Lab) -> Result<()> {
         let read = lab.node(1).shoal().ok(&["service", "logs", "--no-trunc", "count"])?;
         let written = numbers(&read);
@@ -116,9 +116,9 @@ fn numbers(text: &str) -> Numbers {
     numbers
 }
 
-/// Creates a cluster of four nodes. The last one is a worker that runs no task.
-fn prepared() -> Result<crate::Cluster> {
-    let cluster = cluster(ASKED, Driver::Embedded, |config| config.managers = 3)?;
+/// Creates a cluster of four nodes. The last one runs no task.
+fn prepared(managers: usize) -> Result<crate::Cluster> {
+    let cluster = cluster(ASKED, Driver::Embedded, |config| config.managers = managers)?;
     cluster.form()?;
     cluster.load_image()?;
     Ok(cluster)
@@ -138,7 +138,7 @@ fn node_of<'a>(lab: &'a Lab, task: &str) -> Result<Node<'a>> {
 
 #[test]
 fn output_is_followed_wherever_tasks_go() -> Result<()> {
-    let cluster = prepared()?;
+    let cluster = prepared(ASKED)?;
     check(&cluster, wherever(&cluster))
 }
 
@@ -184,7 +184,7 @@ fn wherever(lab: &Lab) -> Result<()> {
 
 #[test]
 fn following_goes_on_where_a_link_broke() -> Result<()> {
-    let cluster = prepared()?;
+    let cluster = prepared(ASKED)?;
     check(&cluster, cut(&cluster))
 }
 
@@ -226,8 +226,28 @@ fn cut(lab: &Lab) -> Result<()> {
 }
 
 #[test]
+fn a_worker_reads_the_output_of_other_services_only_where_that_is_allowed() -> Result<()> {
+    let cluster = prepared(1)?;
+    check(&cluster, on_workers(&cluster))
+}
+
+fn on_workers(lab: &Lab) -> Result<()> {
+    count(lab, 3)?;
+    let tasks_read = |node| anyhow::Ok(numbers(&logs(lab.node(node), "shoal", &["count"])?.stdout).len());
+    wait_until("a worker with a task reads all three", WAIT, || Ok(tasks_read(2)? == 3))?;
+    wait_until("the other worker is refused by all three nodes", WAIT, || {
+        let output = logs(lab.node(ASKED), "shoal", &["count"])?;
+        ensure!(output.stdout.is_empty(), "{output:?}");
+        Ok(output.stderr.matches("ask a manager").count() == 3)
+    })?;
+    lab.node(2).stop()?;
+    lab.node(2).start_with(&["--workers-read-all-logs".to_owned()])?;
+    wait_until("it reads the task of the node that allows it", WAIT, || Ok(tasks_read(ASKED)? == 1)).map(drop)
+}
+
+#[test]
 fn output_is_shown_as_docker_shows_it() -> Result<()> {
-    let cluster = prepared()?;
+    let cluster = prepared(ASKED)?;
     check(&cluster, as_docker(&cluster))
 }
 

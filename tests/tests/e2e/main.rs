@@ -1,4 +1,5 @@
-//! Whole clusters of real daemons in network namespaces. Needs root, iproute2 and the demo image; `scripts/test` runs it.
+//! Whole clusters of real daemons in network namespaces. Needs root, iproute2 and the demo image; `scripts/test` runs
+//! it.
 
 use std::time::Duration;
 
@@ -10,7 +11,10 @@ use shoal_tests::{evidence, walk};
 
 mod attachable;
 mod clocks;
+mod clusters;
+mod connections;
 mod database;
+mod deploy;
 mod disk;
 mod drains;
 mod durability;
@@ -18,15 +22,20 @@ mod edges;
 mod events;
 mod exec;
 mod failover;
+mod groups;
 mod health;
+mod images;
+mod import;
 mod intruder;
 mod ipv6;
 mod jobs;
 mod keys;
+mod leaving;
 mod leftovers;
 mod lock;
 mod logs;
 mod moves;
+mod neighbour;
 mod obstacles;
 mod outcasts;
 mod overlay;
@@ -45,6 +54,7 @@ mod released;
 mod roles;
 mod secrets;
 mod stack;
+mod starved;
 mod strangers;
 mod successors;
 mod tcp;
@@ -60,8 +70,8 @@ const START_WAIT: Duration = Duration::from_secs(30);
 const WAIT: Duration = Duration::from_secs(60);
 const PUBLISHED: u16 = 8080;
 
-/// Creates a service that is monitored for one second after each change instead of five. The tests' tasks fail at once or
-/// not at all.
+/// Creates a service that is monitored for one second after each change instead of five. The tests' tasks fail at once
+/// or not at all.
 const CREATE: [&str; 4] = ["service", "create", "--update-monitor", "1s"];
 
 /// Returns data for a volume, large enough that copying it takes a while: 32 MiB, or `SHOAL_BALLAST_MIB`.
@@ -102,7 +112,9 @@ fn formed(nodes: usize) -> Result<Cluster> {
 
 /// Prints the daemons' logs if a test failed without a panic.
 fn check(lab: &Lab, result: Result<()>) -> Result<()> {
-    if result.is_err() {
+    if let Err(error) = &result {
+        // Ahead of the logs too, as they are long.
+        eprintln!("failed: {error:#}");
         lab.print_logs();
     }
     result

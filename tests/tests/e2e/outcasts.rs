@@ -4,8 +4,8 @@ use std::fs;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
+use shoal_identity::{ClusterSecrets, Membership, NodeKey, Root};
 use shoal_node::disk::{self, Batch, Loaded};
-use shoal_node::identity::{ClusterSecrets, Membership, NodeKey, Root};
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
 use shoal_protocol::value::Value;
 use shoal_protocol::{Key, WallTime};

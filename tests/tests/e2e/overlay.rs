@@ -116,7 +116,8 @@ impl Place {
         answer.fields().remove("Task").context("no task answered")
     }
 
-    /// Checks that this container reaches all tasks of the service `http`, by their own addresses and by the virtual one.
+    /// Checks that this container reaches all tasks of the service `http`, by their own addresses and by the virtual
+    /// one.
     pub(crate) fn finds(&self, tasks: &BTreeMap<String, Place>) -> Result<()> {
         let addresses = tasks.values().map(|place| place.address).collect();
         ensure!(self.resolve("tasks.http")? == Some(addresses), "tasks.http is {:?}", self.resolve("tasks.http")?);
@@ -178,8 +179,8 @@ fn places(node: Node<'_>, service: &str) -> Result<Vec<(String, Place)>> {
     Ok(places)
 }
 
-/// Returns the network namespace of a task. Finds it by the environment of its processes, because an engine's process IDs
-/// differ in this PID namespace.
+/// Returns the network namespace of a task. Finds it by the environment of its processes, because an engine's process
+/// IDs differ in this PID namespace.
 pub(crate) fn namespace(task: &str) -> Result<Option<PathBuf>> {
     let told = format!("SHOAL_TASK_ID={task}");
     for entry in fs::read_dir("/proc")? {
@@ -207,7 +208,8 @@ fn mends_networks(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
     let victim = http.values().next().context("no task")?;
     let node = lab.node(victim.node);
     let shared = *victim.resolve("http")?.context("no virtual address")?.first().context("no virtual address")?;
-    // The router's interfaces begin with `t` to other nodes, with `c` to containers and with `n` to an engine's bridges.
+    // The router's interfaces begin with `t` to other nodes, with `c` to containers and with `n` to an engine's
+    // bridges.
     let links = "for link in $(ip -br link | grep -o '^[tcn][0-9a-z]*'); do ip link delete $link || exit 1; done";
     output(&router(node)?, &["sh", "-c", &format!("nft flush ruleset && {links}")])?;
     // The engine's own rules stay, as it does not set them again.
@@ -254,8 +256,8 @@ fn outlives_daemons(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
     again.values().try_for_each(|place| place.finds(&again))
 }
 
-/// While a node's engine restarts, requests go to the other nodes: those that fail begin within one second. Then the node's tasks are back. Returns
-/// all tasks.
+/// While a node's engine restarts, requests go to the other nodes: those that fail begin within one second. Then the
+/// node's tasks are back. Returns all tasks.
 fn outlives_an_engine(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<BTreeMap<String, Place>> {
     let victim = http.values().next().context("no task")?.node;
     let client = http.values().find(|place| place.node != victim).context("all run on one node")?;
@@ -285,8 +287,8 @@ fn outlives_an_engine(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<BTree
     found
 }
 
-/// After the death of a node, names no longer lead to its tasks and new connections do not wait for them. Datagrams of a
-/// client that went there reach another task, although the client's port stays the same.
+/// After the death of a node, names no longer lead to its tasks and new connections do not wait for them. Datagrams of
+/// a client that went there reach another task, although the client's port stays the same.
 fn loses_a_node(lab: &Lab, http: &BTreeMap<String, Place>, shop: &Place) -> Result<()> {
     lab.node(1).shoal().ok(&["service", "update", "--detach", "--patience", "0s", "http"])?;
     let shared = *shop.resolve("http")?.context("no virtual address")?.first().context("no virtual address")?;

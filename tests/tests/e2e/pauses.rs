@@ -94,7 +94,8 @@ fn pause_while_scaling(lab: &Lab, lease: &str, replicas: usize, after: Duration)
     let wanted = format!("http={replicas}");
     let start = std::thread::scope(|scope| -> Result<Instant> {
         let scale = scope.spawn(|| asked.shoal().run_within(&["service", "scale", "--detach", &wanted], WAIT));
-        // Each round uses another moment: before the request arrives, while it is carried out, or while tasks are placed.
+        // Each round uses another moment: before the request arrives, while it is carried out, or while tasks are
+        // placed.
         std::thread::sleep(after);
         holder.pause()?;
         let start = Instant::now();
@@ -114,9 +115,9 @@ fn pause_while_scaling(lab: &Lab, lease: &str, replicas: usize, after: Duration)
         successor.index,
         start.elapsed().as_secs_f64()
     );
-    // The containers of the suspended node keep running, so only the replicated state and the other nodes can be checked.
-    // The new holder may have been suspended itself in the round before. Then it has the lease for a while before it trusts
-    // its own failure detection.
+    // The containers of the suspended node keep running, so only the replicated state and the other nodes can be
+    // checked. The new holder may have been suspended itself in the round before. Then it has the lease for a while
+    // before it trusts its own failure detection.
     let paused = holder.id()?;
     let before = wait_for("the others have all replicas", WAIT, || {
         let slots = slots(asked)?;
@@ -181,8 +182,8 @@ fn settled(slots: &Slots, replicas: usize) -> bool {
     slots.len() == replicas && slots.values().all(|tasks| tasks.len() == 1)
 }
 
-/// Checks the leases on every node that answers, until `stop` is set. No epoch may decrease on any node. Returns the number
-/// of checks.
+/// Checks the leases on every node that answers, until `stop` is set. No epoch may decrease on any node. Returns the
+/// number of checks.
 fn watch_epochs(lab: &Lab, stop: &AtomicBool) -> Result<usize> {
     let mut highest: BTreeMap<(usize, String), u64> = BTreeMap::new();
     let mut looks = 0;

@@ -50,8 +50,8 @@ fn one_port(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Returns true if the node's metrics attribute all connections to the two tasks. Each must have had some, and none may be
-/// open.
+/// Returns true if the node's metrics attribute all connections to the two tasks. Each must have had some, and none may
+/// be open.
 fn counted(lab: &Lab) -> Result<bool> {
     let answer = http::unix(&lab.node(1).socket(), "GET", "/metrics", "", WAIT)?;
     let text = String::from_utf8_lossy(&answer.body).into_owned();

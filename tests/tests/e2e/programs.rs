@@ -1,7 +1,8 @@
-//! Programs of Debian's packages, in images that are made as their official images are: `tests/images` has a Dockerfile for each.
+//! Programs of Debian's packages, in images that are made as their official images are: `tests/images` has a Dockerfile
+//! for each.
 //!
-//! Each program is updated, its machine reboots and is drained. A client asks it all the time, and whatever it was told to keep has to be there after
-//! each step.
+//! Each program is updated, its machine reboots and is drained. A client asks it all the time, and whatever it was told
+//! to keep has to be there after each step.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -28,7 +29,7 @@ const ANSWER_WAIT: Duration = Duration::from_secs(180);
 const QUESTION_WAIT: Duration = Duration::from_secs(2);
 
 /// Pause between two questions.
-const QUESTION_INTERVAL: Duration = Duration::from_millis(50);
+const QUESTION_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Programs for every run: one with data, and one that never has root's rights.
 const QUICK: [&str; 2] = ["redis", "nginx"];
@@ -56,7 +57,8 @@ fn chosen() -> Result<Vec<&'static str>> {
     wanted.split(',').map(known).collect()
 }
 
-/// Runs the programs one after the other, and prints for how many seconds each did not answer. A failure does not keep the others from being tried.
+/// Runs the programs one after the other, and prints for how many seconds each did not answer. A failure does not keep
+/// the others from being tried.
 fn outlive(driver: Driver, names: &[&str]) -> Result<()> {
     let cluster = cluster(3, driver, |config| config.managers = 1)?;
     cluster.form()?;
@@ -87,7 +89,8 @@ fn row(name: &str, cells: &[impl AsRef<str>]) -> String {
     format!("{name:<12}{}", cells.collect::<String>())
 }
 
-/// Moves a database to a node without its image, and then between nodes that have it. Prints how long it was away. `SHOAL_BALLAST_MIB` is its size.
+/// Moves a database to a node without its image, and then to one that has it, `SHOAL_ROUNDS` times. Prints how long it
+/// was away. `SHOAL_BALLAST_MIB` is its size.
 #[test]
 fn a_database_moves_to_a_node_without_its_image_as_it_moves_to_others() -> Result<()> {
     let cluster = cluster(3, Driver::Embedded, |config| config.managers = 1)?;
@@ -105,17 +108,29 @@ fn far_from_its_image(lab: &Lab) -> Result<()> {
     let rows = ballast()?.len() / 1000;
     trial.execute(&format!(
         "psql -qU postgres app -c \"CREATE TABLE kept AS SELECT 'kept'\" -c \"CREATE TABLE ballast AS SELECT repeat(md5(number::text), 30) FROM \
-         generate_series(1, {rows}) number\" -c CHECKPOINT"
+         generate_series(1, {rows}) number\" -c \"VACUUM ballast\" -c CHECKPOINT"
     ))?;
     let kept = trial.kept()?;
-    for what in ["without its image", "back", "with its image"] {
-        let away = trial.during(&kept, &|home| {
-            let to = format!("n{}", 5 - home.index);
+    let mut away = [Duration::ZERO; 2];
+    let rounds: u32 = std::env::var("SHOAL_ROUNDS").map_or(Ok(1), |rounds| rounds.parse())?;
+    // Moves go back and forth, so the order changes in each round: either kind goes to both nodes.
+    for (number, is_there) in (0..rounds).flat_map(|round| [round % 2 == 1, round % 2 == 0]).enumerate() {
+        let other = lab.node(5 - trial.task()?.1.index);
+        if !is_there && number > 0 {
+            other.shoal().ok(&["image", "rm", "--force", &trial.image])?;
+        }
+        // The nodes share a disk, on which the last move has left work.
+        rustix::fs::sync();
+        let took = trial.during(&kept, &|_| {
+            let to = format!("n{}", other.index);
             lab.node(1).shoal().run_within(&["service", "move", "-q", program.name, &to], PACKAGES_WAIT)?.success()?;
             Ok(())
         })?;
-        println!("moved to a node {what}: away for {:.2} s", away.as_secs_f64());
+        let what = if is_there { "with" } else { "without" };
+        println!("moved to a node {what} its image: away for {:.2} s", took.as_secs_f64());
+        away[usize::from(is_there)] += took / rounds;
     }
+    println!("on average {:.2} s without and {:.2} s with its image", away[0].as_secs_f64(), away[1].as_secs_f64());
     trial.remove()
 }
 
@@ -195,8 +210,8 @@ impl Trial<'_> {
         shoal.ok(&["node", "update", "--availability", "active", &id]).map(drop)
     }
 
-    /// Runs `action` with the program's node, and waits until a new task answers and has what the old one was told to keep. Returns the longest time
-    /// without an answer.
+    /// Runs `action` with the program's node, and waits until a new task answers and has what the old one was told to
+    /// keep. Returns the longest time without an answer.
     fn during(&self, kept: &str, action: &dyn Fn(Node<'_>) -> Result<()>) -> Result<Duration> {
         let ((old, home), is_over) = (self.task()?, AtomicBool::new(false));
         std::thread::scope(|scope| {

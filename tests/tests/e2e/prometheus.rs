@@ -1,5 +1,5 @@
-//! Prometheus as a service, which finds all others through Docker's API (`dockerswarm_sd_configs`) and scrapes their tasks
-//! in a common network.
+//! Prometheus as a service, which finds all others through Docker's API (`dockerswarm_sd_configs`) and scrapes their
+//! tasks in a common network.
 
 use std::fs;
 use std::time::Duration;
@@ -17,7 +17,8 @@ const PORT: u16 = 9090;
 /// Timeout of a request.
 const LIMIT: Duration = Duration::from_secs(5);
 
-/// Prometheus appends the published port to a task's address, whatever port the task listens on. So the rules replace it.
+/// Prometheus appends the published port to a task's address, whatever port the task listens on. So the rules replace
+/// it.
 const SETTINGS: &str = r#"
 global: {scrape_interval: 1s, scrape_timeout: 1s}
 scrape_configs:
@@ -53,8 +54,8 @@ fn watch_with(driver: Driver) -> Result<()> {
     check(&cluster, finds_all(&cluster, &image))
 }
 
-/// For each job: whether Prometheus has to get answers, and what it finds. That is the nodes' names, or services with their
-/// networks.
+/// For each job: whether Prometheus has to get answers, and what it finds. That is the nodes' names, or services with
+/// their networks.
 const FOUND: [(&str, bool, &[&str]); 3] = [
     ("nodes", false, &["n1", "n2", "n3"]),
     (

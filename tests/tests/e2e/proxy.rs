@@ -39,7 +39,8 @@ fn learn(lab: &Lab) -> Result<()> {
     all_ways(lab, "v1")
 }
 
-/// Sends requests to the task on node 2 through both nodes, by their IPv4 and IPv6 addresses. Node 1 has to forward them.
+/// Sends requests to the task on node 2 through both nodes, by their IPv4 and IPv6 addresses. Node 1 has to forward
+/// them.
 fn all_ways(lab: &Lab, version: &str) -> Result<()> {
     for through in [1, 2] {
         let addresses = [IpAddr::V4(network::SHOAL.address(through)), IpAddr::V6(network::SHOAL.address_v6(through))];

@@ -1,4 +1,5 @@
-//! Who reaches whom: tasks in networks of their own, internal ones and none, on one node and on two, the machine, and published ports.
+//! Who reaches whom: tasks in networks of their own, internal ones and none, on one node and on two, the machine, and
+//! published ports.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -31,8 +32,8 @@ const SERVICES: [(&str, usize, &str); 7] = [
     ("plain-1", 1, ""),
 ];
 
-/// Who asks, and what answers. `machine` is the address that a node has on its bridge, and `node-2` that in the nodes' own network; names with `eth0` are those of tasks at their
-/// interface to the machine.
+/// Who asks, and what answers. `machine` is the address that a node has on its bridge, and `node-2` that in the nodes'
+/// own network.
 const REACHED: [(&str, &[&str]); 7] = [
     ("red-1", &["red-1", "red-2", "machine", "node-2", "published"]),
     ("red-2", &["red-1", "red-2", "machine", "node-2", "published"]),
@@ -66,20 +67,10 @@ fn on(driver: Driver) -> Result<()> {
 fn reach(lab: &Lab) -> Result<()> {
     create(lab)?;
     sees_its_client(lab)?;
-    let (namespaces, targets) = find(lab)?;
-    let beside = namespaces.get("plain-1").context("it was found")?;
-    // Engines on two machines give their containers the same addresses at eth0.
-    let node = |name: &str| SERVICES.iter().find(|(service, ..)| *service == name).map(|(_, node, _)| *node);
-    for (name, reached) in REACHED {
+    let (namespaces, mut targets) = find(lab)?;
+    for ((name, reached), (_, node, _)) in REACHED.into_iter().zip(SERVICES) {
         let within = namespaces.get(name).context("it was found")?;
-        let is_there = |target: &str| {
-            target.strip_suffix(" at eth0").is_none_or(|other| other != name && node(other) == node(name))
-        };
-        let mut targets: BTreeMap<&str, SocketAddr> =
-            targets.iter().map(|(target, to)| (target.as_str(), *to)).filter(|(target, _)| is_there(target)).collect();
-        if let Some(machine) = gateway(within)?.or(gateway(beside)?) {
-            targets.insert("machine", SocketAddr::new(machine.into(), PUBLISHED));
-        }
+        targets.insert("machine", SocketAddr::new(machine(lab, node)?.into(), PUBLISHED));
         let answers = |to: &SocketAddr| {
             http::in_namespace(Some(within), || Ok(TcpStream::connect_timeout(to, LIMIT).is_ok())).unwrap_or(false)
         };
@@ -109,36 +100,48 @@ fn create(lab: &Lab) -> Result<()> {
 }
 
 /// Returns the network namespace of each task, and the addresses to try.
-fn find(lab: &Lab) -> Result<(Namespaces, BTreeMap<String, SocketAddr>)> {
+fn find(lab: &Lab) -> Result<(Namespaces, BTreeMap<&'static str, SocketAddr>)> {
     let other = lab.node(2).address();
     let targets = [("node-2", PORT), ("published", PUBLISHED)];
-    let mut targets: BTreeMap<String, SocketAddr> =
-        targets.into_iter().map(|(name, port)| (name.to_owned(), SocketAddr::new(other, port))).collect();
+    let mut targets: BTreeMap<&str, SocketAddr> =
+        targets.into_iter().map(|(name, port)| (name, SocketAddr::new(other, port))).collect();
     let mut namespaces = BTreeMap::new();
     for (name, _, network) in SERVICES {
         let task = lab.node(1).shoal().ok(&["service", "ps", "--no-trunc", "-q", name])?;
         let within = namespace(task.trim())?.with_context(|| format!("{name} does not run"))?;
         if !network.is_empty() {
-            let port_80 = |address: Ipv4Addr| SocketAddr::new(address.into(), 80);
             let shown = object(lab.node(1), &format!("/tasks/{}", task.trim()))?;
             let shown = shown["NetworksAttachments"][0]["Addresses"][0].as_str().unwrap_or_default();
-            let address = shown.split_once('/').with_context(|| format!("{name} has no address"))?.0.parse()?;
-            targets.insert(name.to_owned(), port_80(address));
-            let beside = output(&within, &["ip", "-4", "-o", "address", "show", "eth0"]).unwrap_or_default();
-            let beside = beside.split_whitespace().find_map(|word| word.split_once('/')?.0.parse().ok());
-            if let Some(beside) = beside.filter(|beside| *beside != address) {
-                targets.insert(format!("{name} at eth0"), port_80(beside));
-            }
+            let address = shown.split_once('/').with_context(|| format!("{name} has no address"))?.0;
+            targets.insert(name, SocketAddr::new(address.parse()?, 80));
+            shows_its_network(&within, address, network).with_context(|| name.to_owned())?;
         }
         namespaces.insert(name, within);
     }
     Ok((namespaces, targets))
 }
 
-/// Returns the machine's address on the bridge to which a container is connected.
-fn gateway(container: &Path) -> Result<Option<Ipv4Addr>> {
-    let routes = output(container, &["ip", "-4", "route", "show", "default"])?;
-    Ok(routes.split_whitespace().find_map(|word| word.parse().ok()))
+/// Checks that a program finds one address for itself, which its neighbours reach, wherever it looks: at its
+/// interfaces, and on its way out.
+fn shows_its_network(container: &Path, address: &str, network: &str) -> Result<()> {
+    let shown = output(container, &["ip", "-4", "-o", "address", "show", "up", "scope", "global"])?;
+    let words: Vec<&str> = shown.split_whitespace().collect();
+    ensure!(words.get(1..4) == Some(&["eth0", "inet", &format!("{address}/24")]), "{shown}");
+    ensure!(shown.lines().count() == 1, "{shown}");
+    let way = output(container, &["ip", "-4", "route", "get", "192.0.2.1"]).unwrap_or_default();
+    // An engine gives containers of internal networks a default route, too, but the router refuses what comes there.
+    let is_internal = ["inner", "shut"].contains(&network);
+    ensure!(is_internal || way.contains(&format!(" dev eth0 src {address} ")), "{way}");
+    Ok(())
+}
+
+/// Returns the address that a node has on the bridge of its containers.
+fn machine(lab: &Lab, node: usize) -> Result<Ipv4Addr> {
+    let namespace = lab.node(node).namespace().context("no namespace")?;
+    let shown = output(&namespace, &["ip", "-4", "-o", "address", "show"])?;
+    let bridge = shown.lines().find(|line| line.contains(" shl-")).context("a node has no bridge")?;
+    let address = bridge.split_whitespace().find_map(|word| word.split_once('/')?.0.parse().ok());
+    address.context("a bridge has no address")
 }
 
 /// Checks that a task sees which machine calls its port in host mode.

@@ -1,13 +1,13 @@
 //! Clusters that lose managers for good: `shoal recover`, `shoal backup` and `shoal init --restore`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use shoal_tests::lab::{Driver, IMAGE, Lab, PORT, repository};
-use shoal_tests::shoal::text;
+use shoal_tests::shoal::{Shoal, text};
 use shoal_tests::wait::wait_until;
 
 use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, cluster, formed, serve, wait_well};
@@ -77,8 +77,59 @@ fn recovered(lab: &Lab) -> Result<()> {
     wait_well(lab, 5, &[])
 }
 
-/// The only manager is lost with its disk. A new machine restores the cluster from a backup, and the worker follows with
-/// its tasks.
+/// A manager and a worker are cut off, and somebody recovers that manager. The others are a majority and go on. When
+/// all meet again, the two come back by themselves.
+#[test]
+fn a_manager_that_was_only_cut_off_comes_back() -> Result<()> {
+    let cluster = formed(4)?;
+    check(&cluster, strayed(&cluster))
+}
+
+fn strayed(lab: &Lab) -> Result<()> {
+    serve(lab, 4)?;
+    let (stray, living) = (lab.node(1).shoal(), lab.node(2).shoal());
+    let create = |shoal: &Shoal, name: &str| {
+        shoal.ok(&["service", "create", "--detach", "--name", name, "--replicas", "0", IMAGE]).map(drop)
+    };
+    let names = |index: usize| -> Result<BTreeSet<String>> {
+        let rows = lab.node(index).shoal().json(&["service", "ls"])?;
+        Ok(rows.iter().map(|row| text(row, "Name").to_owned()).collect())
+    };
+    lab.cut(&[1, 4])?;
+    wait_until("there is no quorum", WAIT, || Ok(stray.status()?["Quorum"] == false))?;
+    create(&living, "kept")?;
+    stray.ok(&["recover", "--yes"])?;
+    create(&stray, "stray")?;
+    wait_until("the worker follows the recovered manager", WAIT, || Ok(names(4)?.contains("stray")))?;
+    wait_until("the majority replaces the tasks of the others", WAIT, || {
+        Ok([2, 3].map(|index| lab.node(index).tasks().len()).iter().sum::<usize>() == 4)
+    })?;
+    let tasks = || -> BTreeMap<_, _> { [2, 3].map(|index| (index, lab.node(index).tasks())).into() };
+    let before = tasks();
+
+    lab.heal(&[])?;
+    let healed = Instant::now();
+    let wanted = BTreeSet::from(["http".to_owned(), "kept".to_owned()]);
+    wait_until("all nodes have the state of the majority", WAIT, || {
+        Ok((1..=4).map(names).collect::<Result<Vec<_>>>()?.iter().all(|names| *names == wanted))
+    })?;
+    println!("one state after {:.1} s", healed.elapsed().as_secs_f64());
+    for (index, tasks) in tasks() {
+        let kept = before[&index].iter().all(|(task, pids)| tasks.get(task) == Some(pids));
+        ensure!(kept, "tasks of node {index} were restarted: {:?}, now {tasks:?}", before[&index]);
+    }
+    wait_until("three managers vote again", WAIT, || {
+        Ok(stray.status()?["Voters"].as_array().is_some_and(|voters| voters.len() == 3))
+    })?;
+    let status = stray.status()?;
+    let told = status["Warnings"].to_string();
+    ensure!(told.contains("service stray") && !told.contains("kept"), "{told}");
+    create(&stray, "next")?;
+    wait_well(lab, 4, &[])
+}
+
+/// The only manager is lost with its disk. A new machine restores the cluster from a backup, and the worker follows
+/// with its tasks.
 #[test]
 fn a_backup_begins_the_cluster_again() -> Result<()> {
     let cluster = cluster(3, Driver::Embedded, |config| config.bare = true)?;

@@ -12,12 +12,12 @@ use shoal_tests::lab::{Driver, Lab};
 use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
 
-use self::server::{COMMAND_WAIT, USER, VERSION};
+use self::server::VERSION;
 use crate::secrets::nowhere_on_disk;
 use crate::watch::{MARKER, check_wire, listen};
 use crate::{PUBLISHED, WAIT, check, cluster, wait_well};
 
-pub use self::server::Registry;
+pub use self::server::{COMMAND_WAIT, Registry, USER};
 
 mod server;
 
@@ -126,7 +126,7 @@ fn pinned(lab: &Lab) -> Result<String> {
 }
 
 /// Returns the version of the image that runs on each node.
-fn versions(lab: &Lab) -> Result<BTreeMap<usize, String>> {
+pub fn versions(lab: &Lab) -> Result<BTreeMap<usize, String>> {
     let mut versions = BTreeMap::new();
     for node in lab.nodes() {
         for pid in node.tasks().into_values().flatten() {

@@ -47,7 +47,8 @@ fn found_again(lab: &Lab, port: impl Fn(usize) -> u16) -> Result<()> {
     };
     wait_until("the service is known to all", WAIT, everywhere("before"))?;
 
-    // A new voter has to merge the state of the old voters before it counts. Until then the cluster needs its seed node.
+    // A new voter has to merge the state of the old voters before it counts. Until then the cluster needs its seed
+    // node.
     wait_until("every voter has caught up", WAIT, || {
         Ok(lab.nodes().all(|node| node.shoal().run(&["status"]).is_ok_and(|output| output.code == 0)))
     })?;

@@ -9,8 +9,8 @@ use std::time::SystemTime;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use shoal_control::core::Withheld;
+use shoal_identity::{Membership, NodeKey};
 use shoal_node::disk;
-use shoal_node::identity::{Membership, NodeKey};
 use shoal_node::transport::{self, Hidden, SecretError, TransportConfig, TransportEvent};
 use shoal_protocol::{ObjectId, TaskId, WallTime};
 use shoal_tests::http;
@@ -154,7 +154,7 @@ fn check_files(lab: &Lab) -> Result<()> {
             count += 1;
         }
         let id = node.id()?;
-        let left = shoal_node::driver::files::directories(&id);
+        let left = shoal_containers::driver::files::directories(&id);
         ensure!(left.is_empty(), "{left:?} were left");
     }
     ensure!(count == 2, "{count} tasks were looked at");
@@ -191,8 +191,8 @@ pub(crate) fn nowhere_on_disk(node: Node<'_>) -> Result<()> {
     Ok(())
 }
 
-/// A worker requests a secret for tasks that are not its own. Its certificate is valid, but it must get the secret only for
-/// its own task.
+/// A worker requests a secret for tasks that are not its own. Its certificate is valid, but it must get the secret only
+/// for its own task.
 fn a_thief(lab: &Lab, secret: ObjectId) -> Result<()> {
     let (thief, manager) = (lab.node(5), lab.node(2));
     let task_of = |node: Node<'_>| -> Result<TaskId> {

@@ -48,7 +48,8 @@ fn strangers(lab: &Lab) -> Result<()> {
     wait_until("the one with the right token is a member", WAIT, ready).map(|_| ())
 }
 
-/// Creates a cluster of nodes 1 and 2 that runs a service with the marker in its spec. Returns the join token for workers.
+/// Creates a cluster of nodes 1 and 2 that runs a service with the marker in its spec. Returns the join token for
+/// workers.
 pub(crate) fn two_managers(lab: &Lab) -> Result<String> {
     let first = lab.node(1);
     first.shoal().ok(&["init"])?;

@@ -61,7 +61,7 @@ const CASES: [Case; 9] = [
 ];
 
 #[test]
-fn what_runs_goes_on_when_its_successor_cannot_start() -> Result<()> {
+fn a_task_goes_on_when_its_successor_cannot_start() -> Result<()> {
     let cluster = formed(2)?;
     check(&cluster, go_on(&cluster))
 }

@@ -22,7 +22,8 @@ fn datagrams_are_answered_through_every_node_while_a_task_dies() -> Result<()> {
     check(&cluster, datagrams(&cluster))
 }
 
-/// The nodes have only IPv6 addresses for each other. Ports published over TCP and UDP answer clients with IPv6 addresses.
+/// The nodes have only IPv6 addresses for each other. Ports published over TCP and UDP answer clients with IPv6
+/// addresses.
 #[test]
 fn published_ports_are_answered_over_ipv6() -> Result<()> {
     let cluster = cluster(3, Driver::Embedded, |config| config.layout = Layout::NamespacesV6)?;

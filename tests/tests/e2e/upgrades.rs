@@ -78,7 +78,8 @@ fn serve(lab: &Lab, out: &Path) -> Result<()> {
     wait_until("rows are acknowledged", WAIT, || Ok(database::acknowledged(out)?.len() > 10)).map(drop)
 }
 
-/// Restarts a node with other programs, and waits until it is part of the cluster again. Returns when that began and ended.
+/// Restarts a node with other programs, and waits until it is part of the cluster again. Returns when that began and
+/// ended.
 fn replace(lab: &Lab, node: usize, programs: &Path) -> Result<(Instant, Instant)> {
     let begin = Instant::now();
     lab.node(node).stop()?;

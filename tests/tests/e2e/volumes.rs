@@ -7,15 +7,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use shoal_node::driver::conformance::TestImage;
+use shoal_containers::conformance::TestImage;
 use shoal_tests::lab::{Driver, Lab};
 use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
 
 use crate::{CREATE, START_WAIT, WAIT, ballast, check, cluster};
 
-/// Shell script that appends consecutive numbers to a file. After a restart it continues from the last number. It notes each one in another volume
-/// first, and ends if that was lost.
+/// Shell script that appends consecutive numbers to a file. After a restart it continues from the last number. It notes
+/// each one in another volume first, and ends if that was lost.
 const WRITER: &str = "n=$(grep -c . /data/rows); [ ! \"$n\" ] || [ -e /log/last ] || exit 1
     while :; do n=$((n+1)); echo $n > /log/last; echo $n >> /data/rows; sleep 0.02; done";
 

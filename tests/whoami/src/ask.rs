@@ -1,5 +1,5 @@
-//! Sends a request to another service, which it finds by name through the DNS server in `/etc/resolv.conf` (RFC 1035). The
-//! DNS client is written by hand, because a statically linked program does not have the C library's resolver.
+//! Sends a request to another service, which it finds by name through the DNS server in `/etc/resolv.conf` (RFC 1035).
+//! The DNS client is written by hand, because a statically linked program does not have the C library's resolver.
 
 use std::fs;
 use std::io::{self, Read, Write};

@@ -1,8 +1,8 @@
 //! `whoami`: an HTTP server that says which task answered. It is the demo image and the program that the tests measure.
 //!
-//! It uses only the standard library, so that it links statically and starts in a millisecond. It serves each connection in
-//! its own thread and refuses requests that exceed a limit. As the first process of its container it has to handle SIGTERM
-//! itself: for a first process without a handler the kernel ignores that signal.
+//! It uses only the standard library, so that it links statically and starts in a millisecond. It serves each
+//! connection in its own thread and refuses requests that exceed a limit. As the first process of its container it has
+//! to handle SIGTERM itself: for a first process without a handler the kernel ignores that signal.
 
 use std::env;
 use std::fs::{self, File, TryLockError};
@@ -264,8 +264,8 @@ fn converse(mut stream: TcpStream, identity: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the first lines of the answer to `GET /client`: the addresses of the connection, and the version of the PROXY
-/// header that they come from.
+/// Returns the first lines of the answer to `GET /client`: the addresses of the connection, and the version of the
+/// PROXY header that they come from.
 fn client(stream: &mut TcpStream) -> io::Result<String> {
     if !IS_PROXIED.load(Ordering::SeqCst) {
         return Ok(format!("Client: {}\nServer: {}\nProxy: none\n", stream.peer_addr()?, stream.local_addr()?));
@@ -380,8 +380,8 @@ fn answer(stream: &mut TcpStream, request: &Request, client: &str, identity: &st
         "/client" => respond(stream, "200 OK", keep, &format!("{client}{identity}"), with_body),
         "/health" if WELL.load(Ordering::SeqCst) => respond(stream, "200 OK", keep, "ok\n", with_body),
         "/health" => respond(stream, UNAVAILABLE, keep, "told to be unwell\n", with_body),
-        // Only `/health` changes. Other requests are still answered, so that tests can see whether an unhealthy task gets
-        // any.
+        // Only `/health` changes. Other requests are still answered, so that tests can see whether an unhealthy task
+        // gets any.
         "/fall-ill" => {
             WELL.store(false, Ordering::SeqCst);
             respond(stream, "200 OK", keep, identity, with_body)

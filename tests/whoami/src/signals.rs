@@ -1,5 +1,5 @@
-//! Ends the process on SIGTERM. The first process of a container needs a handler for that, because the kernel ignores the
-//! signal otherwise.
+//! Ends the process on SIGTERM. The first process of a container needs a handler for that, because the kernel ignores
+//! the signal otherwise.
 
 use std::io::{self, Read};
 use std::os::fd::AsRawFd;

@@ -1,5 +1,7 @@
 //! The command `shoal image ls`.
 
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 use shoal_protocol::engine::Image;
 
@@ -68,9 +70,8 @@ fn render(mut images: Vec<Image>, args: &ListArgs, now: i128) -> Result<String, 
     }
     let mut rows = Vec::new();
     for image in &images {
-        let untagged = vec!["<none>:<none>".to_owned()];
-        for reference in if image.repo_tags.is_empty() { &untagged } else { &image.repo_tags } {
-            let (repository, tag) = reference.rsplit_once(':').unwrap_or((reference, "<none>"));
+        for reference in names(image) {
+            let (repository, tag) = reference.rsplit_once(':').unwrap_or((&reference, "<none>"));
             let age = now - i128::from(image.created) * time::SECOND_NANOS;
             let digest = image
                 .repo_digests
@@ -92,6 +93,16 @@ fn render(mut images: Vec<Image>, args: &ListArgs, now: i128) -> Result<String, 
         }
     }
     LISTING.render(&rows, &args.format)
+}
+
+/// Returns the tags of an image. One that was pulled by its digest alone has the name of its repository there.
+fn names(image: &Image) -> BTreeSet<String> {
+    if !image.repo_tags.is_empty() {
+        return image.repo_tags.iter().cloned().collect();
+    }
+    let repositories = image.repo_digests.iter().flatten().filter_map(|digest| digest.split('@').next());
+    let names: BTreeSet<String> = repositories.map(|repository| format!("{repository}:<none>")).collect();
+    if names.is_empty() { BTreeSet::from(["<none>:<none>".to_owned()]) } else { names }
 }
 
 #[cfg(test)]
@@ -120,5 +131,22 @@ mod tests {
         assert_eq!(text.lines().collect::<Vec<_>>(), want);
         let args = ListArgs { format: "{{.CreatedAt}} {{.Digest}} {{.Containers}}".to_owned(), ..args };
         assert_eq!(render(images, &args, now).unwrap(), "2026-11-23 01:28:24 +0000 UTC <none> N/A\n");
+    }
+
+    #[test]
+    fn images_have_the_name_that_is_known() {
+        let digest = |name: &str| format!("{name}@sha256:{}", "ab".repeat(32));
+        for (tags, digests, want) in [
+            (&["a:1", "b:2"][..], &["a", "r:5000/c"][..], &["a:1", "b:2"][..]),
+            (&[], &["r:5000/c", "a"], &["a:<none>", "r:5000/c:<none>"]),
+            (&[], &[], &["<none>:<none>"]),
+        ] {
+            let image = Image {
+                repo_tags: tags.iter().map(ToString::to_string).collect(),
+                repo_digests: Some(digests.iter().map(|name| digest(name)).collect()),
+                ..Image::default()
+            };
+            assert!(names(&image).iter().eq(want), "{tags:?} {digests:?}");
+        }
     }
 }

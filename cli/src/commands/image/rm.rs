@@ -8,16 +8,23 @@ use crate::output::print;
 /// Flags of `image rm`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RmArgs {
+    /// Force removal of the image, also if containers that have stopped use it
+    #[arg(short, long)]
+    force: bool,
     /// Image names or IDs
     #[arg(required = true, value_name = "IMAGE")]
     images: Vec<String>,
 }
 
-/// Removes images from this node.
+/// Removes images from this node. By force, a missing one is told and is no failure, as with Docker.
 pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
-    for_each(&args.images, async |name| {
-        client.delete(&format!("/images/{}", escape(name))).await?;
-        print(&format!("Untagged: {name}\n"))
+    let force = u8::from(args.force);
+    for_each(&args.images, async |name| match client.delete(&format!("/images/{}?force={force}", escape(name))).await {
+        Err(error @ CliError::Daemon { status: 404, .. }) if args.force => {
+            eprintln!("{error}");
+            Ok(())
+        }
+        removed => removed.and_then(|()| print(&format!("Untagged: {name}\n"))),
     })
     .await
 }

@@ -26,7 +26,8 @@ pub(crate) struct CheckArgs {
 /// A task: the name of the network, its own name, and its address.
 type Task<'a> = (&'a str, Natural<'a>, &'a str);
 
-/// Prints the time in which each node reaches each task. Fails if a node does not find or reach a task that another node finds.
+/// Prints the time in which each node reaches each task. Fails if a node does not find or reach a task that another
+/// node finds.
 pub(crate) async fn run(client: &Client, args: CheckArgs) -> Result<(), CliError> {
     let query = args.service.as_ref().map_or_else(String::new, |service| format!("?service={}", escape(service)));
     let found: Vec<Value> = client.get(&format!("/shoal/networks/check{query}")).await?;

@@ -10,13 +10,14 @@ use crate::client::Client;
 use crate::commands::{node, tasks};
 use crate::error::CliError;
 use crate::filter::{Filter, query};
+use crate::given::set;
 use crate::output::print;
-use crate::spec::{change_labels, one_of, set};
+use crate::spec::{change_labels, one_of};
 
 /// Time between two looks at the tasks of a drained node.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-/// Time after which the tasks are named whose successors are still being prepared. Machines without a registry know that
-/// after some 10 s.
+/// Time after which the tasks are named whose successors are still being prepared. Machines without a registry know
+/// that after some 10 s.
 const LOOK_MAX: Duration = Duration::from_secs(30);
 
 /// Flags of `node update`.

@@ -53,7 +53,8 @@ pub(crate) async fn run(client: &Client, kind: Kind, args: InspectArgs) -> Resul
     outcome
 }
 
-/// Writes an object for people. Source: docker/cli, the templates of `secret inspect` and `config inspect`, which pad differently.
+/// Writes an object for people. Source: docker/cli, the templates of `secret inspect` and `config inspect`, which pad
+/// differently.
 fn pretty(text: &mut String, kind: Kind, object: &File) -> std::fmt::Result {
     let is_secret = kind == Kind::Secret;
     let (id_gap, gap) = if is_secret { ("              ", "        ") } else { ("\t\t\t", "            \t") };

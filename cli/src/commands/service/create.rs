@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_go_with_a_mode_is_refused() {
+    fn flags_of_another_mode_are_refused() {
         for (line, want) in [
             ("--mode global-job --replicas 2", "replicas can only be used with replicated or replicated-job mode"),
             ("--mode global --replicas 2", "replicas can only be used with replicated or replicated-job mode"),

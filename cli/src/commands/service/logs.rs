@@ -81,7 +81,7 @@ pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<(), CliError>
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| CliError::Failed(format!("the output ended early: {error}")))?;
         let Ok(data) = frame.into_data() else { continue };
-        pieces.take_in(&data);
+        pieces.feed(&data);
         while let Some((stream, bytes)) = pieces.next()? {
             let bytes = if args.raw { bytes } else { prefixes.replace(&bytes).await? };
             stream.write(&bytes)?;

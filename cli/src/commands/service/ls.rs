@@ -1,4 +1,4 @@
-//! The command `shoal service ls`.
+//! The command `shoal service ls`, and the list of `shoal stack services`.
 
 use serde::Serialize;
 use shoal_protocol::engine::Service;
@@ -8,7 +8,7 @@ use shoal_protocol::spec::{ModeKind, PublishMode};
 use crate::client::Client;
 use crate::commands::tasks::image_name;
 use crate::error::CliError;
-use crate::filter::query;
+use crate::filter::{Filter, query};
 use crate::output::{ListArgs, Listing, print, short_id};
 use crate::ports;
 
@@ -46,9 +46,19 @@ const LISTING: Listing = Listing {
 
 /// Prints the list of services.
 pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
-    let status = if args.list.is_quiet() { "" } else { "status=true&" };
-    let services: Vec<Service> = client.get(&format!("/services?{status}{}", query(&args.list.filter))).await?;
-    print(&render(services, &args.list)?)
+    show(find(client, &args.list, &[]).await?, &args.list)
+}
+
+/// Returns the services that match the filters of `args` and `extra`.
+pub(crate) async fn find(client: &Client, args: &ListArgs, extra: &[Filter]) -> Result<Vec<Service>, CliError> {
+    let filters: Vec<Filter> = args.filter.iter().chain(extra).cloned().collect();
+    let status = if args.is_quiet() { "" } else { "status=true&" };
+    client.get(&format!("/services?{status}{}", query(&filters))).await
+}
+
+/// Prints services as a list.
+pub(crate) fn show(services: Vec<Service>, args: &ListArgs) -> Result<(), CliError> {
+    print(&render(services, args)?)
 }
 
 fn render(mut services: Vec<Service>, args: &ListArgs) -> Result<String, CliError> {

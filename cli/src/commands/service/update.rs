@@ -8,6 +8,7 @@ use crate::client::{Client, escape};
 use crate::commands::service::{WaitArgs, warn};
 use crate::error::CliError;
 use crate::files::{self, FileFlag};
+use crate::given::set;
 use crate::mounts::{self, MountFlag};
 use crate::networks::{self, NetworkFlag};
 use crate::output::print;
@@ -16,7 +17,7 @@ use crate::ports::Publish;
 use crate::progress::{self, Asked};
 use crate::registry::{self, RegistryArgs};
 use crate::settings::ChangedSettingArgs;
-use crate::spec::{self, SpecArgs, set};
+use crate::spec::{self, SpecArgs};
 use crate::words;
 
 /// Flags of `service update`.

@@ -19,7 +19,8 @@ use crate::error::CliError;
                         and the tasks start again, before the archive is written. The copy needs a little more free space than the volume \
                         takes, and is removed afterwards.")]
 pub(crate) struct BackupArgs {
-    /// Read the files in place: no task stops and no copy is made, but the archive is inconsistent if they change meanwhile
+    /// Read the files in place: no task stops and no copy is made, but the archive is inconsistent if they change
+    /// meanwhile
     #[arg(long)]
     live: bool,
     /// Node of the volume; required if several nodes have one of this name

@@ -41,7 +41,8 @@ pub(crate) async fn run(client: &Client, args: MoveArgs) -> Result<(), CliError>
     follow(client, &path, &body, args.quiet).await.map(drop)
 }
 
-/// Sends a request that moves volumes, and shows their progress until the move has ended. Returns false if there was nothing to move.
+/// Sends a request that moves volumes, and shows their progress until the move has ended. Returns false if there was
+/// nothing to move.
 pub(crate) async fn follow<B: Serialize>(client: &Client, path: &str, body: &B, quiet: bool) -> Result<bool, CliError> {
     let volumes = arrive(client, path, body, quiet).await?;
     if !quiet {
@@ -147,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_becomes_of_volumes_is_told_in_pieces() {
+    fn progress_of_volumes_is_read_from_any_pieces() {
         let mut told =
             Told { rest: Vec::new(), volumes: BTreeMap::new(), failure: None, bars: MultiProgress::new(), quiet: true };
         let text = "{\"Volume\":\"db\",\"Stage\":\"copying\",\"Bytes\":7}\n{\"Volume\":\"db\",\"Stage\":\"moved\",\"Bytes\":9}\n";

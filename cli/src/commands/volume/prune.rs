@@ -41,7 +41,8 @@ pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError
                 deleted.push_str(&format!("{} on {}\n", volume.name, node.hostname));
                 bytes += volume.size.unwrap_or_default();
             }
-            // An ended container refers to the volume, or a new one has started to use it. As with Docker, that is no error.
+            // An ended container refers to the volume, or a new one has started to use it. As with Docker, that is no
+            // error.
             Err(CliError::Daemon { status: 409, .. }) => {}
             Err(error) => failed = Some(error),
         }

@@ -195,7 +195,7 @@ fn a_filter_is_typed_kept_and_dropped() {
 }
 
 #[test]
-fn what_is_chosen_stays_so_when_the_list_changes() {
+fn the_selection_stays_when_the_list_changes() {
     let mut state = state();
     press(&mut state, "3jjj");
     assert_eq!(chosen(&state), "task-2");

@@ -28,8 +28,8 @@ pub enum BlockError {
 }
 
 /// Returns the blocks of a network: the `wanted` ones, or else the first free block of the pools, with `prefix` leading
-/// bits. `taken` are the blocks of all other networks. A block is not free either while one of its addresses is `in_use`:
-/// tasks may take a while to end after their network was removed.
+/// bits. `taken` are the blocks of all other networks. A block is not free either while one of its addresses is
+/// `in_use`: tasks may take a while to end after their network was removed.
 pub fn allocate_blocks(
     wanted: &[Block],
     (pools, prefix): (&[Subnet], u8),

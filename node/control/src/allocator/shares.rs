@@ -64,7 +64,8 @@ pub fn allocate(block: &Block, now: &Shares, nodes: &BTreeMap<NodeId, Need>, ser
     next
 }
 
-/// Returns whether less than 1/[`TIGHT`] of the addresses in a block are free. Then nodes give back what they do not use, and no address rests.
+/// Returns whether less than 1/[`TIGHT`] of the addresses in a block are free. Then nodes give back what they do not
+/// use, and no address rests.
 pub fn is_tight(block: &Block, shares: &Shares) -> bool {
     let (left, all) = free(block, shares);
     left * TIGHT < all
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_for_tasks_is_given_to_nobody() {
+    fn reserved_addresses_go_to_no_task() {
         let gateway = Ipv4Addr::new(10, 0, 1, 5);
         let range = Some("10.0.1.0/29".parse().unwrap());
         let block = Block { gateway, range, subnet: "10.0.1.0/24".parse().unwrap() };
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_in_another_block_is_replaced() {
+    fn addresses_of_another_block_are_replaced() {
         let services = BTreeSet::from([ServiceId(1), ServiceId(2)]);
         let other =
             allocate(&network("10.9.0.0/24"), &Shares::default(), &needs(&[2]), &BTreeSet::from([ServiceId(1)]));

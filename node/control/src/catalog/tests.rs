@@ -38,7 +38,7 @@ fn a_voter_stores_a_proposal_only_on_top_of_its_predecessor() {
 }
 
 #[test]
-fn what_is_decided_elsewhere_ends_a_proposal_that_was_not() {
+fn a_decision_elsewhere_ends_an_undecided_proposal() {
     let mut voter = voter();
     assert!(voter.decided(at(3), at(5)));
     assert_eq!(voter.report(), &Report { applied: at(5), pending: None });

@@ -125,7 +125,8 @@ impl Control {
 
     /// Tells the agent which tasks to run, and carries out its actions. Returns whether there were any.
     pub(super) fn carry_out_tasks(&mut self, now: Now) -> bool {
-        let attached = self.tasks.update(self.replica.store(), self.catch_up.is_synced(), now);
+        let is_synced = self.catch_up.is_synced() && !self.strays.is_undecided();
+        let attached = self.tasks.update(self.replica.store(), is_synced, now);
         if attached.is_changed {
             self.traffic.mark();
         }

@@ -63,8 +63,8 @@ pub(super) fn changes(store: &Store) -> Changes {
     changes
 }
 
-/// Returns the services that are not in a network any more and whose virtual addresses rest: the last ones that were removed or left it. Programs and
-/// proxies remember such addresses, some for ever.
+/// Returns the services that are not in a network any more and whose virtual addresses rest: the last ones that were
+/// removed or left it. Programs and proxies remember such addresses, some for ever.
 fn resting(store: &Store, now: &Shares, users: &BTreeSet<ServiceId>) -> Vec<ServiceId> {
     let mut gone: Vec<ServiceId> = now.services.keys().filter(|service| !users.contains(service)).copied().collect();
     if gone.len() > RESTING_MAX {

@@ -65,13 +65,13 @@ impl Control {
                 }
             }
             SyncMessage::Exchange { records, wanted } => {
-                self.merge_all(from, records);
+                self.merge_all(from, records, now);
                 if let Some(answer) = self.replica.answer_exchange(&wanted) {
                     self.outbox.send_sync(from, answer);
                 }
             }
             SyncMessage::Records(records) => {
-                self.merge_all(from, records);
+                self.merge_all(from, records, now);
                 self.repair.records(from);
             }
         }
@@ -84,10 +84,10 @@ impl Control {
         self.leadership.merged(node, serial);
     }
 
-    fn merge_all(&mut self, from: NodeId, mut records: Vec<Record>) {
+    fn merge_all(&mut self, from: NodeId, mut records: Vec<Record>, now: Now) {
         // The record of the lineage comes first, because it decides which of the others are accepted.
         records.sort_by_key(|record| record.key != Key::Lineage);
-        if self.declines(from, &records) {
+        if self.declines(from, &records, now) {
             self.repair.forget(from);
             return;
         }

@@ -67,7 +67,8 @@ impl Attachments {
         self.standalones.reserved(id)
     }
 
-    /// Cancels reservations that have expired. Returns whether there were any, or whether addresses that rest have to be used.
+    /// Cancels reservations that have expired. Returns whether there were any, or whether addresses that rest have to
+    /// be used.
     pub(super) fn expire(&mut self, now: Time) -> bool {
         self.standalones.expire(now) || self.is_late(now)
     }

@@ -103,8 +103,8 @@ impl CatchUp {
         read: QuorumRead,
     ) {
         match self.joining.get_mut(&version) {
-            // Earlier comparisons count only for the same `need` and while all nodes asked before are still in the list.
-            // A single voter that is enough alone may have learned of more since.
+            // Earlier comparisons count only for the same `need` and while all nodes asked before are still in the
+            // list. A single voter that is enough alone may have learned of more since.
             Some(joining) if joining.need == need && joining.from.is_subset(&from) => joining.from = from,
             Some(_) | None => {
                 let done = BTreeSet::from([self.me]);

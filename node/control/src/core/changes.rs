@@ -24,6 +24,11 @@ impl Control {
     fn mark_dependents_on(&mut self, key: Key) {
         match key {
             Key::Requests(_) => {}
+            // Tasks may be waiting for their template. No plan is: what a slot names is stored with it.
+            Key::Other { .. } if key.template_of().is_some() => {
+                self.tasks.mark();
+                self.traffic.mark();
+            }
             // The nodes to admit depend on the cluster's level.
             Key::Other { .. } => self.nodes.mark_links(),
             // Claims of this lineage may have been ignored until now.

@@ -1,10 +1,11 @@
 //! Compares the wall clocks of the nodes, and finds the wrong ones for `shoal status`.
 //!
-//! No decision of a cluster that lives depends on a wall clock. But certificates end by it, and people compare the times of
-//! logs. A node cannot know which clock is right, so the one that differs from most others is said to be wrong.
+//! No decision of a cluster that lives depends on a wall clock. But certificates end by it, and people compare the
+//! times of logs. A node cannot know which clock is right, so the one that differs from most others is said to be
+//! wrong.
 //!
-//! If the cluster is recovered from two nodes that do not reach each other, the later recovery wins. So who recovers takes
-//! the time from the clock that was furthest ahead when this node last heard it.
+//! If the cluster is recovered from two nodes that do not reach each other, the later recovery wins. So who recovers
+//! takes the time from the clock that was furthest ahead when this node last heard it.
 
 use std::collections::BTreeMap;
 
@@ -37,6 +38,13 @@ impl Clocks {
     /// Notes that a node is not connected any more.
     pub(super) fn lost(&mut self, node: NodeId) {
         self.gone.extend(self.ahead.remove_entry(&node));
+    }
+
+    /// Returns the time by another node's clock, when it is `own` by this node's. If that clock was never heard, it
+    /// counts as right.
+    pub(super) fn of(&self, node: NodeId, own: WallTime) -> WallTime {
+        let ahead = self.ahead.get(&node).or_else(|| self.gone.get(&node)).copied().unwrap_or_default();
+        WallTime(u64::try_from(i128::from(own.0) + ahead).unwrap_or_default())
     }
 
     /// Returns the time by the clock that is furthest ahead, when it is `own` by this node's clock.

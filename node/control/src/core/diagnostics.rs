@@ -110,7 +110,7 @@ impl Control {
         });
         let others = late.into_iter().chain(past).chain(disk).chain(self.replica.refused_values()).chain(unreadable);
         let clocks = self.clocks.differences(self.me, store);
-        let lineages = self.restored.describe().into_iter().chain(self.replica.told_of_former_lineage());
+        let lineages = self.told_of_strays().chain(self.replica.told_of_former_lineage());
         others.chain(unreached).chain(clocks).chain(lineages).collect()
     }
 }
@@ -141,7 +141,10 @@ fn describe(key: &Key, store: &Store) -> String {
         Key::Shares(network) => format!("the addresses of network {network}"),
         Key::Demand(_) => "the addresses that this node needs".to_owned(),
         Key::LEVEL => "the cluster's level".to_owned(),
-        Key::Other { tag, .. } => format!("kind {tag}"),
+        Key::Other { tag, .. } => match key.template_of() {
+            Some(service) => format!("a template of service {}", name(service)),
+            None => format!("kind {tag}"),
+        },
     }
 }
 
@@ -176,9 +179,9 @@ mod tests {
         assert_eq!(troubles.len(), 1);
         assert!(troubles[0].starts_with("failed to write the status of this node: "), "{troubles:?}");
         assert_eq!(told(&mut control), troubles, "the log has it as well");
-        control.handle_event(Event::Status(status(601 * 1024)), Now::default());
+        control.handle_event(Event::Status(Box::new(status(601 * 1024))), Now::default());
         assert_eq!(control.troubles().len(), 1);
-        control.handle_event(Event::Status(status(10)), Now::default());
+        control.handle_event(Event::Status(Box::new(status(10))), Now::default());
         assert!(control.troubles().is_empty());
         assert_eq!(control.store().node_status(ME).unwrap().engine_labels["big"].len(), 10);
     }

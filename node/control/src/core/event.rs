@@ -116,7 +116,7 @@ pub enum Event {
         address: SocketAddr,
     },
     /// The status that this node reports of itself has changed.
-    Status(NodeStatus),
+    Status(Box<NodeStatus>),
     /// This node has a new certificate and shows it to other nodes. A new certificate of another node comes with
     /// [`Event::PeerUp`].
     Granted(RoleGrant),
@@ -211,6 +211,8 @@ pub enum Action {
     Overlay(Box<crate::overlay::Plan>),
     /// Prepare the engine's part of these networks, because standalone containers run in them.
     OpenNetworks(Vec<Attachment>),
+    /// Begin the lineage that [`super::Control::succeed`] returns, as for a recovery. Repeated until that is done.
+    Succeed,
     /// This node was removed from the cluster: stop its tasks and forget the membership.
     Removed,
 }

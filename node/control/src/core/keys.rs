@@ -87,9 +87,9 @@ pub fn is_rotation_due(store: &Store) -> bool {
     store.cluster().is_some_and(|cluster| cluster.rotate || cluster.keys.keys().any(is_stranger))
 }
 
-/// Returns the managers that are to own the next managers' key, with the public keys to encrypt it for. `public_key` does
-/// not know that of a manager which is not connected. Such a one is listed without the key and gets it from another
-/// manager later: otherwise a machine that is down would keep the former keys in force.
+/// Returns the managers that are to own the next managers' key, with the public keys to encrypt it for. `public_key`
+/// does not know that of a manager which is not connected. Such a one is listed without the key and gets it from
+/// another manager later: otherwise a machine that is down would keep the former keys in force.
 pub fn next_owners<T>(store: &Store, public_key: impl Fn(NodeId) -> Option<T>) -> BTreeMap<NodeId, Option<T>> {
     let managers = store.nodes().filter(|(_, _, spec)| spec.role == Role::Manager);
     managers.map(|(node, ..)| (node, public_key(node))).collect()

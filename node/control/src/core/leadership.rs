@@ -136,7 +136,8 @@ impl Leadership {
         true
     }
 
-    /// Tells the lease module the voters in the replicated state, if they may have changed. Returns whether it was told.
+    /// Tells the lease module the voters in the replicated state, if they may have changed. Returns whether it was
+    /// told.
     pub(super) fn update_voters(&mut self, store: &Store, now: Time) -> bool {
         let is_stale = std::mem::take(&mut self.are_voters_stale);
         let Some(voters) = store.voters().filter(|_| is_stale).cloned() else { return false };
@@ -144,7 +145,8 @@ impl Leadership {
         true
     }
 
-    /// Tells the lease module the holders in the replicated state that may have changed. Returns whether there were any.
+    /// Tells the lease module the holders in the replicated state that may have changed. Returns whether there were
+    /// any.
     pub(super) fn update_holders(&mut self, store: &Store, now: Time) -> bool {
         let (lineage, mut is_told) = (self.leases.voters().lineage(), false);
         for lease in std::mem::take(&mut self.changed_claims) {
@@ -157,10 +159,14 @@ impl Leadership {
         is_told
     }
 
-    /// Proposes other voters if the managers or their health have changed, as the holder of the catalog lease.
-    pub(super) fn propose_voters(&mut self, store: &Store, nodes: &Nodes, now: Time) {
+    /// Proposes other voters if the managers or their health have changed, as the holder of the catalog lease. If this
+    /// node `is_alone`, it has to be the only one.
+    pub(super) fn propose_voters(&mut self, store: &Store, nodes: &Nodes, is_alone: bool, now: Time) {
         if self.uses(LeaseId::CATALOG, store, now).is_none() {
             return;
+        }
+        if is_alone {
+            return self.leases.handle_event(lease::Event::ProposeVoters(vec![self.me]), now);
         }
         let managers = store.nodes().filter(|(_, _, spec)| spec.role == Role::Manager).map(|(node, ..)| node);
         let listed: BTreeSet<NodeId> = managers.filter(|node| nodes.health(*node) != Health::Left).collect();

@@ -3,7 +3,7 @@
 use shoal_protocol::lease::LeaseMessage;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::record::Record;
-use shoal_protocol::{NodeId, Now};
+use shoal_protocol::{Key, NodeId, Now};
 
 use super::requests::Origin;
 use super::{Control, is_catalog};
@@ -47,7 +47,7 @@ impl Control {
             return;
         }
         self.nodes.tell_view(view::Event::Heard { node: from }, now.time);
-        if needs_manager(&message) && !self.roles().is_manager(from) || self.restored.is_ignored(from, &message) {
+        if needs_manager(&message) && !self.roles().is_manager(from) || self.strays.is_ignored(from, &message) {
             return;
         }
         match message {
@@ -68,7 +68,7 @@ impl Control {
             PeerMessage::Lease(message) => {
                 self.leadership.tell_leases(lease::Event::Message { from, message }, now.time);
             }
-            PeerMessage::Delta(records) => self.handle_delta(from, records),
+            PeerMessage::Delta(records) => self.handle_delta(from, records, now),
             PeerMessage::Sync(message) => self.handle_sync(from, message, now),
             PeerMessage::Append(append) => self.handle_append(from, append),
             PeerMessage::Appended(answer) => self.proposer.answered(from, answer),
@@ -92,7 +92,7 @@ impl Control {
                 self.handle_write_reply(Origin { node, via: from, request, epoch }, result);
             }
             PeerMessage::Probe { request, target } => {
-                let probe = self.nodes.probe_for(from, request, target, self.replica.store());
+                let probe = self.nodes.probe_for((from, request), target, self.replica.store(), now.time);
                 probe.into_iter().for_each(|probe| self.outbox.push(probe));
             }
             PeerMessage::Probed { request, target, alive } => {
@@ -113,7 +113,7 @@ impl Control {
     /// Compares the digest of another node with this node's, and returns the latter.
     fn heard_digest(&mut self, from: NodeId, theirs: u128, now: Now) -> u128 {
         let mine = self.replica.store().digest();
-        if self.restored.ignores(from) {
+        if self.strays.ignores(from) {
             return mine;
         }
         self.repair.heard(from, theirs, mine, now.time, &mut self.outbox.news.counts);
@@ -121,16 +121,21 @@ impl Control {
     }
 
     /// Merges records that another node has written.
-    fn handle_delta(&mut self, from: NodeId, records: Vec<Record>) {
-        if self.declines(from, &records) {
+    fn handle_delta(&mut self, from: NodeId, records: Vec<Record>, now: Now) {
+        if self.declines(from, &records, now) {
             return;
         }
+        let has_status = records.iter().any(|record| record.key == Key::NodeStatus(from));
         for record in records {
             // Records of the catalog are sent with `Decided`, together with their position in the history.
             if !is_catalog(&record.key) && !self.replica.is_fenced(&record) {
                 let role = self.roles().of(from);
                 self.replica.receive(&record, (from, role), &mut self.outbox);
             }
+        }
+        if let Some(status) = self.replica.store().node_status(from).filter(|_| has_status) {
+            self.continuity.heard(from, status.quorum_since);
+            self.strays.heard(from, status.strays.clone());
         }
     }
 }

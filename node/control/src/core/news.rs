@@ -1,4 +1,5 @@
-//! Reports what a node has decided, for logs, metrics and the events that users see. No decision depends on these reports.
+//! Reports what a node has decided, for logs, metrics and the events that users see. No decision depends on these
+//! reports.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +24,7 @@ pub struct News {
     pub changes: ChangeFeed,
 }
 
-/// A single happening that is logged or counted.
+/// A single event that is logged or counted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Notice {
     /// The health of another node has changed, as this node sees it.

@@ -197,9 +197,16 @@ impl Nodes {
         said.or_else(|| self.addresses.get(&node)?.first().copied())
     }
 
-    /// Probes a node for another one that cannot reach it.
-    pub(super) fn probe_for(&mut self, asker: NodeId, request: u64, node: NodeId, store: &Store) -> Option<Action> {
-        if self.probes.len() >= PROBES_MAX || store.node(node).is_none() {
+    /// Probes a node for another one that cannot reach it. A node that is late itself says nothing, as its answer would
+    /// be worth nothing.
+    pub(super) fn probe_for(
+        &mut self,
+        (asker, request): (NodeId, u64),
+        node: NodeId,
+        store: &Store,
+        now: Time,
+    ) -> Option<Action> {
+        if self.probes.len() >= PROBES_MAX || store.node(node).is_none() || !self.view.judges(now) {
             return None;
         }
         // Own numbers have the highest bit set, so they never equal numbers of the view.

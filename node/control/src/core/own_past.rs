@@ -1,10 +1,11 @@
-//! Notices that this node has forgotten something: its disk is an earlier copy, as a restored virtual machine has it, or
-//! another daemon runs with a copy of its disk.
+//! Notices that this node has forgotten something: its disk is an earlier copy, as a restored virtual machine has it,
+//! or another daemon runs with a copy of its disk.
 //!
-//! Each start has a number, which is on disk before anything else happens, and in the stamps of this node's own records.
-//! So nobody knows of a later start than the disk does, unless the disk is not the one of that start. A node that starts
-//! again promises nothing, neither as a voter nor to users, until it has heard from a majority of the voters. Its first
-//! status has the lowest stamp of the start, so that it replaces no status from a forgotten start with the same number.
+//! Each start has a number, which is on disk before anything else happens, and in the stamps of this node's own
+//! records. So nobody knows of a later start than the disk does, unless the disk is not the one of that start. A node
+//! that starts again promises nothing, neither as a voter nor to users, until it has heard from a majority of the
+//! voters. Its first status has the lowest stamp of the start, so that it replaces no status from a forgotten start
+//! with the same number.
 //!
 //! Does not know what was forgotten: [`crate::lease`] has the node vote again only under voters that were chosen since.
 
@@ -95,7 +96,8 @@ impl Control {
         true
     }
 
-    /// Looks at this node's status in the replicated state. If it is of a later start than this one, takes a higher number.
+    /// Looks at this node's status in the replicated state. If it is of a later start than this one, takes a higher
+    /// number.
     pub(super) fn hear_of_self(&mut self, now: Now) {
         let store = self.replica.store();
         let Some(heard) = store.stamp(&Key::NodeStatus(self.me)).filter(|heard| *heard > self.own.written()) else {
@@ -130,8 +132,8 @@ impl Control {
         }
     }
 
-    /// Writes the number of this start to the disk once nothing depends any more on what was forgotten: a start before that
-    /// has to hear of it again. Takes the next number now and then.
+    /// Writes the number of this start to the disk once nothing depends any more on what was forgotten: a start before
+    /// that has to hear of it again. Takes the next number now and then.
     pub(super) fn keep_number(&mut self, now: Now) {
         let is_voter = self.leadership.voters().contains(self.me);
         let is_whole = self.leadership.leases().recollection() == Recollection::Whole;
@@ -212,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn who_starts_again_votes_once_it_knows_that_it_forgot_nothing() {
+    fn a_restarted_voter_votes_once_it_knows_that_it_forgot_nothing() {
         let mut control = voter();
         assert_eq!(state(&control), (Recollection::Unproven, 5, 5));
         assert!(!control.leadership.leases().is_ready());

@@ -39,15 +39,15 @@ impl OwnStatus {
         self.votes
     }
 
-    /// Returns the status to report, with the voter set under which this node is ready to vote, and with what its
+    /// Returns the status to report, with the voter set under which this node is ready to vote, with what its
     /// certificate proves.
     pub(super) fn report(&mut self, votes: SetVersion, granted: RoleGrant) -> NodeStatus {
         self.votes = votes;
         NodeStatus { votes, granted, ..self.status.clone() }
     }
 
-    /// Returns the stamp for the next status. Until this node `is_unproven` no more, it writes its status only once, with the
-    /// lowest stamp of this start.
+    /// Returns the stamp for the next status. Until this node `is_unproven` no more, it writes its status only once,
+    /// with the lowest stamp of this start.
     pub(super) fn status_stamp(&mut self, is_unproven: bool) -> Option<Stamp> {
         let lowest = Stamp { lineage: 0, epoch: self.incarnation, seq: 0 };
         if is_unproven && self.written == lowest {

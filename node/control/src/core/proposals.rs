@@ -1,5 +1,5 @@
-//! How a proposal travels: from the holder of the catalog lease to the voters, and once it is decided, into the replicated
-//! state of every node.
+//! How a proposal travels: from the holder of the catalog lease to the voters, and once it is decided, into the
+//! replicated state of every node.
 
 use shoal_protocol::NodeId;
 use shoal_protocol::Now;

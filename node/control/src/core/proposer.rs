@@ -7,8 +7,8 @@
 //! 2. Then it takes writes from its queue. Each proposal follows the last decided write, so the next write is only
 //!    looked at once the one before it is decided.
 //!
-//! [`write_rules`] decides what a write changes, [`crate::catalog`] which proposals a voter stores and what a new holder
-//! has to finish.
+//! [`write_rules`] decides what a write changes, [`crate::catalog`] which proposals a voter stores and what a new
+//! holder has to finish.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -287,8 +287,8 @@ impl Proposer {
         Ok((planned, records.map_err(|error| WriteError::Invalid(error.to_string()))?))
     }
 
-    /// Proposes a change that the holder makes by itself: other address shares, or else tombstones that need not be kept
-    /// any more. Returns whether there is one.
+    /// Proposes a change that the holder makes by itself: other address shares, or else tombstones that need not be
+    /// kept any more. Returns whether there is one.
     pub(super) fn propose_upkeep(&mut self, replica: &Replica) -> bool {
         if self.is_busy() {
             return false;

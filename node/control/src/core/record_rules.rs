@@ -14,7 +14,10 @@ pub(super) fn lease_of(key: &Key) -> Option<LeaseId> {
         Key::Progress(service) | Key::Slot(service, _) => Some(LeaseId::of_service(service)),
         // A claim has the epoch of its own lease in its stamp, and a voter set is ordered by its version.
         Key::Claim(_) | Key::Voters | Key::NodeStatus(_) | Key::TaskStatus(..) | Key::Lineage | Key::Demand(_) => None,
-        Key::Other { tag, .. } => (tag < STATUS_TAGS).then_some(LeaseId::CATALOG),
+        Key::Other { tag, .. } => match key.template_of() {
+            Some(service) => Some(LeaseId::of_service(service)),
+            None => (tag < STATUS_TAGS).then_some(LeaseId::CATALOG),
+        },
     }
 }
 
@@ -33,7 +36,7 @@ pub(super) fn is_catalog(key: &Key) -> bool {
         Key::Voters | Key::Progress(_) | Key::Slot(..) | Key::NodeStatus(_) | Key::TaskStatus(..) | Key::Demand(_) => {
             false
         }
-        Key::Other { tag, .. } => tag < STATUS_TAGS,
+        Key::Other { tag, .. } => tag < STATUS_TAGS && key.template_of().is_none(),
     }
 }
 

@@ -2,7 +2,8 @@
 //! new lineage.
 //!
 //! It is a pure change of what is on a node's disk, made while the node's decisions do not run. Restoring a backup
-//! works in the same way.
+//! works in the same way, and so does a majority that goes on after a recovery of which it had no part: see
+//! `strays.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,15 +41,33 @@ pub struct Recovered {
     pub unsure: Vec<String>,
 }
 
+/// The moment at which a lineage begins.
+#[derive(Debug, Clone)]
+pub struct Beginning {
+    /// The time by this node's clock.
+    pub now: WallTime,
+    /// The time by the clock that is furthest ahead, as far as this node knows.
+    pub latest: WallTime,
+    /// Makes sure that two managers that recover at the same moment get different lineages.
+    pub random: u64,
+    /// The stray lineages against which a majority goes on in this one; none if a majority was lost.
+    pub strays: BTreeSet<u64>,
+}
+
 impl Control {
-    /// Returns the state with which this node would continue alone. `answering` are the nodes that were dialled for this
-    /// and answered: a daemon that has just started has not heard from anybody yet.
+    /// Returns the state with which this node would continue alone. `answering` are the nodes that were dialled for
+    /// this and answered: a daemon that has just started has not heard from anybody yet.
     pub fn recover(&self, answering: &BTreeSet<NodeId>, now: Now, random: u64) -> Result<Recovered, WriteError> {
         self.may_recover(answering, now)?;
+        self.begin_lineage(BTreeSet::new(), now, random)
+    }
+
+    /// Returns the state with which this node continues as the only voter, in a later lineage than the `strays`.
+    pub(super) fn begin_lineage(&self, strays: BTreeSet<u64>, now: Now, random: u64) -> Result<Recovered, WriteError> {
         let records = self.replica.store().keys().filter_map(|key| self.replica.store().record(key));
         let catalog = self.replica.report().clone();
-        let times = (now.wall, self.clocks.latest(now.wall));
-        recover(self.me, records, self.leases().durable(), catalog, (times, random))
+        let beginning = Beginning { now: now.wall, latest: self.clocks.latest(now.wall), random, strays };
+        recover(self.me, records, self.leases().durable(), catalog, &beginning)
             .map_err(|error| WriteError::Storage(format!("failed to rewrite the state: {error}")))
     }
 
@@ -90,14 +109,13 @@ impl Control {
     }
 }
 
-/// Turns the state of `me` into the beginning of a new lineage. `times` are the time by this node's clock and by the one
-/// that is furthest ahead. `random` makes sure that two managers that recover at the same moment get different lineages.
+/// Turns the state of `me` into the beginning of a new lineage.
 pub fn recover(
     me: NodeId,
     records: impl IntoIterator<Item = Record>,
     leases: &Durable,
     catalog: Report,
-    (times, random): ((WallTime, WallTime), u64),
+    beginning: &Beginning,
 ) -> Result<Recovered, CodecError> {
     let mut state: BTreeMap<Key, Record> = records.into_iter().map(|record| (record.key, record)).collect();
     let Report { applied, pending } = catalog;
@@ -109,7 +127,9 @@ pub fn recover(
         Some(Ok(Some(Value::Lineage(lineage)))) => Some(lineage),
         _ => None,
     };
-    let lineage = Lineage::after(last.as_ref(), applied.index, me, times, random);
+    let Beginning { now, latest, random, ref strays } = *beginning;
+    let lineage = Lineage::after(last.as_ref(), applied.index, me, (now, latest), random);
+    let lineage = if strays.is_empty() { lineage } else { lineage.against(strays) };
     // These are the upper bits of `random`; the lower ones are in the lineage.
     let index = applied.index + INDEX_GAP + (random >> 24);
     let mut epochs: BTreeMap<LeaseId, u64> =

@@ -10,7 +10,7 @@ use shoal_protocol::lease::LeaseId;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::settings::TASK_HISTORY_MAX;
 use shoal_protocol::spec::{Reservations, validate};
-use shoal_protocol::value::{Slot, Value};
+use shoal_protocol::value::{Slot, TemplateRef, Value};
 use shoal_protocol::write::{CredentialsChange, Write};
 use shoal_protocol::{Key, Level, NodeId, Now, ServiceId, TaskId, Time};
 use tracing::debug;
@@ -103,7 +103,10 @@ impl Planner {
             // The service's record has not arrived yet, or was written by another version.
             None => return Plan::default(),
         };
-        let slots: BTreeMap<SlotName, Slot> = store.slots(service).map(|(name, slot)| (name, slot.clone())).collect();
+        // Templates are compared by their content, so each task has its own here.
+        let whole =
+            |slot: &Slot| Slot { tasks: slot.tasks.iter().map(|task| store.with_template(service, task)).collect() };
+        let slots: BTreeMap<SlotName, Slot> = store.slots(service).map(|(name, slot)| (name, whole(slot))).collect();
         let report = |node, task| store.report(node, task);
         // Without the cluster's settings, the history keeps as many tasks as any setting allows.
         let history = store.cluster().map_or(TASK_HISTORY_MAX, |cluster| cluster.settings.task_history);
@@ -138,7 +141,7 @@ fn cluster(store: &Store, nodes: &Nodes) -> Cluster {
         (id, Node { ready: false, failed, failed_since: found_dead(nodes, id), ..Node::default() })
     });
     let mut cluster = Cluster::new(known.chain(unreadable).collect());
-    let mut templates: BTreeMap<&str, Reservations> = BTreeMap::new();
+    let mut templates: BTreeMap<(ServiceId, &TemplateRef), Reservations> = BTreeMap::new();
     for (service, _, slot) in store.all_slots() {
         orchestrator::occupy(
             &mut cluster,
@@ -147,10 +150,10 @@ fn cluster(store: &Store, nodes: &Nodes) -> Cluster {
             |node, task| store.report(node, task),
             |task| {
                 let read = || {
-                    let template = validate::read_template(&task.template);
+                    let template = store.template(service, task).and_then(|json| validate::read_template(json).ok());
                     template.map(|template| Reservations::clone(&template.resources.reservations)).unwrap_or_default()
                 };
-                templates.entry(&task.template).or_insert_with(read).clone()
+                templates.entry((service, &task.template)).or_insert_with(read).clone()
             },
         );
     }
@@ -252,6 +255,12 @@ impl Control {
 
     pub(super) fn write(&mut self, lease: LeaseId, epoch: u64, key: Key, value: Option<Value>) {
         let stamp = self.leadership.next_stamp(lease, epoch, self.replica.store());
+        let value = match (key, value) {
+            (Key::Slot(service, _), Some(Value::Slot(slot))) => {
+                Some(Value::Slot(self.share_templates((lease, service), key, stamp, slot)))
+            }
+            (_, value) => value,
+        };
         self.replica.write(key, stamp, value.as_ref(), &mut self.outbox);
     }
 }

@@ -26,8 +26,11 @@ pub enum Withheld {
 /// The caller has to know `node` from an authenticated connection.
 pub fn may_have(store: &Store, node: NodeId, task: TaskId, kind: Kind, id: ObjectId) -> Result<(), Withheld> {
     let what = kind.name();
-    let (_, wanted) = wanted(store, node, task, || format!("{what} {id}"))?;
-    let template = plan::read(&wanted.template).map_err(Withheld::Refused)?;
+    let (service, wanted) = wanted(store, node, task, || format!("{what} {id}"))?;
+    let template = store.template(service, wanted);
+    let template =
+        template.ok_or_else(|| Withheld::NotYet(format!("the template of task {task} has not arrived yet")))?;
+    let template = plan::read(template).map_err(Withheld::Refused)?;
     let names_it = template.container_spec.files().any(|file| file.kind == kind && file.id.parse() == Ok(id));
     if !names_it {
         return Err(Withheld::Refused(format!("task {task} does not use {what} {id}")));
@@ -40,9 +43,9 @@ pub fn may_have(store: &Store, node: NodeId, task: TaskId, kind: Kind, id: Objec
     }
 }
 
-/// Returns the encrypted registry credentials with which `node` may pull the image of `task`, or `None` if its service has
-/// none. They belong to the spec from which the task was created. The caller has to know `node` from an authenticated
-/// connection.
+/// Returns the encrypted registry credentials with which `node` may pull the image of `task`, or `None` if its service
+/// has none. They belong to the spec from which the task was created. The caller has to know `node` from an
+/// authenticated connection.
 pub fn credentials_for(store: &Store, node: NodeId, task: TaskId) -> Result<Option<(ServiceId, Sealed)>, Withheld> {
     let (service, wanted) = wanted(store, node, task, || "registry credentials".to_owned())?;
     let object = store
@@ -102,7 +105,7 @@ mod tests {
             id: TaskId(id),
             node: Some(NodeId(node)),
             desired,
-            template: template.to_owned(),
+            template: template.to_owned().into(),
             ..SlotTask::default()
         };
         let tasks = vec![
@@ -151,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_removed_is_refused_and_what_is_unknown_may_come() {
+    fn a_removed_secret_is_refused_and_an_unknown_one_may_come() {
         let mut store = store();
         let key = Key::Object(Kind::Secret, SECRET);
         put(&mut store, 9, key, None);

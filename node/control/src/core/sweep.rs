@@ -1,5 +1,5 @@
-//! Removes records that are not needed any more: tombstones that every node has on disk, and reports of tasks without a
-//! slot.
+//! Removes records that are not needed any more: tombstones that every node has on disk, reports of tasks without a
+//! slot, and templates without a task.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,11 +18,13 @@ const SWEEP_EVERY: Duration = Duration::from_secs(60);
 pub(super) struct Sweeper {
     next: Time,
     pub(super) tombstones: Tombstones,
+    /// The templates that no slot named at the last sweep.
+    pub(super) unnamed: BTreeSet<Key>,
 }
 
 impl Sweeper {
     pub(super) fn new(now: Time) -> Self {
-        Self { next: now + SWEEP_EVERY, tombstones: Tombstones::new() }
+        Self { next: now + SWEEP_EVERY, tombstones: Tombstones::new(), unnamed: BTreeSet::new() }
     }
 
     /// Returns whether a sweep is due. If so, the next one is due after [`SWEEP_EVERY`].
@@ -40,6 +42,7 @@ impl Control {
     pub(super) fn sweep(&mut self, now: Now) {
         if self.sweeper.begin(now.time) {
             self.replica.prune(&mut self.outbox);
+            self.remove_templates(now);
             self.collect_tombstones(now);
             self.replica.forget_former_lineage(now, &mut self.outbox);
         }

@@ -158,11 +158,9 @@ impl Tasks {
         let mut templates = BTreeMap::new();
         let mut wanted = BTreeMap::new();
         for (service, slot, task) in store.slots_on(self.me) {
-            let template: Result<Arc<TaskTemplate>, String> = match self.templates.remove(&task.id) {
-                Some(template) => template,
-                None => plan::read(&task.template).map(Arc::new),
-            };
-            templates.insert(task.id, template.clone());
+            let read = || store.template(service, task).map(|json| plan::read(json).map(Arc::new));
+            let template: Option<Result<Arc<TaskTemplate>, String>> = self.templates.remove(&task.id).or_else(read);
+            templates.extend(template.clone().map(|template| (task.id, template)));
             let key = Key::Slot(service, slot);
             let claim = lease_of(&key).and_then(|lease| store.claim(lease));
             let fenced = match (claim, store.stamp(&key)) {
@@ -171,7 +169,8 @@ impl Tasks {
             };
             // After a reboot, the disk may have old tasks that were replaced or are complete by now. So the node starts
             // no task before it has heard from the managers. Containers that still run keep running.
-            let fenced = (fenced || !self.is_synced) && !self.has_no_fencing;
+            let fenced = (fenced || !self.is_synced) && !self.has_no_fencing || template.is_none();
+            let template = template.unwrap_or_else(|| Err("the task's template has not arrived yet".to_owned()));
             let (ports, generic) = (task.ports.clone(), task.generic.clone());
             let (desired, annotations) = (task.desired, annotations(store, service, task.index));
             let attachments = Ok(Vec::new());

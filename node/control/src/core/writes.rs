@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_disk_refused_is_stored_later_for_every_waiting_caller() {
+    fn a_write_that_a_disk_refused_is_stored_later_for_every_waiting_caller() {
         let mut disk = Disk { is_full: true, ..Disk::default() };
         let mut control = alone();
         run(&mut control, &mut disk, 0, 4_000);

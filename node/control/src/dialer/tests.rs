@@ -87,7 +87,7 @@ fn linked_members_and_those_about_to_link_are_not_dialled() {
 }
 
 #[test]
-fn who_refuses_is_asked_rarely_until_certificates_change() {
+fn a_node_that_refuses_is_dialled_rarely_until_certificates_change() {
     let (mut dialer, mut now) = (dialer(&[10]), Time(0));
     let mut attempts = 0;
     while now < Time(0) + SECOND * 60 {

@@ -117,9 +117,9 @@ impl Candidate {
 }
 
 impl Leases {
-    /// Returns the number of voters that answered recently.
-    pub(super) fn voters_answering(&self, now: Time) -> usize {
-        self.candidate.answered.keys().filter(|&&voter| self.is_answering(voter, now)).count()
+    /// Returns the voters that answered recently.
+    pub fn answering(&self, now: Time) -> impl Iterator<Item = NodeId> {
+        self.candidate.answered.keys().copied().filter(move |&voter| self.is_answering(voter, now))
     }
 
     fn is_answering(&self, voter: NodeId, now: Time) -> bool {

@@ -1,8 +1,8 @@
 //! What a node remembers of its own grants: all, or less because its disk is an earlier copy.
 //!
-//! Any majority of the voters has to know every grant and every write. A voter that has forgotten some would break that,
-//! so it votes no more under the present set. It has the same members chosen again: under a set that was chosen since, it
-//! has granted nothing, and it learns from the others what was granted before.
+//! Any majority of the voters has to know every grant and every write. A voter that has forgotten some would break
+//! that, so it votes no more under the present set. It has the same members chosen again: under a set that was chosen
+//! since, it has granted nothing, and it learns from the others what was granted before.
 
 use shoal_protocol::Time;
 use shoal_protocol::lease::Ballot;
@@ -20,8 +20,8 @@ pub enum Recollection {
     Whole,
     /// It may be an earlier copy. The node promises and takes nothing until it knows.
     Unproven,
-    /// It is an earlier copy, so the node may have promised more than it knows. It votes again under the next voters, who
-    /// learn from the others what was granted. It has them chosen itself, with the same members.
+    /// It is an earlier copy, so the node may have promised more than it knows. It votes again under the next voters,
+    /// who learn from the others what was granted. It has them chosen itself, with the same members.
     Partial,
     /// Another daemon has a copy of it and votes as well. This one does not vote any more.
     Shared,

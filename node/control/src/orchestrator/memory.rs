@@ -1,4 +1,5 @@
-//! The observations of a lease holder about one service since it took over. They are never stored, and losing them does no harm.
+//! The observations of a lease holder about one service since it took over. They are never stored, and losing them does
+//! no harm.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

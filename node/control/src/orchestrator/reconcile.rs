@@ -278,7 +278,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         let task = &mut slot.tasks[position];
         task.index = self.desired.index;
         if !is_run {
-            task.template.clone_from(&self.desired.template);
+            task.template = self.desired.template.clone().into();
             task.ports.clone_from(&self.desired.ports);
         }
         let ends_first = is_held(&slot.tasks[position]) || self.ends_first(slot);
@@ -320,7 +320,8 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                     }
                 } else if let Some(reason) = self.must_leave(task) {
                     if self.mode.is_job() {
-                        self.shut_down(&mut slot.tasks[position], None, reason); // its work starts elsewhere only after it has ended here
+                        // Its work starts elsewhere only after it has ended here.
+                        self.shut_down(&mut slot.tasks[position], None, reason);
                         return;
                     }
                     self.replace(name, slot, reason, Until::Now);
@@ -416,7 +417,8 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         by_condition && attempts < max
     }
 
-    /// Adds a new task to a slot, either placed on a node or pending. With `ends_first` it runs only once no other one does.
+    /// Adds a new task to a slot, either placed on a node or pending. With `ends_first` it runs only once no other one
+    /// does.
     fn fill(&mut self, name: SlotName, slot: &mut Slot, ends_first: bool) {
         if self.node_takes_no_tasks(name) {
             return;
@@ -431,7 +433,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             desired: self.first_desired(slot, usize::MAX, ends_first),
             created: self.input.now.wall,
             index: self.desired.index,
-            template: self.desired.template.clone(),
+            template: self.desired.template.clone().into(),
             ports: self.desired.ports.clone(),
             note,
             last_seen: None,

@@ -42,9 +42,9 @@ pub(super) fn discard(reconciler: &mut Reconciler<'_, '_>, name: SlotName) {
     reconciler.slots.insert(name, slot);
 }
 
-/// Returns the number of tasks on each node that stay, and of those that leave: tasks that an update will replace, tasks
-/// whose node is lost, drained or no longer suitable, and those of the slot `filled`, which is about to get another one.
-/// The scheduler spreads their successors as if the leaving tasks were not there.
+/// Returns the number of tasks on each node that stay, and of those that leave: tasks that an update will replace,
+/// tasks whose node is lost, drained or no longer suitable, and those of the slot `filled`, which is about to get
+/// another one. The scheduler spreads their successors as if the leaving tasks were not there.
 pub(super) fn staying_and_leaving(
     reconciler: &Reconciler<'_, '_>,
     filled: &Slot,

@@ -78,8 +78,8 @@ pub(super) fn trim(slot: &mut Slot, limit: u64, runs_nowhere: impl Fn(&SlotTask)
         history += 1;
         bytes = bytes.saturating_add(weight(task));
         let limit = if runs_nowhere(task) { limit.min(TASK_HISTORY_MAX) } else { ENDING_MAX };
-        // The newest past task is kept, since an update is judged by what it replaced. A record has room for two tasks of
-        // the largest size.
+        // The newest past task is kept, since an update is judged by what it replaced. A record has room for two tasks
+        // of the largest size.
         (history <= 1 && !has_successor) || (history <= limit && bytes <= SLOT_BYTES_MAX)
     });
 }
@@ -89,5 +89,6 @@ fn weight(task: &SlotTask) -> usize {
     const PORT_BYTES: usize = 64;
     const OTHER_BYTES: usize = 128;
     let names = task.generic.variables().iter().map(String::len).sum::<usize>();
-    task.template.len() + task.note.len() + task.ports.len() * PORT_BYTES + names + OTHER_BYTES
+    let template = task.template.json().map_or(0, str::len);
+    template + task.note.len() + task.ports.len() * PORT_BYTES + names + OTHER_BYTES
 }

@@ -41,6 +41,10 @@ struct World {
     prepares: bool,
     /// Images that no node can get.
     missing: BTreeSet<&'static str>,
+    /// A node that can get no image any more.
+    cut_off: Option<NodeId>,
+    /// All that was ever written about the progress of updates.
+    told: Vec<(UpdateState, String)>,
     /// Tasks that were ever to run on a node.
     told_to_run: BTreeSet<TaskId>,
 }
@@ -63,6 +67,8 @@ impl World {
             keeps_data: false,
             prepares: true,
             missing: BTreeSet::new(),
+            cut_off: None,
+            told: Vec::new(),
             told_to_run: BTreeSet::new(),
         };
         world.set(spec);
@@ -133,6 +139,7 @@ impl World {
         }
         if let Some(progress) = &plan.progress {
             self.progress.clone_from(progress);
+            self.told.extend(progress.as_ref().map(|progress| (progress.state, progress.message.clone())));
         }
         let tasks = self.slots.values().flat_map(|slot| slot.tasks.iter());
         let to_run = tasks.filter(|task| task.node.is_some() && task.desired == TaskState::Running);
@@ -163,7 +170,8 @@ impl World {
             }
             let old = self.reports.get(&(node, task.id)).map(|report| report.state);
             let image = template_of(task).unwrap().container_spec.image;
-            let is_missing = old != Some(TaskState::Running) && self.missing.contains(image.as_str());
+            let cannot_get = self.missing.contains(image.as_str()) || self.cut_off == Some(node);
+            let is_missing = old != Some(TaskState::Running) && cannot_get;
             let state = match (old, task.desired <= TaskState::Running) {
                 (Some(state), _) if state.is_terminal() => state,
                 (_, true) if is_missing => TaskState::Rejected,
@@ -366,7 +374,7 @@ fn a_removed_service_goes_and_leaves_nothing() {
 }
 
 #[test]
-fn what_is_shown_of_a_task() {
+fn the_shown_state_of_a_task_follows_from_slot_and_report() {
     use TaskState::{Assigned, Complete, Failed, Orphaned, Pending, Running, Shutdown};
     let task = |node: Option<u128>, desired, last_seen| SlotTask {
         node: node.map(NodeId),
@@ -476,52 +484,70 @@ proptest! {
     /// tasks run.
     #[test]
     fn plans_are_idempotent_and_converge(steps in proptest::collection::vec(any_step(), 0..60), global: bool) {
-        let (mut replicas, mut image, mut order) = (3, "a", "stop-first");
-        let text = |replicas: u32, image: &str, order: &str| {
-            let mode = if global { r#""Global":{}"#.to_owned() } else { format!(r#""Replicated":{{"Replicas":{replicas}}}"#) };
-            format!(r#"{{"Name":"web","TaskTemplate":{{"ContainerSpec":{{"Image":"{image}"}},"Resources":{{"Reservations":{{"MemoryBytes":300000000}}}}}},"Mode":{{{mode}}},"UpdateConfig":{{"Parallelism":1,"FailureAction":"continue","Order":"{order}"}}}}"#)
-        };
-        let mut world = World::new(4, &text(replicas, image, order));
-        for step in steps {
-            match step {
-                Step::Fail(node) => world.set_failed(node, true),
-                Step::Return(node) => world.set_failed(node, false),
-                Step::Availability(node, availability) => world.set_availability(node, availability),
-                Step::Scale(count) => replicas = count,
-                Step::Image(new) => image = if new { "b" } else { "a" },
-                Step::StartFirst(first) => order = if first { "start-first" } else { "stop-first" },
-                Step::End(position, state) => {
-                    let task = world.current().get(position).and_then(|(_, task)| Some((task.node?, task.id)));
-                    if let Some(key) = task && world.reports.get(&key).is_some_and(|old| !old.state.is_terminal()) {
-                        world.reports.insert(key, report(state, ""));
-                    }
-                }
-                Step::Agents => world.agents(),
-                Step::Pass(millis) => world.pass(Duration::from_millis(millis)),
-                Step::NewHolder => world.memory = Memory::default(),
-            }
-            let spec = text(replicas, image, order);
-            if world.desired.as_ref().unwrap().spec != ServiceSpec::read(&spec).unwrap() {
-                world.set(&spec);
-            }
-            world.plan();
-            // At most one task that serves, one on a lost node, and one that waits for a node.
-            prop_assert!(world.slots.values().all(|slot| slot.current().count() <= 3), "{:?}", world.slots);
-            for node in world.cluster.nodes.values() {
-                prop_assert!(node.usage.memory_bytes <= node.memory_bytes);
-            }
-        }
-        for node in 1..5 {
-            world.set_failed(node, false);
-            world.set_availability(node, Availability::Active);
-        }
-        world.settle_and_wait(60);
-        let want = if global { 4 } else { replicas as usize };
-        prop_assert_eq!(world.current().len(), want, "{:?}", world.slots);
-        let running = world.reports.values().filter(|report| report.state == TaskState::Running).count();
-        prop_assert_eq!(running, want, "{:?}", world.slots);
-        prop_assert!(world.images().iter().all(|used| used == image));
-        prop_assert!(world.progress.is_none_or(|progress| progress.state == UpdateState::Completed));
-        prop_assert!(world.slots.values().all(|slot| slot.tasks.len() <= 6));
+        converges(steps, global)?;
     }
+}
+
+fn converges(steps: Vec<Step>, global: bool) -> Result<(), TestCaseError> {
+    let (mut replicas, mut image, mut order) = (3, "a", "stop-first");
+    let text = |replicas: u32, image: &str, order: &str| {
+        let mode =
+            if global { r#""Global":{}"#.to_owned() } else { format!(r#""Replicated":{{"Replicas":{replicas}}}"#) };
+        format!(
+            r#"{{"Name":"web","TaskTemplate":{{"ContainerSpec":{{"Image":"{image}"}},"Resources":{{"Reservations":{{"MemoryBytes":300000000}}}}}},"Mode":{{{mode}}},"UpdateConfig":{{"Parallelism":1,"FailureAction":"continue","Order":"{order}"}}}}"#
+        )
+    };
+    let mut world = World::new(4, &text(replicas, image, order));
+    for step in steps {
+        match step {
+            Step::Fail(node) => world.set_failed(node, true),
+            Step::Return(node) => world.set_failed(node, false),
+            Step::Availability(node, availability) => world.set_availability(node, availability),
+            Step::Scale(count) => replicas = count,
+            Step::Image(new) => image = if new { "b" } else { "a" },
+            Step::StartFirst(first) => order = if first { "start-first" } else { "stop-first" },
+            Step::End(position, state) => {
+                let task = world.current().get(position).and_then(|(_, task)| Some((task.node?, task.id)));
+                if let Some(key) = task
+                    && world.reports.get(&key).is_some_and(|old| !old.state.is_terminal())
+                {
+                    world.reports.insert(key, report(state, ""));
+                }
+            }
+            Step::Agents => world.agents(),
+            Step::Pass(millis) => world.pass(Duration::from_millis(millis)),
+            Step::NewHolder => world.memory = Memory::default(),
+        }
+        let spec = text(replicas, image, order);
+        if world.desired.as_ref().unwrap().spec != ServiceSpec::read(&spec).unwrap() {
+            world.set(&spec);
+        }
+        world.plan();
+        // At most one task that serves, one on a lost node, and one that waits for a node.
+        prop_assert!(world.slots.values().all(|slot| slot.current().count() <= 3), "{:?}", world.slots);
+        for node in world.cluster.nodes.values() {
+            prop_assert!(node.usage.memory_bytes <= node.memory_bytes);
+        }
+    }
+    for node in 1..5 {
+        world.set_failed(node, false);
+        world.set_availability(node, Availability::Active);
+    }
+    world.settle_and_wait(60);
+    let want = if global { 4 } else { replicas as usize };
+    prop_assert_eq!(world.current().len(), want, "{:?}", world.slots);
+    let running = world.reports.values().filter(|report| report.state == TaskState::Running).count();
+    prop_assert_eq!(running, want, "{:?}", world.slots);
+    prop_assert!(world.images().iter().all(|used| used == image));
+    prop_assert!(world.progress.is_none_or(|progress| progress.state == UpdateState::Completed));
+    prop_assert!(world.slots.values().all(|slot| slot.tasks.len() <= 6));
+    Ok(())
+}
+
+#[test]
+fn a_service_that_is_scaled_to_nothing_while_nodes_are_lost_comes_back_whole() {
+    use Step::{Agents, Fail, Scale, StartFirst};
+    let drain = Step::Availability(2, Availability::Drain);
+    let steps = vec![Fail(1), Agents, drain, Fail(3), Scale(2), Agents, StartFirst(true), Scale(0), Scale(2)];
+    converges(steps, false).unwrap();
 }

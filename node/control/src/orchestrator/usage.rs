@@ -7,8 +7,8 @@ use shoal_protocol::{NodeId, ServiceId, TaskId, TaskState};
 use super::{occupies, slot};
 use crate::scheduler::{Cluster, TaskResources};
 
-/// Counts the tasks of a slot on their nodes. A task that is only prepared takes the place of the one that goes on there
-/// meanwhile, so the larger of the two counts.
+/// Counts the tasks of a slot on their nodes. A task that is only prepared takes the place of the one that goes on
+/// there meanwhile, so the larger of the two counts.
 pub fn occupy<'a>(
     cluster: &mut Cluster,
     service: ServiceId,
@@ -23,12 +23,13 @@ pub fn occupy<'a>(
         slot::is_held(task)
             || !slot::should_run(task) && report(task).is_some_and(|report| report.state <= TaskState::Ready)
     };
-    let held = slot.tasks.iter().filter(has_not_started).find(takes_room);
-    for task in slot.tasks.iter().filter(takes_room) {
+    let held = slot.tasks.iter().position(|task| has_not_started(&task) && takes_room(&task));
+    for (position, task) in slot.tasks.iter().enumerate().filter(|(_, task)| takes_room(task)) {
         let Some(node) = task.node else { continue };
         let own = reservations(task);
         let resources = TaskResources { reservations: &own, ports: &task.ports, generic: &task.generic };
-        match held.filter(|next| next.node == task.node && next.id != task.id) {
+        // Only older ones leave it their place.
+        match held.filter(|held| *held < position).map(|held| &slot.tasks[held]).filter(|next| next.node == task.node) {
             Some(next) => {
                 let wanted = reservations(next);
                 let next = TaskResources { reservations: &wanted, ports: &next.ports, generic: &next.generic };

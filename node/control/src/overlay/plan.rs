@@ -28,10 +28,10 @@ pub type Templates = BTreeMap<TaskId, Result<Arc<TaskTemplate>, String>>;
 pub fn first(records: &[Record]) -> Plan {
     let level = records.iter().find(|record| record.key == Key::LEVEL).map(Value::open);
     let level = if let Some(Ok(Some(Value::Level(level)))) = level { level } else { Level::FIRST };
-    Plan { takes_port_53: takes_port_53(level), ..Plan::default() }
+    Plan { goes_back: goes_back(level), ..Plan::default() }
 }
 
-fn takes_port_53(level: Level) -> bool {
+fn goes_back(level: Level) -> bool {
     level < Level(3)
 }
 
@@ -44,7 +44,7 @@ pub fn plan(
     (templates, standalones): (&Templates, &Standalones),
     health: impl Fn(NodeId) -> Health,
 ) -> Plan {
-    let mut plan = Plan { takes_port_53: takes_port_53(store.level()), ..Plan::default() };
+    let mut plan = Plan { goes_back: goes_back(store.level()), ..Plan::default() };
     let mut attachable = Vec::new();
     for id in given.networks() {
         let block = store.network(id).and_then(NetworkState::block_in_use);
@@ -129,10 +129,10 @@ fn add_service(
     let (mut good, mut suspect) = (BTreeSet::new(), BTreeSet::new());
     for (slot, content) in store.slots(service) {
         for task in content.tasks.iter().filter(|task| task.desired == TaskState::Running) {
-            let Some((address, is_suspect)) = address(task, id, store, health) else { continue };
+            let Some((address, container, is_suspect)) = address(task, id, store, health) else { continue };
             let name = format!("{}.{slot}.{}", spec.name, task.id);
             add_name(network, &name, [address]);
-            for host in host_names((service, spec), slot, task, store) {
+            for host in host_names((service, spec), slot, task, store).chain(short_id(container)) {
                 network.hosts.entry(host.to_ascii_lowercase()).or_default().insert(address);
             }
             network.tasks.insert(address, name);
@@ -157,8 +157,8 @@ fn stack(labels: &BTreeMap<String, String>) -> String {
     labels.get(LABEL_STACK).cloned().unwrap_or_default()
 }
 
-/// Returns the names that a task's container has for itself: programs tell them to each other. As with Docker, that is the short ID, and the host
-/// name that the service says.
+/// Returns the names that a task's container has for itself: programs tell them to each other. As with Docker, that is
+/// the short ID, and the host name that the service says.
 fn host_names(
     (service, spec): (ServiceId, &ServiceSpec),
     slot: SlotName,
@@ -189,25 +189,31 @@ fn host_names(
     [Some(task.id.short()), said()].into_iter().flatten().filter(|name| !name.is_empty())
 }
 
+/// Returns the first 12 digits of the ID that an engine gave a container, as clients show it.
+fn short_id(container: &str) -> Option<String> {
+    let short = container.get(..12)?;
+    short.bytes().all(|byte| byte.is_ascii_hexdigit()).then(|| short.to_owned())
+}
+
 /// Adds addresses to a name. Several services may share an alias, which then resolves to all of them.
 fn add_name(network: &mut PlannedNetwork, name: &str, addresses: impl IntoIterator<Item = Ipv4Addr>) {
     network.names.entry(name.to_ascii_lowercase()).or_default().extend(addresses);
 }
 
-/// Returns the address of a task that serves, and whether its node is suspect.
-fn address(
+/// Returns the address of a task that serves, the ID of its container, and whether its node is suspect.
+fn address<'a>(
     task: &SlotTask,
     network: ObjectId,
-    store: &Store,
+    store: &'a Store,
     health: impl Fn(NodeId) -> Health,
-) -> Option<(Ipv4Addr, bool)> {
+) -> Option<(Ipv4Addr, &'a str, bool)> {
     let (node, report, is_suspect) = reachable(task, store, health)?;
     let address = *report.networks.get(&network)?;
-    is_own(store, node, network, address).then_some((address, is_suspect))
+    is_own(store, node, network, address).then_some((address, &*report.container_id, is_suspect))
 }
 
-/// Returns whether an address in a network is in a node's shares. Other addresses in its reports do not count, so that no node
-/// gets or ends connections that are for another.
+/// Returns whether an address in a network is in a node's shares. Other addresses in its reports do not count, so that
+/// no node gets or ends connections that are for another.
 pub(super) fn is_own(store: &Store, node: NodeId, network: ObjectId, address: Ipv4Addr) -> bool {
     store.shares(network).is_some_and(|shares| shares.is_of(node, address))
 }
@@ -222,8 +228,8 @@ pub fn virtual_networks(store: &Store, object: &ServiceObject, spec: &ServiceSpe
     networks.chain(store.ingress().filter(|_| is_published)).collect()
 }
 
-/// Returns the virtual address of a service in each of its networks, as shown to users. Those of networks that it has left
-/// are not its own any more, although nobody else has them yet.
+/// Returns the virtual address of a service in each of its networks, as shown to users. Those of networks that it has
+/// left are not its own any more, although nobody else has them yet.
 pub fn virtual_addresses(store: &Store, service: ServiceId) -> BTreeMap<ObjectId, Ipv4Addr> {
     let found = store.service(service).zip(store.service_spec(service));
     let networks = found.map(|(object, spec)| virtual_networks(store, object, spec)).unwrap_or_default();

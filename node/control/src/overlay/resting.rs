@@ -1,8 +1,8 @@
-//! Keeps addresses whose containers have ended from other services for a while: proxies and programs remember the address of a task, and
-//! would talk to the wrong service.
+//! Keeps addresses whose containers have ended from other services for a while: proxies and programs remember the
+//! address of a task, and would talk to the wrong service.
 //!
-//! The service itself may use them at once, so replacing a task needs no further address. What rests is not stored: a daemon that was just
-//! started knows of none.
+//! The service itself may use them at once, so replacing a task needs no further address. What rests is not stored: a
+//! daemon that was just started knows of none.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -29,8 +29,8 @@ pub struct Resting {
 }
 
 impl Resting {
-    /// Compares the addresses of containers with the last ones: those that are given back rest from now on. Addresses in networks where
-    /// `has_room` returns false do not rest.
+    /// Compares the addresses of containers with the last ones: those that are given back rest from now on. Addresses
+    /// in networks where `has_room` returns false do not rest.
     pub fn follow(&mut self, given: &AssignedAddresses, has_room: impl Fn(ObjectId) -> bool, now: Time) {
         for (network, owners) in std::mem::take(&mut self.last) {
             let resting = self.resting.entry(network).or_default();

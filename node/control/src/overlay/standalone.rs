@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nodes_say_of_names_is_believed_within_limits() {
+    fn names_that_nodes_report_are_believed_within_limits() {
         for (name, attachable, want) in [
             ("shop", true, Lookup::Addresses(vec![address(8)])),
             ("shop", false, Lookup::Unknown), // the network is not attachable
@@ -277,7 +277,7 @@ mod tests {
                 since: WallTime(1),
                 message: String::new(),
                 error: String::new(),
-                container_id: String::new(),
+                container_id: format!("{last:02x}").repeat(32),
                 pid: 0,
                 exit_code: None,
                 address: Some(Ipv4Addr::LOCALHOST.into()),
@@ -305,5 +305,7 @@ mod tests {
         let plan = planned(&store);
         assert_eq!(plan.networks[&NETWORK].services[&address(254)], BTreeSet::from([address(9)]));
         assert_eq!(plan.look_up(TaskId(70), "tasks.web"), Lookup::Addresses(vec![address(9)]));
+        let by_short_id = plan.look_up(TaskId(70), &"09".repeat(6));
+        assert_eq!(by_short_id, Lookup::Addresses(vec![address(9)]), "an engine's container has an ID of its own");
     }
 }

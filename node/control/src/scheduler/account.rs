@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn what_two_holders_gave_away_is_seen() {
+    fn resources_that_two_holders_gave_away_are_noticed() {
         let offered = resources(&["gpu=a", "gpu=b", "ssd=2"]);
         let mut held = GenericUsage::default();
         held.add(&resources(&["gpu=a", "ssd=1"]));

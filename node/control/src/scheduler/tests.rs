@@ -199,7 +199,7 @@ fn tasks_spread_over_what_is_free() {
 }
 
 #[test]
-fn what_is_vacated_is_free_again() {
+fn removing_a_task_frees_its_resources() {
     let mut cluster = cluster([node("a"), node("b")]);
     let before = cluster.clone();
     let reservations = Reservations { nano_cpus: 5, memory_bytes: 6, ..Reservations::default() };
@@ -270,7 +270,7 @@ fn preferences_are_nested() {
 }
 
 #[test]
-fn what_stays_counts_in_its_group_whatever_its_node_takes() {
+fn a_task_that_stays_counts_in_its_group_whatever_its_node_takes() {
     let zone = |zone| Node { labels: places(zone, 0), ..node("x") };
     let paused = Node { availability: Availability::Pause, ..zone(1) };
     for (staying, want) in [(BTreeMap::new(), [2, 3, 2]), (BTreeMap::from([(NodeId(1), 2)]), [3, 3, 2])] {

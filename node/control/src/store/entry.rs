@@ -174,6 +174,7 @@ impl Content {
             | Value::Shares(_)
             | Value::Demand(_)
             | Value::Level(_)
+            | Value::Template(_)
             | Value::NodeStatus(_)
             | Value::TaskReport(_)) => Self::Plain(Box::new(value)),
         })

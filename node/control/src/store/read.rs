@@ -16,7 +16,7 @@ use shoal_protocol::record::{Key, Record, SlotName, Stamp};
 use shoal_protocol::spec::{NodeSpec, PortConfig, ServiceSpec};
 use shoal_protocol::value::{
     Claim, ClusterObject, NodeObject, NodeStatus, Progress, RequestLog, ServiceObject, Slot, SlotTask, TaskReport,
-    Value, ValueError,
+    TemplateRef, Value, ValueError,
 };
 use shoal_protocol::{Level, NodeId, ObjectId, ServiceId, TaskId};
 
@@ -314,6 +314,50 @@ impl Store {
             let task = self.slot(*service, *name)?.tasks.iter().find(|task| task.id == *id)?;
             Some((*service, *name, task))
         })
+    }
+
+    /// Returns the JSON of a task's template, which may be in a record of its own; `None` until that has arrived.
+    pub fn template<'a>(&'a self, service: ServiceId, task: &'a SlotTask) -> Option<&'a str> {
+        match &task.template {
+            TemplateRef::Whole(json) => Some(json),
+            TemplateRef::Named(hash) => self.shared_template(service, *hash),
+        }
+    }
+
+    /// Returns a task with the JSON of its template in it, if that has arrived.
+    pub fn with_template(&self, service: ServiceId, task: &SlotTask) -> SlotTask {
+        let mut task = task.clone();
+        if let TemplateRef::Named(hash) = task.template
+            && let Some(json) = self.shared_template(service, hash)
+        {
+            task.template = TemplateRef::Whole(json.to_owned());
+        }
+        task
+    }
+
+    /// Returns the JSON of a template that tasks of a service share.
+    pub(crate) fn shared_template(&self, service: ServiceId, hash: u128) -> Option<&str> {
+        plain!(self.entries.get(&Key::template(service, hash))?, Template).map(String::as_str)
+    }
+
+    /// Returns the keys of shared templates that no slot names. Those of a service with a slot that this version cannot
+    /// read are left out, as that may name any of them.
+    pub(crate) fn unnamed_templates(&self) -> BTreeSet<Key> {
+        let all = Key::template(ServiceId(0), 0)..=Key::template(ServiceId(u128::MAX), u128::MAX);
+        let present = self.entries.range(all).filter(|(_, entry)| entry.register.removed().is_none());
+        let mut unnamed: BTreeSet<Key> = present.map(|(key, _)| *key).collect();
+        for (service, _, slot) in self.all_slots() {
+            for task in &slot.tasks {
+                if let TemplateRef::Named(hash) = task.template {
+                    unnamed.remove(&Key::template(service, hash));
+                }
+            }
+        }
+        let unreadable = self.quarantined.iter();
+        let unreadable: BTreeSet<ServiceId> =
+            unreadable.filter_map(|key| if let Key::Slot(service, _) = *key { Some(service) } else { None }).collect();
+        unnamed.retain(|key| key.template_of().is_some_and(|service| !unreadable.contains(&service)));
+        unnamed
     }
 
     /// Returns the status that a node reports of itself.

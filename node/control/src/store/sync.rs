@@ -36,11 +36,6 @@ impl Store {
         self.digests.clone()
     }
 
-    /// Returns the message that begins a round of anti-entropy.
-    pub fn sync_digest(&self) -> SyncMessage {
-        SyncMessage::Digest(self.buckets())
-    }
-
     /// Answers [`SyncMessage::Digest`] with a summary of the buckets that differ. Returns `None` if no bucket differs
     /// or the digests are malformed. `applied` is this node's position in the catalog.
     pub fn answer_digest(&mut self, theirs: &[u64], applied: Position) -> Option<SyncMessage> {

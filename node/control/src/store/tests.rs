@@ -5,7 +5,7 @@ use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::lineage::Lineage;
 use shoal_protocol::object::{Kind, Object, ObjectHead};
 use shoal_protocol::value::{
-    Claim, NodeObject, NodeStatus, Progress, ServiceObject, Slot, SlotTask, TaskReport, UpdateState,
+    Claim, NodeObject, NodeStatus, Progress, ServiceObject, Slot, SlotTask, TaskReport, TemplateRef, UpdateState,
 };
 use shoal_protocol::{ObjectId, TaskState, WallTime, codec};
 
@@ -29,7 +29,7 @@ pub(super) fn slot_of(tasks: &[(u128, u128)]) -> Value {
     let task = |(id, node): &(u128, u128)| SlotTask {
         id: TaskId(*id),
         node: Some(NodeId(*node)),
-        template: "{}".to_owned(),
+        template: "{}".to_owned().into(),
         ..SlotTask::default()
     };
     Value::Slot(Slot { tasks: tasks.iter().map(task).collect() })
@@ -140,9 +140,17 @@ fn keys() -> impl Strategy<Value = Key> {
         4 => (node(), 1..4u128).prop_map(|(node, task)| Key::TaskStatus(node, TaskId(task))),
         3 => (0..3usize, 1..3u128).prop_map(|(kind, id)| Key::Object(Kind::ALL[kind], ObjectId(id))),
         1 => Just(Key::LEVEL),
+        2 => (1..3u128, 0..2u8).prop_map(|(service, variant)| Key::template(ServiceId(service), template(variant).1)),
         // Kinds that this version does not know: a part of the catalog, and a status.
         2 => (0..2usize, 1..=NODES).prop_map(|(kind, about)| Key::Other { tag: [99, 200][kind], about, part: 0 }),
     ]
+}
+
+/// Returns the JSON of a template, and its hash.
+fn template(variant: u8) -> (String, u128) {
+    let json = format!(r#"{{"ForceUpdate":{variant}}}"#);
+    let hash = TemplateRef::hash_of(&json);
+    (json, hash)
 }
 
 #[derive(Debug, Clone)]
@@ -206,6 +214,9 @@ fn value_for(key: &Key, variant: u8) -> Value {
             Value::Demand(shoal_protocol::address::Demand { networks: BTreeMap::from([(ObjectId(1), demand)]) })
         }
         Key::Lineage => Value::Lineage(Lineage::after(None, 1, NodeId(1), Default::default(), u64::from(variant))),
+        Key::Other { part, .. } if key.template_of().is_some() => {
+            Value::Template((0..2).map(template).find(|(_, hash)| *hash == part).unwrap().0)
+        }
         Key::Other { .. } => Value::Level(shoal_protocol::Level(variant.into())),
         Key::Requests(_) => Value::Requests(shoal_protocol::value::RequestLog {
             incarnation: u64::from(variant),

@@ -8,8 +8,8 @@
 //! No removed object can come back after that, because it could survive only on a node that never got the tombstone.
 //! All listed nodes have it on disk, so not even a crash brings the object back. Nodes that join later start from the
 //! state of a listed node, and records of removed nodes are refused. The holder knows all listed nodes, because it
-//! learns of them before its first write. A node that comes back with an earlier copy of its disk has the object again, and
-//! drops it: see `core/replica/collected.rs`.
+//! learns of them before its first write. A node that comes back with an earlier copy of its disk has the object again,
+//! and drops it: see `core/replica/collected.rs`.
 //!
 //! A listed node that is down keeps tombstones from being collected until it returns or is removed.
 //!

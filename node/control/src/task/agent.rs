@@ -69,9 +69,9 @@ pub struct Wanted {
     pub ports: Vec<PortConfig>,
     /// Generic resources of this node that the task was given.
     pub generic: GenericResources,
-    /// True if the slot was written under an older epoch than the highest known one, or if this node has not heard a
-    /// manager since it started. No task is started because of such a slot. Running tasks are kept, and tasks that
-    /// should end do so, since no later writer takes that back.
+    /// True if the slot was written under an older epoch than the highest known one, if this node has not heard a
+    /// manager since it started, or if the task's template has not arrived yet. No task is started because of such a
+    /// slot. Running tasks are kept, and tasks that should end do so, since no later writer takes that back.
     pub fenced: bool,
 }
 
@@ -369,9 +369,9 @@ impl Agent {
         own.filter(|port| !others().any(|ports| ports.contains(port))).copied().collect()
     }
 
-    /// Returns the resources in use on this node that `asker` cannot have: those of admitted tasks, until their containers
-    /// have ended. A task that is only prepared takes the place of the one that runs in its slot, so the two share what both
-    /// of them claim.
+    /// Returns the resources in use on this node that `asker` cannot have: those of admitted tasks, until their
+    /// containers have ended. A task that is only prepared takes the place of the one that runs in its slot, so the two
+    /// share what both of them claim.
     fn holdings(&self, asker: TaskId) -> Vec<Holding<'_>> {
         let held: BTreeMap<_, (&TaskId, &Entry)> =
             self.tasks.iter().filter_map(|(id, entry)| Some((entry.held_slot()?, (id, entry)))).collect();
@@ -473,6 +473,7 @@ impl Entry {
                 Some(DriverCall::Stop { task, grace, farewell: farewell.unwrap_or_default() })
             }
             Call::Remove => Some(DriverCall::Remove(task)),
+            Call::GiveUp => Some(DriverCall::GiveUp(task)),
         }
     }
 }

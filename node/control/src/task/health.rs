@@ -15,6 +15,10 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const START_INTERVAL: Duration = Duration::from_secs(5);
 const RETRIES: u64 = 3;
 
+/// Shortest time between two checks, whatever an image says: each costs the node some processor time outside of the
+/// container's limits.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+
 /// Shell for checks that are a shell command. The one that an image names is for its build. Source: moby, `getShell`.
 const SHELL: [&str; 2] = ["/bin/sh", "-c"];
 
@@ -124,7 +128,7 @@ impl Checks {
                 self.status = HealthStatus::Unhealthy;
             }
         }
-        self.due = now + self.pause(policy, now);
+        self.due = now + self.pause(policy, now).max(PAUSE_MIN);
     }
 
     fn pause(&self, policy: &Policy, now: Time) -> Duration {
@@ -147,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_service_leaves_open_is_the_images_or_dockers() {
+    fn unset_values_of_a_check_are_the_images_or_dockers() {
         let of = |wanted: &[&str], image: &[&str]| {
             Policy::resolve(Some(&check(wanted, 0, 0)), Some(&check(image, 0, 0))).map(|policy| policy.command)
         };
@@ -172,6 +176,18 @@ mod tests {
         let defaults = Policy::resolve(None, Some(&check(&["CMD", "x"], 0, 0))).unwrap();
         assert_eq!((defaults.interval, defaults.retries), (INTERVAL, RETRIES));
         assert_eq!(Policy::resolve(None, None), None);
+    }
+
+    #[test]
+    fn checks_leave_each_other_a_second() {
+        let check = Healthcheck { start_period: 5_000_000_000, start_interval: 1, ..check(&["CMD", "x"], 0, 0) };
+        let policy = Policy::resolve(None, Some(&Healthcheck { interval: 1, ..check })).unwrap();
+        let mut checks = Checks::new(&policy, Time(1000));
+        assert_eq!(checks.due(), Time(1000), "the first one is due at once");
+        for (now, succeeded) in [(1000, false), (2500, true)] {
+            checks.take_result(&policy, Time(now), succeeded, Time(now));
+            assert_eq!(checks.due(), Time(now + 1000));
+        }
     }
 
     /// Each step has the start of a check in seconds and whether it succeeds, then the expected status and the time at

@@ -67,6 +67,8 @@ pub enum Call {
     Stop,
     /// Remove the container and everything that belongs to it.
     Remove,
+    /// Cancel the pull of the image for which the outstanding [`Call::Prepare`] waits. Is never outstanding itself.
+    GiveUp,
 }
 
 /// The goal for a task, derived from its desired state.
@@ -215,6 +217,8 @@ impl Life {
             DriverReport::Exited { code, error } => {
                 self.ended(code, &error, matches!(goal, Goal::Stop | Goal::Discard), now);
             }
+            // Clients are not sent there any more. How it ended decides what comes next, so that is awaited.
+            DriverReport::Lost => self.status.address = None,
             DriverReport::Health { status, output } => self.checked(status, &output, now),
             DriverReport::Stopped => {
                 if self.answered(Call::Stop) {
@@ -231,8 +235,10 @@ impl Life {
 
     fn decide(&mut self, goal: Goal, now: Now) -> Option<Call> {
         if self.call.is_some() {
-            if matches!(goal, Goal::Stop | Goal::Discard) && self.call == Some(Call::Prepare) {
+            let is_unwanted = matches!(goal, Goal::Stop | Goal::Discard) && self.call == Some(Call::Prepare);
+            if is_unwanted && !self.status.state.is_terminal() {
                 self.advance_to_end(now);
+                return Some(Call::GiveUp);
             }
             return None;
         }
@@ -337,6 +343,7 @@ impl Life {
             }
             Some(Call::Stop) => self.retry_later("stop", error, now),
             Some(Call::Remove) => self.retry_later("remove", error, now),
+            Some(Call::GiveUp) => {}
         }
     }
 

@@ -17,10 +17,11 @@ fn slots(phases: &[Phase]) -> Vec<(SlotName, Phase)> {
     phases.iter().enumerate().map(|(n, phase)| (SlotName::Replica(n as u32 + 1), *phase)).collect()
 }
 
-const OLD: Phase = Phase::Dirty { running: true, has_place: true };
-const STUCK: Phase = Phase::Dirty { running: true, has_place: false };
+const OLD: Phase = Phase::Dirty { running: true, has_place: true, was_refused: false };
+const STUCK: Phase = Phase::Dirty { running: true, has_place: false, was_refused: false };
+const REFUSED: Phase = Phase::Dirty { running: true, has_place: true, was_refused: true };
 const UNPLACED: Phase = Phase::Unplaced;
-const DEAD: Phase = Phase::Dirty { running: false, has_place: true };
+const DEAD: Phase = Phase::Dirty { running: false, has_place: true, was_refused: false };
 const NEW_AT_5: Phase = Phase::Running { since: Time(5000), updated: true };
 const PROVEN: Phase = Phase::Running { since: Time(0), updated: true };
 const KEPT: Phase = Phase::Running { since: Time(5000), updated: false };
@@ -105,6 +106,7 @@ fn an_update_begins_ends_and_pauses() {
         ("a pause stays", &default, Some((2, Paused)), vec![OLD], 1, 60, None),
         ("an end stays", &default, Some((2, Completed)), vec![NEW_AT_5], 0, 60, None),
         ("a slot found dirty later is updated", &default, Some((2, Completed)), vec![OLD], 0, 60, set(Updating)),
+        ("unless it was tried before", &default, Some((2, Completed)), vec![REFUSED], 0, 60, None),
     ] {
         let stored = stored.map(|(index, state)| progress(index, state));
         let step = step(&Input {
@@ -120,7 +122,8 @@ fn an_update_begins_ends_and_pauses() {
         });
         let got = step.progress.map(|progress| progress.map(|progress| progress.state));
         assert_eq!(got, want, "{name}");
-        let starts = want == set(Updating) || name == "unless few are tolerated" || name == "or all";
+        let starts = ["unless few are tolerated", "or all", "unless it was tried before"].contains(&name);
+        let starts = starts || want == set(Updating);
         assert_eq!(!step.start.is_empty(), starts, "{name}");
     }
 }

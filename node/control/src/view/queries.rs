@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use shoal_protocol::{NodeId, Time};
 
-use super::{BRAKE_WINDOW, FULL_WATCH_MAX, Health, LATE_MAX, Peer, TICK_EVERY, View, WATCHED};
+use super::{BRAKE_WINDOW, FULL_WATCH_MAX, Health, LATE_MAX, Peer, SHORTAGE, STEADY_MIN, TICK_EVERY, View, WATCHED};
 
 impl View {
     /// Returns a node's health. This node itself is always alive, and an unlisted node is unknown.
@@ -23,11 +23,6 @@ impl View {
         alive.map(|(&node, _)| node).chain([self.me]).collect()
     }
 
-    /// Returns the time at which a node was last heard, or `None` if it never was.
-    pub fn last_heard(&self, node: NodeId) -> Option<Time> {
-        self.peers.get(&node).filter(|peer| peer.health != Health::Unknown).map(|peer| peer.heard)
-    }
-
     /// Returns the number of suspects that turned out to be alive since the last call.
     pub fn take_refuted(&mut self) -> u64 {
         std::mem::take(&mut self.refuted)
@@ -38,9 +33,17 @@ impl View {
         now.since(self.ticked).saturating_sub(TICK_EVERY)
     }
 
-    /// Returns whether this node trusts its own observations: its ticks are on time, and have been for a while.
+    /// Returns whether this node trusts its own observations: its ticks are on time, and nearly all have been for a
+    /// while, or its links hold all the same.
     pub fn judges(&self, now: Time) -> bool {
-        self.scheduling_delay(now) <= LATE_MAX && self.mistrust_until <= now
+        let is_on_time = self.scheduling_delay(now) <= LATE_MAX && self.mistrust_until <= now;
+        is_on_time && (self.late <= SHORTAGE || self.is_steady(now))
+    }
+
+    /// Returns whether this node has heard most members without a break, and the others not at all, for a while.
+    fn is_steady(&self, now: Time) -> bool {
+        let count = |health| self.peers.values().filter(|peer| peer.health == health).count();
+        now.since(self.wavered) >= STEADY_MIN && count(Health::Suspect) <= count(Health::Alive)
     }
 
     /// Returns whether this node currently hears a majority of the voters. One that does not may be cut off: it

@@ -202,7 +202,7 @@ fn a_late_judge_does_not_judge() {
 }
 
 #[test]
-fn who_may_not_judge_hardly_probes_and_does_so_at_once_when_it_may() {
+fn a_node_that_may_not_judge_hardly_probes_and_does_so_at_once_when_it_may() {
     let probes = |view: &mut View| drain(view).iter().filter(|action| matches!(action, Action::Probe { .. })).count();
     // Nodes 2 and 3 are voters, and both are gone: this node hears no majority.
     let mut alone = view(1000);
@@ -362,4 +362,76 @@ fn only_suspicions_that_prove_wrong_count_as_refuted() {
     view.handle_event(Event::Farewell { node: id(2), restarting: true }, Time(1200));
     view.handle_event(Event::Connected { node: id(2) }, Time(5000));
     assert_eq!(view.take_refuted(), 0, "it said that it would be back");
+}
+
+#[test]
+fn many_ticks_that_are_a_little_late_are_a_shortage() {
+    let mut view = view(0);
+    let mut now = 0;
+    let mut ticks = |every: u64, until: u64| {
+        while now < until {
+            now += every;
+            // A link comes and goes, as links of starved nodes do.
+            view.handle_event(Event::Connected { node: id(2) }, Time(now));
+            view.handle_event(Event::Disconnected { node: id(2) }, Time(now));
+            view.handle_event(Event::Tick, Time(now));
+        }
+        view.judges(Time(now))
+    };
+    assert!(ticks(110, 10_000), "less than a tenth of the time");
+    assert!(!ticks(140, 20_000), "40 ms each time");
+    assert!(!ticks(100, 23_000), "it takes a while until others have had their time, too");
+    assert!(ticks(100, 26_000));
+}
+
+/// Runs a view of five nodes for a minute, with every tick 40 ms late. Node 2 dies after 20 s. Returns how many seconds
+/// later it has failed. `is_heard` says which of the others is heard at which millisecond.
+fn verdict_of_a_busy_node(is_heard: impl Fn(u128, u64) -> bool) -> Option<u64> {
+    let mut view = View::new(id(1), Time(0));
+    view.handle_event(Event::Members((1..=5).map(id).collect()), Time(0));
+    (2..=5).for_each(|node| view.handle_event(Event::Connected { node: id(node) }, Time(0)));
+    (140..60_000).step_by(140).find_map(|now| {
+        for node in (2..=5).filter(|node| now < 20_000 || (*node != 2 && is_heard(*node, now))) {
+            view.handle_event(Event::Heard { node: id(node) }, Time(now));
+        }
+        view.handle_event(Event::Tick, Time(now));
+        for action in drain(&mut view) {
+            let answer = match action {
+                Action::Probe { node, request } => Event::Probe { node, request, alive: false },
+                Action::AskProbe { via, node, request } => Event::Probed { by: via, node, request, alive: false },
+                Action::Ping { .. } | Action::Health { .. } => continue,
+            };
+            view.handle_event(answer, Time(now));
+        }
+        (view.health(id(2)) == Health::Failed).then(|| (now - 20_000) / 1000)
+    })
+}
+
+#[test]
+fn a_node_that_stays_busy_judges_as_long_as_its_other_links_hold() {
+    assert_eq!(verdict_of_a_busy_node(|_, _| true), Some(11));
+    assert_eq!(verdict_of_a_busy_node(|node, now| node != 3 || now % 6000 < 3000), None, "another one comes and goes");
+    assert_eq!(verdict_of_a_busy_node(|node, _| node == 5), None, "most are silent");
+}
+
+#[test]
+fn probes_cost_little_however_many_nodes_are_suspect() {
+    let mut view = View::new(id(1), Time(0));
+    view.handle_event(Event::Members((1..=200).map(id).collect()), Time(0));
+    for node in 2..=200 {
+        view.handle_event(Event::Connected { node: id(node) }, Time(0));
+    }
+    for node in 2..=90 {
+        view.handle_event(Event::Disconnected { node: id(node) }, Time(0));
+    }
+    let mut probed = 0;
+    for now in (100..=60_000).step_by(100) {
+        for node in 91..=200 {
+            view.handle_event(Event::Heard { node: id(node) }, Time(now));
+        }
+        view.handle_event(Event::Tick, Time(now));
+        // Nobody has time to answer.
+        probed += drain(&mut view).iter().filter(|action| matches!(action, Action::Probe { .. })).count();
+    }
+    assert!((90..=130).contains(&probed), "{probed}");
 }

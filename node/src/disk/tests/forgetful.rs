@@ -1,6 +1,7 @@
-//! A disk that fails, lies, is slow and hangs at times. After a failed sync Linux takes pages for written that never reach the disk, and
-//! shows them until it needs the memory. What the disk really has is kept beside the file, and is what is left after a power failure,
-//! which may come while a sync takes long. And at times the disk loses something without an error, which comes with the next sync only.
+//! A disk that fails, lies, is slow and hangs at times. After a failed sync Linux takes pages for written that never
+//! reach the disk, and shows them until it needs the memory. What the disk really has is kept beside the file, and is
+//! what is left after a power failure, which may come while a sync takes long. And at times the disk loses something
+//! without an error, which comes with the next sync only.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{FileExt, MetadataExt};

@@ -1,6 +1,7 @@
 //! Metrics of the tasks behind published ports.
 //!
-//! A connection holds the counters of its task, so counting takes no lock. The number of exported tasks is bounded: see [`BACKENDS_MAX`].
+//! A connection holds the counters of its task, so counting takes no lock. The number of exported tasks is bounded: see
+//! [`BACKENDS_MAX`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,8 +15,8 @@ use shoal_protocol::TaskId;
 
 use super::{Counter, Labels};
 
-/// Maximum number of tasks with counters of their own, over all ports, including tasks that are gone but still have connections.
-/// Further tasks are counted together as task `other` of their port.
+/// Maximum number of tasks with counters of their own, over all ports, including tasks that are gone but still have
+/// connections. Further tasks are counted together as task `other` of their port.
 pub const BACKENDS_MAX: usize = 1024;
 
 /// The counters of one task behind a published port.
@@ -71,7 +72,8 @@ impl Backends {
         self.tasks.len()
     }
 
-    /// Replaces the tasks behind the port and returns the counters of each. At most `room` tasks have counters of their own.
+    /// Replaces the tasks behind the port and returns the counters of each. At most `room` tasks have counters of their
+    /// own.
     pub(super) fn retarget(
         &mut self,
         route: &BTreeMap<TaskId, Backend>,

@@ -28,6 +28,34 @@ fn count(ingress: &IngressHandle, family: &str, port: u16, task: u128) -> Option
 }
 
 #[tokio::test]
+async fn a_port_counts_its_connections_and_bytes() {
+    let (task, port, ingress) = (EchoTask::start(b'a').await, free_port().await, ingress());
+    ingress.apply(BTreeMap::new(), BTreeMap::from([(tcp(port), task.address)]));
+    let (mut client, _) = connect_when_open(port).await;
+    client.write_all(b"ping").await.unwrap();
+    client.shutdown().await.unwrap();
+    let mut answer = Vec::new();
+    client.read_to_end(&mut answer).await.unwrap();
+    assert_eq!(answer, b"pingbye");
+    let wanted = [
+        ("connections_total", "", 1),
+        ("connected_total", ",node=\"this\"", 1),
+        ("received_bytes_total", "", 4),
+        ("sent_bytes_total", "", 8),
+        ("given_up_total", "", 0),
+        ("open", "", 0),
+    ];
+    let is_counted = |text: &str| {
+        wanted.iter().all(|(family, label, count)| {
+            let line = format!("shoal_ingress_{family}{{port=\"{port}\",protocol=\"tcp\"{label}}} {count}");
+            text.lines().any(|other| other == line)
+        })
+    };
+    // The end of the connection is noticed shortly after its last byte.
+    wait_for("the connection to be counted", || async { is_counted(&text_of(&ingress)) }).await;
+}
+
+#[tokio::test]
 async fn connections_are_counted_for_the_task_that_took_them() {
     let (a, b, port) = (EchoTask::start(b'a').await, EchoTask::start(b'b').await, free_port().await);
     let (near, far) = two_nodes();

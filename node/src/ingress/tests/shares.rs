@@ -6,7 +6,7 @@ use super::*;
 const PLACES: usize = 8;
 
 #[tokio::test]
-async fn who_holds_all_places_makes_room_for_others() {
+async fn a_client_with_all_places_makes_room_for_others() {
     let (task, greedy, other) = (EchoTask::start(b'a').await, free_port().await, free_port().await);
     let ingress = Ingress::spawn(config(HERE, PLACES), Arc::<Nodes>::default());
     let open = route(&[(1, HERE, task.address)]);
@@ -39,7 +39,7 @@ async fn who_holds_all_places_makes_room_for_others() {
 }
 
 #[tokio::test]
-async fn who_holds_all_tunnels_to_a_node_makes_room_for_others() {
+async fn a_client_with_all_tunnels_to_a_node_makes_room_for_others() {
     let (task, greedy, other) = (EchoTask::start(b'b').await, free_port().await, free_port().await);
     let nodes = Arc::new(Nodes::default());
     // Four connections to the other node are allowed, of which a port's share is two.
@@ -62,4 +62,14 @@ async fn who_holds_all_tunnels_to_a_node_makes_room_for_others() {
     assert_eq!(name, b'b');
     echo(&mut elsewhere, b"hello").await;
     assert_eq!(near.metrics().connections_evicted.get(), 1);
+}
+
+#[test]
+fn a_client_that_fills_its_queues_leaves_room_for_another() {
+    let [greedy, other] = [[192, 0, 2, 1], [192, 0, 2, 2]].map(std::net::IpAddr::from);
+    for (name, limits, amount) in [("connections", permit::WAITING, 1), ("datagrams", QUEUED_BYTES, 65_535)] {
+        let room = Room::new(limits);
+        let _held: Vec<_> = std::iter::from_fn(|| room.try_take_many(greedy, amount)).collect();
+        assert!(room.try_take_many(other, amount).is_some(), "{name}");
+    }
 }

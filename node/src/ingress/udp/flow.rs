@@ -2,16 +2,18 @@
 
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use shoal_control::connections::network;
 use shoal_control::flows::{Answer, FlowId, FlowKey};
 use shoal_control::routes::Backend;
+use shoal_network::port_socket::PortSocket;
+use shoal_network::room::Place;
 use shoal_protocol::TaskId;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::net::UdpSocket;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
@@ -22,9 +24,9 @@ use super::super::port::{Counted, Port};
 use super::super::tunnel::{self, TunnelError};
 use super::super::{Shared, TunnelStream};
 use super::datagrams;
-use crate::port_socket::PortSocket;
 
-/// Timeout for opening a tunnel to a backend's node. After that the backend counts as failed, and the flow's datagrams are lost.
+/// Timeout for opening a tunnel to a backend's node. After that the backend counts as failed, and the flow's datagrams
+/// are lost.
 const OPEN_WAIT: Duration = Duration::from_secs(1);
 
 /// Upper bound on datagrams of one flow that wait for its tunnel. More are dropped.
@@ -51,7 +53,7 @@ enum Outward {
 /// A datagram that waits for a tunnel.
 struct Queued {
     frame: Vec<u8>,
-    _bytes: OwnedSemaphorePermit,
+    _bytes: Place<IpAddr>,
 }
 
 /// The data of a flow for the tokio task that serves it.
@@ -102,16 +104,16 @@ impl Upstream {
         self.counted.task
     }
 
-    /// Sends a datagram to the backend. Returns false if there was no room. An error means that the backend cannot be reached.
-    pub(super) fn send(&self, shared: &Shared, datagram: &[u8]) -> io::Result<bool> {
+    /// Sends a client's datagram to the backend. Returns false if there was no room. An error means that the backend
+    /// cannot be reached.
+    pub(super) fn send(&self, shared: &Shared, client: IpAddr, datagram: &[u8]) -> io::Result<bool> {
         let queue = match &self.way {
             Outward::Task(socket) => return datagrams::send(socket, datagram),
             Outward::Tunnel(queue) => queue,
         };
         let Some(frame) = datagrams::frame(datagram) else { return Ok(false) };
-        let bytes = u32::try_from(frame.len()).unwrap_or(u32::MAX);
-        let Ok(permit) = shared.queued_bytes.clone().try_acquire_many_owned(bytes) else { return Ok(false) };
-        match queue.try_send(Queued { frame, _bytes: permit }) {
+        let Some(bytes) = shared.queued_bytes.try_take_many(network(client), frame.len()) else { return Ok(false) };
+        match queue.try_send(Queued { frame, _bytes: bytes }) {
             Ok(()) => Ok(true),
             Err(mpsc::error::TrySendError::Full(_)) => Ok(false),
             Err(mpsc::error::TrySendError::Closed(_)) => Err(io::ErrorKind::NotConnected.into()),

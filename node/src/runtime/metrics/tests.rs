@@ -1,15 +1,15 @@
 use std::collections::BTreeSet;
 
+use shoal_api::Metrics;
+use shoal_containers::driver::Capacity;
+use shoal_containers::driver::measured::Measured;
+use shoal_containers::fake::FakeDriver;
 use shoal_control::lease::Renewals;
 use shoal_protocol::WallTime;
 use shoal_protocol::engine::TaskUsage;
 use shoal_protocol::spec::PublishedPort;
 
 use super::*;
-use crate::api::Metrics;
-use crate::driver::Capacity;
-use crate::driver::fake::FakeDriver;
-use crate::driver::measured::Measured;
 
 const PEER: NodeId = NodeId(2);
 
@@ -61,7 +61,7 @@ fn pings_are_counted_until_they_are_answered() {
 }
 
 #[test]
-fn what_the_decisions_did_is_added_up() {
+fn counts_of_the_decisions_are_added_up() {
     let all = everything();
     let notes = all.shells.notes();
     let counts = Counts {
@@ -144,16 +144,21 @@ fn families(text: &str) -> BTreeSet<Shown> {
     families
 }
 
-/// Reads the table in the documentation.
+/// Reads the table in the documentation. Its first column is as in `shoal_ingress_open{port,protocol}`.
 fn documented() -> BTreeSet<Shown> {
-    let page = include_str!("../../../../docs/operations.md");
-    let rows = page.lines().filter(|line| line.starts_with("| `shoal_"));
-    let plain = |text: &str| text.trim().trim_matches('`').to_owned();
+    let page = include_str!("../../../../docs/metrics.md");
+    let (_, below) = page.split_once("## All metrics").expect("the page has the table");
+    let rows = below.lines().filter_map(|line| line.strip_prefix("| `"));
     let row = |line: &str| {
-        let cells: Vec<&str> = line.trim_matches('|').split('|').collect();
-        assert_eq!(cells.len(), 4, "{line}");
-        let labels = cells[2].split(',').map(plain).filter(|label| !label.is_empty()).collect();
-        Shown { name: plain(cells[0]), kind: plain(cells[1]), labels }
+        let (metric, meaning) = line.split_once("` | ").unwrap_or_else(|| panic!("{line}"));
+        let (name, labels) = metric.trim_end_matches('}').split_once('{').unwrap_or((metric, ""));
+        let labels = labels.split(',').filter(|label| !label.is_empty()).map(str::to_owned).collect();
+        let kind = match meaning {
+            _ if name.ends_with("_total") => "counter",
+            meaning if meaning.starts_with("histogram: ") => "histogram",
+            _ => "gauge",
+        };
+        Shown { name: name.to_owned(), kind: kind.to_owned(), labels }
     };
     rows.map(row).collect()
 }
@@ -175,7 +180,7 @@ async fn the_documentation_lists_what_is_shown() {
     let (shown, documented) = (families(&all.text()), documented());
     let missing: Vec<_> = shown.difference(&documented).collect();
     let untrue: Vec<_> = documented.difference(&shown).collect();
-    assert!(missing.is_empty() && untrue.is_empty(), "docs/operations.md lacks {missing:#?} and has {untrue:#?}");
+    assert!(missing.is_empty() && untrue.is_empty(), "docs/metrics.md lacks {missing:#?} and has {untrue:#?}");
 }
 
 /// Checks the rules of `promtool check metrics`. Source: prometheus.io/docs/practices/naming.

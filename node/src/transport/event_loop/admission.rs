@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 
 use libp2p::PeerId;
 use libp2p::swarm::{ConnectionId, Stream, StreamProtocol};
+use shoal_control::connections::network;
 use shoal_control::dialer;
 use shoal_protocol::{Level, NodeId};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
 use super::attempts::{self, Dial};
 use super::{Note, Service, UNADMITTED_MAX};
@@ -17,13 +18,11 @@ use crate::transport::behaviour::Inbound;
 use crate::transport::handshake::{self, Outcome};
 use crate::transport::link::{Link, Peer};
 use crate::transport::pending::{self, Stranger};
-use crate::transport::protocols::{
-    API, CONTROL, DATAGRAMS, HELLO, JOIN, PACKETS, RENEW, SECRET, TUNNEL, level_of, names,
-};
+use crate::transport::protocols::{CONTROL, HELLO, JOIN, level_of, names};
 use crate::transport::shared::Shared;
 use crate::transport::stream::PeerStream;
 use crate::transport::wire::Purpose;
-use crate::transport::{Refusal, TransportEvent, join, secret};
+use crate::transport::{Refusal, TransportEvent, join};
 
 /// Time that a refused node has to read the reason.
 const REFUSED_MAX: Duration = Duration::from_secs(2);
@@ -147,7 +146,8 @@ impl Service {
         !is_linked && !self.incompatible.contains_key(&node)
     }
 
-    /// Begins the handshake for a link on a connection that this node dialled. Answers `probes` once the other node has answered.
+    /// Begins the handshake for a link on a connection that this node dialled. Answers `probes` once the other node has
+    /// answered.
     fn greet(
         &mut self,
         id: ConnectionId,
@@ -203,39 +203,6 @@ impl Service {
         }
     }
 
-    fn on_link_stream(&mut self, link: &Arc<Link>, public_key: [u8; 32], protocol: &StreamProtocol, stream: Stream) {
-        let Ok(permit) = link.accepted.clone().try_acquire_owned() else { return };
-        let from = link.peer.certificate.node;
-        let mut stream = PeerStream::bound(stream, link.ending(), permit);
-        match protocol {
-            protocol if *protocol == TUNNEL => self.tell(TransportEvent::Tunnel { from, stream }),
-            protocol if *protocol == DATAGRAMS => self.tell(TransportEvent::Datagrams { from, stream }),
-            protocol if *protocol == PACKETS => self.tell(TransportEvent::Packets { from, stream }),
-            protocol if *protocol == API => self.tell(TransportEvent::Api { from, stream }),
-            protocol if *protocol == RENEW => {
-                let (shared, events) = (self.shared.clone(), self.events.clone());
-                tokio::spawn(async move {
-                    let _ = join::serve_renewal(&shared, public_key, &events, &mut stream).await;
-                });
-            }
-            protocol if *protocol == HELLO => {
-                let (shared, events, link) = (self.shared.clone(), self.events.clone(), link.clone());
-                tokio::spawn(async move {
-                    let _ = refreshed(&shared, &link, &public_key, &events, &mut stream).await;
-                });
-            }
-            protocol if *protocol == SECRET => {
-                let (shared, events, room) = (self.shared.clone(), self.events.clone(), self.secrets.clone());
-                tokio::spawn(async move {
-                    if let Err(error) = secret::serve(&shared, from, &events, &room, &mut stream).await {
-                        tracing::debug!(node = %from, %error, "failed to answer a node that asked for a secret");
-                    }
-                });
-            }
-            _ => {} // A link has no use for a join or a second control stream.
-        }
-    }
-
     fn serve_join(
         &mut self,
         id: ConnectionId,
@@ -243,16 +210,16 @@ impl Service {
         mut stream: PeerStream,
     ) {
         self.set_state(id, State::Joining, JOINING_MAX);
-        let permit = self.joins.clone().try_acquire_owned();
+        let place = self.joins.try_take(network(remote.ip()));
         let allowed = self.limiter.allow(remote.ip(), Instant::now());
-        let (Ok(permit), true) = (permit, allowed) else {
+        let (Some(place), true) = (place, allowed) else {
             tokio::spawn(async move { join::refuse_busy(&mut stream).await });
             return;
         };
         let (shared, events, notes) = (self.shared.clone(), self.events.clone(), self.notes.clone());
         tokio::spawn(async move {
             let served = join::serve(&shared, (public_key, remote, level), &events, &mut stream).await;
-            drop(permit);
+            drop(place);
             let admitted = served.unwrap_or_else(|error| {
                 tracing::debug!(source = %remote, %error, "failed to serve a joining node");
                 false
@@ -297,7 +264,7 @@ impl Service {
             && self.is_news(address, reason.to_string())
         {
             tracing::warn!(%address, %reason, "the node at this address refused this one");
-            self.tell(TransportEvent::Refused { address, reason, by });
+            self.tell(self.shared.node, TransportEvent::Refused { address, reason, by });
         }
         self.attempt_ended(member, address, ended);
         let yields = |peer: &Peer| {
@@ -396,19 +363,20 @@ impl Service {
         self.readers.insert(node, reader);
     }
 
-    /// Returns true if a member was found to have no common protocol with this node and was not restarted since. Reports it again, because it
-    /// still answers.
+    /// Returns true if a member was found to have no common protocol with this node and was not restarted since.
+    /// Reports it again, because it still answers.
     fn is_incompatible(&mut self, peer: &Peer) -> bool {
         let node = peer.certificate.node;
         let is_incompatible = self.incompatible.get(&node) == Some(&peer.incarnation);
         if is_incompatible {
-            self.tell(TransportEvent::Incompatible { node });
+            self.tell(node, TransportEvent::Incompatible { node });
         }
         is_incompatible
     }
 
-    /// Presents this node's new certificate on all links. If that fails on a link, the link is closed and dialled again, with a new
-    /// handshake. A peer that has not heard of a new root yet refuses the certificate. Its link continues with the old one.
+    /// Presents this node's new certificate on all links. If that fails on a link, the link is closed and dialled
+    /// again, with a new handshake. A peer that has not heard of a new root yet refuses the certificate. Its link
+    /// continues with the old one.
     pub(super) fn refresh_links(&mut self) {
         for link in self.shared.links() {
             let Some(connection) = self.connections.get(&link.connection) else { continue };
@@ -426,8 +394,9 @@ impl Service {
 
     /// Returns true if a connection to a node is about to become a link: its handshake is under way or has succeeded.
     ///
-    /// Meanwhile this node begins no other connection to it. If two nodes dial each other, the one with the lower identifier refuses
-    /// the other's connection. So two connections hardly ever become links at once, and no message is lost by closing one.
+    /// Meanwhile this node begins no other connection to it. If two nodes dial each other, the one with the lower
+    /// identifier refuses the other's connection. So two connections hardly ever become links at once, and no message
+    /// is lost by closing one.
     fn is_under_way(&self, node: NodeId, dialled_only: bool) -> bool {
         self.connections.values().any(|connection| match connection.state {
             State::Greeting => connection.dialled && connection.node() == node,
@@ -447,29 +416,6 @@ impl Service {
         }
         self.refusals.insert(address, (reason, now));
         true
-    }
-}
-
-/// Handles a new certificate that a linked node presents. If it is invalid, the link continues with the old one until that expires.
-async fn refreshed(
-    shared: &Shared,
-    link: &Link,
-    public_key: &[u8; 32],
-    events: &mpsc::Sender<TransportEvent>,
-    stream: &mut PeerStream,
-) -> io::Result<()> {
-    let (purpose, peer) = handshake::listen(shared, public_key, stream).await?;
-    if purpose != Purpose::Refresh {
-        return handshake::answer(shared, Some(Refusal::Duplicate), stream).await;
-    }
-    match peer {
-        Err(refusal) => handshake::answer(shared, Some(refusal), stream).await,
-        Ok(peer) => {
-            link.shows(peer.certificate);
-            let (node, granted) = (peer.certificate.node, peer.certificate.granted);
-            let _ = events.send(TransportEvent::Refreshed { node, granted }).await;
-            handshake::answer(shared, None, stream).await
-        }
     }
 }
 

@@ -1,4 +1,5 @@
-//! The connections that this node makes: why each is dialled, and what its end means to the [`Dialer`](shoal_control::dialer::Dialer).
+//! The connections that this node makes: why each is dialled, and what its end means to the
+//! [`Dialer`](shoal_control::dialer::Dialer).
 
 use std::io;
 use std::net::SocketAddr;
@@ -116,8 +117,9 @@ pub(super) fn answer(replies: Vec<oneshot::Sender<bool>>, is_there: bool) {
     }
 }
 
-/// Waits for the first bytes on a connection that another node has made, and refuses it if that node has closed it since. A node that is
-/// short of processor time has many of those waiting, and a handshake with each would take what it needs for the others.
+/// Waits for the first bytes on a connection that another node has made, and refuses it if that node has closed it
+/// since. A node that is short of processor time has many of those waiting, and a handshake with each would take what
+/// it needs for the others.
 pub(super) async fn first_bytes(stream: TcpStream, end: ConnectedPoint) -> io::Result<TcpStream> {
     if end.is_listener() && timeout(FIRST_BYTES_MAX, stream.0.ready(Interest::READABLE)).await??.is_read_closed() {
         return Err(io::ErrorKind::ConnectionAborted.into());

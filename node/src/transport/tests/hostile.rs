@@ -261,6 +261,73 @@ async fn a_manager_learns_who_asks_for_a_secret_and_its_word_arrives() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_asks_for_many_secrets_keeps_no_other_waiting() {
+    let cluster = TestCluster::new();
+    let mut manager = cluster.node(Role::Manager).await;
+    let (mut greedy, mut other) = (cluster.node(Role::Worker).await, cluster.node(Role::Worker).await);
+    link(&mut greedy, &mut manager).await;
+    link(&mut other, &mut manager).await;
+    let (asked, task, secret) = (manager.id, TaskId(3), Hidden::Secret(ObjectId(4)));
+    for _ in 0..30 {
+        let handle = greedy.handle.clone();
+        tokio::spawn(async move { handle.secret(asked, task, secret).await });
+    }
+    // The manager does not decide about these. The first of them shows that they have arrived.
+    let mut undecided = Vec::new();
+    let question = |event: TransportEvent| match event {
+        TransportEvent::Secret { from, reply, .. } => Some((from, reply)),
+        _ => None,
+    };
+    undecided.push(manager.expect("a question", question).await);
+    let deciding = async {
+        loop {
+            match manager.expect("a question of another node", question).await {
+                (from, reply) if from == other.id => return reply.send(Ok(Zeroizing::new(vec![7]))).unwrap(),
+                of_greedy => undecided.push(of_greedy),
+            }
+        }
+    };
+    let begun = Instant::now();
+    let (got, ()) = tokio::join!(other.handle.secret(asked, task, secret), deciding);
+    assert_eq!(*got.unwrap(), [7]);
+    assert!(begun.elapsed() < Duration::from_secs(1) || undecided.len() <= 2, "{:?}", begun.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_opens_all_the_streams_it_can_leaves_room_for_others() {
+    let cluster = TestCluster::new();
+    let mut manager = cluster.node(Role::Manager).await;
+    let (mut greedy, mut other) = (cluster.node(Role::Worker).await, cluster.node(Role::Worker).await);
+    link(&mut greedy, &mut manager).await;
+    link(&mut other, &mut manager).await;
+    // The manager reads no events meanwhile, so the streams wait for it.
+    let mut held = Vec::new();
+    while held.len() < crate::transport::link::STREAMS.each {
+        let Ok(mut stream) = greedy.handle.open_tunnel(manager.id).await else { break };
+        let _ = stream.write_u8(0).await; // the manager may have dropped it
+        held.push(stream);
+    }
+    assert!(held.len() > event_loop::OUTBOX.each, "only {} streams were opened", held.len());
+    let mut stream = other.handle.open_api(manager.id).await.unwrap();
+    stream.write_u8(7).await.unwrap();
+    let mut accepted = manager
+        .expect("the other node's stream", |event| match event {
+            TransportEvent::Api { from, stream } if from == other.id => Some(stream),
+            _ => None,
+        })
+        .await;
+    assert_eq!(accepted.read_u8().await.unwrap(), 7);
+}
+
+#[test]
+fn an_address_with_all_the_joins_it_can_have_leaves_room_for_another() {
+    let room = shoal_network::room::Room::new(event_loop::JOINS);
+    let [greedy, other] = [[192, 0, 2, 1], [192, 0, 2, 2]].map(std::net::IpAddr::from);
+    let _held: Vec<_> = std::iter::from_fn(|| room.try_take(greedy)).collect();
+    assert!(room.try_take(other).is_some());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strangers_do_not_keep_others_out() {
     let cluster = TestCluster::new();
     let a = cluster.node(Role::Manager).await;

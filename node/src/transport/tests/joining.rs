@@ -161,13 +161,15 @@ async fn guessing_tokens_is_slowed_down() {
     let token = JoinToken::new(cluster.root.der(), shoal_protocol::token::JoinSecret::from_random([7; 16]));
     let seeds = [manager.address().to_string()];
     let guess = async {
+        let mut last = None;
         for attempt in 0..100 {
             let error = node.handle.join(&seeds, &token, Availability::Active).await.unwrap_err();
             if matches!(error, JoinError::Refused { reason: JoinRefusal::Busy, .. }) {
                 return attempt;
             }
+            last = Some(error);
         }
-        panic!("never slowed down");
+        panic!("never slowed down: {last:?}");
     };
     let allowed = tokio::select! {
         allowed = guess => allowed,

@@ -1,6 +1,7 @@
 use super::*;
 
-/// Returns the request that `docker service create --name plain lab/web:1` of Docker 28.2 sends, with `patch` merged into it.
+/// Returns the request that `docker service create --name plain lab/web:1` of Docker 28.2 sends, with `patch` merged
+/// into it.
 fn spec(patch: &str) -> String {
     let mut base = serde_json::json!({
         "Name": "plain", "Labels": {}, "TaskTemplate": {
@@ -24,11 +25,12 @@ fn overlay(base: &mut Value, patch: Value) {
 }
 
 #[test]
-fn what_is_acted_on_passes() {
+fn supported_fields_pass() {
     for patch in [
         "{}",
         r#"{"Labels":{"a":"b"},"TaskTemplate":{"ContainerSpec":{"Labels":{"c":"d"},"Env":["A=1"],"Args":["x"],"ReadOnly":true}}}"#,
         r#"{"TaskTemplate":{"ContainerSpec":{"Privileges":{"CredentialSpec":null,"SELinuxContext":null,"NoNewPrivileges":false}}}}"#,
+        r#"{"TaskTemplate":{"ContainerSpec":{"Privileges":{"Seccomp":{"Mode":"unconfined"},"AppArmor":{"Mode":"disabled"}}}}}"#,
         r#"{"TaskTemplate":{"Networks":[],"LogDriver":null,"ContainerSpec":{"Mounts":null,"Healthcheck":{},"OomScoreAdj":0}}}"#,
         r#"{"TaskTemplate":{"Resources":{"Limits":{"MemoryBytes":4194304,"NanoCPUs":1000000,"Pids":5}}}}"#,
         r#"{"TaskTemplate":{"Placement":{"Constraints":["node.role == worker"],"MaxReplicas":2}}}"#,
@@ -43,7 +45,8 @@ fn what_is_acted_on_passes() {
         r#"{"RollbackConfig":{"Parallelism":2,"FailureAction":"continue","MaxFailureRatio":0.1,"Order":"start-first"}}"#,
         r#"{"EndpointSpec":{"Mode":"dnsrr","Ports":[{"TargetPort":80,"PublishedPort":8080,"PublishMode":"host"}]}}"#,
         r#"{"Name":"st_web"}"#,
-        // These settings are accepted by Docker's engine and have no effect here: they are either kept and shown, or dropped.
+        // These settings are accepted by Docker's engine and have no effect here: they are either kept and shown, or
+        // dropped.
         r#"{"Novelty":{"A":1},"TaskTemplate":{"Placement":{"Novelty":true,"Preferences":[{"Spread":{"SpreadDescriptor":"node.id"}}]}}}"#,
         r#"{"TaskTemplate":{"ContainerSpec":{"Isolation":"hyperv","OpenStdin":true,"Privileges":{"SELinuxContext":{"Disable":true}}}}}"#,
         r#"{"TaskTemplate":{"Networks":[{"Target":"ov","DriverOpts":{"a":"b"}}]},"EndpointSpec":{"Mode":"magic"}}"#,
@@ -98,7 +101,7 @@ fn placement_and_resources_that_make_no_sense_are_refused() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
+fn invalid_specs_are_refused() {
     for (patch, want) in [
         (r#"{"Name":"badname!"}"#, "name must be valid as a DNS name component"),
         (r#"{"Name":""}"#, "name must be valid as a DNS name component"),
@@ -166,13 +169,13 @@ fn what_makes_no_sense_is_refused() {
 }
 
 #[test]
-fn what_is_not_acted_on_is_refused_by_name() {
+fn unsupported_fields_are_refused_by_name() {
     let container = |field: &str| format!(r#"{{"TaskTemplate":{{"ContainerSpec":{{{field}}}}}}}"#);
     let mount = |fields: &str| container(&format!(r#""Mounts":[{{{fields},"Target":"/d"}}]"#));
     for (patch, want) in [
         (r#"{"TaskTemplate":{"Runtime":"plugin"}}"#.to_owned(), "task runtimes other than 'container' are"),
         (r#"{"EndpointSpec":{"Ports":[{"TargetPort":53,"Protocol":"sctp"}]}}"#.to_owned(), "sctp ports are"),
-        (container(r#""Privileges":{"Seccomp":{"Mode":"unconfined"}}"#), "seccomp profiles are"),
+        (container(r#""Privileges":{"Seccomp":{"Mode":"custom","Profile":"e30="}}"#), "own seccomp profiles are"),
         (container(r#""Privileges":{"SELinuxContext":{"Type":"x"}}"#), "SELinux labels are"),
         (r#"{"TaskTemplate":{"Resources":{"SwapBytes":1}}}"#.to_owned(), "swap limits are"),
         (mount(r#""Type":"npipe","Source":"a""#), "mounts of type 'npipe' are"),
@@ -202,7 +205,7 @@ fn an_update_policy_with_gaps_is_filled_in() {
 }
 
 #[test]
-fn what_is_read_is_written_and_read_again() {
+fn a_spec_is_the_same_after_it_was_written_and_read() {
     let sent = r#"{"name":"web","labels":{"a":null},"version":7,"Networks":[{"target":"n1"}],"TaskTemplate":{"ContainerSpec":{"image":"x",
         "Env":["A=1",null],"TTY":null,"DNSConfig":{}},"Resources":{},"RestartPolicy":null},"Mode":{"replicated":{"replicas":2}},
         "UpdateConfig":{"Order":null,"parallelism":3}}"#;

@@ -1,7 +1,7 @@
 //! Counts live nodes that are declared failed, while packets are lost or daemons are paused.
 //!
-//! The numbers come from the daemons' own counter `shoal_health_changes`, so even a short mistake is seen. Only the state *failed* is a false
-//! alarm. *Suspect* is merely a reason to probe a node.
+//! The numbers come from the daemons' own counter `shoal_health_changes`, so even a short mistake is seen. Only the
+//! state *failed* is a false alarm. *Suspect* is merely a reason to probe a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -27,7 +27,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Time after the last fault in which its effects are still counted.
 const AFTERMATH: Duration = Duration::from_secs(5);
 
-/// Rules for nft that drop 5% of the packets that reach a node. The kernel's queue discipline for this, netem, is not available everywhere.
+/// Rules for nft that drop 5% of the packets that reach a node. The kernel's queue discipline for this, netem, is not
+/// available everywhere.
 const LOSS_RULES: &str = "table inet bench_loss { chain arriving { type filter hook prerouting priority raw; \
                           iifname \"eth0\" numgen random mod 100 < 5 counter drop; }; }";
 

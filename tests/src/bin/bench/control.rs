@@ -30,7 +30,8 @@ const LS_ROUNDS: usize = 50;
 const LS_SERVICES: usize = 10;
 const LS_TASKS_EACH: usize = 100;
 
-/// Other paths that are measured with the same tasks: those of `node ls`, `service ps`, `service inspect`, `info` and monitoring.
+/// Other paths that are measured with the same tasks: those of `node ls`, `service ps`, `service inspect`, `info` and
+/// monitoring.
 const API_PATHS: [&str; 7] = ["/_ping", "/info", "/nodes", "/services/many-0", "/tasks", "/shoal/status", "/metrics"];
 
 /// Measures the scheduler alone by running its example. Each result is a line of its output that ends with `a second`.
@@ -51,7 +52,8 @@ pub(crate) fn placement(printer: &Printer) -> Result<()> {
     Ok(())
 }
 
-/// Measures the time from sending `POST /services/create` until the same node lists ten assigned tasks. Also measures an fsync, for comparison.
+/// Measures the time from sending `POST /services/create` until the same node lists ten assigned tasks. Also measures
+/// an fsync, for comparison.
 pub(crate) fn assign(printer: &Printer, args: &LabArgs) -> Result<()> {
     let lab = five_nodes(args)?;
     let mut took_ms = Vec::new();
@@ -77,8 +79,8 @@ pub(crate) fn assign(printer: &Printer, args: &LabArgs) -> Result<()> {
     Ok(())
 }
 
-/// Measures `GET /services?status=true`, the request of `service ls`, while the cluster has 1,000 tasks in ten services. A constraint keeps the
-/// tasks from being placed, because so many containers would slow down the machine.
+/// Measures `GET /services?status=true`, the request of `service ls`, while the cluster has 1,000 tasks in ten
+/// services. A constraint keeps the tasks from being placed, because so many containers would slow down the machine.
 pub(crate) fn ls(printer: &Printer, args: &LabArgs) -> Result<()> {
     let lab = five_nodes(args)?;
     for service in 0..LS_SERVICES {

@@ -1,8 +1,9 @@
-//! Measures the downtime of a database while its service is changed and its machine fails, on shoal and, in the same run, on Docker Swarm.
+//! Measures the downtime of a database while its service is changed and its machine fails, on shoal and, in the same
+//! run, on Docker Swarm.
 //!
-//! Both run PostgreSQL on a directory that all machines share, and get the same commands from Docker's client. A second service inserts rows one
-//! by one and records those that the database acknowledged. The downtime is the longest time without an acknowledged row. After each step, all
-//! rows that were ever acknowledged have to be in the database.
+//! Both run PostgreSQL on a directory that all machines share, and get the same commands from Docker's client. A second
+//! service inserts rows one by one and records those that the database acknowledged. The downtime is the longest time
+//! without an acknowledged row. After each step, all rows that were ever acknowledged have to be in the database.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,7 +20,8 @@ use shoal_tests::wait::wait_until;
 
 use super::{LabArgs, Printer};
 
-/// Number of machines in each cluster. The first one is the manager and runs the client. The database runs on one of the others.
+/// Number of machines in each cluster. The first one is the manager and runs the client. The database runs on one of
+/// the others.
 const HOSTS: usize = 3;
 
 /// Timeout of a command, and of the wait for acknowledged rows after it.
@@ -139,7 +141,8 @@ struct Trial<'a> {
     directory: &'a Shared,
 }
 
-/// A directory that all machines of a cluster share. They run on the same computer, so it is an ordinary one. It is removed on drop.
+/// A directory that all machines of a cluster share. They run on the same computer, so it is an ordinary one. It is
+/// removed on drop.
 struct Shared(PathBuf);
 
 impl Shared {

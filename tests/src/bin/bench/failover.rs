@@ -1,6 +1,8 @@
-//! Measures the time in which a service lacks replicas after a node was lost, on shoal and, in the same run, on Docker Swarm.
+//! Measures the time in which a service lacks replicas after a node was lost, on shoal and, in the same run, on Docker
+//! Swarm.
 //!
-//! The time starts before the node is killed or disconnected. It ends when all replacements have answered an HTTP request.
+//! The time starts before the node is killed or disconnected. It ends when all replacements have answered an HTTP
+//! request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

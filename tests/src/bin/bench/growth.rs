@@ -1,5 +1,5 @@
-//! Measures clusters of several sizes: the time to join all nodes and to spread a change to them, the cost of an idle node, and the time of a
-//! failover.
+//! Measures clusters of several sizes: the time to join all nodes and to spread a change to them, the cost of an idle
+//! node, and the time of a failover.
 
 use std::time::{Duration, Instant};
 
@@ -42,8 +42,8 @@ pub(crate) fn growth(printer: &Printer, args: &LabArgs) -> Result<()> {
     Ok(())
 }
 
-/// Measures the time from a request to store a config until all other nodes know it, in milliseconds. The nodes are asked one after another, so with
-/// many nodes these requests are a part of the time.
+/// Measures the time from a request to store a config until all other nodes know it, in milliseconds. The nodes are
+/// asked one after another, so with many nodes these requests are a part of the time.
 fn converge(lab: &Lab) -> Result<Vec<f64>> {
     let mut took_ms = Vec::new();
     for news in 0..NEWS {

@@ -25,7 +25,8 @@ const SLOTTED: usize = 10;
 /// Timeout for all slots to reach all nodes.
 const SLOTS_WAIT: Duration = Duration::from_secs(60);
 
-/// Clock ticks per second in `/proc/PID/stat`. Source: Linux, `USER_HZ`, 100 on all architectures that Rust's std supports.
+/// Clock ticks per second in `/proc/PID/stat`. Source: Linux, `USER_HZ`, 100 on all architectures that Rust's std
+/// supports.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// The CPU time of a daemon in seconds and the traffic of its node in bytes, since their start.
@@ -90,8 +91,8 @@ pub(crate) fn idle(printer: &Printer, args: &LabArgs) -> Result<()> {
     Ok(())
 }
 
-/// Measures the growth of a daemon's memory with 1,000 services, and with 10,000 slots of ten more services. A constraint keeps the tasks from
-/// being placed, because the machine could not run so many containers.
+/// Measures the growth of a daemon's memory with 1,000 services, and with 10,000 slots of ten more services. A
+/// constraint keeps the tasks from being placed, because the machine could not run so many containers.
 pub(crate) fn memory(printer: &Printer, args: &LabArgs) -> Result<()> {
     let lab = five_nodes(args)?;
     let rss = || -> Result<Vec<f64>> {

@@ -1,5 +1,6 @@
-//! Compares a published port with HAProxy in TCP mode, which balances over the same tasks on the same node, and with direct connections to the
-//! tasks. Also measures a port whose tasks are all on another node. All clients run on the node that they connect to.
+//! Compares a published port with HAProxy in TCP mode, which balances over the same tasks on the same node, and with
+//! direct connections to the tasks. Also measures a port whose tasks are all on another node. All clients run on the
+//! node that they connect to.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -82,8 +83,8 @@ fn address_of(pid: i32) -> Result<IpAddr> {
     Ok(address.split('/').next().unwrap_or_default().parse()?)
 }
 
-/// Lets a node's namespace use all ports and reuse them soon. Otherwise the number of free ports would limit the rate of new connections, not the
-/// forwarding that is measured.
+/// Lets a node's namespace use all ports and reuse them soon. Otherwise the number of free ports would limit the rate
+/// of new connections, not the forwarding that is measured.
 fn have_many_ports(node: Node<'_>) -> Result<()> {
     http::in_namespace(node.namespace().as_deref(), || {
         fs::write("/proc/sys/net/ipv4/ip_local_port_range", "1024 65535")?;

@@ -1,8 +1,8 @@
 //! `scripts/bench`: measures the figures of docs/benchmarks.md on real daemons.
 //!
-//! Each benchmark creates its own test cluster and removes it. With `--format json`, each result is a line `{name,value,unit,peer,ratio,n}`.
-//! `value` is the median of `n` measurements. `peer` is the same figure of Docker Swarm (`--swarm`) or HAProxy if it was measured in the same
-//! run, and `ratio` is `value` divided by `peer`.
+//! Each benchmark creates its own test cluster and removes it. With `--format json`, each result is a line
+//! `{name,value,unit,peer,ratio,n}`. `value` is the median of `n` measurements. `peer` is the same figure of Docker
+//! Swarm (`--swarm`) or HAProxy if it was measured in the same run, and `ratio` is `value` divided by `peer`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -139,7 +139,8 @@ impl Printer {
         }
     }
 
-    /// Prints the median, minimum and maximum of some measurements, and their ratios to those of Swarm if there are any.
+    /// Prints the median, minimum and maximum of some measurements, and their ratios to those of Swarm if there are
+    /// any.
     pub(crate) fn spread(&self, name: &str, values: &[f64], unit: &str, peers: &[f64]) {
         let Some([middle, least, greatest]) = spread(values) else { return };
         let peers = spread(peers);

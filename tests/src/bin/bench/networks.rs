@@ -1,8 +1,8 @@
-//! Measures connections between tasks through an overlay network, on one node and between two. Compares them with Docker Swarm's overlay network,
-//! which is not encrypted here, and with Debian's `wireguard-go`, which is.
+//! Measures connections between tasks through an overlay network, on one node and between two. Compares them with
+//! Docker Swarm's overlay network, which is not encrypted here, and with Debian's `wireguard-go`, which is.
 //!
-//! All clusters run at the same time, and the ways take turns, so that all are measured under the same conditions. The clients run in the network
-//! namespace of a task.
+//! All clusters run at the same time, and the ways take turns, so that all are measured under the same conditions. The
+//! clients run in the network namespace of a task.
 
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -93,7 +93,8 @@ fn serve(lab: &Lab) -> Result<()> {
     shoal.ok(&[&create[..], &on_first].concat()).map(drop)
 }
 
-/// Joins two engines into a swarm and starts the same containers in an overlay network. Starts one more in the network of the second host.
+/// Joins two engines into a swarm and starts the same containers in an overlay network. Starts one more in the network
+/// of the second host.
 fn serve_in_swarm(hosts: &Hosts) -> Result<()> {
     let ask = |host, path: &str, body: &Value| call(&hosts.socket(host), "POST", path, body, START_WAIT);
     let own = |host| json!({"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": SWARM.address(host).to_string()});

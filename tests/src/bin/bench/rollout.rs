@@ -1,5 +1,5 @@
-//! Measures the time of a rolling update and of scaling up, on shoal and, in the same run, on Docker Swarm. Also counts requests that fail during an
-//! update.
+//! Measures the time of a rolling update and of scaling up, on shoal and, in the same run, on Docker Swarm. Also counts
+//! requests that fail during an update.
 //!
 //! Both clusters get the same requests through Docker's API.
 
@@ -32,7 +32,8 @@ const ROUND_WAIT: Duration = Duration::from_secs(180);
 /// Interval of the checks whether a change is complete.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// Measures the time from the request for an update until its state is `completed`. It has the default settings: one task at a time, stop first.
+/// Measures the time from the request for an update until its state is `completed`. It has the default settings: one
+/// task at a time, stop first.
 pub(crate) fn update(printer: &Printer, args: &LabArgs, swarms: usize) -> Result<()> {
     compare(printer, args, "update-10", swarms, |socket| {
         let start = Instant::now();
@@ -56,8 +57,8 @@ pub(crate) fn scale(printer: &Printer, args: &LabArgs, swarms: usize) -> Result<
     })
 }
 
-/// Counts failed requests through all nodes while ten replicas with a health check are replaced one at a time. In the first update each new task
-/// starts before the old one stops, in the second after.
+/// Counts failed requests through all nodes while ten replicas with a health check are replaced one at a time. In the
+/// first update each new task starts before the old one stops, in the second after.
 pub(crate) fn load_update(printer: &Printer, args: &LabArgs) -> Result<()> {
     let lab = five_nodes(args)?;
     serve(&lab)?;
@@ -86,7 +87,8 @@ pub(crate) fn load_update(printer: &Printer, args: &LabArgs) -> Result<()> {
     Ok(())
 }
 
-/// Measures `swarms` rounds on Swarm, then shoal. Both have five nodes and a service of ten replicas. `measure` gets the socket of a manager.
+/// Measures `swarms` rounds on Swarm, then shoal. Both have five nodes and a service of ten replicas. `measure` gets
+/// the socket of a manager.
 fn compare(
     printer: &Printer,
     args: &LabArgs,

@@ -1,7 +1,7 @@
 //! A real Docker Swarm on this machine for comparison with shoal: three managers and two workers with default settings.
 //!
-//! Swarm's published ports need the kernel module ip_vs, which may be missing. So requests go directly to the address of each task, from the
-//! network namespace of its host.
+//! Swarm's published ports need the kernel module ip_vs, which may be missing. So requests go directly to the address
+//! of each task, from the network namespace of its host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -56,7 +56,8 @@ struct Task {
 }
 
 impl Swarm {
-    /// Starts the hosts, joins them into a swarm and starts the service. Removes hosts that an earlier run left in `dir`.
+    /// Starts the hosts, joins them into a swarm and starts the service. Removes hosts that an earlier run left in
+    /// `dir`.
     pub(crate) fn create(dir: &Path) -> Result<Self> {
         let mut swarm = Self { hosts: Hosts::create(dir, HOSTS)?, ids: Vec::new() };
         swarm.form()?;
@@ -107,7 +108,8 @@ impl Swarm {
         .map(|_| ())
     }
 
-    /// Sends a request to the managers except `lost`, one after another, until one accepts it. With `lost` 0, all managers are tried.
+    /// Sends a request to the managers except `lost`, one after another, until one accepts it. With `lost` 0, all
+    /// managers are tried.
     fn ask(&self, lost: usize, method: &str, path: &str, body: &Value) -> Result<Value> {
         let managers = (1..=MANAGERS).filter(|index| *index != lost);
         let mut error = None;

@@ -1,4 +1,5 @@
-//! Measures the cost of `shoal top` and of the web page for a daemon, in a cluster of 20 nodes with 200 tasks. Also takes screenshots of both.
+//! Measures the cost of `shoal top` and of the web page for a daemon, in a cluster of 20 nodes with 200 tasks. Also
+//! takes screenshots of both.
 
 use std::fs;
 use std::path::Path;
@@ -26,7 +27,8 @@ const WINDOW: Duration = Duration::from_secs(30);
 /// Timeout for all tasks to run, and for a text to appear on the screen.
 const WAIT: Duration = Duration::from_secs(180);
 
-/// Measures the daemon of one node without clients, then with `shoal top`, then with the web page. Saves screenshots in `pictures` if it is set.
+/// Measures the daemon of one node without clients, then with `shoal top`, then with the web page. Saves screenshots in
+/// `pictures` if it is set.
 pub(crate) fn watch(printer: &Printer, args: &LabArgs, pictures: Option<&Path>) -> Result<()> {
     let lab = Guard(Lab::create(LabConfig::new(&args.dir, NODES, args.driver)?)?);
     lab.form()?;

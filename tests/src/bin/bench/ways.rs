@@ -1,7 +1,7 @@
 //! Compares the throughput of several ways to the same kind of server in one run.
 //!
-//! The ways take turns in a changing order, because other programs may use the same cores meanwhile. Small answers over persistent connections are
-//! requested by `wrk`, since it needs little CPU time itself.
+//! The ways take turns in a changing order, because other programs may use the same cores meanwhile. Small answers over
+//! persistent connections are requested by `wrk`, since it needs little CPU time itself.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -122,7 +122,8 @@ fn rate(way: &Way, kind: Kind, window: Duration) -> Result<f64> {
     Ok(if kind == Kind::Bulk { count / 1e6 } else { count })
 }
 
-/// Runs one `wrk` for each address of a way, for the whole seconds of `window`. Returns the sum of their requests per second.
+/// Runs one `wrk` for each address of a way, for the whole seconds of `window`. Returns the sum of their requests per
+/// second.
 fn rate_of_wrk(way: &Way, window: Duration) -> Result<f64> {
     let each = |number: usize| (number / way.addresses.len()).max(1);
     let limits = [format!("-t{}", each(WRK_THREADS)), format!("-c{}", each(WRK_CONNECTIONS))];

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 /// Upper bound on the time until the test has seen a change.
 pub(crate) const SEEN_WITHIN: Duration = Duration::from_millis(500);
 
-/// Upper bound on the time that a program takes to shut down. It refuses calls from the start of that time, but the test
-/// sees only the end.
+/// Upper bound on the time that a program takes to shut down. It refuses calls from the start of that time, but the
+/// test sees only the end.
 const SHUTDOWN_MAX: Duration = Duration::from_secs(2);
 
 /// A change that calls may notice.
@@ -55,8 +55,8 @@ impl Ledger {
         self.0.push((at, change));
     }
 
-    /// Returns `None` if no change excuses a failed call. Otherwise returns how long after the change the call started, or
-    /// zero if the call was open at the change.
+    /// Returns `None` if no change excuses a failed call. Otherwise returns how long after the change the call started,
+    /// or zero if the call was open at the change.
     pub(crate) fn excuse(&self, call: &Call) -> Option<Duration> {
         if self.is_cut_off(call) {
             return Some(Duration::ZERO);

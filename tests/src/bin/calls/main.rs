@@ -1,10 +1,10 @@
-//! `scripts/calls`: lets services call each other by name while nodes are killed, cables cut, daemons restarted and tasks
-//! replaced.
+//! `scripts/calls`: lets services call each other by name while nodes are killed, cables cut, daemons restarted and
+//! tasks replaced.
 //!
 //! Each call does what a real program does: a task resolves a name, connects, and sends a request. Two properties are
-//! checked. A name has an address at every moment, whatever the state of the node's cable. A call fails only if it starts
-//! within a second after a task of that service started or ended or a daemon was killed, or within 2.5 s after a cable was
-//! cut.
+//! checked. A name has an address at every moment, whatever the state of the node's cable. A call fails only if it
+//! starts within a second after a task of that service started or ended or a daemon was killed, or within 2.5 s after a
+//! cable was cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -38,7 +38,8 @@ const VARIABLE: &str = "CALLS_SERVICE";
 /// Number of tasks per service.
 const REPLICAS: usize = 2;
 
-/// Number of callers. Each makes its share of the calls, one after the other, so a call that waits for a lost node holds up few others.
+/// Number of callers. Each makes its share of the calls, one after the other, so a call that waits for a lost node
+/// holds up few others.
 const CALLERS: u32 = 100;
 
 /// Upper bound on the time without an answer to a DNS query. A killed daemon is back by then.
@@ -362,8 +363,8 @@ fn ask(address: Ipv4Addr) -> Result<()> {
     Ok(())
 }
 
-/// Returns a task's service and network, from the environment of one of its processes. `None` if the process has no such
-/// variable.
+/// Returns a task's service and network, from the environment of one of its processes. `None` if the process has no
+/// such variable.
 fn found(id: &str, node: usize, pid: i32) -> Option<Task> {
     let variables = fs::read(format!("/proc/{pid}/environ")).ok()?;
     let mut variables = variables.split(|byte| *byte == 0).filter_map(|variable| std::str::from_utf8(variable).ok());

@@ -111,6 +111,11 @@ impl Cluster {
         }
     }
 
+    /// Returns the API sockets of all nodes.
+    pub fn sockets(&self) -> Vec<String> {
+        (1..=NODES).map(|index| self.socket(index).display().to_string()).collect()
+    }
+
     /// Returns shoal's test cluster; `None` for Swarm.
     pub fn lab(&self) -> Option<&Lab> {
         match &self.nodes {
@@ -149,7 +154,8 @@ impl Cluster {
         command
     }
 
-    /// Returns the variables that scripts have from the start: the nodes' addresses, and the time of the cluster's start in seconds.
+    /// Returns the variables that scripts have from the start: the nodes' addresses, and the time of the cluster's
+    /// start in seconds.
     pub fn variables(&self) -> BTreeMap<String, String> {
         let address = |index: usize| match &self.nodes {
             Nodes::Swarm(_) => SWARM.address(index).to_string(),

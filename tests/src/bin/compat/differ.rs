@@ -1,13 +1,14 @@
-//! Finds the differences between the outputs of two clusters, and checks them against the list of known ones. A difference that is not listed is an
-//! error, and so is a listed one that does not occur.
+//! Finds the differences between the outputs of two clusters, and checks them against the list of known ones. A
+//! difference that is not listed is an error, and so is a listed one that does not occur.
 //!
 //! The list is `tests/compat/differences.txt`. Its entries have these lines:
 //!
 //! - `== TITLE`: begins an entry and tells in one line what differs;
-//! - `docs: TEXT`: quotes the explanation in docs/compatibility.md;
+//! - `docs: TEXT`: quotes the explanation in docs/compatibility.md or docs/contributing.md;
 //! - `on: DRIVER...`: the drivers with which the difference occurs; both if absent;
 //! - `by: chance`: the difference does not occur in every run;
-//! - `at: COMMAND`: the commands whose output differs. The lines after it begin with `-` if Swarm prints them, and with `+` if shoal does.
+//! - `at: COMMAND`: the commands whose output differs. The lines after it begin with `-` if Swarm prints them, and with
+//!   `+` if shoal does.
 //!
 //! In commands and lines, `*` matches any text. Blanks at the beginning of a line are ignored.
 
@@ -81,7 +82,7 @@ fn difference(a: &[String], b: &[String]) -> Vec<(char, String)> {
 pub struct Entry {
     /// A summary of the difference.
     pub title: String,
-    /// A quotation from docs/compatibility.md that explains the difference.
+    /// A quotation from the documentation that explains the difference.
     pub docs: String,
     /// The drivers with which the difference occurs; all if empty.
     pub on: Vec<String>,
@@ -133,8 +134,8 @@ pub fn read(text: &str) -> Result<Vec<Entry>> {
     Ok(entries)
 }
 
-/// Returns the differences that are not listed for a driver, and the listed ones that did not occur. Of the latter, those are left out whose commands
-/// are not in `asked`.
+/// Returns the differences that are not listed for a driver, and the listed ones that did not occur. Of the latter,
+/// those are left out whose commands are not in `asked`.
 pub fn unexpected(
     found: &[Difference],
     listed: &[Entry],
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unlisted_or_stale_is_told() {
+    fn unlisted_and_stale_differences_are_reported() {
         let list = "# why\n== no roots\n docs: words\n on: embedded\n at: n1 *\n - a*\n + b\n at: n2 x\n - c\n== more\n at: *\n + d\n";
         let listed = read(list).unwrap();
         assert_eq!((listed.len(), listed[0].docs.as_str(), listed[0].lines.len()), (2, "words", 3));

@@ -1,7 +1,8 @@
-//! Creates services in which one field is unusual: absent, `null`, empty, zero, of another type, or with its name in another case. Covers all fields
-//! of the types that the daemon reads.
+//! Creates services in which one field is unusual: absent, `null`, empty, zero, of another type, or with its name in
+//! another case. Covers all fields of the types that the daemon reads.
 //!
-//! A service that is accepted is then read, updated with the spec as it was read, and removed. Only the status codes are recorded.
+//! A service that is accepted is then read, updated with the spec as it was read, and removed. Only the status codes
+//! are recorded.
 
 use std::path::Path;
 use std::time::Duration;
@@ -121,7 +122,8 @@ fn service(secret: &str, config: &str, network: &str) -> Value {
     })
 }
 
-/// Returns the paths of all fields as JSON Pointers (RFC 6901). The keys of maps are left out, because users choose them.
+/// Returns the paths of all fields as JSON Pointers (RFC 6901). The keys of maps are left out, because users choose
+/// them.
 fn paths(value: &Value) -> Vec<String> {
     const MAPS: [&str; 4] = ["Labels", "Sysctls", "Options", "DriverOpts"];
     let below = |name: String, value: &Value| {
@@ -177,7 +179,7 @@ mod tests {
     #[test]
     fn every_field_that_is_taken_is_tried() {
         // Fields that exclude others in the service, and fields that are newer than the engine to compare with.
-        const OTHERS: [&str; 11] = [
+        const OTHERS: [&str; 13] = [
             "Global",
             "GlobalJob",
             "ReplicatedJob",
@@ -187,6 +189,8 @@ mod tests {
             "StartInterval",
             "OomScoreAdj",
             "NoNewPrivileges",
+            "Seccomp",
+            "AppArmor",
             "CreateMountpoint",
             "Subpath",
         ];

@@ -1,8 +1,8 @@
 //! `scripts/compat`: runs Docker's own clients with a real Docker Swarm and with shoal, and compares their output.
 //!
-//! The same scripts (`tests/compat/*.steps`) run on two Docker Engines in Swarm mode and on two nodes of shoal, with either driver. Their output is
-//! normalised before it is compared; [`normal`] has the rules. The run fails if there is a difference that `tests/compat/differences.txt` does not
-//! list, or if a listed one does not occur.
+//! The same scripts (`tests/compat/*.steps`) run on two Docker Engines in Swarm mode and on two nodes of shoal, with
+//! either driver. Their output is normalised before it is compared; [`normal`] has the rules. The run fails if there is
+//! a difference that `tests/compat/differences.txt` does not list, or if a listed one does not occur.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -24,6 +24,12 @@ mod script;
 use cluster::{Clients, Cluster, Peer};
 use script::Record;
 
+/// Begin the records of what only asks. The answers are printed as a table.
+const QUESTIONS: [&str; 3] = ["inside ", "names ", "reach "];
+
+/// A script that takes minutes, and runs only if it is asked for.
+const LONG: &str = "33-names";
+
 /// The script that creates the cluster for all others.
 const FIRST: &str = "1-tutorial";
 
@@ -31,7 +37,8 @@ const FIRST: &str = "1-tutorial";
 #[derive(Debug, Parser)]
 #[command(name = "compat")]
 struct Args {
-    /// Scripts to run, such as 'stack'; all if omitted. The tutorial always runs, because it creates the cluster
+    /// Scripts to run, such as 'stack'; all but 'names' if omitted. The tutorial always runs, because it creates the
+    /// cluster. The path of a script runs that one alone
     scripts: Vec<String>,
     /// Drivers of shoal to compare; both if omitted
     #[arg(long, value_enum)]
@@ -145,9 +152,14 @@ fn judge(driver: &str, swarm: &Records, shoal: &Records, listed: &[differ::Entry
     for (name, theirs) in swarm {
         let ours = shoal.get(name).with_context(|| format!("{name} did not run"))?;
         found.extend(differ::differences(theirs, ours).with_context(|| name.clone())?);
+        print_answers(driver, theirs, ours);
     }
     let asked: Vec<&str> = swarm.values().flatten().map(|record| record.at.as_str()).collect();
-    let (unlisted, stale) = differ::unexpected(&found, listed, driver, &asked);
+    let (unlisted, mut stale) = differ::unexpected(&found, listed, driver, &asked);
+    if swarm.len() == 1 {
+        // A script alone does not ask all that differs with any command.
+        stale.retain(|line| !line.contains(": at *: "));
+    }
     println!("\n{driver}: {}; {} lines differ, {} of them unlisted", extent(swarm), found.len(), unlisted.len());
     differ::print(&unlisted);
     if !stale.is_empty() {
@@ -155,6 +167,17 @@ fn judge(driver: &str, swarm: &Records, shoal: &Records, listed: &[differ::Entry
         stale.iter().for_each(|line| println!("  {line}"));
     }
     Ok(unlisted.is_empty() && stale.is_empty())
+}
+
+/// Prints the answers of a real Swarm, and those of shoal that differ.
+fn print_answers(driver: &str, swarm: &[Record], shoal: &[Record]) {
+    let is_question = |record: &&Record| QUESTIONS.iter().any(|first| record.at.starts_with(first));
+    for (theirs, ours) in swarm.iter().filter(is_question).zip(shoal.iter().filter(is_question)) {
+        println!("{:45} {}", theirs.at, theirs.lines.join(", "));
+        if ours.lines != theirs.lines {
+            println!("{:>45} {}", format!("with shoal ({driver}):"), ours.lines.join(", "));
+        }
+    }
 }
 
 /// Describes the extent of the comparison: the numbers of commands, of different flags, and of printed lines.
@@ -185,11 +208,19 @@ fn tell_clients(args: &Args) -> Result<()> {
 
 /// Returns the texts of the wanted scripts by name, with the one that creates the cluster.
 fn scripts(wanted: &[String]) -> Result<BTreeMap<String, String>> {
+    if let [path] = wanted
+        && path.ends_with(".steps")
+    {
+        return Ok(BTreeMap::from([(path.clone(), fs::read_to_string(path).with_context(|| path.clone())?)]));
+    }
     let mut scripts = BTreeMap::new();
     for entry in fs::read_dir(data(""))?.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let Some(name) = name.strip_suffix(".steps") else { continue };
-        if wanted.is_empty() || name.starts_with(FIRST) || wanted.iter().any(|wanted| name.contains(wanted)) {
+        if wanted.is_empty() && name != LONG
+            || name.starts_with(FIRST)
+            || wanted.iter().any(|wanted| name.contains(wanted))
+        {
             scripts.insert(name.to_owned(), fs::read_to_string(entry.path())?);
         }
     }

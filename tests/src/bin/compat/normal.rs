@@ -1,16 +1,19 @@
-//! Makes the output of two clusters comparable by replacing IDs, times, addresses, ports and versions, and nothing else.
+//! Makes the output of two clusters comparable by replacing IDs, times, addresses, ports and versions, and nothing
+//! else.
 //!
 //! The rules, in the order in which they are applied:
 //!
-//! 1. IDs: join tokens, certificates and public keys; words of 64 hexadecimal digits (with or without `sha256:`), of 25 letters and digits, and of 12
-//!    letters and digits (without a digit only at the beginning of a line); process IDs;
+//! 1. IDs: join tokens, certificates and public keys; words of 64 hexadecimal digits (with or without `sha256:`), of 25
+//!    letters and digits, and of 12 letters and digits (without a digit only at the beginning of a line); process IDs;
 //! 2. times: in RFC 3339 or in Go's format, and ages (`5 seconds ago`, `Up 5 seconds`);
 //! 3. addresses: IPv4 with or without a port, MAC;
 //! 4. ports of 30000 and above, which are assigned automatically;
-//! 5. versions: those of the daemon's programs, as each cluster reports them, and the version of an object (`Version.Index`).
+//! 5. versions: those of the daemon's programs, as each cluster reports them, and the version of an object
+//!    (`Version.Index`).
 //!
-//! The width of a column depends on the replaced texts. So several blanks count as two, and blanks at the end of a line are ignored. The number of
-//! progress lines depends on time, so only those remain that tell the result. JSON is compared by field, because the order of fields has no meaning.
+//! The width of a column depends on the replaced texts. So several blanks count as two, and blanks at the end of a line
+//! are ignored. The number of progress lines depends on time, so only those remain that tell the result. JSON is
+//! compared by field, because the order of fields has no meaning.
 
 use std::sync::LazyLock;
 

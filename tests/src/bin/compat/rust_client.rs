@@ -29,7 +29,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// Names of steps, each with its result as text.
 pub type Steps = Vec<(String, String)>;
 
-/// Runs all steps through the socket of a manager. `began` is the current time in seconds since 1970, from which events are read.
+/// Runs all steps through the socket of a manager. `began` is the current time in seconds since 1970, from which events
+/// are read.
 pub fn run(socket: &Path, began: u64) -> Result<Steps> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {

@@ -1,31 +1,34 @@
 //! Runs scripts of Docker commands on one cluster and records their output.
 //!
-//! Each line is a command for Docker's client on a node, such as `n1 service ls`. Its exit status, output and errors are recorded. Words are split
-//! and quoted as in a shell. `{n1}` stands for the address of that node, `{start}` for the time of the cluster's start and `{now}` for the current
-//! time, both in seconds, and `{NAME}` for a text that `let` has stored. Lines that begin with `#` are comments.
+//! Each line is a command for Docker's client on a node, such as `n1 service ls`. Its exit status, output and errors
+//! are recorded. Words are split and quoted as in a shell. `{n1}` stands for the address of that node, `{start}` for
+//! the time of the cluster's start and `{now}` for the current time, both in seconds, and `{NAME}` for a text that
+//! `let` has stored. Lines that begin with `#` are comments.
 //!
 //! A command may have one of these prefixes:
 //!
 //! - `sorted`: the lines of the output are sorted, because their order has no meaning;
 //! - `follow "TEXT"`: the command does not end by itself, and is stopped once it has printed TEXT;
-//! - `terminal "TEXT" "KEYS"`: the command runs in a terminal. Once the screen shows TEXT, the keys are pressed (`^C` is one key, `\n` is Enter). The
-//!   screen at the end is recorded;
+//! - `terminal "TEXT" "KEYS"`: the command runs in a terminal. Once the screen shows TEXT, the keys are pressed (`^C`
+//!   is one key, `\n` is Enter). The screen at the end is recorded;
 //! - `let NAME =`: the output is stored as NAME and not recorded;
-//! - `until "TEXT"`: the command is repeated until its output is TEXT, with all blanks and line ends as single spaces. Nothing is recorded;
-//! - `balanced "TEXT"`: as `until`, but only on shoal, because Swarm's virtual addresses need a kernel module that may be missing.
+//! - `until "TEXT"`: the command is repeated until its output is TEXT, with all blanks and line ends as single spaces.
+//!   Nothing is recorded;
+//! - `balanced "TEXT"`: as `until`, but only on shoal, because Swarm's virtual addresses need a kernel module that may
+//!   be missing.
 //!
-//! `<<< TEXT` after a command sets its standard input. `n1 shoal exec ...` runs shoal's own client on shoal, and Docker's client on Swarm. `n1 newest
-//! service ls` runs the newest client that can be had, on either cluster.
+//! `<<< TEXT` after a command sets its standard input. `n1 shoal exec ...` runs shoal's own client on shoal, and
+//! Docker's client on Swarm. `n1 newest service ls` runs the newest client that can be had, on either cluster.
 //!
 //! Other lines are:
 //!
-//! - `answers N n1 PORT`: waits until N tasks answer through a port of the node. Only on shoal, because Swarm's routing mesh needs a kernel module
-//!   that may be missing;
-//! - `load n1`: loads the demo image on a node of shoal, which has to be in a cluster with the embedded driver. Swarm's nodes have the image from the
-//!   start;
+//! - `answers N n1 PORT`: waits until N tasks answer through a port of the node. Only on shoal, because Swarm's routing
+//!   mesh needs a kernel module that may be missing;
+//! - `load n1`: loads the demo image on a node of shoal, which has to be in a cluster with the embedded driver. Swarm's
+//!   nodes have the image from the start;
 //! - `load n1 NAME...`: loads images that `images.py` makes, on either cluster;
-//! - `python n1 FILE`: runs a Python program that uses docker-py, and records its steps. `python n1 FILE NAME` runs a part of the program, such as a
-//!   client's own tests;
+//! - `python n1 FILE`: runs a Python program that uses docker-py, and records its steps. `python n1 FILE NAME` runs a
+//!   part of the program, such as a client's own tests. `SHOAL_COMPAT_SOCKETS` has the sockets of all nodes;
 //! - `bollard n1`: runs the steps of `rust_client.rs`;
 //! - `fields n1`: changes each field of a service; see `fields.rs`.
 
@@ -60,8 +63,8 @@ const WAIT: Duration = Duration::from_secs(90);
 const COLUMNS: u16 = 100;
 const ROWS: u16 = 30;
 
-/// Docker's error for a change that collides with one of the engine itself, such as a new state of an update. It depends on timing, and the same
-/// command succeeds when it is repeated.
+/// Docker's error for a change that collides with one of the engine itself, such as a new state of an update. It
+/// depends on timing, and the same command succeeds when it is repeated.
 pub const OUTPACED: &str = "update out of sequence";
 /// Upper bound on the repetitions after [`OUTPACED`].
 pub const OUTPACED_MAX: usize = 10;
@@ -163,6 +166,7 @@ impl Runner<'_> {
             Kind::Python => {
                 let mut command = Command::new(self.python);
                 command.args(&step.words).arg(self.cluster.socket(step.node));
+                command.env("SHOAL_COMPAT_SOCKETS", self.cluster.sockets().join(" "));
                 command.current_dir(repository().join("tests/compat"));
                 let printed = shoal::run(command, PYTHON_WAIT)?.success()?;
                 let steps = printed.split("## ").skip(1).map(|step| step.split_once('\n').unwrap_or((step, "")));

@@ -120,7 +120,8 @@ fn members(random: &mut StdRng) -> Vec<Member> {
 }
 
 fn member(random: &mut StdRng) -> Member {
-    // Files, links, devices, directories, FIFOs, contiguous files, headers of pax and GNU, sparse files, and unknown types.
+    // Files, links, devices, directories, FIFOs, contiguous files, headers of pax and GNU, sparse files, and unknown
+    // types.
     const KINDS: [u8; 19] = *b"0000123456755gxLKSz";
     let kind = KINDS[random.random_range(0..KINDS.len())];
     let bytes = match kind {

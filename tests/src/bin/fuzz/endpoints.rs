@@ -90,7 +90,7 @@ const fn engine(method: &'static str, path: &'static str, draw: fn(&mut StdRng) 
 }
 
 /// All endpoints. A test compares them with the daemon's routes.
-pub const ENDPOINTS: [Endpoint; 98] = [
+pub const ENDPOINTS: [Endpoint; 101] = [
     node("GET", "/", |_| plain(NO_NAMES)),
     node("GET", "/shoal/page", |_| plain(NO_NAMES)),
     node("GET", "/_ping", |_| plain(NO_NAMES)),
@@ -228,6 +228,9 @@ pub const ENDPOINTS: [Endpoint; 98] = [
         let query = if random.random_ratio(1, 3) { vec![("all", json!(1)), ("quiet", json!(1))] } else { Vec::new() };
         Content { query, body: Body::Bytes(archive::any(random)), ..Content::default() }
     }),
+    node("POST", "/images/prune", |_| list(json!({"dangling": ["false"], "label": ["a=b"], "until": ["1h"]}))),
+    node("POST", "/containers/prune", |_| list(json!({"label": ["a=b"], "until": ["1h"]}))),
+    node("POST", "/build/prune", |_| query(NO_NAMES, vec![("all", json!(1))])),
     node("GET", "/images/{*name}", |_| plain(SHOWN_IMAGES)),
     node("DELETE", "/images/{*name}", |_| query(IMAGES, vec![("force", json!(true)), ("noprune", json!(false))])),
     node("GET", "/containers/json", |_| Content {
@@ -270,13 +273,13 @@ pub const ENDPOINTS: [Endpoint; 98] = [
     node("POST", "/exec/{id}/resize", |_| query(EXECS, vec![("h", json!(24)), ("w", json!(80))])),
     node("GET", "/exec/{id}/json", |_| plain(EXECS)),
     node("GET", "/system/df", |_| query(NO_NAMES, vec![("type", json!("container"))])),
-    engine("POST", "/auth", |_| {
+    node("POST", "/auth", |_| {
         body(
             NO_NAMES,
             json!({"username": "u", "password": "p", "serveraddress": "http://127.0.0.1:1", "identitytoken": ""}),
         )
     }),
-    engine("POST", "/images/create", |random| Content {
+    node("POST", "/images/create", |random| Content {
         query: vec![("fromImage", json!("127.0.0.1:1/nosuch")), ("tag", json!("1"))],
         headers: credentials(random),
         ..Content::default()
@@ -452,8 +455,8 @@ mod tests {
 
     /// Returns the routes in the daemon's source code.
     fn routes() -> Vec<(String, String)> {
-        const API: &str = include_str!("../../../../node/src/api.rs");
-        const OBJECTS: &str = include_str!("../../../../node/src/api/objects.rs");
+        const API: &str = include_str!("../../../../node/api/src/lib.rs");
+        const OBJECTS: &str = include_str!("../../../../node/api/src/objects.rs");
         let route = Regex::new(r#"(?s)\.route\(\s*(?:&path\()?"([^"]*)"\)?,(.*?)\)\s*(?:\n\s*(?:\.|\}))"#).unwrap();
         let method = Regex::new(r"\b(get|post|put|delete)\(").unwrap();
         let mut found = Vec::new();

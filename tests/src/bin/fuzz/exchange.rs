@@ -108,8 +108,8 @@ fn several(stream: &mut UnixStream, wanted: usize) -> Result<Outcome> {
     Ok(Outcome::Status(200))
 }
 
-/// Waits until there is something to read or the other side has closed the connection. Returns false after `limit`, which
-/// must be below one second.
+/// Waits until there is something to read or the other side has closed the connection. Returns false after `limit`,
+/// which must be below one second.
 fn is_readable(stream: &UnixStream, limit: Duration) -> Result<bool> {
     let mut found = [PollFd::new(stream, PollFlags::IN)];
     let limit = Timespec { tv_sec: 0, tv_nsec: i64::from(limit.subsec_nanos()) };

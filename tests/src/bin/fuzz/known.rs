@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_stands_for_something_is_replaced() {
+    fn placeholders_are_replaced() {
         let known = Known {
             identifiers: BTreeMap::from([("<task>", vec!["one".to_owned(), "two".to_owned()])]),
             versions: BTreeMap::from([("/services/a".to_owned(), 7)]),

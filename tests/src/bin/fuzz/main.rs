@@ -1,11 +1,11 @@
 //! Sends valid and invalid requests of all kinds to the API of a real node: `fuzz --seed N --for 10m`.
 //!
-//! The daemon must not panic, hang or leak memory. It has to answer, refuse or cut off each request before a timeout, and
-//! to explain each status of 500 and above. Afterwards the node has to run a service as before. At the end, each endpoint
-//! of the daemon must have given at least one answer other than that it does not exist.
+//! The daemon must not panic, hang or leak memory. It has to answer, refuse or cut off each request before a timeout,
+//! and to explain each status of 500 and above. Afterwards the node has to run a service as before. At the end, each
+//! endpoint of the daemon must have given at least one answer other than that it does not exist.
 //!
-//! The requests follow from the seed and from the objects on the node. Their results also depend on the requests that run
-//! at the same time.
+//! The requests follow from the seed and from the objects on the node. Their results also depend on the requests that
+//! run at the same time.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -59,8 +59,8 @@ const STEADY: &str = "steady";
 /// Name of a service for update requests. It is created again after a request has removed it.
 const MOVING: &str = "moving";
 
-/// Number of connections that send an incomplete request head. Only runs longer than the timeout of `HALF_HEAD_WAIT` have
-/// them.
+/// Number of connections that send an incomplete request head. Only runs longer than the timeout of `HALF_HEAD_WAIT`
+/// have them.
 const HALF_HEADS: usize = 10;
 const HALF_HEAD_WAIT: Duration = Duration::from_secs(150);
 

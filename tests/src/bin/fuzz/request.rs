@@ -121,7 +121,8 @@ fn path(endpoint: &Endpoint, names: &[&str], random: &mut StdRng) -> String {
     format!("{before}{name}{}", after.replace("{exec}", "a"))
 }
 
-/// Writes the query, with some parameters changed, left out, repeated or added. Never forces the node to leave its cluster.
+/// Writes the query, with some parameters changed, left out, repeated or added. Never forces the node to leave its
+/// cluster.
 fn query_of(endpoint: &Endpoint, parameters: &[(&str, Value)], random: &mut StdRng) -> String {
     let leaves = endpoint.path == "/swarm/leave";
     let mut query = String::new();

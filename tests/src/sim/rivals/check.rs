@@ -53,8 +53,8 @@ impl Check<'_> {
         }
     }
 
-    /// Checks a list. It must have every acknowledged tag once, in an order that the times of the requests allow, and no
-    /// tag that was denied or refused.
+    /// Checks a list. It must have every acknowledged tag once, in an order that the times of the requests allow, and
+    /// no tag that was denied or refused.
     fn list(&mut self, list: ServiceId) {
         let Some(object) = self.store.service(list) else {
             return self.violation("lost", format!("list {} is gone", list.0));

@@ -43,10 +43,18 @@ pub struct Registry {
 impl Registry {
     /// Starts a registry on the first node, and has all daemons use it without TLS.
     pub fn of_cluster(lab: &Lab) -> Result<Self> {
+        Self::of_cluster_with(lab, &[])
+    }
+
+    /// Same as [`Registry::of_cluster`], with further flags for the daemons.
+    pub fn of_cluster_with(lab: &Lab, flags: &[&str]) -> Result<Self> {
         let registry = Self::start(lab.node(1))?;
+        let address = registry.address.to_string();
+        let flags: Vec<String> =
+            ["--insecure-registry", &address].iter().chain(flags).map(|flag| (*flag).to_owned()).collect();
         for node in lab.nodes() {
             node.stop()?;
-            node.start_with(&["--insecure-registry".to_owned(), registry.address.to_string()])?;
+            node.start_with(&flags)?;
             node.wait_answers(START_WAIT)?;
             wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
         }
@@ -119,6 +127,11 @@ impl Registry {
 
     /// Pushes the demo image, with a variable for its version, and gives it a tag. Returns its digest.
     pub fn push(&self, tag: &str, version: u8) -> Result<String> {
+        self.push_release(tag, version, 0)
+    }
+
+    /// Same as [`Registry::push`], with as many bytes in a layer that no other version has.
+    pub fn push_release(&self, tag: &str, version: u8, bytes: usize) -> Result<String> {
         let archive = fs::read(repository().join("target/demo/whoami.tar"))?;
         let mut blobs = BTreeMap::new();
         for entry in tar::Archive::new(archive.as_slice()).entries()? {
@@ -137,6 +150,18 @@ impl Registry {
         let mut config: Value = serde_json::from_slice(of_digest(&manifest["config"]["digest"])?)?;
         let layer = of_digest(&manifest["layers"][0]["digest"])?.clone();
         config["config"]["Env"] = json!([format!("{VERSION}={version}")]);
+        if bytes > 0 {
+            let mut own = tar::Builder::new(Vec::new());
+            let mut header = tar::Header::new_ustar();
+            header.set_size(bytes as u64);
+            header.set_mode(0o644);
+            own.append_data(&mut header, "release", &*vec![version; bytes])?;
+            let own = own.into_inner()?;
+            self.upload(&own)?;
+            let kind = "application/vnd.oci.image.layer.v1.tar";
+            append(&mut config["rootfs"]["diff_ids"], json!(digest(&own)))?;
+            append(&mut manifest["layers"], json!({"mediaType": kind, "digest": digest(&own), "size": own.len()}))?;
+        }
         let config = config.to_string().into_bytes();
         manifest["config"]["digest"] = json!(digest(&config));
         manifest["config"]["size"] = json!(config.len());
@@ -231,6 +256,11 @@ fn serve(namespace: &Path, directory: &Path) -> Result<Child> {
     command.arg(format!("--net={}", namespace.display())).args(["--", "docker-registry", "serve"]);
     command.arg(directory.join("config.yml")).stdin(Stdio::null()).stdout(Stdio::null());
     command.spawn().context("run docker-registry (Debian's package docker-registry)")
+}
+
+fn append(list: &mut Value, entry: Value) -> Result<()> {
+    list.as_array_mut().context("the demo image has no layers")?.push(entry);
+    Ok(())
 }
 
 fn digest(bytes: &[u8]) -> String {

@@ -37,6 +37,8 @@ enum Broken {
     InheritedReplaced,
     /// A recovered cluster continues in the old lineage, in which other voters may still write.
     NoLineage,
+    /// A majority goes on in a new lineage while its voters still store writes of the old one.
+    NotAlone,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -45,6 +47,8 @@ struct Catalog {
     epochs: u64,
     requests: u8,
     recoveries: usize,
+    /// True if a majority may also go on in a lineage of its own.
+    outlives: bool,
 }
 
 /// The reason for a proposal.
@@ -76,6 +80,10 @@ struct State {
     sets: Vec<Vec<usize>>,
     /// The index of the set that each voter belongs to.
     follows: Vec<usize>,
+    /// The voters that have chosen their successor, with their set. They grant and store nothing more.
+    sealed: BTreeSet<(usize, usize)>,
+    /// The lineages in which a majority went on, each with the one before it and the write with which it begins.
+    successions: BTreeMap<usize, (usize, Position)>,
     /// Undecided proposals of voters from which the cluster was recovered. They are kept, even if users were told that
     /// they are refused.
     adopted: BTreeSet<Position>,
@@ -99,6 +107,11 @@ enum Step {
     /// A majority is gone for good, or seems to be, so the cluster is recovered from the state of one voter.
     Recover {
         voter: usize,
+    },
+    /// A majority lives while another manager was recovered. It goes on in a new lineage, from the state of one voter.
+    Succeed {
+        voter: usize,
+        with: usize,
     },
     Grant {
         epoch: usize,
@@ -164,6 +177,18 @@ impl State {
             one != other || self.has(*a, *b) || self.has(*b, *a)
         };
         ends.iter().all(|a| ends.iter().all(|b| agree(a, b)))
+    }
+
+    /// Returns whether each lineage in which a majority went on has all that the majority acknowledged before.
+    fn are_successions_whole(&self) -> bool {
+        self.successions.values().all(|(former, base)| {
+            let mut acknowledged = self.decided.iter().filter(|(_, at)| at.stamp.lineage == *former as u64);
+            acknowledged.all(|(_, at)| self.has(*base, *at))
+        })
+    }
+
+    fn is_well(&self) -> bool {
+        self.is_one_history() && !self.is_refused_and_done() && self.are_successions_whole()
     }
 
     fn is_refused_and_done(&self) -> bool {
@@ -260,7 +285,7 @@ impl Catalog {
     fn store(&self, state: &mut State, proposal: usize, voter: usize) -> Option<()> {
         let proposal = state.proposals[proposal].clone();
         let set = state.holders[proposal.ballot.epoch as usize - 1].set;
-        if state.follows[voter] != set || !state.sets[set].contains(&voter) {
+        if state.follows[voter] != set || !state.sets[set].contains(&voter) || state.sealed.contains(&(voter, set)) {
             return None;
         }
         let majority = state.sets[set].len() / 2 + 1;
@@ -307,6 +332,34 @@ impl Catalog {
         state.follows[voter] = lineage;
     }
 
+    /// The voters shrink to one of them, which learns what a majority has stored. Then it begins a new lineage alone.
+    fn succeed(&self, state: &mut State, voter: usize, with: usize) -> Option<()> {
+        let set = state.follows[voter];
+        let majority = BTreeSet::from([voter, with]);
+        let votes = |voter: &usize| {
+            state.follows[*voter] == set && state.sets[set].contains(voter) && !state.sealed.contains(&(*voter, set))
+        };
+        if majority.len() < state.sets[set].len() / 2 + 1 || !majority.iter().all(votes) {
+            return None;
+        }
+        let applied = majority.iter().map(|voter| state.voters[*voter].1.applied()).max()?;
+        let mut takeover = Takeover::default();
+        for other in &majority {
+            takeover.reported(NodeId(*other as u128), state.voters[*other].1.report().clone());
+        }
+        let history = &mut state.voters[voter].1;
+        history.caught_up(applied);
+        let Next::Finish(candidate) = takeover.next(majority.len(), applied) else { return None };
+        history.inherit(candidate);
+        if self.broken != Broken::NotAlone {
+            state.sealed.extend(majority.into_iter().map(|voter| (voter, set)));
+        }
+        let lineage = state.sets.len();
+        self.recover(state, voter);
+        state.successions.insert(lineage, (set, state.voters[voter].1.applied()));
+        Some(())
+    }
+
     /// A node compares its state with another node's, and takes over what is newer, or everything of a later lineage.
     fn repair(state: &mut State, from: usize, to: usize) {
         let (theirs, applied) = (state.follows[from], state.voters[from].1.applied());
@@ -330,6 +383,8 @@ impl Model for Catalog {
             voters: vec![(0, History::default()); VOTERS],
             sets: vec![(0..VOTERS).collect()],
             follows: vec![0; VOTERS],
+            sealed: BTreeSet::new(),
+            successions: BTreeMap::new(),
             adopted: BTreeSet::new(),
             holders: Vec::new(),
             proposals: Vec::new(),
@@ -348,6 +403,10 @@ impl Model for Catalog {
         }
         if state.sets.len() <= self.recoveries {
             steps.extend((0..VOTERS).map(|voter| Step::Recover { voter }));
+        }
+        if self.outlives && state.sets.len() <= self.recoveries {
+            let pairs = (0..VOTERS).flat_map(|voter| (0..VOTERS).map(move |with| (voter, with)));
+            steps.extend(pairs.map(|(voter, with)| Step::Succeed { voter, with }));
         }
         for (epoch, holder) in state.holders.iter().enumerate().filter(|(_, holder)| !holder.is_dead) {
             for voter in 0..VOTERS {
@@ -370,11 +429,13 @@ impl Model for Catalog {
         match step {
             Step::NextEpoch { set } => state.holders.push(Holder { set, ..Holder::default() }),
             Step::Recover { voter } => self.recover(&mut state, voter),
+            Step::Succeed { voter, with } => self.succeed(&mut state, voter, with)?,
             Step::Grant { epoch, voter } => {
                 let set = state.holders[epoch].set;
                 let (granted, history) = &mut state.voters[voter];
                 let number = epoch as u64 + 1;
-                if *granted >= number || state.follows[voter] != set || !state.sets[set].contains(&voter) {
+                let votes = state.sets[set].contains(&voter) && !state.sealed.contains(&(voter, set));
+                if *granted >= number || state.follows[voter] != set || !votes {
                     return None;
                 }
                 *granted = number;
@@ -420,6 +481,9 @@ impl Model for Catalog {
         vec![
             Property::always("one history", |_, state: &State| state.is_one_history()),
             Property::always("what is refused never happens", |_, state: &State| !state.is_refused_and_done()),
+            Property::always("a majority that goes on keeps its writes", |_, state: &State| {
+                state.are_successions_whole()
+            }),
             Property::sometimes("a later holder carries out a request", |_, state: &State| {
                 state.holders.len() > 1 && state.holders[1].is_open && !state.done.is_empty()
             }),
@@ -427,7 +491,7 @@ impl Model for Catalog {
     }
 }
 
-const BROKEN: [Broken; 9] = [
+const BROKEN: [Broken; 10] = [
     Broken::AppliedAtOnce,
     Broken::NoPredecessor,
     Broken::NoFence,
@@ -437,11 +501,12 @@ const BROKEN: [Broken; 9] = [
     Broken::RefusedTooEarly,
     Broken::InheritedReplaced,
     Broken::NoLineage,
+    Broken::NotAlone,
 ];
 
 #[test]
 fn no_interleaving_gives_two_histories_or_carries_out_what_was_refused() {
-    let model = Catalog { broken: Broken::Nothing, epochs: 2, requests: 1, recoveries: 0 };
+    let model = Catalog { broken: Broken::Nothing, epochs: 2, requests: 1, recoveries: 0, outlives: false };
     let checker = model.checker().target_state_count(STATES_MAX).spawn_bfs().join();
     println!("{} states", checker.unique_state_count());
     checker.assert_no_discovery("one history");
@@ -449,14 +514,16 @@ fn no_interleaving_gives_two_histories_or_carries_out_what_was_refused() {
     assert!(checker.discovery("a later holder carries out a request").is_some());
 }
 
-/// Any voter may be recovered at any moment, up to two of them, while the others continue.
+/// Any voter may be recovered at any moment, up to two of them, while the others continue. A majority may also go on in
+/// a lineage of its own.
 #[test]
 fn recoveries_never_mix_two_histories() {
-    let model = Catalog { broken: Broken::Nothing, epochs: 2, requests: 1, recoveries: 2 };
+    let model = Catalog { broken: Broken::Nothing, epochs: 2, requests: 1, recoveries: 2, outlives: true };
     let checker = model.checker().target_state_count(STATES_MAX).spawn_bfs().join();
     println!("{} states", checker.unique_state_count());
     checker.assert_no_discovery("one history");
     checker.assert_no_discovery("what is refused never happens");
+    checker.assert_no_discovery("a majority that goes on keeps its writes");
     assert!((0..WALKS_WELL).all(|seed| !goes_wrong(Broken::Nothing, seed)));
 }
 
@@ -479,8 +546,10 @@ const WALKS_MAX: u64 = 200_000;
 /// Takes random steps. Returns whether a rule of the history was violated on the way.
 fn goes_wrong(broken: Broken, seed: u64) -> bool {
     // Some missing rules show only with three holders, others sooner if there are fewer other faults.
-    let recoveries = if seed.is_multiple_of(3) || broken == Broken::NoLineage { 2 } else { 0 };
-    let model = Catalog { broken, epochs: 2 + seed % 2, requests: 1 + (seed % 2) as u8, recoveries };
+    let is_about_lineages = matches!(broken, Broken::NoLineage | Broken::NotAlone);
+    let recoveries = if seed.is_multiple_of(3) || is_about_lineages { 2 } else { 0 };
+    let outlives = broken == Broken::NotAlone || seed.is_multiple_of(2);
+    let model = Catalog { broken, epochs: 2 + seed % 2, requests: 1 + (seed % 2) as u8, recoveries, outlives };
     let mut random = StdRng::seed_from_u64(seed);
     let mut state = model.init_states().remove(0);
     let mut steps = Vec::new();
@@ -489,7 +558,7 @@ fn goes_wrong(broken: Broken, seed: u64) -> bool {
         model.actions(&state, &mut steps);
         let Some(next) = model.next_state(&state, steps[random.random_range(0..steps.len())]) else { continue };
         state = next;
-        if !state.is_one_history() || state.is_refused_and_done() {
+        if !state.is_well() {
             return true;
         }
     }

@@ -179,7 +179,7 @@ fn credentials_are_sealed_with_the_present_key_too() {
 }
 
 #[test]
-fn what_cannot_be_opened_holds_up_nothing_else() {
+fn a_secret_that_cannot_be_opened_holds_up_no_other() {
     let (mut control, mut disk) = holder();
     let spec = |name: &str| {
         format!(
@@ -213,7 +213,7 @@ fn a_manager_that_is_not_noted_is_noted_by_itself() {
 }
 
 #[test]
-fn what_a_former_root_signed_says_nothing_beyond_the_record() {
+fn a_grant_of_a_former_root_counts_no_more_than_the_record() {
     let (mut control, mut disk) = holder();
     write(&mut control, &mut disk, admit(Role::Worker), 4_000);
     let forged = RoleGrant { role: Role::Manager, index: u64::MAX, key_generation: 1 };

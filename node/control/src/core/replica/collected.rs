@@ -1,4 +1,5 @@
-//! Finds records that were removed so long ago that even their tombstones are gone, on a node whose disk is an earlier copy.
+//! Finds records that were removed so long ago that even their tombstones are gone, on a node whose disk is an earlier
+//! copy.
 //!
 //! Who has every write of the catalog up to some position, and no record of a key, knows that nothing from before that
 //! position is left of it: the record was removed, and its tombstone collected. So such a node does not take the record
@@ -55,7 +56,8 @@ impl Replica {
     }
 }
 
-/// Returns whether a state that is complete up to `applied` has this record or something newer, unless that was collected.
+/// Returns whether a state that is complete up to `applied` has this record or something newer, unless that was
+/// collected.
 fn is_covered(key: &Key, stamp: Stamp, applied: Position) -> bool {
     is_catalog(key) && key.is_collectable() && stamp.lineage == applied.stamp.lineage && stamp <= applied.stamp
 }

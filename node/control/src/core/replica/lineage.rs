@@ -14,7 +14,7 @@ use shoal_protocol::catalog::Position;
 use shoal_protocol::lineage::Lineage;
 use shoal_protocol::record::Record;
 use shoal_protocol::spec::ServiceSpec;
-use shoal_protocol::value::Value;
+use shoal_protocol::value::{NodeObject, Value};
 use shoal_protocol::{Key, Now, WallTime};
 use tracing::warn;
 
@@ -218,8 +218,13 @@ fn name_in(record: &Record) -> Option<String> {
     }
 }
 
-/// Returns a hash of a record's content that does not depend on its author or stamp.
+/// Returns a hash of a record's content that does not depend on its author or stamp, nor on the index of a node, which
+/// every new lineage changes.
 fn content(record: &Record) -> u128 {
     let (stamp, author) = Default::default();
-    Record { stamp, author, ..record.clone() }.hash()
+    let body = match Value::open(record) {
+        Ok(Some(Value::Node(node))) => Value::Node(NodeObject { index: 0, ..node }).seal().ok(),
+        _ => record.body.clone(),
+    };
+    Record { stamp, author, body, ..record.clone() }.hash()
 }

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn what_they_never_had_is_forgotten() {
+    fn a_record_that_the_others_never_had_is_forgotten() {
         let mut yielding = StaleRecords::default();
         assert_eq!(note(&mut yielding, (1, None), 0), (false, false));
         yielding.note(&[KEY.bucket()], &BTreeMap::new(), Time(1_000)); // they have it now

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::value::{NodeStatus, ServiceObject, Slot, SlotTask, Value};
+use shoal_protocol::value::{NodeStatus, ServiceObject, Slot, SlotTask, TemplateRef, Value};
 use shoal_protocol::{Stamp, WallTime};
 
 use super::*;
@@ -61,13 +61,13 @@ fn a_running_container_keeps_its_address_from_one_that_was_only_created() {
 }
 
 #[test]
-fn what_failed_to_start_keeps_its_address_until_it_has_surely_ended() {
+fn a_task_that_failed_to_start_keeps_its_address_until_it_has_surely_ended() {
     let (mut control, mut disk) = (alone(NodeStatus::default()), Disk::default());
     let networks = BTreeMap::from([(ObjectId(5), Ipv4Addr::new(10, 0, 1, 2))]);
     let (task, service, slot) = (TaskId(1), ServiceId(7), SlotName::Replica(1));
     let found = Found { task, service, slot, state: FoundState::Created, networks };
     control.handle_event(Event::Found(vec![found]), at(0));
-    let template = r#"{"ContainerSpec":{"Image":"x"}}"#.to_owned();
+    let template = r#"{"ContainerSpec":{"Image":"x"}}"#.to_owned().into();
     let placed = SlotTask { id: task, node: Some(ME), desired: TaskState::Running, template, ..SlotTask::default() };
     let slot = Value::Slot(Slot { tasks: vec![placed] });
     let key = Key::Slot(service, SlotName::Replica(1));
@@ -97,7 +97,7 @@ fn a_task_is_prepared_once_the_record_of_its_service_is_here() {
     watch(&mut control, &mut disk, 0, 4_000);
     let (service, created) = (ServiceId(7), WallTime(0));
     let spec = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"x"}}}"#.to_owned();
-    let template = r#"{"ContainerSpec":{"Image":"x"}}"#.to_owned();
+    let template = r#"{"ContainerSpec":{"Image":"x"}}"#.to_owned().into();
     let (id, desired) = (TaskId(1), TaskState::Running);
     let task = SlotTask { id, node: Some(ME), desired, created, index: 2, template, ..SlotTask::default() };
     let object = |index| ServiceObject { spec: spec.clone(), ..service_object(index) };
@@ -113,8 +113,50 @@ fn a_task_is_prepared_once_the_record_of_its_service_is_here() {
     assert_eq!(prepared(&mut control, &mut disk, 6_000), [format!("web.1.{id}")]);
 }
 
+/// A slot that names its template, the template and the service, in this order.
+fn records() -> [(Key, Value); 3] {
+    let service = ServiceId(7);
+    let json = r#"{"ContainerSpec":{"Image":"x"}}"#.to_owned();
+    // This node also plans the service, and must not create tasks of its own.
+    let spec = format!(r#"{{"Name":"web","TaskTemplate":{json},"Mode":{{"Replicated":{{"Replicas":0}}}}}}"#);
+    let hash = TemplateRef::hash_of(&json);
+    let (id, desired, template) = (TaskId(1), TaskState::Running, TemplateRef::Named(hash));
+    let task = SlotTask { id, node: Some(ME), desired, index: 2, template, ..SlotTask::default() };
+    [
+        (Key::Slot(service, SlotName::Replica(1)), Value::Slot(Slot { tasks: vec![task] })),
+        (Key::template(service, hash), Value::Template(json)),
+        (Key::Service(service), Value::Service(ServiceObject { spec, ..service_object(2) })),
+    ]
+}
+
+/// Has a node that has just started learn of [`records`], of which each comes some seconds after the one before.
+/// Returns the containers that it prepares in between.
+fn prepared_with(order: [usize; 3], seconds: [u64; 3]) -> Vec<Vec<String>> {
+    let (mut control, mut disk) = (alone(NodeStatus::default()), Disk::default());
+    control.handle_event(Event::Found(Vec::new()), at(0));
+    watch(&mut control, &mut disk, 0, 4_000);
+    let mut time = 4_000;
+    let learn = |(record, seconds): (usize, u64)| {
+        time += seconds * 1_000;
+        let (key, value) = &records()[record];
+        let stamp = Stamp { lineage: 0, epoch: 99, seq: 1 };
+        control.replica.store_mut().merge(&Store::seal(*key, stamp, ME, Some(value)).unwrap());
+        prepared(&mut control, &mut disk, time)
+    };
+    order.into_iter().zip(seconds).map(learn).collect()
+}
+
 #[test]
-fn what_a_node_says_of_itself_is_on_disk() {
+fn records_in_any_order_end_in_the_same_container() {
+    let want = [vec![], vec![], vec![format!("web.1.{}", TaskId(1))]];
+    for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+        assert_eq!(prepared_with(order, [1, 1, 1]), want, "{order:?}");
+    }
+    assert_eq!(prepared_with([2, 0, 1], [1, 1, 600]), want, "a task waits for its template for as long as it takes");
+}
+
+#[test]
+fn a_nodes_own_status_is_on_disk() {
     let (mut control, mut disk) = (alone(NodeStatus::default()), Disk::default());
     watch(&mut control, &mut disk, 0, 4_000);
     assert!(disk.keys.contains(&Key::NodeStatus(ME)), "after an outage it tells which node is missing");

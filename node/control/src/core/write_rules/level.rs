@@ -15,7 +15,8 @@ pub(super) fn raise(to: Level, store: &Store, at: Moment) -> Result<PlannedWrite
     Ok(PlannedWrite::one(Key::LEVEL, Some(Value::Level(to)), at.index))
 }
 
-/// Refuses a level that some member cannot read, or may not be able to read. Nodes that are down count too, as they will come back.
+/// Refuses a level that some member cannot read, or may not be able to read. Nodes that are down count too, as they
+/// will come back.
 pub(in crate::core) fn check(to: Level, store: &Store) -> Result<(), WriteError> {
     let behind = store.listed().filter_map(|node| {
         let name = store.hostname_or_id(node);

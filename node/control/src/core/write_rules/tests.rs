@@ -120,7 +120,7 @@ proptest! {
 
     /// Every node can read what a holder accepts, even if parts of the spec are `null` or have another type.
     #[test]
-    fn what_is_written_can_be_read(
+    fn accepted_writes_give_readable_records(
         kind in 0..5usize,
         changes in prop::collection::vec((any::<usize>(), 0..10usize), 0..4),
     ) {

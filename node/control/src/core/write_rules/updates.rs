@@ -52,8 +52,8 @@ pub(super) fn history(
     History { previous_spec, previous_credentials, rolled_back: rollback, update: None }
 }
 
-/// Returns whether a service's present version is one to go back to: its update was completed, or it replaced no tasks. A
-/// rollback restores only what ran well, so that counts as soon as it begins.
+/// Returns whether a service's present version is one to go back to: its update was completed, or it replaced no tasks.
+/// A rollback restores only what ran well, so that counts as soon as it begins.
 fn ran_well(id: ServiceId, current: &ServiceObject, store: &Store) -> bool {
     let Some(spec) = store.service_spec(id).filter(|spec| !spec.mode.is_job()) else { return true };
     match current.progress_of_update(store.progress(id)).map(|progress| progress.state) {
@@ -75,8 +75,8 @@ struct Unfinished {
     previous: Option<String>,
 }
 
-/// Returns the unfinished update of a service if `spec`, which is about to be written, describes the same tasks. A write
-/// that comes before the news of the update's end is treated as one from before that end.
+/// Returns the unfinished update of a service if `spec`, which is about to be written, describes the same tasks. A
+/// write that comes before the news of the update's end is treated as one from before that end.
 fn unfinished(id: ServiceId, current: &ServiceObject, spec: &ServiceSpec, store: &Store) -> Option<Unfinished> {
     if spec.mode.is_job() || !has_same_tasks(spec, store.service_spec(id)?) {
         return None;

@@ -1,7 +1,8 @@
-//! A model of nodes that share too little processor time: each has a budget, and handshakes cost some of it at both ends.
+//! A model of nodes that share too little processor time: each has a budget, and handshakes cost some of it at both
+//! ends.
 //!
-//! A node does its work in the order in which it came. So an answer is late if much is waiting, and what nobody waits for
-//! any more is done all the same.
+//! A node does its work in the order in which it came. So an answer is late if much is waiting, and what nobody waits
+//! for any more is done all the same.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -53,8 +54,8 @@ impl Rules for Dialer {
     }
 }
 
-/// Rules without regard for what they cost: each missing member is dialled and probed at a steady pace, whatever became of
-/// the last attempts. They show that the model tells good rules from bad ones.
+/// Rules without regard for what they cost: each missing member is dialled and probed at a steady pace, whatever became
+/// of the last attempts. They show that the model tells good rules from bad ones.
 struct Eager(BTreeMap<NodeId, (SocketAddr, Time, bool)>);
 
 impl Rules for Eager {
@@ -138,8 +139,8 @@ impl<R: Rules> Cluster<R> {
         Self { now: Time(0), machines, attempts: Vec::new() }
     }
 
-    /// Runs for at most `time`, in which the nodes together have a share of one processor. Returns when all were linked, if
-    /// that is waited for.
+    /// Runs for at most `time`, in which the nodes together have a share of one processor. Returns when all were
+    /// linked, if that is waited for.
     fn run(&mut self, time: Duration, share: f64, until_linked: bool) -> Option<Duration> {
         let begun = self.now;
         while self.now.since(begun) < time {
@@ -237,8 +238,8 @@ impl<R: Rules> Cluster<R> {
     }
 }
 
-/// Returns how long the nodes take to be linked at first, and again after a minute with a tenth of the processor time, at
-/// whose beginning they lost all links.
+/// Returns how long the nodes take to be linked at first, and again after a minute with a tenth of the processor time,
+/// at whose beginning they lost all links.
 fn shortage<R: Rules>() -> [Option<Duration>; 2] {
     let mut cluster = Cluster::<R>::new();
     let first = cluster.run(SECOND * 60, 1.0, true);
@@ -255,7 +256,7 @@ fn links_come_back_after_a_shortage_of_processor_time() {
 }
 
 #[test]
-fn who_dials_without_regard_for_the_cost_stays_alone() {
+fn a_dialer_without_regard_for_the_cost_stays_alone() {
     let [_, again] = shortage::<Eager>();
     assert_eq!(again, None);
 }

@@ -21,8 +21,8 @@ use crate::scheduler::{Cluster, Node};
 /// The places of the named volumes of a slot's next task.
 #[derive(Default)]
 struct Whereabouts {
-    /// Nodes that have all those volumes that exist. Empty if the task has no volumes, if they are all new, or if no node
-    /// has all of them.
+    /// Nodes that have all those volumes that exist. Empty if the task has no volumes, if they are all new, or if no
+    /// node has all of them.
     holders: BTreeSet<NodeId>,
     /// The node to which volumes of a holder are being moved, if any, and whether these are all that exist.
     moving: Option<(NodeId, bool)>,
@@ -190,8 +190,8 @@ impl Reconciler<'_, '_> {
         format!("its volumes are on several nodes: {}; bring them together with 'shoal volume move'", places.join("; "))
     }
 
-    /// Returns the node for which a volume of a task is being copied: another one if the volume moves, the task's own for
-    /// a backup. The copy waits for the task to end.
+    /// Returns the node for which a volume of a task is being copied: another one if the volume moves, the task's own
+    /// for a backup. The copy waits for the task to end.
     pub(super) fn volume_copied_for(&self, task: &SlotTask) -> Option<NodeId> {
         let id = task.node?;
         let node = self.cluster.nodes.get(&id)?;
@@ -202,8 +202,8 @@ impl Reconciler<'_, '_> {
         self.copied_for(&template_of(task)?.container_spec.mounts, slot, id)
     }
 
-    /// Returns an error while a volume of the slot's next task is being copied for a backup: the copy would wait for that
-    /// task, too. `on` is the task's node, or `None` if the scheduler may choose any.
+    /// Returns an error while a volume of the slot's next task is being copied for a backup: the copy would wait for
+    /// that task, too. `on` is the task's node, or `None` if the scheduler may choose any.
     pub(super) fn wait_for_backup(&self, slot: SlotName, on: Option<NodeId>) -> Result<(), String> {
         let mounts = &self.desired.spec.task_template.container_spec.mounts;
         if !mounts.iter().any(Mount::is_kept_by_node) {

@@ -29,8 +29,8 @@ impl Leaver {
 }
 
 impl Reconciler<'_, '_> {
-    /// Returns whether a running task that will be replaced goes on for now: until its successor runs or, if the two may not
-    /// run together, until the successor is ready.
+    /// Returns whether a running task that will be replaced goes on for now: until its successor runs or, if the two
+    /// may not run together, until the successor is ready.
     pub(super) fn goes_on(&self, task: &SlotTask) -> bool {
         if self.state(task) != Some(TaskState::Running) || self.is_given_up(task) {
             return false;
@@ -101,8 +101,8 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Chooses the node for the next task of a slot, or returns the reason why the task has to wait. If the running task has
-    /// to end before the next one starts, the next one may have its place.
+    /// Chooses the node for the next task of a slot, or returns the reason why the task has to wait. If the running
+    /// task has to end before the next one starts, the next one may have its place.
     pub(super) fn place(&mut self, name: SlotName, slot: &Slot, ends_first: bool) -> Result<Placed, String> {
         let leaver = if ends_first { self.leaver(slot) } else { None };
         if let Some(leaver) = &leaver {

@@ -23,10 +23,10 @@ impl Reconciler<'_, '_> {
             .filter(|(_, slot)| slot::is_live(slot))
             .map(|(&name, slot)| (name, self.phase(name, slot)))
             .collect();
-        let refusal = self.refusal(&phases);
-        if refusal.is_some() {
+        if phases.iter().any(|(_, phase)| *phase == Phase::Unplaced) {
             self.keep_what_has_no_place(&mut phases);
         }
+        let refusal = self.refusal(&phases);
         let (failures, failed) = self.memory.update_failures(self.desired.update);
         let failed = failed.map(|id| (id, self.error_of_task(id)));
         let step = updater::step(&updater::Input {
@@ -72,7 +72,8 @@ impl Reconciler<'_, '_> {
             return Phase::Settled; // it is updated once its node takes tasks again
         }
         if !self.desired.matches(task) {
-            return Phase::Dirty { running: state == Some(TaskState::Running), has_place: true };
+            let (running, was_refused) = (state == Some(TaskState::Running), self.refused(slot).is_some());
+            return Phase::Dirty { running, has_place: true, was_refused };
         }
         let is_first = slot.tasks.iter().filter(|task| task.desired != TaskState::Remove).count() == 1;
         match state {
@@ -92,24 +93,35 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Returns the reason why no node takes the new task of a slot that had one before the update.
+    /// Returns the reason why no node takes the new task of a slot that had one before the update, or why none could
+    /// prepare it when that was last tried.
     fn refusal(&self, phases: &[(SlotName, Phase)]) -> Option<String> {
-        let (name, _) = phases.iter().find(|(_, phase)| *phase == Phase::Unplaced)?;
-        let slot = self.slots.get(name)?;
-        let task = &slot.tasks[head(slot)?];
-        Some(if task.node.is_some() { self.error_of(task) } else { task.note.clone() })
+        if let Some((name, _)) = phases.iter().find(|(_, phase)| *phase == Phase::Unplaced) {
+            let slot = self.slots.get(name)?;
+            let task = &slot.tasks[head(slot)?];
+            return Some(if task.node.is_some() { self.error_of(task) } else { task.note.clone() });
+        }
+        let waits = |phase: &Phase| matches!(phase, Phase::Dirty { .. } | Phase::Moving);
+        let slots = phases.iter().filter(|(_, phase)| waits(phase)).filter_map(|(name, _)| self.slots.get(name));
+        slots.filter_map(|slot| self.refused(slot)).map(|task| task.note.clone()).next()
     }
 
-    /// Has the update keep those running tasks whose successor would have no place either. Called while a slot has none:
-    /// the other slots go on, but no further one loses its task for nothing. So a version that fits nowhere costs one
-    /// batch.
+    /// Returns a past task of a slot that belongs to the update and could not be prepared.
+    fn refused<'s>(&self, slot: &'s Slot) -> Option<&'s SlotTask> {
+        let is_refused = |task: &&SlotTask| !should_run(task) && task.last_seen == Some(TaskState::Rejected);
+        slot.tasks.iter().filter(is_refused).find(|task| self.desired.is_updated(task))
+    }
+
+    /// Has the update keep those running tasks whose successor would have no place either. Called while a slot has
+    /// none: the other slots go on, but no further one loses its task for nothing. So a version that fits nowhere costs
+    /// one batch.
     fn keep_what_has_no_place(&mut self, phases: &mut [(SlotName, Phase)]) {
         let is_ending = |task: &&SlotTask| !should_run(task) && !self.runs_nowhere(task);
         let ending = self.slots.values().flat_map(|slot| &slot.tasks).filter(is_ending);
         // What is ending on a node leaves its place to its own successor.
         let mut promised: BTreeSet<NodeId> = ending.filter_map(|task| task.node).collect();
         for (name, phase) in phases {
-            if let Phase::Dirty { running: true, has_place } = phase {
+            if let Phase::Dirty { running: true, has_place, .. } = phase {
                 let task = self.slots.get(name).and_then(|slot| Some(slot.tasks[head(slot)?].clone()));
                 let node = task.filter(|task| self.leaves_place(task)).and_then(|task| task.node);
                 *has_place = node.is_some_and(|node| promised.insert(node));
@@ -173,8 +185,8 @@ impl Reconciler<'_, '_> {
         should_run(task) && runs && self.must_leave(task).is_none()
     }
 
-    /// Ends all tasks except one that runs, which goes on until the next one runs or is ready. Updates that overtake each
-    /// other would otherwise accumulate tasks.
+    /// Ends all tasks except one that runs, which goes on until the next one runs or is ready. Updates that overtake
+    /// each other would otherwise accumulate tasks.
     fn keep_one(&mut self, slot: &mut Slot) {
         let kept = slot.tasks.iter().position(|task| should_run(task) && (self.serves(task) || self.goes_on(task)));
         self.end_others(slot, kept);

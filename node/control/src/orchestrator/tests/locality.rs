@@ -239,7 +239,7 @@ fn a_task_does_not_begin_beside_a_part_of_its_data() {
 
 /// What may happen to a service with data, and to its volumes.
 #[derive(Debug, Clone, Copy)]
-enum Happening {
+enum Incident {
     /// A volume is moved to a node. The task ends for it, and may begin again before it has arrived.
     Move { volume: usize, to: u128 },
     /// All volumes on the task's node are moved, of which only some arrive.
@@ -256,15 +256,15 @@ enum Happening {
 
 const VOLUMES: [&str; 3] = ["db", "wal", "log"];
 
-fn happening() -> impl Strategy<Value = Happening> {
+fn incident() -> impl Strategy<Value = Incident> {
     let node = || 1..=4u128;
     prop_oneof![
-        (0..VOLUMES.len(), node()).prop_map(|(volume, to)| Happening::Move { volume, to }),
-        (0..VOLUMES.len(), node()).prop_map(|(arrive, to)| Happening::MoveHalf { arrive, to }),
-        Just(Happening::Fail),
-        Just(Happening::Pause),
-        (node(), any::<bool>()).prop_map(|(node, drained)| Happening::Drain { node, drained }),
-        (1..=VOLUMES.len()).prop_map(|volumes| Happening::Change { volumes }),
+        (0..VOLUMES.len(), node()).prop_map(|(volume, to)| Incident::Move { volume, to }),
+        (0..VOLUMES.len(), node()).prop_map(|(arrive, to)| Incident::MoveHalf { arrive, to }),
+        Just(Incident::Fail),
+        Just(Incident::Pause),
+        (node(), any::<bool>()).prop_map(|(node, drained)| Incident::Drain { node, drained }),
+        (1..=VOLUMES.len()).prop_map(|volumes| Incident::Change { volumes }),
     ]
 }
 
@@ -308,8 +308,8 @@ impl World {
         }
     }
 
-    /// Lets the service settle. Asserts that a task runs only where all volumes of its version are that exist, or will be:
-    /// `coming` are on their way to the node `to`.
+    /// Lets the service settle. Asserts that a task runs only where all volumes of its version are that exist, or will
+    /// be: `coming` are on their way to the node `to`.
     fn begin_with_all_data(&mut self, coming: &[&str], to: NodeId) {
         for _ in 0..4 {
             self.settle();
@@ -339,28 +339,28 @@ impl World {
 
 proptest! {
     #[test]
-    fn a_task_has_all_of_its_data_wherever_that_went(happenings in prop::collection::vec(happening(), 1..12)) {
+    fn a_task_has_all_of_its_data_wherever_that_went(incidents in prop::collection::vec(incident(), 1..12)) {
         let version = |replicas, image: usize, volumes| with_volumes(replicas, &image.to_string(), &VOLUMES[..volumes], "");
         let mut volumes = 2;
         let mut world = World::new(4, &version(1, 0, volumes));
         world.keeps_data = true;
-        for (image, happening) in happenings.into_iter().enumerate() {
+        for (image, incident) in incidents.into_iter().enumerate() {
             world.begin_with_all_data(&[], NodeId(0));
             world.make_volumes();
-            match happening {
-                Happening::Move { volume, to } => world.move_volumes(&VOLUMES[volume..=volume], to, 1),
-                Happening::MoveHalf { arrive, to } => world.move_volumes(&VOLUMES, to, arrive),
-                Happening::Fail if !world.nodes_used().is_empty() => world.end(1, TaskState::Failed, "exit 1"),
-                Happening::Fail => {}
-                Happening::Pause => {
+            match incident {
+                Incident::Move { volume, to } => world.move_volumes(&VOLUMES[volume..=volume], to, 1),
+                Incident::MoveHalf { arrive, to } => world.move_volumes(&VOLUMES, to, arrive),
+                Incident::Fail if !world.nodes_used().is_empty() => world.end(1, TaskState::Failed, "exit 1"),
+                Incident::Fail => {}
+                Incident::Pause => {
                     world.set(&version(0, image, volumes));
                     world.settle();
                     world.set(&version(1, image, volumes));
                 }
-                Happening::Drain { node, drained } => {
+                Incident::Drain { node, drained } => {
                     world.set_availability(node, if drained { Availability::Drain } else { Availability::Active });
                 }
-                Happening::Change { volumes: next } => {
+                Incident::Change { volumes: next } => {
                     volumes = next;
                     world.set(&version(1, image + 100, volumes));
                 }

@@ -155,7 +155,7 @@ fn a_slot_of_a_large_spec_fits_into_a_record() {
         world.set(&spec(1, &format!("a{update}"), &filler));
         world.settle_and_wait(10);
         let (name, slot) = world.slots.first_key_value().unwrap();
-        assert!(slot.current().next().unwrap().template.contains(&format!("a{update}")));
+        assert!(slot.current().next().unwrap().template.json().unwrap().contains(&format!("a{update}")));
         let stamp = shoal_protocol::Stamp { lineage: 0, epoch: 1, seq: 1 };
         let (key, value) = (Key::Slot(SERVICE, *name), Value::Slot(slot.clone()));
         crate::store::Store::seal(key, stamp, NodeId(1), Some(&value)).unwrap();

@@ -61,7 +61,7 @@ fn zones_stay_even_when_nodes_fail_and_replicas_come_and_go() {
 }
 
 #[test]
-fn what_is_on_its_way_elsewhere_does_not_count_in_its_zone() {
+fn a_task_on_its_way_elsewhere_does_not_count_in_its_zone() {
     type Change = fn(&mut Node);
     let changes: [(&str, Change); 3] = [
         ("drained", |node| node.availability = Availability::Drain),
@@ -144,7 +144,7 @@ proptest! {
     /// The numbers of tasks in the zones, and in the racks of each zone, differ by at most one, at first and after
     /// scaling.
     #[test]
-    fn what_is_new_or_left_is_even(
+    fn replicas_are_spread_evenly_after_scaling_up_or_down(
         places in proptest::collection::vec((0usize..3, 0usize..3), 1..8),
         first in 0u32..20,
         second in 0u32..20,

@@ -32,7 +32,7 @@ fn running(world: &World) -> Vec<TaskId> {
 }
 
 #[test]
-fn what_runs_goes_on_while_its_successor_cannot_be_prepared() {
+fn a_task_goes_on_while_its_successor_cannot_be_prepared() {
     for (name, change) in PLANNED {
         let mut world = on_node_1();
         let before = running(&world);
@@ -52,6 +52,30 @@ fn what_runs_goes_on_while_its_successor_cannot_be_prepared() {
             let stays = "its node is drained, but its successor cannot start: No such image: a";
             assert!(told.contains(&stays), "{name}: {told:?}");
         }
+    }
+}
+
+/// The update goes on whatever fails. Node 2 cannot get the new image for a while.
+#[test]
+fn an_update_that_continues_ends_once_although_one_node_cannot_prepare_it() {
+    for replicas in [1, 2] {
+        let global = |image: &str| {
+            let text = spec(1, image, "").replace(r#""Replicated":{"Replicas":1}"#, r#""Global":{}"#);
+            text.replace(r#""Mode""#, r#""UpdateConfig":{"FailureAction":"continue"},"Mode""#)
+        };
+        let mut world = World::new(replicas, &global("a"));
+        world.settle();
+        world.cut_off = Some(NodeId(replicas));
+        world.set(&global("b"));
+        world.settle_and_wait(8);
+        let told = world.told.len();
+        world.settle_and_wait(30);
+        assert_eq!(world.told.len(), told, "{replicas} nodes: {:?}", world.told);
+        assert!(running(&world).len() as u128 == replicas && world.images().contains(&"a".to_owned()));
+        world.cut_off = None;
+        world.settle_and_wait(5);
+        assert_eq!(world.images(), vec!["b"; replicas as usize], "it was tried again");
+        assert_eq!(world.update_state(), Some(UpdateState::Completed));
     }
 }
 
@@ -78,7 +102,7 @@ fn the_next_task_is_ready_before_the_running_one_ends() {
 }
 
 #[test]
-fn what_no_node_takes_costs_nothing() {
+fn a_successor_that_no_node_takes_stops_no_task() {
     for (name, change) in [
         ("an update", (|world| world.set(&spec(1, "b", LABELLED))) as fn(&mut World)),
         ("a drain of the only node", |world| {

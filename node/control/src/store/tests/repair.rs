@@ -25,7 +25,7 @@ fn merge_all(store: &mut Store, records: &[Record], from_role: Role) {
 fn round(here: (&mut Store, Role), there: (&mut Store, Role)) -> bool {
     let (here, here_role) = here;
     let (there, there_role) = there;
-    let SyncMessage::Digest(digests) = carried(here.sync_digest()) else { unreachable!() };
+    let SyncMessage::Digest(digests) = carried(SyncMessage::Digest(here.buckets())) else { unreachable!() };
     let Some(summary) = there.answer_digest(&digests, Default::default()) else {
         return false;
     };
@@ -137,7 +137,7 @@ fn large_documents_take_several_rounds_of_bounded_frames() {
 }
 
 #[test]
-fn what_a_worker_lacks_authority_for_is_not_asked_of_it() {
+fn a_worker_is_not_asked_for_records_that_it_has_no_authority_for() {
     let mut manager = Store::new();
     let mut worker = Store::new();
     let status = Value::NodeStatus(NodeStatus::default());

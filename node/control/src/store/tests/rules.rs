@@ -76,7 +76,7 @@ fn equal_stamps_of_two_authors_end_the_same_everywhere() {
 }
 
 #[test]
-fn what_cannot_be_read_is_kept_digested_and_counted() {
+fn unreadable_records_are_kept_digested_and_counted() {
     let key = Key::Service(ServiceId(1));
     let good = base(key, stamp(1, 1), 1, Some(&service_object("{}")));
     let newer = Record { schema: SCHEMA + 1, ..base(key, stamp(1, 2), 1, Some(&service_object("{}"))) };
@@ -168,8 +168,17 @@ fn a_node_cannot_fill_the_store_with_reports() {
     }
     let refused = Merged::Refused(RecordError::TooManyReports { node: NodeId(1) });
     assert_eq!(store.merge(&report(5000)), refused);
+    let of_other = base(Key::TaskStatus(NodeId(2), TaskId(1)), stamp(1, 1), 2, Some(&self::report("")));
+    assert_eq!(store.merge(&of_other), Merged::New { durable: false }, "another node has its own share");
     store.put(slot_key(1, 1), stamp(1, 1), NodeId(2), Some(&slot_of(&[(5000, 1)]))).unwrap();
     assert_eq!(store.merge(&report(5000)), Merged::New { durable: false });
+    // A task of the node may have a longer report than others, but none is as long as other records.
+    for (task, bytes, is_taken) in [(0, 5000, false), (7000, 5000, false), (5000, 5000, true), (5000, 500_000, false)] {
+        let mut long = base(Key::TaskStatus(NodeId(1), TaskId(task)), stamp(1, 2), 1, None);
+        long.body = Some(vec![0; bytes]);
+        let refused = Merged::Refused(RecordError::BodyTooLarge { bytes });
+        assert_eq!(store.merge(&long) != refused, is_taken, "{task}: {bytes}");
+    }
 }
 
 #[test]

@@ -120,6 +120,20 @@ fn life_steps() {
             Some(rejected()),
             (S::Rejected, Created, None),
         ),
+        (
+            "unwanted while its image is pulled",
+            life(S::Preparing, Created, Some(Call::Prepare)),
+            Stop,
+            None,
+            (S::Shutdown, Created, Some(Call::Prepare)),
+        ),
+        (
+            "unwanted, and told already",
+            life(S::Shutdown, Created, Some(Call::Prepare)),
+            Discard,
+            None,
+            (S::Shutdown, Created, Some(Call::Prepare)),
+        ),
         ("ready but fenced", life(S::Ready, Created, None), Keep, None, (S::Ready, Created, None)),
         (
             "started",
@@ -298,8 +312,11 @@ fn life_steps() {
         ),
     ];
     for (name, before, goal, report, want) in cases {
-        let outstanding = before.call;
+        let (outstanding, was_over) = (before.call, before.status.state.is_terminal());
         let (after, call) = step(before, goal, report, NOW);
+        let ends_meanwhile = !was_over && after.status.state.is_terminal() && after.call == Some(Call::Prepare);
+        assert_eq!(call == Some(Call::GiveUp), ends_meanwhile, "{name}");
+        let call = call.filter(|call| *call != Call::GiveUp); // this one is never outstanding
         assert_eq!((after.status.state, after.container, after.call), want, "{name}");
         let fresh = call.is_some();
         assert!(!fresh || call == after.call, "{name}: what is returned is outstanding");

@@ -82,9 +82,9 @@ impl Network {
         network
     }
 
-    fn push(&mut self, delay: u64, to: NodeId, happening: MemberEvent) {
+    fn push(&mut self, delay: u64, to: NodeId, event: MemberEvent) {
         self.queued += 1;
-        self.queue.insert((self.now + delay, self.queued), (to, happening));
+        self.queue.insert((self.now + delay, self.queued), (to, event));
     }
 
     fn connects(&self, a: NodeId, b: NodeId) -> bool {
@@ -141,22 +141,22 @@ impl Network {
     pub fn run_until(&mut self, end: u64) {
         while let Some(entry) = self.queue.first_entry().filter(|entry| entry.key().0 <= end) {
             self.now = self.now.max(entry.key().0);
-            let (id, happening) = entry.remove();
+            let (id, event) = entry.remove();
             let daemon = &self.daemons[&id];
             if daemon.is_dead {
                 continue;
             }
             if daemon.paused_until > self.now {
-                self.push(daemon.paused_until - self.now, id, happening);
+                self.push(daemon.paused_until - self.now, id, event);
                 continue;
             }
-            self.happen(id, happening);
+            self.happen(id, event);
         }
         self.now = end;
     }
 
-    fn happen(&mut self, id: NodeId, happening: MemberEvent) {
-        match happening {
+    fn happen(&mut self, id: NodeId, event: MemberEvent) {
+        match event {
             MemberEvent::Tick => {
                 self.handle(id, Event::Tick);
                 let due = self.daemons[&id].view.poll_timeout().unwrap();

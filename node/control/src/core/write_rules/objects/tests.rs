@@ -34,7 +34,7 @@ fn names_are_unique_among_the_objects_of_a_kind() {
 }
 
 #[test]
-fn what_is_too_large_or_too_much_is_refused() {
+fn objects_that_are_too_large_or_too_many_are_refused() {
     let mut store = Store::new();
     let with = |id: u128, bytes: usize| Write::CreateObject {
         kind: Kind::Config,
@@ -81,7 +81,7 @@ fn only_labels_are_updated() {
 }
 
 #[test]
-fn what_a_service_uses_is_there_and_stays() {
+fn objects_that_a_service_uses_exist_and_stay() {
     let mut store = Store::new();
     let missing = carry_out(&mut store, &service_write(1, ID, "sec1"));
     assert_eq!(missing, Err("secret not found: sec1".to_owned()));

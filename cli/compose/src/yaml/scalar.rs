@@ -1,0 +1,95 @@
+//! What plain words mean. Source: yaml.org/spec/1.2.2, core schema; go-yaml 3, which Docker's client uses.
+
+use saphyr_parser::Tag;
+
+use super::Value;
+
+/// Returns the value of a scalar. Only plain ones can be anything but text.
+pub(super) fn resolve(text: String, is_plain: bool, tag: Option<&Tag>) -> Result<Value, String> {
+    match tag {
+        None if is_plain => Ok(plain(text)),
+        None => Ok(Value::Text(text)),
+        Some(tag) if tag.is_yaml_core_schema() => match (tag.suffix.as_str(), plain(text.clone())) {
+            ("str", _) => Ok(Value::Text(text)),
+            ("int", value @ Value::Whole(_)) | ("bool", value @ Value::Bool(_)) | ("null", value @ Value::Null) => {
+                Ok(value)
+            }
+            ("float", value @ Value::Number(_)) => Ok(value),
+            ("float", Value::Whole(number)) => Ok(Value::Number(number as f64)),
+            (kind, _) => Err(format!("'{text}' is not of the type {kind}")),
+        },
+        Some(tag) => Err(format!("the tag {tag} is not supported")),
+    }
+}
+
+pub(super) fn plain(text: String) -> Value {
+    match text.as_str() {
+        "" | "~" | "null" | "Null" | "NULL" => return Value::Null,
+        "true" | "True" | "TRUE" => return Value::Bool(true),
+        "false" | "False" | "FALSE" => return Value::Bool(false),
+        _ => {}
+    }
+    if !text.starts_with(|first: char| first.is_ascii_digit() || "+-.".contains(first)) {
+        return Value::Text(text);
+    }
+    let digits = text.replace('_', "");
+    if let Some(number) = whole(&digits) {
+        return Value::Whole(number);
+    }
+    match digits.parse::<f64>() {
+        Ok(number) if is_decimal(&digits) => Value::Number(number),
+        _ => Value::Text(text),
+    }
+}
+
+/// Reads a whole number of at most 64 bits with an optional prefix for its base. A leading zero means octal, as in YAML
+/// 1.1.
+pub(crate) fn whole(text: &str) -> Option<i128> {
+    let (sign, digits) = match text.as_bytes().first()? {
+        b'-' => (-1, &text[1..]),
+        b'+' => (1, &text[1..]),
+        _ => (1, text),
+    };
+    let (digits, base) = match digits.as_bytes() {
+        [b'0', b'x' | b'X', ..] => (&digits[2..], 16),
+        [b'0', b'o' | b'O', ..] => (&digits[2..], 8),
+        [b'0', b'b' | b'B', ..] => (&digits[2..], 2),
+        [b'0', _, ..] => (&digits[1..], 8),
+        _ => (digits, 10),
+    };
+    if !digits.chars().all(|digit| digit.is_digit(base)) {
+        return None;
+    }
+    let number = sign * i128::from_str_radix(digits, base).ok()?;
+    (i128::from(i64::MIN)..=i128::from(u64::MAX)).contains(&number).then_some(number)
+}
+
+/// Returns true for digits with an optional fraction and exponent; Rust also reads words such as `inf`.
+fn is_decimal(text: &str) -> bool {
+    text.contains(|char: char| char.is_ascii_digit())
+        && text.chars().all(|char| char.is_ascii_digit() || "+-.eE".contains(char))
+}
+
+/// Returns a scalar as the text that Docker's client takes it for; `None` for lists and mappings.
+pub(crate) fn as_text(value: &Value) -> Option<String> {
+    match value {
+        Value::Null => Some(String::new()),
+        Value::Bool(value) => Some(value.to_string()),
+        Value::Whole(number) => Some(number.to_string()),
+        Value::Number(number) => Some(go_float(*number)),
+        Value::Text(text) => Some(text.clone()),
+        Value::List(_) | Value::Map(_) => None,
+    }
+}
+
+/// Formats a number as Go does with `%v`: with an exponent of at least two digits from a million on and below 0.0001.
+pub(crate) fn go_float(number: f64) -> String {
+    let text = format!("{number:e}");
+    let Some((digits, exponent)) = text.split_once('e') else { return text };
+    let exponent: i32 = exponent.parse().unwrap_or_default();
+    if (-4..6).contains(&exponent) {
+        return number.to_string();
+    }
+    let sign = if exponent < 0 { '-' } else { '+' };
+    format!("{digits}e{sign}{:02}", exponent.abs())
+}

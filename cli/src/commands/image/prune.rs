@@ -1,0 +1,82 @@
+//! The command `shoal image prune`.
+
+use serde::Deserialize;
+use serde_json::json;
+use shoal_protocol::units::human_size;
+
+use crate::client::Client;
+use crate::error::CliError;
+use crate::filter::{Filter, query};
+use crate::output::print;
+use crate::typed::is_confirmed;
+
+/// Flags of `image prune`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct PruneArgs {
+    /// Remove all unused images, not just dangling ones
+    #[arg(short, long)]
+    all: bool,
+    /// Provide filter values (e.g. "until=<timestamp>")
+    #[arg(long, value_name = "KEY=VALUE")]
+    filter: Vec<Filter>,
+    /// Do not prompt for confirmation
+    #[arg(short, long)]
+    force: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Pruned {
+    images_deleted: Option<Vec<Change>>,
+    space_reclaimed: u64,
+}
+
+/// Either a name that no longer leads to an image, or an image.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Change {
+    untagged: String,
+    deleted: String,
+}
+
+/// Removes the images of this node that no container uses.
+pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError> {
+    let which = if args.all { "images without at least one container associated to them" } else { "dangling images" };
+    if !args.force && !is_confirmed(&format!("WARNING! This will remove all {which}.\n"))? {
+        return Err(CliError::Failed("image prune has been cancelled".to_owned()));
+    }
+    let mut filters = args.filter;
+    filters.push(Filter::new("dangling", if args.all { "false" } else { "true" }));
+    let pruned: Pruned = client.post(&format!("/images/prune?{}", query(&filters)), &json!({})).await?;
+    print(&render(&pruned))
+}
+
+fn render(pruned: &Pruned) -> String {
+    let mut text = String::new();
+    let changes = pruned.images_deleted.iter().flatten();
+    let lines = changes.map(|Change { untagged, deleted }| match &**deleted {
+        "" => format!("untagged: {untagged}\n"),
+        deleted => format!("deleted: {deleted}\n"),
+    });
+    text.extend(lines);
+    if !text.is_empty() {
+        text = format!("Deleted Images:\n{text}\n");
+    }
+    text + &format!("Total reclaimed space: {}\n", human_size(pruned.space_reclaimed))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removed_images_are_listed_as_docker_lists_them() {
+        assert_eq!(render(&Pruned::default()), "Total reclaimed space: 0B\n");
+        let pruned = serde_json::from_value(json!({
+            "ImagesDeleted": [{"Untagged": "lab/web:1"}, {"Deleted": "sha256:6d"}],
+            "SpaceReclaimed": 2_697_900,
+        }));
+        let want = "Deleted Images:\nuntagged: lab/web:1\ndeleted: sha256:6d\n\nTotal reclaimed space: 2.7MB\n";
+        assert_eq!(render(&pruned.unwrap()), want);
+    }
+}

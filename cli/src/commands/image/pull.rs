@@ -1,0 +1,101 @@
+//! The command `shoal image pull`.
+
+use std::collections::BTreeMap;
+use std::io::{IsTerminal, stderr};
+
+use serde_json::Value;
+use shoal_protocol::image::Reference;
+use shoal_protocol::units::human_size;
+
+use crate::client::{Client, escape};
+use crate::error::CliError;
+use crate::lines::Lines;
+use crate::output::print;
+use crate::registry::{RegistryArgs, header};
+
+/// Flags of `image pull`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct PullArgs {
+    /// Suppress verbose output
+    #[arg(short, long)]
+    quiet: bool,
+    /// Image, as NAME[:TAG] or NAME@DIGEST
+    #[arg(value_name = "IMAGE")]
+    image: String,
+}
+
+/// Pulls an image to this node, with the user's login if there is one. Prints its name when it is there.
+pub(crate) async fn run(client: &Client, args: PullArgs) -> Result<(), CliError> {
+    let invalid = || CliError::Misused(format!("invalid reference format: '{}'", args.image));
+    let image = Reference::parse(&args.image).ok_or_else(invalid)?.with_default_tag().to_string();
+    let auth = header(&image, RegistryArgs { with_registry_auth: true, no_resolve_image: false }).await?;
+    let path = format!("/images/create?fromImage={}", escape(&image));
+    let mut lines = Lines::new(client.post_stream(auth.as_deref(), &path).await?);
+    let mut progress = Progress { shows_bytes: stderr().is_terminal(), ..Progress::default() };
+    while let Some(line) = lines.next().await? {
+        let line: Value = serde_json::from_slice(&line)
+            .map_err(|error| CliError::Failed(format!("failed to decode the daemon's answer: {error}")))?;
+        if let Some(error) = line["error"].as_str() {
+            return Err(CliError::Failed(error.to_owned()));
+        }
+        if !args.quiet {
+            eprint!("{}", progress.render(&line));
+        }
+        progress.is_whole |= line["status"].as_str().is_some_and(|status| status.starts_with("Status: "));
+    }
+    if !progress.is_whole {
+        return Err(CliError::Failed(format!("the daemon ended before {image} was pulled: try again")));
+    }
+    print(&format!("{image}\n"))
+}
+
+/// Turns the daemon's lines into text. Those about bytes become a sum, which a terminal shows in one line.
+#[derive(Debug, Default)]
+struct Progress {
+    shows_bytes: bool,
+    is_whole: bool,
+    /// Received and expected bytes of each layer.
+    layers: BTreeMap<String, (u64, u64)>,
+}
+
+impl Progress {
+    fn render(&mut self, line: &Value) -> String {
+        let (status, id) = (line["status"].as_str().unwrap_or_default(), line["id"].as_str().unwrap_or_default());
+        let clear = if self.layers.is_empty() { "" } else { "\r\x1b[K" };
+        if let Some(bytes) = line["progressDetail"]["current"].as_u64() {
+            if !self.shows_bytes {
+                return String::new();
+            }
+            let expected = line["progressDetail"]["total"].as_u64().unwrap_or_default();
+            self.layers.insert(id.to_owned(), (bytes, expected));
+            let sum = self.layers.values().fold((0, 0), |sum, layer| (sum.0 + layer.0, sum.1 + layer.1));
+            return format!("{clear}{} of {}", human_size(sum.0), human_size(sum.1));
+        }
+        if id.is_empty() { format!("{clear}{status}\n") } else { format!("{clear}{id}: {status}\n") }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn bytes_are_for_terminals() {
+        let lines = [
+            json!({"status": "Pulling from lab/web", "id": "1"}),
+            json!({"status": "Downloading", "id": "aa", "progressDetail": {"current": 1000, "total": 4000}}),
+            json!({"status": "Downloading", "id": "bb", "progressDetail": {"current": 1000, "total": 1000}}),
+            json!({"status": "Download complete", "id": "bb", "progressDetail": {}}),
+            json!({"status": "Digest: sha256:00"}),
+        ];
+        let text = |shows_bytes| {
+            let mut progress = Progress { shows_bytes, ..Progress::default() };
+            lines.iter().map(|line| progress.render(line)).collect::<String>()
+        };
+        assert_eq!(text(false), "1: Pulling from lab/web\nbb: Download complete\nDigest: sha256:00\n");
+        let want = "1: Pulling from lab/web\n1kB of 4kB\r\x1b[K2kB of 5kB\r\x1b[Kbb: Download complete\n\r\x1b[KDigest: sha256:00\n";
+        assert_eq!(text(true), want);
+    }
+}

@@ -1,0 +1,133 @@
+//! The steps of an import that the swarm's API does not allow, as commands for the user. Pure.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::clusters::{Existing, Source, data_mounts, list, text};
+
+/// Data directory of an engine that does not tell its own.
+const ENGINE_ROOT: &str = "/var/lib/docker";
+
+/// Returns the commands that create secrets. Only a container that has a secret can tell its data.
+pub(super) fn secrets(source: &Source, secrets: &[&Value]) -> Option<String> {
+    let command = |secret: &&Value| {
+        let spec = &secret["Spec"];
+        let create =
+            format!("shoal secret create {}{}", flags("--label", &spec["Labels"]), quoted(text(&spec["Name"])));
+        match reader(source, secret) {
+            Some(read) => format!("  {read} | {create} -\n"),
+            None => format!("  {create} FILE    # no running task has it as it was created\n"),
+        }
+    };
+    let commands: String = secrets.iter().map(command).collect();
+    (!secrets.is_empty()).then(|| format!("Swarm does not give out secrets. Create them:\n{commands}"))
+}
+
+/// Returns a command that prints a secret from a running task. A template is filled in there, so it has none.
+fn reader(source: &Source, secret: &Value) -> Option<String> {
+    let mut tasks = source.tasks.iter().filter(|task| runs(task) && secret["Spec"]["Templating"].is_null());
+    tasks.find_map(|task| {
+        let file =
+            list(&task["Spec"]["ContainerSpec"]["Secrets"]).iter().find(|file| file["SecretID"] == secret["ID"])?;
+        let path = std::path::Path::new("/run/secrets").join(text(&file["File"]["Name"]));
+        let container = text(&task["Status"]["ContainerStatus"]["ContainerID"]);
+        let (node, container) = (host_of(source, task)?, container.get(..12)?);
+        let read = format!("docker exec -u 0 {} cat {}", quoted(container), quoted(&path.to_string_lossy()));
+        Some(remotely(node, &read))
+    })
+}
+
+/// Returns the commands that give nodes the labels of those in the swarm, unless each label is on a node here.
+pub(super) fn labels(source: &Source, existing: &Existing) -> Option<String> {
+    let is_here =
+        |(key, value): (&String, &Value)| existing.nodes.iter().any(|node| node["Spec"]["Labels"][key] == *value);
+    let lacks = |node: &&Value| node["Spec"]["Labels"].as_object().is_some_and(|labels| !labels.iter().all(is_here));
+    let command = |node: &Value| {
+        let (labels, name) = (flags("--label-add", &node["Spec"]["Labels"]), text(&node["Description"]["Hostname"]));
+        format!("  shoal node update {labels}NODE    # in the place of {}\n", quoted(name))
+    };
+    let commands: String = source.nodes.iter().filter(lacks).map(command).collect();
+    (!commands.is_empty()).then(|| format!("Nodes of the swarm have labels, which constraints may need:\n{commands}"))
+}
+
+/// Returns a warning if a service is bound to the identifier of a node, which no node here has.
+pub(super) fn constraints(spec: &Value) -> Option<String> {
+    let mut constraints = list(&spec["TaskTemplate"]["Placement"]["Constraints"]).iter().map(text);
+    let bound = constraints.find(|constraint| constraint.trim_start().to_lowercase().starts_with("node.id"))?;
+    let (name, bound) = (text(&spec["Name"]), quoted(bound));
+    Some(format!("Service {name} names a node of the swarm:\n  shoal service update --constraint-rm {bound} {name}\n"))
+}
+
+/// Returns the steps that move a replicated service with its data.
+pub(super) fn move_data(source: &Source, service: &Value, replicas: u64) -> String {
+    let (name, copies) = (text(&service["Spec"]["Name"]), copies(source, service));
+    format!(
+        "Service {name} keeps data, so it has no replicas here yet. To move it:\n  \
+         docker service scale {name}=0    # on the swarm; wait until 'docker service ps {name}' shows no running task\n\
+         {copies}  shoal service scale {name}={replicas}\n"
+    )
+}
+
+/// Returns why a service is not imported with the others, and how to import it.
+pub(super) fn left_out(source: &Source, service: &Value, is_job: bool) -> String {
+    let name = text(&service["Spec"]["Name"]);
+    let why =
+        if is_job { "is a job, which would run again" } else { "is global and keeps data, and would start at once" };
+    format!("Service {name} {why}. To import it:\n{}  shoal import --from URL {name}\n", copies(source, service))
+}
+
+/// Returns the commands that bring a service's data from the nodes on which it runs, or ran last.
+fn copies(source: &Source, service: &Value) -> String {
+    let tasks = || source.tasks.iter().filter(|task| task["ServiceID"] == service["ID"]);
+    let is_running = tasks().any(runs);
+    let nodes: BTreeSet<&str> =
+        tasks().filter(|task| runs(task) || !is_running).filter_map(|task| host_of(source, task)).collect();
+    let root = if source.engine_root.is_empty() { ENGINE_ROOT } else { &source.engine_root };
+    let mut commands = String::new();
+    for mount in data_mounts(&service["Spec"]) {
+        let (name, driver) = (text(&mount["Source"]), &mount["VolumeOptions"]["DriverConfig"]);
+        let has_options = driver["Options"].as_object().is_some_and(|options| !options.is_empty());
+        if mount["Type"] == "bind" {
+            commands += &format!("  # copy {} to the nodes here, unless they share it\n", quoted(name));
+        } else if has_options || !matches!(text(&driver["Name"]), "" | "local") {
+            commands += &format!("  # the volume {} is on other storage, which the nodes here need\n", quoted(name));
+        } else if name.contains("{{") {
+            commands +=
+                &format!("  # bring each volume of the template {} with 'shoal volume restore'\n", quoted(name));
+        } else {
+            let pack = format!("tar -C {} --numeric-owner -c .", quoted(&format!("{root}/volumes/{name}/_data")));
+            for node in &nodes {
+                commands +=
+                    &format!("  {} | shoal volume restore --node NODE {}\n", remotely(node, &pack), quoted(name));
+            }
+        }
+    }
+    commands
+}
+
+fn runs(task: &Value) -> bool {
+    task["Status"]["State"] == "running"
+}
+
+fn host_of<'a>(source: &'a Source, task: &Value) -> Option<&'a str> {
+    source.nodes.iter().find(|node| node["ID"] == task["NodeID"]).map(|node| text(&node["Description"]["Hostname"]))
+}
+
+/// Returns a command that runs another one on a machine.
+fn remotely(host: &str, command: &str) -> String {
+    format!("ssh {} {}", quoted(&format!("root@{host}")), quoted(command))
+}
+
+/// Returns a flag for each label, each followed by a space.
+fn flags(flag: &str, labels: &Value) -> String {
+    let labels = labels.as_object().into_iter().flatten();
+    labels.map(|(key, value)| format!("{flag} {} ", quoted(&format!("{key}={}", text(value))))).collect()
+}
+
+/// Returns a text as one word of a shell. Nodes choose their own names, so no text of the swarm is trusted.
+fn quoted(word: &str) -> String {
+    let is_plain =
+        !word.is_empty() && word.chars().all(|char| char.is_ascii_alphanumeric() || "_-./=:@,".contains(char));
+    if is_plain { word.to_owned() } else { format!("'{}'", word.replace(['\n', '\r'], " ").replace('\'', r"'\''")) }
+}

@@ -1,0 +1,103 @@
+//! The command `shoal login`.
+
+use std::io::{IsTerminal, Read, stdin};
+
+use serde::Deserialize;
+use shoal_protocol::registry_auth::RegistryAuth;
+
+use crate::client::Client;
+use crate::error::CliError;
+use crate::output::print;
+use crate::registry::{self, keeping};
+use crate::typed::{read_hidden, read_shown};
+
+/// Upper bound on a password from standard input in bytes. Tokens of clouds have a few thousand.
+const PASSWORD_BYTES_MAX: u64 = 12 * 1024;
+
+/// Flags of `login`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct LoginArgs {
+    /// Username
+    #[arg(short, long, value_name = "NAME")]
+    username: Option<String>,
+    /// Password or Personal Access Token (PAT)
+    #[arg(short, long, value_name = "PASSWORD", conflicts_with = "password_stdin")]
+    password: Option<String>,
+    /// Take the Password or Personal Access Token (PAT) from stdin
+    #[arg(long, requires = "username")]
+    password_stdin: bool,
+    /// Registry, as HOST[:PORT] [default: Docker Hub]
+    #[arg(value_name = "SERVER")]
+    server: Option<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Answer {
+    status: String,
+    identity_token: String,
+}
+
+/// Has the daemon check the credentials at the registry, and stores them.
+pub(crate) async fn run(client: &Client, args: LoginArgs) -> Result<(), CliError> {
+    let registry = registry::named(args.server.as_deref());
+    if args.username.is_none() && args.password.is_none() {
+        let stored = registry::stored(&registry).await?;
+        if !stored.is_empty() {
+            eprintln!("Authenticating with existing credentials...");
+            match client.post::<_, Answer>("/auth", &stored).await {
+                Ok(answer) => return print(&format!("{}\n", answer.status)),
+                Err(error @ CliError::Daemon { status: 401, .. }) => eprintln!("Login did not succeed, error: {error}"),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    let mut auth = credentials(args)?;
+    registry::key_of(&registry).clone_into(&mut auth.serveraddress);
+    let answer: Answer = client.post("/auth", &auth).await?;
+    if !answer.identity_token.is_empty() {
+        auth.password.clear();
+        auth.identitytoken = answer.identity_token;
+    }
+    if let Some(file) = keeping::keep(&auth).await? {
+        eprintln!(
+            "WARNING! Your credentials are stored unencrypted in '{}'.\nDocker's credential helpers store them safely: \
+             https://docs.docker.com/go/credential-store/",
+            file.display()
+        );
+    }
+    print(&format!("{}\n", answer.status))
+}
+
+/// Returns the name and the password that the flags give. Asks for what is missing.
+fn credentials(args: LoginArgs) -> Result<RegistryAuth, CliError> {
+    let failed = |error| CliError::Failed(format!("failed to read standard input: {error}"));
+    let is_complete = args.username.is_some() && (args.password.is_some() || args.password_stdin);
+    if !is_complete && !stdin().is_terminal() {
+        return Err(CliError::Failed(
+            "cannot ask for the login without a terminal: use --username with --password-stdin".to_owned(),
+        ));
+    }
+    let mut auth = RegistryAuth::default();
+    auth.username = args.username.map_or_else(|| read_shown("Username").map_err(failed), Ok)?;
+    auth.password = match args.password {
+        Some(password) => {
+            eprintln!("WARNING! Using --password via the CLI is insecure. Use --password-stdin.");
+            password
+        }
+        None if args.password_stdin => {
+            let mut text = String::new();
+            stdin().lock().take(PASSWORD_BYTES_MAX + 1).read_to_string(&mut text).map_err(failed)?;
+            if text.len() as u64 > PASSWORD_BYTES_MAX {
+                return Err(CliError::Failed(format!("the password is larger than {PASSWORD_BYTES_MAX} bytes")));
+            }
+            let line = text.strip_suffix('\n').unwrap_or(&text);
+            line.strip_suffix('\r').unwrap_or(line).to_owned()
+        }
+        None => read_hidden("Password").map_err(failed)?,
+    };
+    if auth.username.is_empty() || auth.password.is_empty() {
+        return Err(CliError::Failed("a login needs a user name and a password".to_owned()));
+    }
+    Ok(auth)
+}

@@ -1,0 +1,85 @@
+//! The commands `shoal stack …`. A stack is what has its name in the label [`NAMESPACE_LABEL`], so Docker's client and
+//! this one find the same objects.
+
+mod config;
+mod deploy;
+mod files;
+mod ls;
+mod objects;
+mod plan;
+mod ps;
+mod rm;
+mod services;
+mod wait;
+
+use std::collections::BTreeMap;
+
+use clap::Subcommand;
+use shoal_compose::NAMESPACE_LABEL;
+
+use crate::client::Client;
+use crate::error::CliError;
+use crate::filter::Filter;
+
+/// The subcommands of `shoal stack`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum StackCommand {
+    /// Outputs the final config file, after doing merges and interpolations
+    Config(config::ConfigArgs),
+    /// Deploy a new stack or update an existing stack
+    #[command(visible_alias = "up")]
+    Deploy(deploy::DeployArgs),
+    /// List stacks
+    #[command(visible_alias = "list")]
+    Ls(ls::LsArgs),
+    /// List the tasks in the stack
+    Ps(ps::PsArgs),
+    /// Remove one or more stacks
+    #[command(visible_aliases = ["remove", "down"])]
+    Rm(rm::RmArgs),
+    /// List the services in the stack
+    Services(services::ServicesArgs),
+}
+
+impl StackCommand {
+    /// Executes the command.
+    pub(crate) async fn run(self, client: &Client) -> Result<(), CliError> {
+        match self {
+            Self::Config(args) => config::run(&args),
+            Self::Deploy(args) => deploy::run(client, args).await,
+            Self::Ls(args) => ls::run(client, args).await,
+            Self::Ps(args) => ps::run(client, args).await,
+            Self::Rm(args) => rm::run(client, args).await,
+            Self::Services(args) => services::run(client, args).await,
+        }
+    }
+}
+
+/// Reads the name of a stack.
+fn stack_name(text: &str) -> Result<String, String> {
+    let is_blank = text.chars().all(|char| char.is_whitespace() || "'\"".contains(char));
+    if is_blank { Err(format!("invalid stack name: {text:?}")) } else { Ok(text.to_owned()) }
+}
+
+/// Returns the filter for the objects of a stack.
+fn of_stack(name: &str) -> Filter {
+    Filter::new("label", &format!("{NAMESPACE_LABEL}={name}"))
+}
+
+/// Returns true for the labels of an object that belongs to a stack.
+fn belongs(labels: &BTreeMap<String, String>, name: &str) -> bool {
+    labels.get(NAMESPACE_LABEL).is_some_and(|stack| stack == name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stack_has_a_name() {
+        for text in ["", " ", "''", "\"\t\""] {
+            assert!(stack_name(text).is_err(), "{text:?}");
+        }
+        assert_eq!(stack_name("web").as_deref(), Ok("web"));
+    }
+}

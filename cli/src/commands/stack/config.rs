@@ -1,0 +1,21 @@
+//! The command `shoal stack config`.
+
+use super::files::{FileArgs, Files};
+use crate::error::CliError;
+use crate::output::print;
+
+/// Flags of `stack config`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ConfigArgs {
+    #[command(flatten)]
+    files: FileArgs,
+    /// Skip interpolation and output only merged config
+    #[arg(long)]
+    skip_interpolation: bool,
+}
+
+/// Prints the merged Compose files. Needs no daemon.
+pub(crate) fn run(args: &ConfigArgs) -> Result<(), CliError> {
+    let mut files = Files::read(&args.files)?;
+    print(&files.load(!args.skip_interpolation, shoal_compose::config)?)
+}

@@ -1,0 +1,170 @@
+//! Errors as Docker's clients expect them: a status and `{"message": …}`.
+
+use axum::Json;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use serde_json::json;
+use shoal_protocol::spec::SpecError;
+use shoal_protocol::write::WriteError;
+
+/// The error of a node outside any cluster. Source: Docker Engine 20.10, as captured.
+const NOT_IN_CLUSTER: &str = "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to \
+                              connect this node to swarm and try again.";
+/// The error of a worker for requests that only managers answer. Source: Docker Engine 20.10, as captured.
+const ONLY_MANAGERS: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. \
+                             Please run this command on a manager node or promote the current node to a manager.";
+
+/// The error for creating or joining a cluster on a node that already is a member. Source: Docker Engine, the same
+/// words.
+pub const ALREADY_IN_CLUSTER: &str =
+    "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.";
+
+/// The error of a manager whose keys are locked. Source: Docker Engine 20.10, as captured.
+pub(super) const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"docker swarm unlock\" \
+                      to unlock it.";
+
+/// The error response to a request. Nothing was changed unless the message says otherwise.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct ApiError {
+    /// The HTTP status code.
+    pub status: StatusCode,
+    /// The text for users; Docker's own words where Docker has them.
+    pub message: String,
+}
+
+impl ApiError {
+    /// Creates an error with this status and message.
+    pub fn new(status: StatusCode, message: impl Into<String>) -> Self {
+        Self { status, message: message.into() }
+    }
+
+    /// Returns the error for a malformed or meaningless request (400).
+    pub fn invalid(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, message)
+    }
+
+    /// Returns the error for an object that does not exist (404).
+    pub fn not_found(kind: &str, name: &str) -> Self {
+        Self::new(StatusCode::NOT_FOUND, format!("{kind} {name} not found"))
+    }
+
+    /// Returns the error for an identifier prefix that fits several objects (400).
+    pub fn ambiguous(kind: &str, name: &str, count: usize) -> Self {
+        Self::invalid(format!("{kind} {name} is ambiguous ({count} matches found)"))
+    }
+
+    /// Returns the error for a feature that Docker has and shoal does not (501).
+    pub fn unsupported(what: &str) -> Self {
+        Self::new(StatusCode::NOT_IMPLEMENTED, format!("{what} is not supported yet"))
+    }
+
+    /// Returns the error for a Docker feature that has no meaning in shoal (501); `instead` names the alternative.
+    pub fn meaningless(what: &str, instead: &str) -> Self {
+        Self::new(StatusCode::NOT_IMPLEMENTED, format!("{what} is not supported: {instead}"))
+    }
+
+    /// Returns the error for a node that is in no cluster (503).
+    pub fn not_in_cluster() -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, NOT_IN_CLUSTER)
+    }
+
+    /// Returns the error for a node whose keys are sealed on its disk (503).
+    pub fn locked() -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, LOCKED)
+    }
+
+    /// Returns the error for a node that waits for something before it takes part in its cluster (503).
+    pub fn waiting(missing: &str) -> Self {
+        Self::unavailable(format!("this node does not take part in its cluster yet: {missing}"))
+    }
+
+    /// Returns the error for a worker that cannot decrypt the answer, which only managers can (503).
+    pub fn only_managers() -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, ONLY_MANAGERS)
+    }
+
+    /// Returns the error for a node that cannot answer now, because it shuts down or is overloaded (503).
+    pub fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
+    /// Returns the error for an unexpected failure (500).
+    pub fn internal(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        (self.status, Json(json!({"message": self.message}))).into_response()
+    }
+}
+
+impl From<SpecError> for ApiError {
+    /// Gives the same response as if the holder of the lease had refused the object.
+    fn from(error: SpecError) -> Self {
+        WriteError::Invalid(error.to_string()).into()
+    }
+}
+
+impl From<WriteError> for ApiError {
+    /// Uses the status that Docker gives, and the prefix that Swarm puts before such messages.
+    fn from(error: WriteError) -> Self {
+        let text = error.to_string();
+        let (status, code) = match error {
+            WriteError::Invalid(_) => (StatusCode::BAD_REQUEST, "InvalidArgument"),
+            // Swarm reports a port that is taken as an invalid argument, and other collisions as conflicts.
+            WriteError::Conflict(_) if text.starts_with("port ") => (StatusCode::BAD_REQUEST, "InvalidArgument"),
+            WriteError::Conflict(_) => (StatusCode::CONFLICT, "AlreadyExists"),
+            WriteError::Precondition(_) => (StatusCode::BAD_REQUEST, "FailedPrecondition"),
+            WriteError::OutOfSequence => (StatusCode::INTERNAL_SERVER_ERROR, "Unknown"),
+            WriteError::NotFound(_) => return Self::new(StatusCode::NOT_FOUND, text),
+            WriteError::NoQuorum(_) | WriteError::ShuttingDown => return Self::unavailable(text),
+            WriteError::NotManager { managers } => {
+                return Self::unavailable(format!("{ONLY_MANAGERS} Managers: {}", managers.join(", ")));
+            }
+            WriteError::NoCluster => return Self::not_in_cluster(),
+            WriteError::Storage(_) => return Self::new(StatusCode::INSUFFICIENT_STORAGE, text),
+            WriteError::Busy => return Self::new(StatusCode::TOO_MANY_REQUESTS, text),
+        };
+        Self::new(status, format!("rpc error: code = {code} desc = {text}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_have_dockers_status_and_words() {
+        for (error, status, message) in [
+            (WriteError::Invalid("no".into()), 400, "rpc error: code = InvalidArgument desc = no"),
+            (WriteError::NotFound("service x not found".into()), 404, "service x not found"),
+            (
+                WriteError::Conflict("name conflicts with an existing object: service web already exists".into()),
+                409,
+                "rpc error: code = AlreadyExists desc = name conflicts with an existing object: service web already exists",
+            ),
+            (
+                WriteError::Conflict("port '80' is already in use by service 'web' (id) as an ingress port".into()),
+                400,
+                "rpc error: code = InvalidArgument desc = port '80' is already in use by service 'web' (id) as an ingress port",
+            ),
+            (WriteError::OutOfSequence, 500, "rpc error: code = Unknown desc = update out of sequence"),
+            (WriteError::Precondition("not now".into()), 400, "rpc error: code = FailedPrecondition desc = not now"),
+            (WriteError::ShuttingDown, 503, "the daemon is shutting down"),
+            (WriteError::NoQuorum("1 of 3 voters".into()), 503, "the cluster has no quorum: 1 of 3 voters"),
+            (
+                WriteError::NotManager { managers: vec!["10.0.0.1:2377".into()] },
+                503,
+                &format!("{ONLY_MANAGERS} Managers: 10.0.0.1:2377"),
+            ),
+            (WriteError::Storage("/data: full".into()), 507, "/data: full"),
+            (WriteError::Busy, 429, "too many writes are waiting; try again"),
+        ] {
+            let got = ApiError::from(error);
+            assert_eq!((got.status.as_u16(), got.message.as_str()), (status, message));
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The events of the Docker Engine behind this node, passed on line by line as the engine writes them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::BodyDataStream;
+use bytes::{Bytes, BytesMut};
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Deserialize;
+use shoal_protocol::WallTime;
+
+use super::Engine;
+use crate::ApiError;
+
+/// Upper bound on the bytes of one event; if the engine sends more, it is asked again.
+const LINE_BYTES_MAX: usize = 1 << 20;
+/// Upper bound on the bytes of the engine's past events; the rest is left out. Docker remembers 256 events.
+const PAST_BYTES_MAX: usize = 8 << 20;
+/// Timeout for reading the engine's past events.
+const PAST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause before the engine is asked again after its stream ended.
+const ASK_AGAIN: Duration = Duration::from_secs(1);
+
+/// The source of an engine's events.
+#[derive(Clone)]
+pub(super) struct EngineEvents {
+    engine: Arc<Engine>,
+    /// The `filters` of the query, as the client sent them.
+    filters: String,
+}
+
+/// The timestamp of an event.
+#[derive(Deserialize)]
+struct Stamp {
+    #[serde(rename = "timeNano", default)]
+    time: u64,
+}
+
+fn time(line: &[u8]) -> WallTime {
+    WallTime(serde_json::from_slice::<Stamp>(line).map_or(0, |stamp| stamp.time))
+}
+
+impl EngineEvents {
+    pub(super) fn new(engine: Arc<Engine>, filters: String) -> Self {
+        Self { engine, filters }
+    }
+
+    /// Returns the engine's past events between `since` and `until`, which must not be in the future.
+    pub(super) async fn past(
+        &self,
+        since: Option<WallTime>,
+        until: WallTime,
+    ) -> Result<Vec<(WallTime, Bytes)>, ApiError> {
+        let mut lines = self.ask(since, Some(until)).await?;
+        let mut past = Vec::new();
+        let mut bytes = 0;
+        let collect = async {
+            while let Some(line) = lines.next().await {
+                bytes += line.len();
+                if bytes > PAST_BYTES_MAX {
+                    break;
+                }
+                past.push((time(&line), line));
+            }
+        };
+        let collected = tokio::time::timeout(PAST_TIMEOUT, collect).await;
+        collected.map_err(|_| ApiError::unavailable("the Docker Engine did not send its past events in time"))?;
+        Ok(past)
+    }
+
+    /// Returns an endless stream of the events after `moment`. If the engine's stream ends, the engine is asked again
+    /// for later ones.
+    pub(super) async fn from(self, moment: WallTime) -> Result<BoxStream<'static, Bytes>, ApiError> {
+        struct State {
+            behind: EngineEvents,
+            lines: Option<BoxStream<'static, Bytes>>,
+            last: WallTime,
+        }
+        let lines = Some(self.ask(Some(after(moment)), None).await?);
+        let state = State { behind: self, lines, last: moment };
+        let all = stream::unfold(state, |mut state| async move {
+            loop {
+                match &mut state.lines {
+                    Some(lines) => match lines.next().await {
+                        Some(line) => {
+                            state.last = state.last.max(time(&line));
+                            return Some((line, state));
+                        }
+                        None => state.lines = None,
+                    },
+                    None => {
+                        tokio::time::sleep(ASK_AGAIN).await;
+                        match state.behind.ask(Some(after(state.last)), None).await {
+                            Ok(lines) => state.lines = Some(lines),
+                            Err(error) => tracing::debug!(%error, "failed to read engine events; retrying"),
+                        }
+                    }
+                }
+            }
+        });
+        Ok(all.boxed())
+    }
+
+    async fn ask(
+        &self,
+        since: Option<WallTime>,
+        until: Option<WallTime>,
+    ) -> Result<BoxStream<'static, Bytes>, ApiError> {
+        let moment = |name: &str, moment: Option<WallTime>| {
+            moment.map(|at| format!("{name}={}.{:09}&", at.0 / 1_000_000_000, at.0 % 1_000_000_000)).unwrap_or_default()
+        };
+        let filters = utf8_percent_encode(&self.filters, NON_ALPHANUMERIC);
+        let path = format!("/events?{}{}filters={filters}", moment("since", since), moment("until", until));
+        let response = self.engine.stream(&path).await?;
+        Ok(lines(response.into_body().into_data_stream()))
+    }
+}
+
+fn after(moment: WallTime) -> WallTime {
+    WallTime(moment.0.saturating_add(1))
+}
+
+/// Splits the engine's stream into whole lines. Ends when the stream ends or a line is too long.
+fn lines(body: BodyDataStream) -> BoxStream<'static, Bytes> {
+    stream::unfold((body, BytesMut::new()), |(mut body, mut buffer)| async move {
+        loop {
+            if let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+                return Some((buffer.split_to(end + 1).freeze(), (body, buffer)));
+            }
+            match body.next().await {
+                Some(Ok(bytes)) if buffer.len() + bytes.len() <= LINE_BYTES_MAX => buffer.extend_from_slice(&bytes),
+                Some(Ok(_)) => {
+                    tracing::warn!(
+                        "an event of the Docker Engine is larger than {LINE_BYTES_MAX} bytes; reading its events again"
+                    );
+                    return None;
+                }
+                Some(Err(error)) => {
+                    tracing::debug!(%error, "the Docker Engine's event stream failed");
+                    return None;
+                }
+                None => return None,
+            }
+        }
+    })
+    .boxed()
+}

@@ -1,0 +1,222 @@
+//! The Unix sockets and TCP ports on which the API is served.
+//!
+//! Every client that is admitted may do everything, unless the socket only reads: the API gives the rights of root. So
+//! a TCP port either requires client certificates or listens on a loopback address.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use axum::Router;
+use axum::serve::Listener;
+use shoal_control::quota::Limits;
+use shoal_network::room::Room;
+use shoal_protocol::endpoint::{Endpoint, TcpEndpoint};
+use tokio::net::unix::SocketAddr;
+use tokio::net::{UnixListener, UnixStream};
+
+mod browser;
+mod connection;
+mod request_target;
+mod serve;
+mod tcp;
+#[cfg(test)]
+mod tests;
+mod tls;
+
+use crate::caller::{Account, Caller, Who};
+use connection::Connection;
+pub use connection::Hangup;
+use serve::Client;
+pub use serve::http;
+pub use tcp::TcpSocket;
+pub use tls::{Tls, TlsError, TlsFiles};
+
+/// Open connections of one socket or port: all, those of one client on another machine, and the part that no single
+/// user can take. Further ones are closed at once.
+const CONNECTIONS: Limits = Limits { total: 1024, each: 256, own: 128 };
+/// The members of these Unix groups may use the API without being root: all of it, and what only reads.
+const GROUP: &str = "shoal";
+const READERS: &str = "shoal-read";
+/// Permissions of the socket's file: read and write for owner and group.
+const MODE: u32 = 0o660;
+/// The reason why a socket or port could not be opened. No file that is in use was removed.
+#[derive(Debug, thiserror::Error)]
+pub enum ListenError {
+    /// Another daemon answers on this socket.
+    #[error("{0}: another daemon is listening on this socket")]
+    InUse(PathBuf),
+    /// The path exists and is not a socket.
+    #[error("{0}: exists and is not a socket")]
+    NotASocket(PathBuf),
+    /// The operating system refused to open the socket.
+    #[error("{path}: {source}")]
+    Failed {
+        /// The path of the socket.
+        path: PathBuf,
+        /// The operating system's error.
+        source: io::Error,
+    },
+    /// The operating system refused to open the port, or the host name does not resolve.
+    #[error("failed to listen on tcp://{endpoint}")]
+    Tcp {
+        /// The address as it was configured.
+        endpoint: TcpEndpoint,
+        /// The operating system's error.
+        source: io::Error,
+    },
+    /// The port is reachable from other machines and does not check client certificates.
+    #[error(
+        "tcp://{endpoint}: every client that reaches {address} would be root on this machine{}: use --tlsverify with --tlscacert, \
+         --tlscert and --tlskey, or listen on a loopback address such as tcp://127.0.0.1, which other machines reach by \
+         'ssh -L'",
+        if *with_tls { ", as TLS without --tlsverify does not check client certificates" } else { "" }
+    )]
+    Open {
+        /// The address as it was configured.
+        endpoint: TcpEndpoint,
+        /// The address to which the host name resolves.
+        address: std::net::SocketAddr,
+        /// True if the port has TLS, though without client certificates.
+        with_tls: bool,
+    },
+}
+
+/// An open socket or port.
+pub enum Listening {
+    /// A Unix socket.
+    Unix(Socket),
+    /// A TCP port.
+    Tcp(Box<TcpSocket>),
+}
+
+impl Listening {
+    /// Opens a socket or port; `tls` is for ports only. Logs a warning if every user of this machine can change the
+    /// cluster.
+    pub async fn open(endpoint: &Endpoint, tls: Option<&Tls>, reads_only: bool) -> Result<Self, ListenError> {
+        let tcp = match endpoint {
+            Endpoint::Unix(path) => return Socket::bind(path, reads_only).map(Self::Unix),
+            Endpoint::Tcp(tcp) => tcp,
+        };
+        let socket = TcpSocket::bind(tcp, tls, reads_only).await?;
+        match tls {
+            _ if reads_only => tracing::info!(%endpoint, "clients can read the state of the cluster here"),
+            None => tracing::warn!(%endpoint, "every user of this machine has root rights through the API"),
+            Some(tls) if !tls.verifies => {
+                tracing::warn!(%endpoint, "every user of this machine has root rights through the API; restrict it with --tlsverify");
+            }
+            Some(_) => tracing::info!(%endpoint, "the API accepts clients with a certificate signed by --tlscacert"),
+        }
+        Ok(Self::Tcp(Box::new(socket)))
+    }
+
+    /// Serves the API until `shutdown` resolves and the requests in progress are answered.
+    pub async fn serve(self, router: Router, shutdown: impl Future<Output = ()> + Send) {
+        match self {
+            Self::Unix(socket) => socket.serve(router, shutdown).await,
+            Self::Tcp(socket) => socket.serve(router, shutdown).await,
+        }
+    }
+}
+
+/// An open Unix socket. Its file is removed when it is dropped.
+#[derive(Debug)]
+pub struct Socket {
+    listener: UnixListener,
+    file: SocketFile,
+    reads_only: bool,
+    room: Room<Account>,
+}
+
+#[derive(Debug)]
+struct SocketFile(PathBuf);
+
+impl Drop for SocketFile {
+    fn drop(&mut self) {
+        // The daemon is shutting down, so a failure to remove the file cannot be handled.
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+impl Socket {
+    /// Opens a socket. Replaces a file that a dead daemon left behind.
+    pub fn bind(path: &Path, reads_only: bool) -> Result<Self, ListenError> {
+        let failed = |source| ListenError::Failed { path: path.to_owned(), source };
+        if let Some(parent) = path.parent() {
+            fs::create_dir_all(parent).map_err(failed)?;
+        }
+        match fs::symlink_metadata(path) {
+            Ok(metadata) if !metadata.file_type().is_socket() => return Err(ListenError::NotASocket(path.to_owned())),
+            Ok(_) => match std::os::unix::net::UnixStream::connect(path) {
+                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
+                Ok(_) => return Err(ListenError::InUse(path.to_owned())),
+                Err(error) => return Err(failed(error)),
+            },
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(failed(error)),
+        }
+        // The socket is created under a temporary name and renamed, so that it never exists with other permissions.
+        let mut temporary = path.as_os_str().to_owned();
+        temporary.push(format!(".{}", std::process::id()));
+        let temporary = SocketFile(temporary.into());
+        let listener = UnixListener::bind(&temporary.0).map_err(failed)?;
+        if let Some(group) = group_id(if reads_only { READERS } else { GROUP }) {
+            std::os::unix::fs::chown(&temporary.0, None, Some(group)).map_err(failed)?;
+        }
+        fs::set_permissions(&temporary.0, fs::Permissions::from_mode(MODE)).map_err(failed)?;
+        fs::rename(&temporary.0, path).map_err(failed)?;
+        Ok(Self { listener, file: SocketFile(path.to_owned()), reads_only, room: Room::new(CONNECTIONS) })
+    }
+
+    /// Serves the API until `shutdown` resolves and the requests in progress are answered.
+    pub async fn serve(self, router: Router, shutdown: impl Future<Output = ()> + Send) {
+        serve::serve(self, router, shutdown).await;
+    }
+
+    /// Returns the path of the socket.
+    pub fn path(&self) -> &Path {
+        &self.file.0
+    }
+}
+
+/// Looks up a group in `/etc/group`. Groups from other sources are not found; then only root can use the socket.
+fn group_id(name: &str) -> Option<u32> {
+    let groups = fs::read_to_string("/etc/group").ok()?;
+    groups.lines().find_map(|line| {
+        let mut fields = line.split(':');
+        (fields.next() == Some(name)).then(|| fields.nth(1)?.parse().ok()).flatten()
+    })
+}
+
+impl Listener for Socket {
+    type Io = Connection<UnixStream>;
+    type Addr = SocketAddr;
+
+    async fn accept(&mut self) -> (Connection<UnixStream>, SocketAddr) {
+        loop {
+            let (stream, address) = Listener::accept(&mut self.listener).await;
+            let Ok(peer) = stream.peer_cred() else { continue };
+            let who = Who::Program { uid: peer.uid(), pid: peer.pid().unwrap_or_default() };
+            let caller = Caller { who, reads_only: self.reads_only };
+            match self.room.try_take(caller.account()) {
+                Some(place) => return (Connection::new(stream, caller, place), address),
+                None => tracing::debug!(uid = peer.uid(), "closed a connection: this user has too many"),
+            }
+        }
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.listener.local_addr()
+    }
+}
+
+impl Client for Connection<UnixStream> {
+    fn hangup(&self) -> Hangup {
+        self.hangup()
+    }
+
+    fn caller(&self) -> Caller {
+        self.caller.clone()
+    }
+}

@@ -1,0 +1,73 @@
+//! Keeps web pages away from the API's plain TCP port, which a browser on this machine can reach for any page that it
+//! displays.
+
+use std::net::IpAddr;
+
+use axum::extract::Request;
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+
+use crate::ApiError;
+
+/// Passes a request on, unless a foreign web page may have sent it.
+pub(super) async fn refuse(request: Request, next: Next) -> Response {
+    match check(request.headers()) {
+        Ok(()) => next.run(request).await,
+        Err(reason) => ApiError::new(StatusCode::FORBIDDEN, reason).into_response(),
+    }
+}
+
+/// Checks the `Host` and `Origin` headers. A foreign page can give this machine a name of its own (DNS rebinding),
+/// which shows in `Host`, or send requests across origins, which browsers state in `Origin`. Docker's clients do
+/// neither.
+fn check(headers: &HeaderMap) -> Result<(), &'static str> {
+    let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let host = text(header::HOST).unwrap_or("localhost");
+    if !is_this_machine(host) {
+        return Err("without TLS the API answers to localhost and to IP addresses only, not to other names");
+    }
+    match text(header::ORIGIN) {
+        Some(origin) if origin.strip_prefix("http://") != Some(host) => {
+            Err("without TLS the API accepts no requests from web pages")
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns true if the name in a `Host` header is `localhost` or an IP address: others can point any other name at this
+/// machine.
+fn is_this_machine(host: &str) -> bool {
+    let name = match host.strip_prefix('[') {
+        Some(rest) => rest.split(']').next().unwrap_or_default(),
+        None => host.split(':').next().unwrap_or_default(),
+    };
+    name.is_empty() || name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn web_pages_are_kept_out_and_clients_are_not() {
+        for (host, origin, want) in [
+            (None, None, true),
+            (Some("localhost:2375"), None, true),
+            (Some("127.0.0.1:2375"), None, true),
+            (Some("[::1]:2375"), None, true),
+            (Some("127.0.0.1:2375"), Some("http://127.0.0.1:2375"), true),
+            (Some("127.0.0.1:2375"), Some("http://127.0.0.1:80"), false),
+            (Some("127.0.0.1:2375"), Some("https://evil.example"), false),
+            (Some("127.0.0.1:2375"), Some("null"), false),
+            (Some("evil.example:2375"), None, false),
+            (Some("localhost.evil.example"), None, false),
+        ] {
+            let mut headers = HeaderMap::new();
+            for (name, value) in [(header::HOST, host), (header::ORIGIN, origin)] {
+                value.map(|value| headers.insert(name, value.parse().unwrap()));
+            }
+            assert_eq!(check(&headers).is_ok(), want, "{host:?} {origin:?}");
+        }
+    }
+}

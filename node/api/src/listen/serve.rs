@@ -1,0 +1,301 @@
+//! Speaks HTTP on client connections and closes those on which no request arrives.
+//!
+//! Only the wait for a request's head is limited here. The gate limits how long a body may take, a response lasts as
+//! long as the client stays, and an upgraded connection belongs to the handler that took it over.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::serve::Listener;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::connection::Hangup;
+use super::request_target::Lenient;
+use crate::caller::Caller;
+
+/// Timeout for the head of a request, the first one on a connection or a later one; then the connection is closed.
+///
+/// It is longer than clients keep idle connections (Docker 30 s, hyper 90 s), so that no client sends a request into a
+/// connection that is being closed here.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A connection whose client is known, and can be seen to go away.
+pub(super) trait Client: AsyncRead + AsyncWrite + Send + Unpin + 'static {
+    /// Returns a handle that detects when the client closes the connection.
+    fn hangup(&self) -> Hangup;
+    /// Returns the client.
+    fn caller(&self) -> Caller;
+}
+
+/// Returns the HTTP settings for connections of clients and other nodes.
+pub fn http() -> http1::Builder {
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
+    http
+}
+
+/// Serves the API until `shutdown` resolves and the requests in progress are answered.
+pub(super) async fn serve<L>(mut listener: L, router: Router, shutdown: impl Future<Output = ()> + Send)
+where
+    L: Listener<Io: Client>,
+{
+    let (ending, connections, mut shutdown) = (CancellationToken::new(), TaskTracker::new(), pin!(shutdown));
+    loop {
+        let stream = tokio::select! {
+            () = &mut shutdown => break,
+            (stream, _) = listener.accept() => stream,
+        };
+        let client = (stream.hangup(), stream.caller());
+        connections.spawn(talk(http(), stream, Some(client), router.clone(), ending.clone()));
+    }
+    drop(listener);
+    ending.cancel();
+    connections.close();
+    connections.wait().await;
+}
+
+/// Answers the requests of one connection until it ends. Once `ending` is cancelled, only the request in progress is
+/// answered.
+async fn talk<S>(
+    http: http1::Builder,
+    stream: S,
+    client: Option<(Hangup, Caller)>,
+    router: Router,
+    ending: CancellationToken,
+) where
+    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+{
+    let router = TowerToHyperService::new(router);
+    let service = service_fn(move |mut request: hyper::Request<Incoming>| {
+        if let Some((hangup, caller)) = &client {
+            request.extensions_mut().insert(hangup.clone());
+            request.extensions_mut().insert(caller.clone());
+        }
+        router.call(request.map(Body::new))
+    });
+    let mut connection = pin!(http.serve_connection(TokioIo::new(Lenient::new(stream)), service).with_upgrades());
+    let ended = tokio::select! {
+        ended = connection.as_mut() => ended,
+        () = ending.cancelled() => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = ended {
+        tracing::debug!(%error, "API client connection failed");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::Future;
+    use std::pin::Pin;
+    use std::sync::{Arc, Mutex};
+    use std::task::{Context, Poll};
+    use std::time::Instant;
+
+    use axum::http::StatusCode;
+    use axum::routing::{get, post};
+    use bytes::Bytes;
+    use futures::future::BoxFuture;
+    use futures::{StreamExt, stream};
+    use hyper::header::{self, HeaderName};
+    use hyper::rt::{Sleep, Timer};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+    use tokio::sync::watch;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    /// Upper bound on each wait in these tests.
+    const WAIT: Duration = Duration::from_secs(20);
+    /// Longer than any limit of the API.
+    const LONG: Duration = Duration::from_secs(24 * 3600);
+    const HEAD: &[u8] = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
+
+    /// A clock that only the test moves.
+    #[derive(Clone)]
+    struct Clock(Arc<watch::Sender<Instant>>);
+
+    struct Alarm(Mutex<BoxFuture<'static, ()>>);
+
+    impl Future for Alarm {
+        type Output = ();
+        fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+            self.0.lock().unwrap().as_mut().poll(context)
+        }
+    }
+
+    impl Sleep for Alarm {}
+
+    impl Timer for Clock {
+        fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
+            self.sleep_until(self.now() + duration)
+        }
+        fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {
+            let mut now = self.0.subscribe();
+            let rings = async move {
+                let _ = now.wait_for(|now| *now >= deadline).await;
+            };
+            Box::pin(Alarm(Mutex::new(Box::pin(rings))))
+        }
+        fn now(&self) -> Instant {
+            *self.0.borrow()
+        }
+    }
+
+    /// A connection as its client sees it.
+    struct Line {
+        stream: DuplexStream,
+        clock: Clock,
+        ending: CancellationToken,
+        /// Number of pieces that `/follow` may send.
+        next: watch::Sender<usize>,
+    }
+
+    impl Line {
+        fn open() -> Self {
+            let (next, may) = watch::channel(0);
+            let follow = move || {
+                let pieces = stream::iter(["one", "two", "end"].into_iter().enumerate()).then(move |(place, piece)| {
+                    let mut may = may.clone();
+                    async move {
+                        may.wait_for(|said| *said > place).await.unwrap();
+                        std::io::Result::Ok(Bytes::from_static(piece.as_bytes()))
+                    }
+                });
+                std::future::ready(Body::from_stream(pieces))
+            };
+            let router = Router::new()
+                .route("/", get(|| async { "well" }))
+                .route("/follow", get(follow))
+                .route("/leave", post(leave_http));
+            let (stream, theirs) = duplex(4096);
+            let (clock, ending) = (Clock(Arc::new(watch::channel(Instant::now()).0)), CancellationToken::new());
+            let mut http = http();
+            http.timer(clock.clone());
+            tokio::spawn(talk(http, theirs, None, router, ending.clone()));
+            Self { stream, clock, ending, next }
+        }
+
+        async fn say(&mut self, bytes: &[u8]) {
+            self.stream.write_all(bytes).await.unwrap();
+        }
+
+        /// Reads until the expected text has arrived.
+        async fn hear(&mut self, wanted: &str) {
+            let mut text = String::new();
+            while !text.ends_with(wanted) {
+                let byte = timeout(WAIT, self.stream.read_u8()).await;
+                let byte = byte.ok().and_then(Result::ok).unwrap_or_else(|| panic!("no '{wanted}' in: {text}"));
+                text.push(char::from(byte));
+            }
+        }
+
+        /// Advances the clock after the server has processed everything that was sent.
+        async fn pass(&self, time: Duration) {
+            // All tasks share one thread, and a task that was woken runs before one that yields many times.
+            for _ in 0..50 {
+                tokio::task::yield_now().await;
+            }
+            self.clock.0.send_modify(|now| *now += time);
+        }
+
+        /// Waits for the end of the connection and checks that nothing more arrives.
+        async fn end(&mut self) {
+            let mut rest = Vec::new();
+            timeout(WAIT, self.stream.read_to_end(&mut rest)).await.expect("it goes on for ever").unwrap();
+            assert!(rest.is_empty(), "{}", String::from_utf8_lossy(&rest));
+        }
+    }
+
+    /// Upgrades the connection and echoes everything that is sent on it.
+    async fn leave_http(mut request: axum::extract::Request) -> (StatusCode, [(HeaderName, &'static str); 2]) {
+        let client = hyper::upgrade::on(&mut request);
+        tokio::spawn(async move {
+            let (mut from, mut to) = tokio::io::split(TokioIo::new(client.await.unwrap()));
+            tokio::io::copy(&mut from, &mut to).await
+        });
+        (StatusCode::SWITCHING_PROTOCOLS, [(header::CONNECTION, "Upgrade"), (header::UPGRADE, "tcp")])
+    }
+
+    #[tokio::test]
+    async fn a_head_that_does_not_come_whole_is_waited_for_no_longer_than_the_limit() {
+        for sent in [&b""[..], b"G", b"GET / HTTP/1.1\r\nhost:"] {
+            let mut line = Line::open();
+            line.say(sent).await;
+            line.pass(HEAD_TIMEOUT - Duration::from_secs(1)).await;
+            // Another byte does not extend the timeout.
+            line.say(b"x").await;
+            line.pass(Duration::from_secs(1)).await;
+            line.end().await;
+        }
+        let mut line = Line::open();
+        line.say(&HEAD[..20]).await;
+        line.pass(HEAD_TIMEOUT - Duration::from_secs(1)).await;
+        line.say(&HEAD[20..]).await;
+        line.hear("well").await;
+    }
+
+    #[tokio::test]
+    async fn a_connection_is_kept_between_requests_and_then_given_up() {
+        let mut line = Line::open();
+        for _ in 0..5 {
+            line.say(HEAD).await;
+            line.hear("well").await;
+            line.pass(HEAD_TIMEOUT - Duration::from_secs(1)).await;
+        }
+        line.pass(Duration::from_secs(1)).await;
+        line.end().await;
+    }
+
+    #[tokio::test]
+    async fn requests_may_be_sent_before_their_turn() {
+        let mut line = Line::open();
+        line.say(&HEAD.repeat(3)).await;
+        for _ in 0..3 {
+            line.hear("well").await;
+        }
+    }
+
+    #[tokio::test]
+    async fn an_answer_and_what_is_no_http_any_more_take_as_long_as_they_want() {
+        let mut line = Line::open();
+        line.say(b"GET /follow HTTP/1.1\r\nhost: x\r\n\r\n").await;
+        for (said, piece) in [(1, "one"), (2, "two"), (3, "end\r\n0\r\n\r\n")] {
+            line.pass(LONG).await;
+            line.next.send_replace(said);
+            line.hear(piece).await;
+        }
+        line.say(b"POST /leave HTTP/1.1\r\nhost: x\r\nconnection: Upgrade\r\nupgrade: tcp\r\n\r\n").await;
+        line.hear("\r\n\r\n").await;
+        line.pass(LONG).await;
+        line.ending.cancel();
+        line.say(b"still there").await;
+        line.hear("still there").await;
+    }
+
+    #[tokio::test]
+    async fn a_closing_connection_still_sends_its_response() {
+        let mut idle = Line::open();
+        idle.ending.cancel();
+        idle.end().await;
+        let mut busy = Line::open();
+        busy.say(b"GET /follow HTTP/1.1\r\nhost: x\r\n\r\n").await;
+        busy.next.send_replace(1);
+        busy.hear("one").await;
+        busy.ending.cancel();
+        busy.next.send_replace(3);
+        busy.hear("end\r\n0\r\n\r\n").await;
+        busy.end().await;
+    }
+}

@@ -1,0 +1,91 @@
+//! Metrics of the resources that this node's tasks use.
+//!
+//! An engine may need a second to measure them. So a request waits only briefly: it gets the last values and starts a
+//! new measurement.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use shoal_protocol::NodeId;
+use shoal_protocol::engine::TaskUsage;
+use tokio::time::timeout;
+
+use crate::Api;
+use crate::stats::of_own_tasks;
+
+/// Upper bound on tasks with metrics; a node that runs more leaves out the others.
+const TASKS_MAX: usize = 1024;
+
+/// Time that a request waits for new values.
+const PATIENCE: Duration = Duration::from_millis(100);
+/// Time that a request waits if the last values are older than [`AGE_MAX`].
+const PATIENCE_MAX: Duration = Duration::from_secs(3);
+/// Age up to which the last values may be returned instead of new ones.
+const AGE_MAX: Duration = Duration::from_secs(60);
+
+/// The last measured usage of the tasks. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub(super) struct TaskMetrics {
+    last: Arc<Mutex<Last>>,
+    /// Held during a measurement, so that there is only one at a time.
+    looking: Arc<tokio::sync::Mutex<()>>,
+}
+
+#[derive(Debug, Default)]
+struct Last {
+    tasks: Vec<TaskUsage>,
+    at: Option<Instant>,
+}
+
+impl TaskMetrics {
+    fn last(&self) -> MutexGuard<'_, Last> {
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) fn note(&self, task: TaskUsage) {
+        self.last().tasks.push(task);
+    }
+
+    /// Starts a measurement, unless one is in progress, and waits for it for a limited time.
+    pub(super) async fn refresh(&self, api: &Api, me: NodeId) {
+        let is_old = self.last().at.is_none_or(|at| at.elapsed() > AGE_MAX);
+        let (api, metrics) = (api.clone(), self.clone());
+        let look = tokio::spawn(async move {
+            let Ok(_looking) = metrics.looking.try_lock() else { return };
+            if let Ok(mut tasks) = of_own_tasks(&api, me).await {
+                tasks.truncate(TASKS_MAX);
+                *metrics.last() = Last { tasks, at: Some(Instant::now()) };
+            }
+        });
+        let _ = timeout(if is_old { PATIENCE_MAX } else { PATIENCE }, look).await;
+    }
+}
+
+impl Collector for TaskMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let tasks = &self.last().tasks;
+        let labels = |task: &TaskUsage| {
+            [("service", task.service.clone()), ("name", task.name.clone()), ("task", task.id.clone())]
+        };
+        let (help, kind) = ("CPU time used by a task on this node", ConstCounter::new(0.0).metric_type());
+        let mut family = encoder.encode_descriptor("shoal_task_cpu_seconds", help, None, kind)?;
+        for task in tasks {
+            let seconds = task.processor_ns as f64 / 1e9;
+            ConstCounter::new(seconds).encode(family.encode_family(&labels(task))?)?;
+        }
+        let (help, kind) =
+            ("Memory used by a task on this node, without reclaimable cache", ConstGauge::new(0i64).metric_type());
+        let mut family = encoder.encode_descriptor("shoal_task_memory_bytes", help, None, kind)?;
+        for task in tasks {
+            let Some(bytes) = task.memory_bytes else { continue };
+            ConstGauge::new(i64::try_from(bytes).unwrap_or(i64::MAX)).encode(family.encode_family(&labels(task))?)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,306 @@
+//! The networks of the cluster, together with those of this node's Docker Engine. Source: Docker Engine API v1.50.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{FromRequest, Path, Query, Request, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use shoal_control::task::plan::LABEL_CLUSTER;
+use shoal_protocol::engine::{Network, NetworkCreated};
+use shoal_protocol::object::network::{NetworkRequest, NetworkSpec};
+use shoal_protocol::spec::{NodeNetwork, ServiceSpec};
+use shoal_protocol::write::{Write, WriteError};
+use shoal_protocol::{Kind, ObjectId};
+
+use super::engine::Engine;
+use super::filters::Filters;
+use super::render;
+use super::snapshot::{ObjectView, Pick, PickTasks, Want};
+use super::standalone::with_filter;
+use super::{Api, ApiError, FromPeer, query, unsupported};
+
+/// The supported filter keys of listings.
+const FILTERS: [&str; 6] = ["driver", "id", "label", "name", "scope", "type"];
+/// Filter keys that only apply to networks of the engine.
+const FILTERS_OF_ENGINE: [&str; 1] = ["dangling"];
+/// The supported filter keys of `prune`.
+const PRUNE_FILTERS: [&str; 1] = ["label"];
+/// Filter keys of `prune` that only apply to networks of the engine.
+const PRUNE_FILTERS_OF_ENGINE: [&str; 2] = ["label!", "until"];
+
+#[derive(Debug, Deserialize)]
+pub(super) struct ListQuery {
+    filters: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct InspectQuery {
+    scope: Option<String>,
+    verbose: Option<String>,
+}
+
+impl InspectQuery {
+    /// Parses the switch as Docker does: every text that does not mean "no" turns it on.
+    fn is_verbose(&self) -> bool {
+        let text = self.verbose.as_deref().unwrap_or_default().trim().to_ascii_lowercase();
+        !["", "0", "no", "false", "none"].contains(&text.as_str())
+    }
+}
+
+/// `GET /networks`.
+pub(super) async fn list(
+    State(api): State<Api>,
+    Query(query): Query<ListQuery>,
+    request: Request,
+) -> Result<Json<Vec<Value>>, ApiError> {
+    let engine = api.engine_behind(&request);
+    let networks = api.chosen(query.filters.as_deref(), &FILTERS, &FILTERS_OF_ENGINE, engine.is_some()).await?;
+    let mut list: Vec<Value> = networks.iter().map(|network| json!(render::network(network))).collect();
+    match engine {
+        Some(engine) => {
+            let path = request.uri().path_and_query().map_or("/networks", |path| path.as_str());
+            let theirs = engine.ask(path).await?.as_array().cloned().unwrap_or_default();
+            // Each of the cluster's networks has a bridge in the engine, which is left out: the network itself is in
+            // the list.
+            list.extend(theirs.into_iter().filter(|network| network["Labels"].get(LABEL_CLUSTER).is_none()));
+        }
+        None => {
+            let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
+            let own = NodeNetwork::ALL.map(render::node_network);
+            list.extend(
+                own.iter().filter(|network| render::network_fits(network, &filters)).map(|network| json!(network)),
+            );
+        }
+    }
+    Ok(Json(list))
+}
+
+/// `GET /networks/{id}`.
+pub(super) async fn inspect(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    Query(query): Query<InspectQuery>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let found = match query.scope.as_deref() {
+        None | Some("" | "swarm") => api.object(Kind::Network, &name).await,
+        Some(_) => Err(ApiError::not_found("network", &name)),
+    };
+    // Docker's client asks for a predefined network with `scope=swarm` before it attaches a service to it.
+    let own = NodeNetwork::named(&name).filter(|_| found.is_err());
+    if let Some(own) = own.filter(|_| query.scope.as_deref() == Some("swarm") || api.engine_behind(&request).is_none())
+    {
+        return Ok(Json(render::node_network(own)).into_response());
+    }
+    match found {
+        Ok(network) => {
+            let mut shown = api.network_with_users(&network, query.is_verbose()).await?;
+            if let Some(engine) = api.engine_behind(&request) {
+                let standalone = api.containers_in(&engine, &network).await;
+                if !standalone.is_empty() {
+                    shown.containers.get_or_insert_default().extend(standalone);
+                }
+            }
+            Ok(Json(shown).into_response())
+        }
+        Err(error) => api.or_of_engine(error, request).await,
+    }
+}
+
+/// `POST /networks/create`.
+pub(super) async fn create(State(api): State<Api>, request: Request) -> Result<Response, ApiError> {
+    let engine = api.engine_behind(&request);
+    let (parts, body) = request.into_parts();
+    let body = String::from_request(Request::from_parts(parts.clone(), body), &()).await;
+    let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
+    let spec: NetworkRequest = query::body(&body)?;
+    if let Some(engine) = engine.filter(|_| spec.is_local()) {
+        return engine.pass(Request::from_parts(parts, Body::from(body))).await;
+    }
+    NetworkSpec::parse(&body)?;
+    let (id, spec) = (ObjectId(rand::random()), spec.to_json());
+    let write = Write::CreateObject { kind: Kind::Network, id, spec, data: Vec::new(), key_generation: 0 };
+    let written = api.backend.write(write).await.map_err(|error| match error {
+        // In Docker the engine refuses this, so the message lacks the prefix of Swarm's errors.
+        WriteError::Conflict(text) => ApiError::new(StatusCode::CONFLICT, text),
+        error => error.into(),
+    })?;
+    api.wait_for_object(Kind::Network, id, written.index).await;
+    Ok((StatusCode::CREATED, Json(NetworkCreated { id: id.to_string(), warning: written.warnings.join("; ") }))
+        .into_response())
+}
+
+/// `DELETE /networks/{id}`.
+pub(super) async fn remove(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let network = match api.object(Kind::Network, &name).await {
+        Ok(network) => network,
+        Err(error) => return api.or_of_engine(error, request).await,
+    };
+    if network.is_ingress() {
+        return Err(ApiError::unsupported("removing the ingress network"));
+    }
+    api.backend.write(Write::RemoveObject { kind: Kind::Network, id: network.id }).await?;
+    api.wait_for_object(Kind::Network, network.id, 0).await;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+/// `POST /networks/{id}/connect`, for containers of this node's engine.
+pub(super) async fn connect(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    match api.containers_network(&name, request).await? {
+        Containers::Of(engine, network, body) => api.connect(&engine, &network, body).await,
+        Containers::Answered(response) => Ok(response),
+    }
+}
+
+/// `POST /networks/{id}/disconnect`.
+pub(super) async fn disconnect(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    match api.containers_network(&name, request).await? {
+        Containers::Of(engine, network, body) => api.disconnect(&engine, &network, body).await,
+        Containers::Answered(response) => Ok(response),
+    }
+}
+
+/// The outcome of a request to connect a container to a network, or to disconnect it.
+enum Containers {
+    /// The network belongs to the cluster. Holds the container's engine, the network and the request's body.
+    Of(Arc<Engine>, Box<ObjectView>, Bytes),
+    /// The network belongs to the engine, which has answered.
+    Answered(Response),
+}
+
+/// `POST /networks/prune`: removes the networks that no service uses.
+pub(super) async fn prune(
+    State(api): State<Api>,
+    Query(query): Query<ListQuery>,
+    mut request: Request,
+) -> Result<Json<Value>, ApiError> {
+    let (engine, filters) = (api.engine_behind(&request), query.filters.as_deref());
+    let networks = api.chosen(filters, &PRUNE_FILTERS, &PRUNE_FILTERS_OF_ENGINE, engine.is_some()).await?;
+    let mut deleted = Vec::new();
+    for network in networks.into_iter().filter(|network| !network.is_ingress()) {
+        match api.backend.write(Write::RemoveObject { kind: Kind::Network, id: network.id }).await {
+            Ok(_) => {
+                api.wait_for_object(Kind::Network, network.id, 0).await;
+                deleted.push(network.head.name);
+            }
+            // The network is in use, or was removed meanwhile.
+            Err(WriteError::Precondition(_) | WriteError::NotFound(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    if let Some(engine) = engine {
+        // The bridges of the cluster's networks are kept: stopped containers may be connected to them.
+        *request.uri_mut() = with_filter(request.uri(), "label!", |labels| labels.extend([LABEL_CLUSTER.to_owned()]));
+        let pruned = engine.pass_for_value(request).await?;
+        let names = pruned["NetworksDeleted"].as_array().into_iter().flatten();
+        deleted.extend(names.filter_map(|name| name.as_str().map(str::to_owned)));
+    }
+    Ok(Json(json!({"NetworksDeleted": deleted})))
+}
+
+impl Api {
+    /// Returns a network with this node's containers in it and, if `is_verbose`, with all its services and their tasks.
+    async fn network_with_users(&self, view: &ObjectView, is_verbose: bool) -> Result<Network, ApiError> {
+        let tasks = PickTasks::Of { services: Vec::new(), nodes: Vec::new() };
+        let seen = self.backend.snapshot(Want { nodes: Pick::All, tasks, ..Want::default() }).await?;
+        Ok(render::network_with_users(view, &seen, is_verbose))
+    }
+
+    /// Returns the engine with networks of its own; `None` if another node sent the request.
+    fn engine_behind(&self, request: &Request) -> Option<Arc<Engine>> {
+        self.backend.engine().filter(|_| request.extensions().get::<FromPeer>().is_none())
+    }
+
+    async fn containers_network(&self, name: &str, request: Request) -> Result<Containers, ApiError> {
+        let Some(engine) = self.engine_behind(&request) else {
+            let (head, body) = request.into_parts();
+            return Err(unsupported::fallback(head.method, head.uri, body).await);
+        };
+        let Some(network) = self.network_for_containers(&engine, name).await else {
+            return engine.pass(request).await.map(Containers::Answered);
+        };
+        let body = Bytes::from_request(request, &()).await;
+        let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
+        Ok(Containers::Of(engine, Box::new(network), body))
+    }
+
+    /// Passes a request to the engine if `error` says that the cluster does not have the network, else returns `error`.
+    async fn or_of_engine(&self, error: ApiError, request: Request) -> Result<Response, ApiError> {
+        let is_elsewhere = error.status == StatusCode::NOT_FOUND || error == ApiError::not_in_cluster();
+        match self.engine_behind(&request).filter(|_| is_elsewhere) {
+            Some(engine) => engine.pass(request).await,
+            None => Err(error),
+        }
+    }
+
+    /// Returns the cluster's networks that match the filters. Returns none outside a cluster, or if a filter uses one
+    /// of `keys_of_engine`, which are only allowed with an engine.
+    async fn chosen(
+        &self,
+        filters: Option<&str>,
+        keys: &[&str],
+        keys_of_engine: &[&str],
+        has_engine: bool,
+    ) -> Result<Vec<ObjectView>, ApiError> {
+        let keys_of_engine = if has_engine { keys_of_engine } else { &[] };
+        let filters = Filters::parse(filters, &[keys, keys_of_engine].concat())?;
+        if keys_of_engine.iter().any(|key| !filters.values(key).is_empty()) {
+            return Ok(Vec::new());
+        }
+        let want = Want { objects: Some((Kind::Network, Pick::All)), ..Want::default() };
+        let mut networks = match self.backend.snapshot(want).await {
+            Err(error) if error == ApiError::not_in_cluster() => Vec::new(),
+            seen => seen?.objects,
+        };
+        networks.retain(|network| render::network_fits(&render::network(network), &filters));
+        Ok(networks)
+    }
+
+    /// Replaces the names of networks in a service's spec by their identifiers.
+    pub(super) async fn with_network_ids(&self, mut spec: ServiceSpec) -> Result<ServiceSpec, ApiError> {
+        for network in spec.networks.iter_mut().chain(&mut spec.task_template.networks) {
+            let target = &mut network.target;
+            if target.is_empty() {
+                return Err(WriteError::Invalid("a network attachment needs a Target".to_owned()).into());
+            }
+            if target.parse::<ObjectId>().is_ok() {
+                continue;
+            }
+            if let Some(own) = NodeNetwork::named(target) {
+                own.name().clone_into(target);
+                continue;
+            }
+            *target = match self.object(Kind::Network, target).await {
+                Ok(network) => network.id.to_string(),
+                Err(error) => self.node_network(target).await.ok_or(error)?.name().to_owned(),
+            };
+        }
+        Ok(spec)
+    }
+
+    /// Returns the predefined network (`bridge`, `host` or `none`) that `target` means to the engine, which has its own
+    /// identifiers for them.
+    async fn node_network(&self, target: &str) -> Option<NodeNetwork> {
+        let is_plain = target.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        let engine = self.backend.engine().filter(|_| is_plain)?;
+        let found = engine.ask(&format!("/networks/{target}")).await.ok()?;
+        NodeNetwork::named(found["Name"].as_str()?)
+    }
+}

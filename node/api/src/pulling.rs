@@ -1,0 +1,247 @@
+//! `POST /images/create` where no engine answers it: pulls an image, and tells about it in the lines that `docker pull`
+//! shows. Source: Docker Engine API v1.50, `ImageCreate`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{Query, State};
+use axum::http::{HeaderMap, header};
+use axum::response::{IntoResponse, Response};
+use futures::stream::{self, StreamExt};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use shoal_containers::driver::DriverError;
+use shoal_containers::driver::images::{LayerStage, LayerState, Pull, PullState};
+use shoal_containers::driver::inventory::Inventory;
+use shoal_containers::engine::platform_architecture;
+use shoal_protocol::image::Reference;
+use shoal_protocol::units::human_size;
+use tokio::sync::mpsc;
+
+use super::registry::login;
+use super::{Api, ApiError};
+
+/// Upper bound on lines that wait for a slow client. The pull goes on meanwhile.
+const LINES_MAX: usize = 64;
+/// Pause between two looks at a pull.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Time in which a refusal of the registry still decides the status of the response. Later ones are lines in its body.
+const REFUSAL_MAX: Duration = Duration::from_secs(20);
+/// Number of digits by which Docker names a layer.
+const SHORT_DIGITS: usize = 12;
+/// Width of a bar that shows how much of a layer has arrived.
+const BAR_CHARS: u64 = 50;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct CreateQuery {
+    from_image: String,
+    from_src: String,
+    tag: String,
+    platform: String,
+}
+
+impl CreateQuery {
+    /// Returns the wanted image. As in Docker's API, the tag may be a digest, and may be in the name.
+    fn reference(&self) -> Result<Reference, ApiError> {
+        if !self.from_src.is_empty() {
+            return Err(ApiError::meaningless("importing a file system as an image", "load an archive of an image"));
+        }
+        let mark = if self.tag.contains(':') { '@' } else { ':' };
+        let text = if self.tag.is_empty() {
+            self.from_image.clone()
+        } else {
+            format!("{}{mark}{}", self.from_image, self.tag)
+        };
+        let reference =
+            Reference::parse(&text).ok_or_else(|| ApiError::invalid(format!("invalid reference format: '{text}'")))?;
+        if reference == reference.clone().with_default_tag() {
+            return Ok(reference);
+        }
+        Err(ApiError::meaningless("pulling all tags of a repository", "name one, such as tag=latest"))
+    }
+
+    /// Refuses other platforms than that of this machine, for which each node keeps its images.
+    fn check_platform(&self) -> Result<(), ApiError> {
+        let own = platform_architecture();
+        let mut parts = self.platform.split('/');
+        let is_own = matches!(parts.next(), Some("" | "linux")) && parts.next().is_none_or(|wanted| wanted == own);
+        let why = format!("platform '{}' does not fit this node, which keeps images for linux/{own}", self.platform);
+        if is_own { Ok(()) } else { Err(ApiError::invalid(why)) }
+    }
+}
+
+/// `POST /images/create`.
+pub(super) async fn create(
+    State(api): State<Api>,
+    Query(query): Query<CreateQuery>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let reference = query.reference()?;
+    query.check_platform()?;
+    let login = login(&headers)?;
+    let inventory = api.backend.inventory().await?;
+    let pull = inventory.pull(&reference.to_string(), login.auth.as_ref()).await?;
+    let (sender, mut lines) = mpsc::channel(LINES_MAX);
+    tokio::spawn(tell(pull, inventory, reference, sender));
+    let first = match tokio::time::timeout(REFUSAL_MAX, lines.recv()).await {
+        Ok(Some(Err(error))) => return Err(error.into()),
+        Ok(Some(Ok(line))) => Some(line),
+        Ok(None) | Err(_) => None,
+    };
+    let rest = stream::unfold(lines, |mut lines| async move { lines.recv().await.map(|line| (line, lines)) });
+    let rest = rest.map(|line| {
+        line.unwrap_or_else(|error| json!({"errorDetail": {"message": error.to_string()}, "error": error.to_string()}))
+    });
+    let lines = stream::iter(first).chain(rest).map(|line| Ok::<_, std::io::Error>(format!("{line}\r\n")));
+    Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(lines)).into_response())
+}
+
+/// Sends what a pull does, line by line. Gives it up when the client is gone.
+async fn tell(
+    mut pull: Pull,
+    inventory: Arc<dyn Inventory>,
+    reference: Reference,
+    lines: mpsc::Sender<Result<Value, DriverError>>,
+) {
+    let name = reference.to_string();
+    let id = async || inventory.image(&name).await.ok().map(|image| image.info.id);
+    let (before, mut told) = (id().await, PullState::default());
+    let ended = loop {
+        tokio::select! {
+            ended = &mut pull.end => break ended,
+            Ok(()) = pull.state.changed() => {}
+            () = lines.closed() => return,
+        }
+        let state = pull.state.borrow_and_update().clone();
+        for line in news(&reference, &told, &state) {
+            if lines.send(Ok(line)).await.is_err() {
+                return;
+            }
+        }
+        told = state;
+        tokio::time::sleep(PAUSE).await;
+    };
+    let state = pull.state.borrow().clone();
+    let last = match ended {
+        Err(error) => vec![Err(error)],
+        Ok(()) => {
+            let is_new = id().await != before;
+            let status = if is_new { "Downloaded newer image for" } else { "Image is up to date for" };
+            let digest = state.digest.as_ref().map(|digest| json!({"status": format!("Digest: {digest}")}));
+            let status = json!({"status": format!("Status: {status} {name}")});
+            news(&reference, &told, &state).into_iter().chain(digest).chain([status]).map(Ok).collect()
+        }
+    };
+    for line in last {
+        // The client may be gone, and the pull is over.
+        let _ = lines.send(line).await;
+    }
+}
+
+/// Returns the lines for what has changed between two looks.
+fn news(reference: &Reference, before: &PullState, after: &PullState) -> Vec<Value> {
+    let begun = after.digest.is_some() && before.digest.is_none();
+    let first =
+        begun.then(|| json!({"status": format!("Pulling from {}", reference.repository()), "id": reference.version()}));
+    let changed = after.layers.iter().enumerate().filter(|(place, layer)| before.layers.get(*place) != Some(layer));
+    first.into_iter().chain(changed.map(|(_, layer)| line(layer))).collect()
+}
+
+fn line(layer: &LayerState) -> Value {
+    let status = match layer.stage {
+        LayerStage::Waiting => "Pulling fs layer",
+        LayerStage::Receiving(_) => "Downloading",
+        LayerStage::Received => "Download complete",
+        LayerStage::Present => "Already exists",
+        LayerStage::Stored => "Pull complete",
+    };
+    let digits = layer.digest.trim_start_matches("sha256:");
+    let id = &digits[..digits.len().min(SHORT_DIGITS)];
+    match layer.stage {
+        LayerStage::Receiving(bytes) => json!({
+            "status": status, "id": id, "progress": bar(bytes, layer.bytes),
+            "progressDetail": {"current": bytes, "total": layer.bytes},
+        }),
+        LayerStage::Waiting | LayerStage::Received | LayerStage::Present | LayerStage::Stored => {
+            json!({"status": status, "id": id, "progressDetail": {}})
+        }
+    }
+}
+
+/// Draws how much has arrived, such as `[====>    ]  1.2MB/3MB`. Source: Docker Engine, `JSONProgress`.
+fn bar(bytes: u64, total: u64) -> String {
+    let full = bytes.saturating_mul(BAR_CHARS).checked_div(total).unwrap_or(BAR_CHARS).min(BAR_CHARS) as usize;
+    let empty = BAR_CHARS as usize - full;
+    format!("[{}>{}]  {}/{}", "=".repeat(full), " ".repeat(empty), human_size(bytes), human_size(total))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_image_is_named_as_dockers_clients_name_it() {
+        let digest = format!("sha256:{}", "ab".repeat(32));
+        let read = |from_image: &str, tag: &str| {
+            let query =
+                CreateQuery { from_image: from_image.to_owned(), tag: tag.to_owned(), ..CreateQuery::default() };
+            query.reference().map(|reference| reference.to_string()).map_err(|error| error.status.as_u16())
+        };
+        for (image, tag, want) in [
+            ("docker.io/library/alpine", "latest", Ok("alpine:latest".to_owned())),
+            ("r:5000/a", "1", Ok("r:5000/a:1".to_owned())),
+            ("r:5000/a", &digest, Ok(format!("r:5000/a@{digest}"))),
+            ("r:5000/a:1", "", Ok("r:5000/a:1".to_owned())),
+            ("r:5000/a", "", Err(501)),
+            ("A B", "1", Err(400)),
+            ("", "", Err(400)),
+        ] {
+            assert_eq!(read(image, tag), want, "{image} {tag}");
+        }
+        let import = CreateQuery { from_src: "-".to_owned(), ..CreateQuery::default() };
+        assert_eq!(import.reference().map_err(|error| error.status.as_u16()), Err(501));
+    }
+
+    #[test]
+    fn only_images_for_this_machine_are_pulled() {
+        let own = platform_architecture();
+        for (platform, want) in [
+            ("", true),
+            ("linux", true),
+            (&*format!("linux/{own}"), true),
+            (&*format!("linux/{own}/v8"), true),
+            ("windows/amd64", false),
+            ("linux/s390x", false),
+        ] {
+            let query = CreateQuery { platform: platform.to_owned(), ..CreateQuery::default() };
+            assert_eq!(query.check_platform().is_ok(), want, "{platform}");
+        }
+    }
+
+    #[test]
+    fn progress_of_a_pull_has_dockers_words() {
+        let reference = Reference::parse("alpine:3").unwrap();
+        let layer =
+            |digits: &str, stage| LayerState { digest: format!("sha256:{}", digits.repeat(32)), bytes: 200, stage };
+        let state = |first, second| PullState {
+            digest: Some("sha256:00".to_owned()),
+            layers: vec![layer("aa", first), layer("bb", second)],
+        };
+        let begin = state(LayerStage::Present, LayerStage::Waiting);
+        let said = |before: &PullState, after: &PullState| {
+            let lines = news(&reference, before, after);
+            let text = |line: &Value| format!("{}: {}", line["id"].as_str().unwrap(), line["status"].as_str().unwrap());
+            lines.iter().map(text).collect::<Vec<_>>()
+        };
+        let want = ["3: Pulling from library/alpine", "aaaaaaaaaaaa: Already exists", "bbbbbbbbbbbb: Pulling fs layer"];
+        assert_eq!(said(&PullState::default(), &begin), want);
+        assert_eq!(said(&begin, &begin), [""; 0]);
+        let half = state(LayerStage::Present, LayerStage::Receiving(100));
+        let [line] = &news(&reference, &begin, &half)[..] else { panic!("one layer has changed") };
+        assert_eq!(line["progressDetail"], json!({"current": 100, "total": 200}));
+        assert_eq!(line["progress"], format!("[{}>{}]  100B/200B", "=".repeat(25), " ".repeat(25)));
+        assert!(bar(7, 0).contains("7B/0B"));
+    }
+}

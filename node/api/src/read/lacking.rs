@@ -1,0 +1,235 @@
+//! Finds the services that lack tasks, and the reason why: a task has no node, waits for its data, cannot start, or has
+//! failed.
+//!
+//! A task that was replaced a moment ago, as in every update, is no reason yet. So a monitor hears nothing of planned
+//! work that goes well.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::{ModeKind, ServiceSpec};
+use shoal_protocol::value::{ServiceObject, Slot, SlotTask};
+use shoal_protocol::{NodeId, ServiceId, TaskState, WallTime};
+
+use super::Source;
+use crate::snapshot::LackingService;
+
+/// Time for which a task may be on its way, without having met with an error, before it counts as missing.
+const STARTING_MAX: Duration = Duration::from_secs(30);
+
+/// Time that the managers have to create the tasks of a service after a change.
+const CREATION_MAX: Duration = Duration::from_secs(5);
+
+impl Source<'_> {
+    /// Returns the services that have fewer running tasks than they should, by identifier. `now` is the time of day.
+    pub(super) fn lacking(&self, now: WallTime) -> Vec<LackingService> {
+        let down = self.down();
+        let services = self.store.services();
+        services.filter_map(|(id, object, spec)| self.lack_of(id, object, spec, &down, now)).collect()
+    }
+
+    fn lack_of(
+        &self,
+        id: ServiceId,
+        object: &ServiceObject,
+        spec: &ServiceSpec,
+        down: &BTreeSet<NodeId>,
+        now: WallTime,
+    ) -> Option<LackingService> {
+        let counts = self.counts(id, object, &spec.mode, down);
+        let slots =
+            || self.store.slots(id).filter(|(_, slot)| slot.tasks.iter().any(|task| task.desired != TaskState::Remove));
+        let lack = slots().find_map(|(name, slot)| Some((name, self.lack_of_slot(slot, spec, down, now)?)));
+        let reason = match lack {
+            Some((SlotName::Replica(number), reason)) => format!("{}.{number}: {reason}", spec.name),
+            Some((SlotName::Node(node), reason)) => format!("on {}: {reason}", self.hostname(node)),
+            None if age(object.updated, now) < CREATION_MAX => return None,
+            None => match spec.mode.kind() {
+                ModeKind::Replicated { replicas } if (slots().count() as u64) < replicas => {
+                    "the managers have not created all of its tasks; see 'shoal status' for leases without a holder"
+                        .to_owned()
+                }
+                ModeKind::Global if slots().next().is_none() => "no node takes its tasks".to_owned(),
+                _ => return None,
+            },
+        };
+        Some(LackingService { id, name: spec.name.clone(), running: counts.running, desired: counts.desired, reason })
+    }
+
+    /// Returns the reason why no task of a slot runs; `None` if one does, has done its work, or may be on its way.
+    fn lack_of_slot(&self, slot: &Slot, spec: &ServiceSpec, down: &BTreeSet<NodeId>, now: WallTime) -> Option<String> {
+        let state = |task: &SlotTask| self.state_of(task, down);
+        let is_well = |task: &SlotTask| matches!(state(task), TaskState::Running | TaskState::Complete);
+        let newest = slot.tasks.first()?;
+        let is_wanted = newest.desired <= TaskState::Running;
+        if slot.current().chain([newest]).any(is_well) || !is_wanted && spec.mode.is_job() {
+            return None;
+        }
+        let report = |task: &SlotTask| task.node.and_then(|node| self.store.report(node, task.id));
+        let has_failed = |task: &&SlotTask| matches!(state(task), TaskState::Failed | TaskState::Rejected);
+        let told = |task: &SlotTask| {
+            let error = report(task).map_or("", |report| &*report.error);
+            [&*task.note, error].into_iter().find(|text| !text.is_empty()).map(str::to_owned)
+        };
+        // A task that begins again after a failure is likely to fail for the same reason.
+        let before = slot.tasks.get(1).filter(|task| is_wanted && has_failed(task));
+        let reason = Some(newest).filter(|task| is_wanted || has_failed(task)).and_then(told);
+        let on = newest.node.map_or_else(String::new, |node| format!(" on {}", self.hostname(node)));
+        let for_long = age(report(newest).map_or(newest.created, |report| report.since), now);
+        reason.or_else(|| before.and_then(told)).or_else(|| match state(newest) {
+            TaskState::Orphaned => Some(format!("it ran{on}, which is down")),
+            TaskState::Failed | TaskState::Rejected => Some(format!("it has failed{on}")),
+            state => (for_long >= STARTING_MAX).then(|| format!("{}{on} for {} s", state.name(), for_long.as_secs())),
+        })
+    }
+}
+
+fn age(since: WallTime, now: WallTime) -> Duration {
+    Duration::from_nanos(now.0.saturating_sub(since.0))
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_control::store::Store;
+    use shoal_protocol::token::Role;
+    use shoal_protocol::value::{NodeObject, NodeStatus, TaskReport, Value};
+    use shoal_protocol::{Key, Stamp, TaskId};
+
+    use super::*;
+    use crate::snapshot::NodeState;
+
+    const SERVICE: ServiceId = ServiceId(7);
+    const NODE: NodeId = NodeId(1);
+    const NOW: WallTime = WallTime(1_000_000_000_000);
+
+    fn secs_ago(secs: u64) -> WallTime {
+        WallTime(NOW.0 - secs * 1_000_000_000)
+    }
+
+    /// A task as its slot and its node tell of it, newest first: whether it should run, its note, and its state with
+    /// the seconds since then and an error.
+    type Told = (bool, &'static str, Option<(TaskState, u64, &'static str)>);
+
+    fn lacking(mode: &str, updated: u64, slots: &[&[Told]], is_down: bool) -> Vec<(u64, u64, String)> {
+        let mut store = Store::new();
+        let mut put = |key: Key, author, value| {
+            store.put(key, Stamp { lineage: 0, epoch: 1, seq: 1 }, author, Some(&value)).unwrap();
+        };
+        let spec = r#"{"Role":"manager","Availability":"active"}"#.to_owned();
+        put(Key::Node(NODE), NODE, Value::Node(NodeObject { index: 1, created: NOW, updated: NOW, spec }));
+        let status = NodeStatus { hostname: "n1".to_owned(), ..NodeStatus::default() };
+        put(Key::NodeStatus(NODE), NODE, Value::NodeStatus(status));
+        let service = ServiceObject {
+            index: 1,
+            created: secs_ago(updated),
+            updated: secs_ago(updated),
+            spec: format!(r#"{{"Name":"web","TaskTemplate":{{"ContainerSpec":{{"Image":"x"}}}},"Mode":{{{mode}}}}}"#),
+            previous_spec: None,
+            rolled_back: false,
+            ports: Vec::new(),
+            credentials: None,
+            previous_credentials: None,
+            update: None,
+        };
+        put(Key::Service(SERVICE), NODE, Value::Service(service));
+        for (number, told) in (1..).zip(slots) {
+            let name = SlotName::Replica(number);
+            let mut tasks = Vec::new();
+            for (is_wanted, note, reported) in *told {
+                let id = TaskId(u128::from(number) * 100 + tasks.len() as u128);
+                tasks.push(SlotTask {
+                    id,
+                    node: reported.map(|_| NODE),
+                    desired: if *is_wanted { TaskState::Running } else { TaskState::Shutdown },
+                    created: NOW,
+                    index: 1,
+                    note: (*note).to_owned(),
+                    ..SlotTask::default()
+                });
+                let Some((state, secs, error)) = *reported else { continue };
+                let report = TaskReport {
+                    service: SERVICE,
+                    slot: name,
+                    state,
+                    since: secs_ago(secs),
+                    message: String::new(),
+                    error: error.to_owned(),
+                    container_id: String::new(),
+                    pid: 0,
+                    exit_code: None,
+                    address: None,
+                    networks: Default::default(),
+                    keeps_data: false,
+                };
+                put(Key::TaskStatus(NODE, id), NODE, Value::TaskReport(report));
+            }
+            put(Key::Slot(SERVICE, name), NODE, Value::Slot(Slot { tasks }));
+        }
+        let state = |_| if is_down { NodeState::Down } else { NodeState::Ready };
+        let source =
+            Source { store: &store, me: NODE, role: Role::Manager, leader: None, rotating: false, state: &state };
+        let found = source.lacking(NOW).into_iter();
+        found.map(|service| (service.running, service.desired, service.reason)).collect()
+    }
+
+    #[test]
+    fn services_that_lack_tasks_are_listed_with_the_reason() {
+        use TaskState::{Complete, Failed, Preparing, Rejected, Running, Shutdown};
+        let two = r#""Replicated":{"Replicas":2}"#;
+        let one = r#""Replicated":{"Replicas":1}"#;
+        let runs: &[Told] = &[(true, "", Some((Running, 60, "")))];
+        for (name, mode, slots, want) in [
+            ("all run", two, &[runs, runs][..], None),
+            ("none is wanted", r#""Replicated":{"Replicas":0}"#, &[], None),
+            ("no node", two, &[runs, &[(true, "no suitable node", None)]], Some((1, 2, "web.2: no suitable node"))),
+            (
+                "an image is missing",
+                one,
+                &[&[(true, "", Some((Rejected, 1, "No such image: x")))]],
+                Some((0, 1, "web.1: No such image: x")),
+            ),
+            (
+                "it is tried again",
+                one,
+                &[&[(true, "", Some((Preparing, 1, ""))), (false, "exit 1", Some((Failed, 5, "exit 1")))]],
+                Some((0, 1, "web.1: exit 1")),
+            ),
+            (
+                "an update replaces it",
+                one,
+                &[&[(true, "", Some((Preparing, 9, ""))), (false, "", Some((Shutdown, 9, "")))]],
+                None,
+            ),
+            (
+                "that takes long",
+                one,
+                &[&[(true, "", Some((Preparing, 90, ""))), (false, "", Some((Shutdown, 90, "")))]],
+                Some((0, 1, "web.1: preparing on n1 for 90 s")),
+            ),
+            ("it is about to end", one, &[&[(false, "its node is drained", Some((Running, 60, "")))]], None),
+            ("it has done its work", one, &[&[(false, "", Some((Complete, 60, "")))]], None),
+            (
+                "it is not tried again",
+                one,
+                &[&[(false, "exit 1", Some((Failed, 60, "exit 1")))]],
+                Some((0, 1, "web.1: exit 1")),
+            ),
+            ("a job's turn has not come", r#""ReplicatedJob":{}"#, &[&[(false, "", Some((Shutdown, 60, "")))]], None),
+            ("a node has not got one", two, &[runs], Some((1, 2, "the managers have not created all of its tasks"))),
+            ("no node is wanted", r#""Global":{}"#, &[], Some((0, 0, "no node takes its tasks"))),
+        ] {
+            let found = lacking(mode, 60, slots, false).pop();
+            let found = found.as_ref().map(|(running, desired, reason)| (*running, *desired, reason.as_str()));
+            match (found, want) {
+                (Some(found), Some(want)) => {
+                    assert!((found.0, found.1) == (want.0, want.1) && found.2.starts_with(want.2), "{name}: {found:?}");
+                }
+                (found, want) => assert_eq!(found, want, "{name}"),
+            }
+        }
+        assert_eq!(lacking(two, 1, &[runs], false), [], "it was scaled just now");
+        let lost = lacking(one, 60, &[runs], true);
+        assert_eq!(lost, [(0, 1, "web.1: it ran on n1, which is down".to_owned())]);
+    }
+}

@@ -1,0 +1,30 @@
+//! Renders objects in the format of Docker's API. Source: Docker Engine API v1.50, and the fields that its clients were
+//! seen to read.
+
+mod container;
+mod network;
+mod node;
+mod object;
+mod service;
+mod swarm;
+mod task;
+mod tls;
+
+pub use container::{NEVER, container, container_state, container_summary, image, image_summary, volume};
+pub use network::{ipv6_with_prefix, network, network_fits, network_with_users, node_network, with_prefix};
+pub use node::{INCOMPATIBLE, node};
+pub use object::file;
+pub use service::{Extras, service};
+pub use swarm::{info, info_with_engine, spec_of_swarm, swarm, version};
+pub use task::{task, tasks, words};
+pub use tls::tls_info;
+
+/// The newest supported API version.
+pub const API_VERSION: &str = "1.50";
+/// The oldest supported API version.
+pub const API_VERSION_MIN: &str = "1.24";
+
+/// Returns the number of earlier runs of a job at this index: every change of a job runs it again.
+fn iteration(index: u64) -> u64 {
+    index.saturating_sub(1)
+}

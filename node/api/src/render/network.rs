@@ -1,0 +1,151 @@
+//! Networks of the cluster, and the predefined ones of each node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use shoal_protocol::codec;
+use shoal_protocol::engine::{Network, NetworkContainer, NetworkPeer, NetworkService, NetworkTask};
+use shoal_protocol::ipv6::Ipv6Subnet;
+use shoal_protocol::object::network::{Block, Ipam, IpamConfig, NetworkRequest, NetworkState};
+use shoal_protocol::spec::NodeNetwork;
+use shoal_protocol::subnet::Subnet;
+use shoal_protocol::{ObjectId, TaskState, WallTime};
+
+use crate::filters::Filters;
+use crate::snapshot::{ObjectView, Snapshot, TaskView};
+
+/// Returns true if a network matches the filters.
+pub fn network_fits(network: &Network, filters: &Filters) -> bool {
+    let kind = if network.scope == "local" { "builtin" } else { "custom" };
+    filters.any("driver", |driver| driver == network.driver)
+        && filters.any("scope", |scope| scope == network.scope)
+        && filters.any("type", |wanted| wanted == kind)
+        && filters.matches("id", &network.id)
+        && filters.matches("name", &network.name)
+        && filters.labels("label", &network.labels)
+}
+
+/// Renders a network without its containers.
+pub fn network(view: &ObjectView) -> Network {
+    // The spec was valid when it was accepted. One that a newer version accepted may not be readable here.
+    let spec = NetworkRequest::read(&view.head.spec).unwrap_or_default();
+    let state: NetworkState = codec::decode(&view.data).unwrap_or_default();
+    let ipam = ipam(&state.blocks);
+    let config = ipam.config.into_iter();
+    Network {
+        name: view.head.name.clone(),
+        id: view.id.to_string(),
+        created: view.head.created.to_string(),
+        scope: "swarm".to_owned(),
+        driver: "overlay".to_owned(),
+        enable_ipv4: true,
+        enable_ipv6: spec.enable_ipv6,
+        ipam: Ipam { config: config.chain(ipv6(view.id, &spec, &state.blocks)).collect(), ..ipam },
+        internal: spec.internal,
+        attachable: spec.attachable,
+        ingress: view.is_ingress(),
+        options: spec.options,
+        labels: spec.labels,
+        ..Network::default()
+    }
+}
+
+/// Renders a network with this node's containers in it and, if `is_verbose`, with all its services and their tasks.
+pub fn network_with_users(view: &ObjectView, seen: &Snapshot, is_verbose: bool) -> Network {
+    let mut shown = network(view);
+    let (mut containers, mut peers) = (BTreeMap::new(), BTreeSet::new());
+    let place =
+        |task: &TaskView| task.networks.iter().find(|(network, _)| network.id == view.id).map(|(_, address)| *address);
+    for task in seen.tasks.iter().filter(|task| task.state() == TaskState::Running) {
+        let Some((address, service)) = place(task).zip(seen.services.iter().find(|service| service.id == task.service))
+        else {
+            continue;
+        };
+        let node = seen.nodes.iter().find(|node| Some(node.id) == task.task.node);
+        let ip = node.and_then(|node| node.status.as_ref()?.address).map(|address| address.ip().to_string());
+        let ip = ip.unwrap_or_default();
+        let name = format!("{}.{}.{}", service.spec.name, task.slot, task.task.id);
+        peers.extend(node.map(|node| NetworkPeer { name: node.hostname().to_owned(), ip: ip.clone() }));
+        if let Some(report) = task.report.as_ref().filter(|_| task.task.node == Some(seen.me)) {
+            let [a, b, c, d] = address.octets();
+            let container = NetworkContainer {
+                name: name.clone(),
+                mac_address: format!("02:42:{a:02x}:{b:02x}:{c:02x}:{d:02x}"),
+                ipv4_address: with_prefix(address, &shown),
+                ipv6_address: ipv6_with_prefix(address, &shown).unwrap_or_default(),
+                endpoint_id: String::new(),
+            };
+            containers.insert(report.container_id.clone(), container);
+        }
+        if is_verbose {
+            let of_service = shown.services.entry(service.spec.name.clone()).or_insert_with(|| {
+                let id = view.id.to_string();
+                let vip = service.addresses.iter().find(|place| place.network_id == id).map(|place| &place.addr);
+                let vip = vip.and_then(|addr| addr.split('/').next()).unwrap_or_default().to_owned();
+                let ports = service
+                    .object
+                    .ports
+                    .iter()
+                    .map(|port| format!("Target: {}, Publish: {}", port.target_port, port.published_port));
+                NetworkService { vip, ports: ports.collect(), ..NetworkService::default() }
+            });
+            let (endpoint_ip, info) = (address.to_string(), BTreeMap::from([("Host IP".to_owned(), ip)]));
+            of_service.tasks.push(NetworkTask { name, endpoint_ip, info, ..NetworkTask::default() });
+        }
+    }
+    shown.containers = Some(containers).filter(|containers| !containers.is_empty());
+    shown.peers = peers.into_iter().collect();
+    shown
+}
+
+/// Returns an address with the prefix length of the network's subnet that contains it.
+pub fn with_prefix(address: Ipv4Addr, network: &Network) -> String {
+    let mut blocks = network.ipam.config.iter().filter_map(|config| config.subnet.parse::<Subnet>().ok());
+    let prefix = blocks.find(|subnet| subnet.holds(address)).map_or(32, Subnet::prefix);
+    format!("{address}/{prefix}")
+}
+
+/// Returns the IPv6 address that corresponds to an IPv4 address, with its prefix length; `None` if the network has no
+/// IPv6.
+pub fn ipv6_with_prefix(address: Ipv4Addr, network: &Network) -> Option<String> {
+    let ipv6: Ipv6Subnet = network.ipam.config.iter().find_map(|config| config.subnet.parse().ok())?;
+    Some(format!("{}/{}", ipv6.ipv6_of(address), ipv6.prefix()))
+}
+
+/// Renders a predefined network, which every node has.
+pub fn node_network(network: NodeNetwork) -> Network {
+    let driver = match network {
+        NodeNetwork::Bridge => "bridge",
+        NodeNetwork::Host => "host",
+        NodeNetwork::None => "null",
+    };
+    Network {
+        id: network.id(),
+        name: network.name().to_owned(),
+        created: WallTime(0).to_string(),
+        scope: "local".to_owned(),
+        driver: driver.to_owned(),
+        enable_ipv4: true,
+        ipam: ipam(&[]),
+        ..Network::default()
+    }
+}
+
+fn ipam(blocks: &[Block]) -> Ipam {
+    let config = blocks.iter().map(|block| IpamConfig {
+        subnet: block.subnet.to_string(),
+        ip_range: block.range.map_or_else(String::new, |range| range.to_string()),
+        gateway: block.gateway.to_string(),
+        ..IpamConfig::default()
+    });
+    Ipam { driver: "default".to_owned(), options: None, config: config.collect() }
+}
+
+/// Renders a network's IPv6 subnet. The gateway is the one that the user gave, or else corresponds to the IPv4 gateway.
+fn ipv6(id: ObjectId, spec: &NetworkRequest, blocks: &[Block]) -> Option<IpamConfig> {
+    let ipv6 = spec.ipv6(id)?;
+    let named = spec.ipam.config.iter().find(|config| config.subnet.parse() == Ok(ipv6));
+    let named = named.map(|config| config.gateway.clone()).filter(|gateway| !gateway.is_empty());
+    let gateway = named.or_else(|| Some(ipv6.ipv6_of(blocks.first()?.gateway).to_string()))?;
+    Some(IpamConfig { subnet: ipv6.to_string(), gateway, ..IpamConfig::default() })
+}

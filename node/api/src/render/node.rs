@@ -1,0 +1,83 @@
+//! Nodes in the format of Docker's API.
+
+use shoal_protocol::engine::{
+    self, Description, EngineDescription, ManagerStatus, Node, NodeStatus, Plugin, Reachability, TlsInfo, Version,
+};
+use shoal_protocol::spec::{Platform, Reservations};
+use shoal_protocol::token::Role;
+
+use crate::snapshot::{NodeState, NodeView};
+
+/// What is wrong with a node whose version and this node's cannot talk to each other.
+pub const INCOMPATIBLE: &str = "runs a version that this one cannot talk to: upgrade it";
+
+/// Renders a node; `tls` describes the authority that issued its certificate.
+pub fn node(view: &NodeView, tls: &TlsInfo) -> Node {
+    let status = view.status.clone().unwrap_or_default();
+    let address = status.address.map_or_else(String::new, |address| address.to_string());
+    let reachability = match view.state {
+        NodeState::Ready | NodeState::Suspect => Reachability::Reachable,
+        NodeState::Down | NodeState::Incompatible => Reachability::Unreachable,
+        NodeState::Unknown => Reachability::Unknown,
+    };
+    let message = message(view);
+    Node {
+        id: view.id.to_string(),
+        version: Version { index: view.object.index },
+        created_at: view.object.created.to_string(),
+        updated_at: view.object.updated.to_string(),
+        spec: view.spec.clone(),
+        description: Description {
+            hostname: status.hostname,
+            platform: Platform { architecture: status.architecture, os: status.os },
+            resources: Reservations {
+                nano_cpus: status.nano_cpus,
+                memory_bytes: status.memory_bytes,
+                generic_resources: status.generic.list(),
+            },
+            engine: EngineDescription {
+                engine_version: status.version,
+                labels: status.engine_labels,
+                plugins: vec![Plugin { r#type: "Driver".to_owned(), name: status.engine }],
+            },
+            tls_info: tls.clone(),
+        },
+        status: NodeStatus {
+            state: state(view.state),
+            message,
+            addr: status.address.map_or_else(String::new, |address| address.ip().to_string()),
+        },
+        manager_status: (view.spec.role == Role::Manager).then_some(ManagerStatus {
+            leader: view.leader,
+            reachability,
+            addr: address,
+        }),
+    }
+}
+
+/// Returns Docker's name for a state. A suspect node counts as ready, since it keeps its tasks.
+fn state(state: NodeState) -> engine::NodeState {
+    match state {
+        NodeState::Ready | NodeState::Suspect => engine::NodeState::Ready,
+        NodeState::Down => engine::NodeState::Down,
+        NodeState::Unknown | NodeState::Incompatible => engine::NodeState::Unknown,
+    }
+}
+
+/// Describes the problems of a node, separated by semicolons; empty if there are none.
+fn message(view: &NodeView) -> String {
+    let mut parts = Vec::new();
+    if view.state == NodeState::Suspect {
+        parts.push("does not answer; being probed".to_owned());
+    }
+    if view.state == NodeState::Incompatible {
+        parts.push(INCOMPATIBLE.to_owned());
+    }
+    if let Some(status) = &view.status {
+        if status.restarting {
+            parts.push("announced a restart".to_owned());
+        }
+        parts.extend(status.port_errors.iter().map(|(port, error)| format!("port {port}: {error}")));
+    }
+    parts.join("; ")
+}

@@ -1,0 +1,78 @@
+//! Services in the format of Docker's API.
+
+use shoal_protocol::WallTime;
+use shoal_protocol::engine::{Endpoint, JobStatus, Service, ServiceStatus, UpdateStatus, Version};
+use shoal_protocol::spec::{EndpointSpec, ModeKind, ServiceSpec};
+use shoal_protocol::value::{Progress, UpdateState};
+
+use super::iteration;
+use crate::snapshot::ServiceView;
+
+/// Optional parts of a rendered service.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Extras {
+    /// `status=true`: adds the numbers of tasks.
+    pub status: bool,
+    /// `insertDefaults=true`: adds the settings that the user left out, with their defaults.
+    pub defaults: bool,
+}
+
+/// Renders a service with the requested extras.
+pub fn service(view: &ServiceView, extras: Extras) -> Service {
+    let object = &view.object;
+    let is_job = view.spec.mode.is_job();
+    let previous = object.previous_spec.as_deref().and_then(|spec| ServiceSpec::read(spec).ok());
+    // The state of an earlier spec's update does not apply to the present spec.
+    let progress = object.progress_of_update(view.progress.as_ref());
+    Service {
+        id: view.id.to_string(),
+        version: Version { index: object.index },
+        created_at: object.created.to_string(),
+        updated_at: object.updated.to_string(),
+        spec: if extras.defaults { view.spec.with_defaults() } else { view.spec.as_shown() },
+        previous_spec: previous.map(|spec| spec.as_shown()),
+        endpoint: endpoint(view),
+        update_status: view.unreadable.as_deref().map(unreadable).or_else(|| progress.map(update_status)),
+        service_status: extras.status.then_some(ServiceStatus {
+            running_tasks: view.counts.running,
+            // For a job, this is the number of tasks that may run at once, regardless of the remaining work.
+            desired_tasks: match view.spec.mode.kind() {
+                ModeKind::ReplicatedJob { completions, concurrent } => concurrent.min(completions),
+                ModeKind::Replicated { .. } | ModeKind::Global | ModeKind::GlobalJob => view.counts.desired,
+            },
+            completed_tasks: view.counts.completed,
+        }),
+        // Every change of a job runs it again.
+        job_status: is_job.then(|| JobStatus {
+            job_iteration: Version { index: iteration(object.index) },
+            last_execution: object.updated.to_string(),
+        }),
+    }
+}
+
+fn endpoint(view: &ServiceView) -> Endpoint {
+    let has_endpoint = !view.object.ports.is_empty() || !view.spec.networks().is_empty();
+    let spec = has_endpoint.then(|| EndpointSpec::clone(&view.spec.endpoint_spec));
+    Endpoint { spec, ports: view.object.ports.clone(), virtual_ips: view.addresses.clone() }
+}
+
+fn update_status(progress: &Progress) -> UpdateStatus {
+    UpdateStatus {
+        state: progress.state,
+        started_at: progress.started.to_string(),
+        completed_at: progress.completed.map(|moment| moment.to_string()),
+        message: progress.message.clone(),
+    }
+}
+
+/// Returns an update status that tells users that the service is not managed, where they look first.
+fn unreadable(reason: &str) -> UpdateStatus {
+    UpdateStatus {
+        state: UpdateState::Paused,
+        started_at: WallTime(0).to_string(),
+        completed_at: None,
+        message: format!(
+            "this node cannot read the service's record: {reason}; its tasks go on as they are: update shoald, or remove the service"
+        ),
+    }
+}

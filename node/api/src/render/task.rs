@@ -1,0 +1,126 @@
+//! Tasks in the format of Docker's API.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use shoal_protocol::TaskState;
+use shoal_protocol::engine::{
+    ContainerStatus, Driver, NetworkOfTask, NetworkOfTaskSpec, NetworkPlace, PortStatus, Task, TaskStatus, Version,
+};
+use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::{Maybe, PublishMode, TaskTemplate, validate};
+use shoal_protocol::value::TaskReport;
+
+use super::iteration;
+use crate::render;
+use crate::snapshot::{ObjectView, TaskView};
+
+/// Renders a task with its networks and status.
+pub fn task(view: &TaskView) -> Task {
+    with_template(view, template(view.task.template.json()))
+}
+
+/// Renders tasks as [`task`] does. The tasks of a service share a template, so each template is parsed once.
+pub fn tasks<'a>(views: impl Iterator<Item = &'a TaskView>) -> Vec<Task> {
+    let mut templates = BTreeMap::new();
+    let render = |view: &'a TaskView| {
+        let text = view.task.template.json();
+        with_template(view, templates.entry(text).or_insert_with(|| template(text)).clone())
+    };
+    views.map(render).collect()
+}
+
+/// Returns the template as a task displays it. It was valid when it was accepted; one that a newer version accepted may
+/// be left out here, as may one that has not arrived yet.
+fn template(json: Option<&str>) -> TaskTemplate {
+    let template = json.and_then(|json| validate::read_template(json).ok()).unwrap_or_default();
+    TaskTemplate { runtime: Maybe::from(*template.runtime), ..template }
+}
+
+fn with_template(view: &TaskView, spec: TaskTemplate) -> Task {
+    let state = view.state();
+    let task = &view.task;
+    let report = view.report.as_ref();
+    let since = view.since().max(task.created).to_string();
+    let (message, error) = words(view, state);
+    let host_ports = || task.ports.iter().filter(|port| port.publish_mode == PublishMode::Host).cloned().collect();
+    Task {
+        id: task.id.to_string(),
+        version: Version { index: task.index },
+        created_at: task.created.to_string(),
+        updated_at: since.clone(),
+        labels: BTreeMap::new(),
+        spec,
+        service_id: view.service.to_string(),
+        slot: match view.slot {
+            SlotName::Replica(number) => Some(number),
+            SlotName::Node(_) => None,
+        },
+        node_id: task.node.map_or_else(String::new, |node| node.to_string()),
+        node_hostname: view.hostname.clone(),
+        status: TaskStatus {
+            timestamp: since,
+            state,
+            message,
+            err: error,
+            container_status: report.and_then(container_status),
+            port_status: PortStatus { ports: if state == TaskState::Running { host_ports() } else { Vec::new() } },
+        },
+        desired_state: view.desired(),
+        job_iteration: view.is_job.then(|| Version { index: iteration(task.index) }),
+        networks_attachments: view.networks.iter().map(|(network, address)| network_place(network, *address)).collect(),
+        generic_resources: task.generic.list(),
+        assigned_generic_resources: task.generic.list(),
+    }
+}
+
+fn network_place(view: &ObjectView, address: Ipv4Addr) -> NetworkPlace {
+    let network = render::network(view);
+    let mut addresses = vec![render::with_prefix(address, &network)];
+    addresses.extend(render::ipv6_with_prefix(address, &network));
+    let driver_configuration = Driver { name: network.driver };
+    NetworkPlace {
+        network: NetworkOfTask {
+            id: network.id,
+            version: Version { index: view.head.index },
+            created_at: network.created,
+            updated_at: view.head.updated.to_string(),
+            spec: NetworkOfTaskSpec {
+                name: network.name,
+                labels: network.labels,
+                driver_configuration,
+                scope: network.scope,
+            },
+        },
+        addresses,
+    }
+}
+
+/// From `starting` on a task has this, also without a container, and clients read it without looking. Source: SwarmKit,
+/// `exec.Do`.
+fn container_status(report: &TaskReport) -> Option<ContainerStatus> {
+    (!report.container_id.is_empty() || report.state >= TaskState::Starting).then(|| ContainerStatus {
+        container_id: report.container_id.clone(),
+        pid: report.pid,
+        exit_code: report.exit_code.unwrap_or(0),
+    })
+}
+
+/// Returns the message and the error of a task: those of its node or, without any, the note of the scheduler.
+pub fn words(view: &TaskView, state: TaskState) -> (String, String) {
+    let note = &view.task.note;
+    match (&view.report, state) {
+        (_, TaskState::Orphaned) => {
+            let error = if note.is_empty() { "the node is down".to_owned() } else { note.clone() };
+            ("node is gone".to_owned(), error)
+        }
+        (Some(report), _) if !report.error.is_empty() => (report.message.clone(), report.error.clone()),
+        // The note of a task that was told to end says why, and counts once it has ended.
+        (Some(report), _) if state.is_terminal() || view.task.desired <= TaskState::Running => {
+            (report.message.clone(), note.clone())
+        }
+        (Some(report), _) => (report.message.clone(), String::new()),
+        (None, TaskState::Pending) => ("pending task scheduling".to_owned(), note.clone()),
+        (None, _) => (String::new(), note.clone()),
+    }
+}

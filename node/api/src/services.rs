@@ -1,0 +1,197 @@
+//! The calls about services.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::{Path, Query, State};
+use axum::http::{HeaderMap, StatusCode};
+use serde::Deserialize;
+use shoal_protocol::engine::{Created, Updated};
+use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::write::{CredentialsChange, Write};
+use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId};
+use tokio::time::timeout;
+
+use super::filters::Filters;
+use super::render::{self, Extras};
+use super::snapshot::{Pick, ServiceView, Want};
+use super::{Api, ApiError, query, registry};
+
+/// The supported filter keys of listings.
+const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
+/// Upper bound on the time that a response waits until a write has reached this node's own state.
+const OWN_REPLICA_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Deserialize)]
+pub(super) struct ListQuery {
+    filters: Option<String>,
+    status: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct InspectQuery {
+    #[serde(rename = "insertDefaults")]
+    insert_defaults: Option<String>,
+    status: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct UpdateQuery {
+    version: Option<String>,
+    rollback: Option<String>,
+    #[serde(rename = "registryAuthFrom")]
+    registry_auth_from: Option<String>,
+}
+
+/// `GET /services`.
+pub(super) async fn list(
+    State(api): State<Api>,
+    Query(query): Query<ListQuery>,
+) -> Result<Json<Vec<impl serde::Serialize>>, ApiError> {
+    let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
+    let status = query::is_on(query.status.as_deref());
+    let want = Want { services: Pick::All, counts: status, ..Want::default() };
+    let snapshot = api.backend.snapshot(want).await?;
+    let extras = Extras { status, defaults: false };
+    let services = snapshot.services.iter().filter(|service| fits(service, &filters));
+    Ok(Json(services.map(|service| render::service(service, extras)).collect()))
+}
+
+fn fits(service: &ServiceView, filters: &Filters) -> bool {
+    let mode = service.spec.mode.kind().name();
+    filters.any("id", |id| service.id.to_string().starts_with(id))
+        && filters.any("name", |name| service.spec.name.starts_with(name))
+        && filters.any("mode", |wanted| wanted == mode)
+        && filters.any("runtime", |runtime| runtime == "container")
+        && filters.labels("label", &service.spec.labels)
+}
+
+/// `GET /services/{id}`.
+pub(super) async fn inspect(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    Query(query): Query<InspectQuery>,
+) -> Result<Json<impl serde::Serialize>, ApiError> {
+    let status = query::is_on(query.status.as_deref());
+    let (_, service) = api.service(&name, status).await?;
+    let extras = Extras { status, defaults: query::is_on(query.insert_defaults.as_deref()) };
+    Ok(Json(render::service(&service, extras)))
+}
+
+/// `POST /services/create`.
+pub(super) async fn create(
+    State(api): State<Api>,
+    headers: HeaderMap,
+    body: String,
+) -> Result<(StatusCode, Json<Created>), ApiError> {
+    let login = registry::login(&headers)?;
+    let mut spec: ServiceSpec = query::body(&body)?;
+    let id = ServiceId(rand::random());
+    if spec.name.is_empty() {
+        spec.name = made_up_name(id);
+    }
+    let spec = api.with_network_ids(spec.checked()?).await?.to_json();
+    let credentials = match login.auth {
+        Some(auth) => api.seal(id, &auth).await?,
+        None => None,
+    };
+    let written = api.backend.write(Write::CreateService { id, spec, credentials }).await?;
+    api.wait_for_service(id, written.index).await;
+    let warnings = login.warning.into_iter().chain(written.warnings).collect();
+    Ok((StatusCode::CREATED, Json(Created { id: id.to_string(), warnings })))
+}
+
+/// `POST /services/{id}/update`.
+pub(super) async fn update(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    Query(query): Query<UpdateQuery>,
+    headers: HeaderMap,
+    body: String,
+) -> Result<Json<Updated>, ApiError> {
+    let login = registry::login(&headers)?;
+    let version = query::version("service", query.version.as_deref())?;
+    let rollback = match query.rollback.as_deref().unwrap_or_default() {
+        "" | "none" => false, // Docker's client sends "none" with each update since version 29
+        "previous" => true,
+        other => return Err(ApiError::invalid(format!("unrecognized rollback option {other}"))),
+    };
+    let spec: ServiceSpec = query::body(&body)?;
+    let (_, service) = api.service(&name, false).await?;
+    let spec = match rollback {
+        true => String::new(), // the lease holder uses the previous spec
+        false => api.with_network_ids(spec.checked()?).await?.to_json(),
+    };
+    let credentials = match (login.auth, query.registry_auth_from.as_deref().unwrap_or_default()) {
+        (Some(auth), _) => CredentialsChange::Set(api.seal(service.id, &auth).await?),
+        (None, "" | "spec") => CredentialsChange::Keep,
+        (None, "previous-spec") => CredentialsChange::Previous,
+        (None, _) => return Err(ApiError::invalid("unsupported registryAuthFrom value")),
+    };
+    let write = Write::UpdateService { id: service.id, version, spec, rollback, credentials };
+    let written = api.backend.write(write).await?;
+    api.wait_for_service(service.id, written.index).await;
+    let warnings: Vec<_> = login.warning.into_iter().chain(written.warnings).collect();
+    Ok(Json(Updated { warnings: Some(warnings).filter(|warnings| !warnings.is_empty()) }))
+}
+
+/// `DELETE /services/{id}`.
+pub(super) async fn remove(State(api): State<Api>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
+    let (_, service) = api.service(&name, false).await?;
+    api.backend.write(Write::RemoveService { id: service.id }).await?;
+    api.wait_for_service(service.id, 0).await;
+    Ok(StatusCode::OK)
+}
+
+impl Api {
+    /// Waits until this node's own state contains a write, so that the client can read it here. Index 0 waits for a
+    /// removal.
+    ///
+    /// The write is already durable. So the response is sent even if it does not arrive in time.
+    async fn wait_for_service(&self, id: ServiceId, index: u64) {
+        let want = Want { services: Pick::Named(vec![id.to_string()]), ..Want::default() };
+        self.wait_for(want, index, |snapshot| snapshot.services.first().map(|service| service.object.index)).await;
+    }
+
+    /// Waits for a write of a node, as [`Self::wait_for_service`] does.
+    pub(super) async fn wait_for_node(&self, id: NodeId, index: u64) {
+        let want = Want { nodes: Pick::Named(vec![id.to_string()]), ..Want::default() };
+        self.wait_for(want, index, |snapshot| snapshot.nodes.first().map(|node| node.object.index)).await;
+    }
+
+    /// Waits for a write of a secret, config or network, as [`Self::wait_for_service`] does.
+    pub(super) async fn wait_for_object(&self, kind: Kind, id: ObjectId, index: u64) {
+        let want = Want { objects: Some((kind, Pick::Named(vec![id.to_string()]))), ..Want::default() };
+        self.wait_for(want, index, |snapshot| snapshot.objects.first().map(|object| object.head.index)).await;
+    }
+
+    async fn wait_for(&self, want: Want, index: u64, index_of: impl Fn(&super::Snapshot) -> Option<u64>) {
+        let Ok(mut changes) = self.backend.changes().await else { return };
+        let arrives = async {
+            while let Ok(snapshot) = self.backend.snapshot(want.clone()).await {
+                let has_arrived = match index_of(&snapshot) {
+                    Some(known) => index > 0 && known >= index,
+                    None => index == 0,
+                };
+                if has_arrived || changes.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        let _ = timeout(OWN_REPLICA_TIMEOUT, arrives).await;
+    }
+}
+
+/// Generates a name for a service whose user gave none.
+fn made_up_name(id: ServiceId) -> String {
+    const FIRST: [&str; 16] = [
+        "amber", "brisk", "calm", "deep", "eager", "fleet", "gentle", "hidden", "icy", "jolly", "keen", "lively",
+        "mossy", "nimble", "quiet", "silver",
+    ];
+    const SECOND: [&str; 16] = [
+        "anchovy", "bream", "cod", "dace", "eel", "flounder", "gar", "herring", "ide", "jack", "koi", "ling", "mullet",
+        "perch", "roach", "smelt",
+    ];
+    let pick = |shift: u32| ((id.0 >> shift) % 16) as usize;
+    format!("{}-{}-{}", FIRST[pick(0)], SECOND[pick(4)], &id.short()[6..])
+}

@@ -1,0 +1,450 @@
+//! The data that a request needs from the replicated state. They are copied in one pass on the event loop and rendered
+//! elsewhere.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
+
+use serde::Serialize;
+use shoal_protocol::engine::VirtualIp;
+use shoal_protocol::object::network::INGRESS;
+use shoal_protocol::object::{Kind, ObjectHead};
+use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::{NodeSpec, ServiceSpec};
+use shoal_protocol::token::Role;
+use shoal_protocol::value::{ClusterObject, NodeObject, NodeStatus, Progress, ServiceObject, SlotTask, TaskReport};
+use shoal_protocol::{Level, NodeId, ObjectId, ServiceId, TaskState, WallTime};
+
+/// Selects the objects of one kind that a request needs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Pick {
+    /// Selects no object.
+    #[default]
+    None,
+    /// Selects all objects.
+    All,
+    /// Selects the objects that these names mean: full identifiers, full names or prefixes of identifiers.
+    Named(Vec<String>),
+}
+
+/// Selects the tasks that a request needs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum PickTasks {
+    /// Selects no task.
+    #[default]
+    None,
+    /// Selects the tasks of these services on these nodes; an empty list allows all.
+    Of {
+        /// Names as in [`Pick::Named`].
+        services: Vec<String>,
+        /// Names as in [`Pick::Named`].
+        nodes: Vec<String>,
+    },
+    /// Selects the tasks that a user may mean by a task ID or its prefix, `SERVICE.SLOT`, `SERVICE` or a container ID.
+    Named(String),
+    /// Selects the most important tasks, at most this many: first wanted ones that do not run, then running ones, then
+    /// failed ones.
+    Foremost(usize),
+}
+
+/// The data that a request needs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Want {
+    /// The nodes to copy.
+    pub nodes: Pick,
+    /// The services to copy. Those of the selected tasks are always included.
+    pub services: Pick,
+    /// True to count the tasks of the services.
+    pub counts: bool,
+    /// The tasks to copy.
+    pub tasks: PickTasks,
+    /// True to count all tasks by state, and the running ones by node.
+    pub states: bool,
+    /// The time of day, to find the services that lack tasks at that time.
+    pub lacking: Option<WallTime>,
+    /// The secrets, configs or networks to copy; `None` for no objects.
+    pub objects: Option<(Kind, Pick)>,
+}
+
+/// The data that were requested with a [`Want`].
+#[derive(Debug, Clone)]
+pub struct Snapshot {
+    /// The ID of this node.
+    pub me: NodeId,
+    /// The role in which this node acts at present.
+    pub role: Role,
+    /// The cluster object with its settings; `None` until it has arrived on this node.
+    pub cluster: Option<ClusterObject>,
+    /// The cluster's level: what all members can read.
+    pub level: Level,
+    /// True while the cluster's root is being replaced: until every member has a certificate of the new root.
+    pub rotating: bool,
+    /// The requested nodes, by identifier.
+    pub nodes: Vec<NodeView>,
+    /// The requested services, by identifier.
+    pub services: Vec<ServiceView>,
+    /// The requested tasks, by service and slot, newest first. Those of [`PickTasks::Foremost`] are first sorted by
+    /// importance.
+    pub tasks: Vec<TaskView>,
+    /// Number of tasks that [`PickTasks::Foremost`] left out because of its limit.
+    pub tasks_left_out: usize,
+    /// Number of tasks in each state; empty unless requested.
+    pub states: BTreeMap<TaskState, u64>,
+    /// Number of running tasks on each node; empty unless requested.
+    pub running: BTreeMap<NodeId, u64>,
+    /// The services that lack tasks; empty unless requested.
+    pub lacking: Vec<LackingService>,
+    /// The requested secrets, configs or networks, by identifier.
+    pub objects: Vec<ObjectView>,
+}
+
+/// The state of a node in this node's membership view.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NodeState {
+    /// The node answers.
+    Ready,
+    /// The node does not answer, and no other node has confirmed its failure yet.
+    Suspect,
+    /// The node has failed.
+    Down,
+    /// This node has not heard of it since its own start.
+    Unknown,
+    /// The node answers, but its version and this node's cannot talk to each other.
+    Incompatible,
+}
+
+impl NodeState {
+    /// All states, in the order of their declaration.
+    pub const ALL: [NodeState; 5] = [Self::Ready, Self::Suspect, Self::Down, Self::Unknown, Self::Incompatible];
+
+    /// Returns the name that shoal's own responses use.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Ready => "ready",
+            Self::Suspect => "suspect",
+            Self::Down => "down",
+            Self::Unknown => "unknown",
+            Self::Incompatible => "incompatible",
+        }
+    }
+}
+
+/// A member of the cluster, as a request sees it.
+#[derive(Debug, Clone)]
+pub struct NodeView {
+    /// Identifies the node in the cluster.
+    pub id: NodeId,
+    /// The node's object in the catalog.
+    pub object: NodeObject,
+    /// The node's spec, parsed from the object.
+    pub spec: NodeSpec,
+    /// The node's own status; `None` until it has arrived.
+    pub status: Option<NodeStatus>,
+    /// The node's state in this node's membership view.
+    pub state: NodeState,
+    /// True if the node holds the catalog lease.
+    pub leader: bool,
+}
+
+impl NodeView {
+    /// Returns the host name; empty until the node's status has arrived.
+    pub fn hostname(&self) -> &str {
+        self.status.as_ref().map_or("", |status| &status.hostname)
+    }
+}
+
+/// A service, as a request sees it.
+#[derive(Debug, Clone)]
+pub struct ServiceView {
+    /// Identifies the service in the cluster.
+    pub id: ServiceId,
+    /// The service's object in the catalog.
+    pub object: ServiceObject,
+    /// The service's spec, parsed from the object.
+    pub spec: ServiceSpec,
+    /// The reason if this node cannot read the service's record; the other fields are then derived from its tasks.
+    pub unreadable: Option<String>,
+    /// The service's virtual address in each network, with its prefix length.
+    pub addresses: Vec<VirtualIp>,
+    /// The progress of the latest update; `None` if there was none.
+    pub progress: Option<Progress>,
+    /// The numbers of the service's tasks; zero unless requested.
+    pub counts: Counts,
+}
+
+/// A secret, config or network, as a request sees it.
+#[derive(Debug, Clone)]
+pub struct ObjectView {
+    /// Identifies the object in the cluster.
+    pub id: ObjectId,
+    /// The object without its data.
+    pub head: ObjectHead,
+    /// The object's data; always empty for secrets.
+    pub data: Vec<u8>,
+}
+
+impl ObjectView {
+    /// Returns true for the ingress network, which carries published ports.
+    pub fn is_ingress(&self) -> bool {
+        // Users cannot create an object with this name.
+        self.head.name == INGRESS && self.head.spec.is_empty()
+    }
+}
+
+/// The numbers of a service's tasks.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// Number of wanted tasks that run.
+    pub running: u64,
+    /// Number of wanted tasks.
+    pub desired: u64,
+    /// For a job, the completed parts of its present run; for other services, the tasks that ended without an error.
+    pub completed: u64,
+}
+
+/// A task, as a request sees it.
+#[derive(Debug, Clone)]
+pub struct TaskView {
+    /// The service that the task belongs to.
+    pub service: ServiceId,
+    /// The slot that the task belongs to.
+    pub slot: SlotName,
+    /// The task's record, as the holder of its shard wrote it, with its template's JSON.
+    pub task: SlotTask,
+    /// The task's status, as its node reported it; `None` if there is no report.
+    pub report: Option<TaskReport>,
+    /// Host name of the task's node, also after the node was removed; empty if it is unknown or there is no node.
+    pub hostname: String,
+    /// True if the task's node has failed.
+    pub node_down: bool,
+    /// True if the task's service is a job.
+    pub is_job: bool,
+    /// The task's networks, with its address in each.
+    pub networks: Vec<(ObjectView, Ipv4Addr)>,
+}
+
+impl TaskView {
+    /// Returns the task's state, combined from all that this node knows.
+    pub fn state(&self) -> TaskState {
+        effective_state(&self.task, self.report.as_ref(), self.node_down)
+    }
+
+    /// Returns the desired state. For the tasks of jobs it is `Complete`, by which Docker's clients recognise them.
+    pub fn desired(&self) -> TaskState {
+        let is_done = self.task.last_seen == Some(TaskState::Complete);
+        if self.is_job && (self.task.desired == TaskState::Running || is_done) {
+            return TaskState::Complete;
+        }
+        self.task.desired
+    }
+
+    /// Returns when the task reached its present state.
+    pub fn since(&self) -> WallTime {
+        self.report.as_ref().map_or(self.task.created, |report| report.since)
+    }
+}
+
+/// Combines the desired state, the node's report and the node's failure into the task's state.
+pub fn effective_state(task: &SlotTask, report: Option<&TaskReport>, node_down: bool) -> TaskState {
+    let reported = report.map(|report| report.state).or(task.last_seen);
+    match (task.node, reported) {
+        (None, _) if task.desired > TaskState::Running => TaskState::Shutdown,
+        (None, _) => TaskState::Pending,
+        (Some(_), Some(state)) if state.is_terminal() => state,
+        (Some(_), _) if node_down => TaskState::Orphaned,
+        (Some(_), Some(state)) if report.is_some() => state,
+        // The node no longer reports the task, so its container is gone.
+        (Some(_), _) if task.desired > TaskState::Running => TaskState::Shutdown,
+        (Some(_), _) => TaskState::Assigned,
+    }
+}
+
+/// Finds the objects that a name means: by full identifier, else by full name, else by a prefix of the identifier.
+///
+/// Returns all matches of the first kind that has any, so that the caller can tell a missing object from an ambiguous
+/// name.
+pub fn find<I>(wanted: &str, all: &[(I, &str)], parsed: Option<I>) -> Vec<I>
+where
+    I: Copy + PartialEq + std::fmt::Display,
+{
+    if let Some(id) = parsed.filter(|id| all.iter().any(|(other, _)| other == id)) {
+        return vec![id];
+    }
+    let named: Vec<I> = all.iter().filter(|(_, name)| *name == wanted).map(|(id, _)| *id).collect();
+    let could_begin_an_id =
+        !wanted.is_empty() && wanted.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase());
+    if !named.is_empty() || !could_begin_an_id {
+        return named;
+    }
+    all.iter().filter(|(id, _)| id.to_string().starts_with(wanted)).map(|(id, _)| *id).collect()
+}
+
+/// Finds all objects that any of the names means.
+pub fn find_all<I>(wanted: &[String], all: &[(I, &str)]) -> BTreeSet<I>
+where
+    I: Copy + Ord + std::fmt::Display + std::str::FromStr,
+{
+    wanted.iter().flat_map(|name| find(name, all, name.parse().ok())).collect()
+}
+
+/// The health of the cluster, for `shoal status` and monitoring.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct StatusReport {
+    /// The identifier of the cluster.
+    pub cluster: String,
+    /// The ID of this node.
+    pub node: NodeId,
+    /// True if a majority of the voters answers.
+    pub quorum: bool,
+    /// The managers whose grants count for leases.
+    pub voters: Vec<NodeId>,
+    /// Number of further managers that may fail before writes are refused.
+    pub losses_tolerated: u64,
+    /// All leases, held or not.
+    pub leases: Vec<LeaseReport>,
+    /// All members of the cluster.
+    pub nodes: Vec<NodeReport>,
+    /// True if all nodes that answer have the same replicated state, as far as they reported it.
+    pub agree: bool,
+    /// Problems of the cluster; empty if it is healthy.
+    pub warnings: Vec<String>,
+    /// Features that this node's setup lacks, which is no fault.
+    pub notes: Vec<String>,
+    /// Services that lack tasks. These are problems of their users, not of the cluster.
+    pub services: Vec<LackingService>,
+    /// Number of records that this node cannot read.
+    #[serde(skip)]
+    pub quarantined: u64,
+}
+
+/// A service that has fewer running tasks than it should.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct LackingService {
+    /// Identifies the service in the cluster.
+    #[serde(rename = "ID")]
+    pub id: ServiceId,
+    /// The service's name.
+    pub name: String,
+    /// Number of tasks that run.
+    pub running: u64,
+    /// Number of tasks that should run.
+    pub desired: u64,
+    /// The reason why one of the tasks does not run.
+    pub reason: String,
+}
+
+/// The state of a lease, as this node knows it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct LeaseReport {
+    /// The name of the lease: `catalog`, or `shard-0` to `shard-15`.
+    pub lease: String,
+    /// The holder's node ID; empty if this node knows of no holder.
+    pub holder: String,
+    /// The epoch of the present or last term; 0 if the lease was never held.
+    pub epoch: u64,
+    /// Milliseconds until the lease expires unless it is renewed; 0 if only the holder knows.
+    #[serde(rename = "ExpiresInMs")]
+    pub expires_in_ms: u64,
+}
+
+/// The state of a node and of its copy of the replicated state.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct NodeReport {
+    /// Identifies the node in the cluster.
+    #[serde(rename = "ID")]
+    pub id: NodeId,
+    /// The node's host name; empty until its status has arrived.
+    pub hostname: String,
+    /// The node's state in this node's membership view.
+    pub state: NodeState,
+    /// Hexadecimal digest of the node's replicated state, as it last reported; empty if it never did.
+    pub digest: String,
+    /// The answering node's link to the node; `None` if there is none, as for the answering node itself.
+    pub link: Option<LinkReport>,
+}
+
+/// The connection between the answering node and another one.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct LinkReport {
+    /// Address at the other end. If that node dialled, the port is one that its system chose.
+    pub address: SocketAddr,
+    /// Milliseconds in which the last ping was answered; `None` if none was yet.
+    pub round_trip_ms: Option<f64>,
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_protocol::TaskId;
+
+    use super::*;
+    use TaskState::{Assigned, Complete, Failed, Orphaned, Pending, Running, Shutdown};
+
+    fn task(node: Option<u128>, desired: TaskState, last_seen: Option<TaskState>) -> SlotTask {
+        SlotTask {
+            id: TaskId(1),
+            node: node.map(NodeId),
+            desired,
+            created: WallTime(1),
+            index: 1,
+            template: Default::default(),
+            ports: Vec::new(),
+            note: String::new(),
+            last_seen,
+            ..SlotTask::default()
+        }
+    }
+
+    fn report(state: TaskState) -> TaskReport {
+        TaskReport {
+            service: ServiceId(1),
+            slot: SlotName::Replica(1),
+            state,
+            since: WallTime(2),
+            message: String::new(),
+            error: String::new(),
+            container_id: String::new(),
+            pid: 0,
+            exit_code: None,
+            address: None,
+            networks: BTreeMap::new(),
+            keeps_data: false,
+        }
+    }
+
+    #[test]
+    fn the_state_is_what_is_true_as_far_as_anyone_knows() {
+        for (name, node, desired, last_seen, reported, down, want) in [
+            ("no node fits", None, Running, None, None, false, Pending),
+            ("given up without a node", None, Shutdown, None, None, false, Shutdown),
+            ("not heard of yet", Some(1), Running, None, None, false, Assigned),
+            ("runs", Some(1), Running, None, Some(Running), false, Running),
+            ("its node is gone", Some(1), Running, None, Some(Running), true, Orphaned),
+            ("ended before its node was gone", Some(1), Running, None, Some(Failed), true, Failed),
+            ("moved away from a lost node", Some(1), Shutdown, Some(Running), None, true, Orphaned),
+            ("being stopped", Some(1), Shutdown, None, Some(Running), false, Running),
+            ("cleaned up", Some(1), Shutdown, Some(Running), None, false, Shutdown),
+            ("cleaned up after its end", Some(1), Shutdown, Some(Complete), None, false, Complete),
+        ] {
+            let report = reported.map(report);
+            assert_eq!(effective_state(&task(node, desired, last_seen), report.as_ref(), down), want, "{name}");
+        }
+    }
+
+    #[test]
+    fn names_beat_beginnings_of_identifiers() {
+        let all = [(ServiceId(1), "web"), (ServiceId(2), "00"), (ServiceId(3), "web")];
+        let parse = |text: &str| text.parse().ok();
+        assert_eq!(find("00", &all, parse("00")), [ServiceId(2)]);
+        assert_eq!(find("000", &all, parse("000")).len(), 3);
+        assert_eq!(find("web", &all, parse("web")).len(), 2);
+        assert_eq!(find("we", &all, parse("we")), []);
+        let whole = ServiceId(3).to_string();
+        assert_eq!(find(&whole, &all, parse(&whole)), [ServiceId(3)]);
+        assert_eq!(find("", &all, parse("")), []);
+    }
+}

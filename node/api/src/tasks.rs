@@ -1,0 +1,70 @@
+//! The calls about tasks, except those for their output and programs.
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::extract::{Path, Query, State};
+use serde::Deserialize;
+use shoal_control::orchestrator::Desired;
+use shoal_protocol::ServiceId;
+
+use super::filters::Filters;
+use super::render;
+use super::snapshot::{PickTasks, ServiceView, TaskView, Want};
+use super::{Api, ApiError};
+
+/// The supported filter keys of listings. Docker's clients use `_up-to-date` while they wait for an update.
+const FILTERS: [&str; 8] = ["_up-to-date", "desired-state", "id", "label", "name", "node", "runtime", "service"];
+
+#[derive(Debug, Deserialize)]
+pub(super) struct ListQuery {
+    filters: Option<String>,
+}
+
+/// `GET /tasks`.
+pub(super) async fn list(
+    State(api): State<Api>,
+    Query(query): Query<ListQuery>,
+) -> Result<Json<impl serde::Serialize>, ApiError> {
+    let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
+    let states = filters.values("desired-state");
+    if let Some(state) = states.iter().find(|state| !matches!(state.as_str(), "running" | "shutdown" | "accepted")) {
+        return Err(ApiError::invalid(format!("invalid filter 'desired-state={state}'")));
+    }
+    let tasks = PickTasks::Of { services: filters.values("service"), nodes: filters.values("node") };
+    let snapshot = api.backend.snapshot(Want { tasks, ..Want::default() }).await?;
+    let services: BTreeMap<ServiceId, &ServiceView> =
+        snapshot.services.iter().map(|service| (service.id, service)).collect();
+    let wants_current = filters.any("_up-to-date", |value| super::query::is_on(Some(value)));
+    let checks_current = !filters.values("_up-to-date").is_empty();
+    // The planner replaces the tasks that do not match.
+    let desired = services.values().filter(|_| checks_current);
+    let desired: BTreeMap<ServiceId, Desired> =
+        desired.filter_map(|service| Some((service.id, Desired::now(&service.object, None).ok()?))).collect();
+    let is_current = |task: &TaskView| desired.get(&task.service).is_some_and(|desired| desired.matches(&task.task));
+    let fitting = snapshot.tasks.iter().filter(|task| {
+        let Some(service) = services.get(&task.service) else { return false };
+        fits(task, service, &filters) && (!checks_current || is_current(task) == wants_current)
+    });
+    Ok(Json(render::tasks(fitting)))
+}
+
+fn fits(task: &TaskView, service: &ServiceView, filters: &Filters) -> bool {
+    filters.any("id", |id| task.task.id.to_string().starts_with(id))
+        && filters.any("name", |name| {
+            let full = format!("{}.{}.{}", service.spec.name, task.slot, task.task.id);
+            full.starts_with(name) || task.task.id.to_string() == name
+        })
+        && filters.any("desired-state", |state| task.desired().name() == state)
+        && filters.any("runtime", |runtime| runtime == "container")
+        && filters.labels("label", &service.spec.labels)
+}
+
+/// `GET /tasks/{id}`.
+pub(super) async fn inspect(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<Json<impl serde::Serialize>, ApiError> {
+    let (_, task) = api.task(&name).await?;
+    Ok(Json(render::task(&task)))
+}

@@ -1,0 +1,46 @@
+//! Refuses the calls of Docker's API that shoal lacks with an explicit error, so that clients do not take them for
+//! successful.
+
+use axum::body::{Body, to_bytes};
+use axum::http::{Method, StatusCode, Uri};
+
+use super::{ApiError, BODY_BYTES_MAX};
+
+/// First segments of Docker's paths, with the feature that they belong to.
+const DOCKER: [(&str, &str); 18] = [
+    ("build", "image build"),
+    ("commit", "commit"),
+    ("configs", "this operation on configs"),
+    ("containers", "this operation on containers"),
+    ("exec", "this operation on exec"),
+    ("grpc", "grpc"),
+    ("images", "this operation on images"),
+    ("networks", "this operation on networks"),
+    ("nodes", "this operation on nodes"),
+    ("plugins", "plugin"),
+    ("secrets", "this operation on secrets"),
+    ("services", "this operation on services"),
+    ("session", "session"),
+    ("swarm", "this operation on the swarm"),
+    ("system", "system"),
+    ("tasks", "this operation on tasks"),
+    ("volumes", "this operation on volumes"),
+    ("checkpoints", "checkpoint"),
+];
+
+/// Answers the requests that no other handler accepts.
+///
+/// The body is read first, up to the general limit: a client that is still sending when its connection closes sees only
+/// the closed connection and not the error.
+pub(super) async fn fallback(method: Method, uri: Uri, body: Body) -> ApiError {
+    // The content of the body, or a failure to read it, does not change the answer.
+    let _ = to_bytes(body, BODY_BYTES_MAX).await;
+    let first = uri.path().split('/').nth(1).unwrap_or_default();
+    match DOCKER.iter().find(|(part, _)| *part == first) {
+        Some((_, what)) => {
+            let message = format!("{what} is not supported yet ({method} {})", uri.path());
+            ApiError::new(StatusCode::NOT_IMPLEMENTED, message)
+        }
+        None => ApiError::new(StatusCode::NOT_FOUND, "page not found"),
+    }
+}

@@ -1,0 +1,472 @@
+//! Runs containers with Docker Engine.
+//!
+//! Containers are found by their labels. So several nodes can share an engine, and a restarted daemon finds the
+//! containers of its node. Missing images are pulled by the engine.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bollard::Docker;
+use bollard::errors::Error;
+use bollard::models::{ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum};
+use bollard::query_parameters::{
+    CreateContainerOptionsBuilder, ListContainersOptionsBuilder, RemoveContainerOptionsBuilder,
+};
+use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use rustix::fs::{AtFlags, OFlags, statat};
+use shoal_control::task::health::HealthStatus;
+use shoal_control::task::plan::{
+    LABEL_CLUSTER, LABEL_NETWORKS, LABEL_NODE, LABEL_SERVICE, LABEL_SLOT, LABEL_TASK, networks,
+};
+use shoal_control::task::{ContainerPlan, Found, FoundState, Running};
+use shoal_network::overlay::{Overlay, WayOut};
+use shoal_protocol::engine::ContainerStats;
+use shoal_protocol::record::SlotName;
+use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::spec::Mount;
+use shoal_protocol::subnet::Subnet;
+use shoal_protocol::{ClusterId, NodeId, TaskId};
+use tokio::io::AsyncRead;
+use tokio::sync::OnceCell;
+
+use crate::driver::standalone::StandaloneContainers;
+use crate::driver::volumes::Volumes;
+use crate::driver::{
+    Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, RemovedImage, remove_all,
+};
+
+use self::egress::Outside;
+use self::errors::{failed, is_port_conflict, message, refusal, status};
+use self::inspected::running;
+use self::volumes::EngineVolumes;
+
+mod create;
+mod egress;
+mod errors;
+mod health;
+mod image;
+mod inspected;
+mod isolation;
+pub mod network;
+mod output;
+mod search;
+mod standalone;
+mod stats;
+mod volumes;
+
+/// The default address of the engine.
+pub const HOST_DEFAULT: &str = "unix:///var/run/docker.sock";
+
+/// Time limit for a query.
+const QUERY_MAX: Duration = Duration::from_secs(60);
+
+/// Time limit for waiting, stopping and loading. These end by themselves, and their callers have time limits of their
+/// own.
+const LONG_CALL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// Upper bound on containers that are inspected at the same time when all are listed.
+const INSPECTED_AT_ONCE: usize = 8;
+
+/// Time limit for a removal that another client has begun, and the interval at which it is checked.
+const REMOVAL_MAX: Duration = Duration::from_secs(30);
+const REMOVAL_POLL: Duration = Duration::from_millis(100);
+
+/// Exit code of a process that was killed, for lack of memory or otherwise.
+const KILLED_CODE: i32 = 137;
+
+/// The configuration of a node's Docker driver.
+#[derive(Debug, Clone)]
+pub struct DockerConfig {
+    /// Address of the engine: `unix://PATH`, `tcp://HOST:PORT` or `http://HOST:PORT`; `None` means [`HOST_DEFAULT`].
+    pub host: Option<String>,
+    /// The node whose containers these are.
+    pub node: NodeId,
+    /// The node's cluster; `None` means any.
+    pub cluster: Option<ClusterId>,
+    /// Host name of the node, for messages.
+    pub hostname: String,
+    /// Directory in which the node keeps its block of addresses.
+    pub data_dir: PathBuf,
+    /// The range of the addresses by which the machine reaches containers in the cluster's networks; the node takes one
+    /// /24 of it.
+    pub container_pool: Subnet,
+    /// The node's part of the cluster's networks.
+    pub overlay: Overlay,
+}
+
+/// The driver for Docker Engine.
+pub struct DockerDriver {
+    config: DockerConfig,
+    engine: String,
+    docker: Docker,
+    /// The same client with a longer time limit, for calls that last.
+    patient: Docker,
+    /// Container identifiers of known tasks. Others are looked up by label.
+    containers: Mutex<BTreeMap<TaskId, String>>,
+    /// The directories in proc(5) of the first processes of containers that run, as far as the engine is on this
+    /// machine.
+    processes: Mutex<BTreeMap<TaskId, File>>,
+    /// Locked while networks are made in the engine.
+    attaching: tokio::sync::Mutex<()>,
+    outside: OnceCell<Outside>,
+}
+
+impl DockerDriver {
+    /// Connects to an engine and negotiates the version of its API.
+    pub async fn connect(config: DockerConfig) -> Result<Self, DriverError> {
+        let host = config.host.as_deref().unwrap_or(HOST_DEFAULT);
+        let unreachable = |error| failed(&format!("failed to reach Docker Engine at {host}"), error);
+        let docker = Docker::connect_with_host(host).map_err(unreachable)?.with_timeout(QUERY_MAX);
+        let docker = docker.negotiate_version().await.map_err(unreachable)?;
+        let version = docker.version().await.map_err(unreachable)?.version.unwrap_or_default();
+        let version = version.split('+').next().unwrap_or_default(); // without Debian's suffix
+        let patient = docker.clone().with_timeout(LONG_CALL_MAX);
+        let engine = format!("docker {version}");
+        Ok(Self {
+            config,
+            engine,
+            docker,
+            patient,
+            containers: Mutex::default(),
+            processes: Mutex::default(),
+            attaching: tokio::sync::Mutex::default(),
+            outside: OnceCell::new(),
+        })
+    }
+
+    fn known(&self) -> MutexGuard<'_, BTreeMap<TaskId, String>> {
+        self.containers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn filters(&self, task: Option<TaskId>) -> HashMap<&'static str, Vec<String>> {
+        let mut labels = vec![format!("{LABEL_NODE}={}", self.config.node)];
+        labels.extend(self.config.cluster.map(|cluster| format!("{LABEL_CLUSTER}={cluster}")));
+        labels.extend(task.map(|task| format!("{LABEL_TASK}={task}")));
+        HashMap::from([("label", labels)])
+    }
+
+    async fn summaries(&self, task: Option<TaskId>) -> Result<Vec<ContainerSummary>, DriverError> {
+        let options = ListContainersOptionsBuilder::new().all(true).filters(&self.filters(task)).build();
+        self.docker.list_containers(Some(options)).await.map_err(|error| failed("failed to list containers", error))
+    }
+
+    async fn find(&self, task: TaskId) -> Result<Option<String>, DriverError> {
+        let known = self.known().get(&task).cloned();
+        if known.is_some() {
+            return Ok(known);
+        }
+        let id = self.summaries(Some(task)).await?.into_iter().find_map(|summary| summary.id);
+        if let Some(id) = &id {
+            self.known().insert(task, id.clone());
+        }
+        Ok(id)
+    }
+
+    async fn container(&self, task: TaskId) -> Result<String, DriverError> {
+        self.find(task).await?.ok_or(DriverError::NoSuchTask(task))
+    }
+
+    /// Converts the error of a call for a task's container.
+    fn task_error(&self, task: TaskId, what: &str, error: Error) -> DriverError {
+        if status(&error) == Some(404) {
+            self.known().remove(&task);
+            return DriverError::NoSuchTask(task);
+        }
+        failed(what, error)
+    }
+
+    async fn inspect(&self, task: TaskId, id: &str) -> Result<ContainerInspectResponse, DriverError> {
+        let inspected = self.docker.inspect_container(id, None).await;
+        inspected.map_err(|error| self.task_error(task, "failed to inspect container", error))
+    }
+
+    async fn create(&self, plan: &ContainerPlan, way: Option<&WayOut>) -> Result<String, Error> {
+        let options = CreateContainerOptionsBuilder::new().name(&plan.name).build();
+        let mut body = create::body(plan);
+        body.labels.get_or_insert_default().extend(way.map(egress::label));
+        Ok(self.docker.create_container(Some(options), body).await?.id)
+    }
+
+    async fn found(&self, summary: ContainerSummary) -> Result<Option<Found>, DriverError> {
+        let labels = summary.labels.unwrap_or_default();
+        let label = |key: &str| labels.get(key).map(String::as_str).unwrap_or_default();
+        let ids = (label(LABEL_TASK).parse(), label(LABEL_SERVICE).parse(), slot(label(LABEL_SLOT)), summary.id);
+        let (Ok(task), Ok(service), Some(slot), Some(id)) = ids else {
+            tracing::warn!(names = ?summary.names, "failed to read the labels of a container of this node");
+            return Ok(None);
+        };
+        self.known().insert(task, id.clone());
+        let is_created = matches!(summary.state, Some(ContainerSummaryStateEnum::CREATED));
+        let state = if is_created {
+            FoundState::Created
+        } else {
+            let inspected = match self.inspect(task, &id).await {
+                Ok(inspected) => inspected,
+                Err(DriverError::NoSuchTask(_)) => return Ok(None), // removed meanwhile
+                Err(error) => return Err(error),
+            };
+            let state = inspected.state.as_ref();
+            if state.and_then(|state| state.running) == Some(true) {
+                FoundState::Running(self.take_up(task, &id, &inspected).await)
+            } else {
+                FoundState::Exited { code: exit_code(state.and_then(|state| state.exit_code).unwrap_or_default()) }
+            }
+        };
+        Ok(Some(Found { task, service, slot, state, networks: networks(label(LABEL_NETWORKS)) }))
+    }
+
+    fn processes(&self) -> MutexGuard<'_, BTreeMap<TaskId, File>> {
+        self.processes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Connects a running container with the router, and notes its first process, to see its end also without the
+    /// engine.
+    async fn take_up(&self, task: TaskId, id: &str, inspected: &ContainerInspectResponse) -> Running {
+        let running = running(id, inspected);
+        let process = format!("/proc/{}", running.pid);
+        match self.open_in_engine(&process, OFlags::PATH | OFlags::DIRECTORY).await {
+            Ok(process) => drop(self.processes().insert(task, process)),
+            Err(error) => tracing::debug!(%task, %error, "found no process of a container"),
+        }
+        self.connect_directly(task, inspected).await;
+        running
+    }
+
+    /// Returns the end of a container. Adds an explanation if it ran out of memory, which the exit code does not tell.
+    async fn describe_exit(&self, task: TaskId, id: &str, code: i32, error: String) -> Exit {
+        let mut exit = Exit { code, error };
+        if code == KILLED_CODE && exit.error.is_empty() {
+            let state = self.inspect(task, id).await.ok().and_then(|inspected| inspected.state);
+            if state.and_then(|state| state.oom_killed) == Some(true) {
+                exit.error = "it ran out of memory".to_owned();
+            }
+        }
+        exit
+    }
+}
+
+#[async_trait]
+impl Driver for DockerDriver {
+    fn engine(&self) -> String {
+        self.engine.clone()
+    }
+
+    fn publishes_host_ports(&self) -> bool {
+        true
+    }
+
+    fn volumes(&self) -> Option<Arc<dyn Volumes>> {
+        Some(Arc::new(EngineVolumes(self.docker.clone())))
+    }
+
+    fn limitation(&self) -> Option<String> {
+        self.outside.get().and_then(|outside| outside.network.cut_off())
+    }
+
+    async fn close(&self) -> Result<(), DriverError> {
+        // One failure must not leave the rest on this machine.
+        let removed = remove_all(self).await.and(self.remove_outside().await);
+        let disconnected = self.disconnect_standalone().await;
+        let closed = self.config.overlay.close().await.map_err(|error| DriverError::Failed {
+            what: "failed to remove the cluster's networks".to_owned(),
+            source: error.into(),
+        });
+        removed.and(disconnected).and(closed).and(self.remove_networks().await)
+    }
+
+    async fn capacity(&self) -> Result<Capacity, DriverError> {
+        let info = self.docker.info().await.map_err(|error| failed("failed to read the engine's resources", error))?;
+        let positive = |value: Option<i64>| value.and_then(|value| u64::try_from(value).ok()).unwrap_or_default();
+        Ok(Capacity { nano_cpus: positive(info.ncpu) * 1_000_000_000, memory_bytes: positive(info.mem_total) })
+    }
+
+    async fn has_image(&self, image: &str) -> Result<bool, DriverError> {
+        image::is_there(&self.docker, image).await
+    }
+
+    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<(), DriverError> {
+        image::pull(&self.patient, image, auth, &self.config.hostname).await
+    }
+
+    async fn prepare(&self, plan: &ContainerPlan) -> Result<String, DriverError> {
+        if let Some(id) = self.find(plan.task).await? {
+            if plan.attachments.is_empty() {
+                return Ok(id);
+            }
+            // A daemon that was killed may have connected the container to only some of its networks.
+            self.remove(plan.task).await?;
+        }
+        self.check_health_plan(plan)?;
+        let version = self.docker.client_version();
+        create::check_mounts(plan, (version.major_version, version.minor_version))?;
+        if plan.is_isolated && create::keeps_names_from_internal_networks(self.engine.trim_start_matches("docker ")) {
+            let reason = "resolves no names for tasks that are only in internal networks: update it to 26.1.3 or later";
+            return Err(DriverError::Refused(format!("{} {reason}", self.engine)));
+        }
+        let networks = self.open_all(plan).await?;
+        let way = self.new_way(plan, &networks).await?;
+        let id = match self.create(plan, way.as_ref()).await {
+            Ok(id) => id,
+            Err(error) => match status(&error) {
+                Some(404) if !self.has_image(&plan.spec.image).await? => {
+                    let (image, node) = (plan.spec.image.clone(), self.config.hostname.clone());
+                    return Err(DriverError::NoSuchImage { image, node });
+                }
+                Some(400) => return Err(refusal(message(error))),
+                // An earlier call was abandoned, but the engine finished it.
+                Some(409) => match self.find(plan.task).await? {
+                    Some(id) => id,
+                    None => return Err(failed("failed to create container", error)),
+                },
+                Some(_) | None => return Err(failed("failed to create container", error)),
+            },
+        };
+        self.known().insert(plan.task, id.clone());
+        if let Err(error) = self.attach(plan, &id, &networks, way).await {
+            // Otherwise the next attempt would take the container for complete.
+            self.remove(plan.task).await?;
+            return Err(error);
+        }
+        Ok(id)
+    }
+
+    async fn find_program(&self, task: TaskId, volumes: &[Mount]) -> Result<(), DriverError> {
+        self.look_for_program(task, volumes).await
+    }
+
+    async fn start(&self, task: TaskId) -> Result<Running, DriverError> {
+        let id = self.container(task).await?;
+        if let Err(error) = self.docker.start_container(&id, None).await {
+            return Err(match status(&error) {
+                Some(400) => DriverError::Invalid(message(error)),
+                Some(_) if is_port_conflict(&error) => DriverError::Refused(message(error)),
+                Some(_) | None => self.task_error(task, "failed to start container", error),
+            });
+        }
+        let inspected = self.inspect(task, &id).await?;
+        Ok(self.take_up(task, &id, &inspected).await)
+    }
+
+    async fn wait(&self, task: TaskId) -> Result<Exit, DriverError> {
+        let id = self.container(task).await?;
+        let mut ends = Box::pin(self.patient.wait_container(&id, None));
+        match ends.next().await {
+            Some(Ok(end)) => {
+                let error = end.error.and_then(|error| error.message).unwrap_or_default();
+                Ok(self.describe_exit(task, &id, exit_code(end.status_code), error).await)
+            }
+            Some(Err(Error::DockerContainerWaitError { error, code })) => {
+                Ok(self.describe_exit(task, &id, exit_code(code), error).await)
+            }
+            Some(Err(error)) => Err(self.task_error(task, "failed to wait for container", error)),
+            None => Err(DriverError::Failed {
+                what: "failed to wait for container".to_owned(),
+                source: "the engine closed the connection".into(),
+            }),
+        }
+    }
+
+    fn has_ended(&self, task: TaskId) -> bool {
+        // The directory is that of the one process, and empty once it is gone, whatever process has its number then.
+        self.processes().get(&task).is_some_and(|process| statat(process, "stat", AtFlags::empty()).is_err())
+    }
+
+    async fn health(&self, task: TaskId, known: Option<HealthStatus>) -> Result<Option<HealthReport>, DriverError> {
+        self.next_health(task, known).await
+    }
+
+    async fn stop(&self, task: TaskId) -> Result<(), DriverError> {
+        let id = self.container(task).await?;
+        let stopped = self.patient.stop_container(&id, None).await; // signal and grace are the container's own
+        stopped.map_err(|error| self.task_error(task, "failed to stop container", error))
+    }
+
+    async fn remove(&self, task: TaskId) -> Result<(), DriverError> {
+        let Some(id) = self.find(task).await? else { return Ok(()) };
+        let options = RemoveContainerOptionsBuilder::new().force(true).v(true).build();
+        let removed = match self.docker.remove_container(&id, Some(options)).await {
+            Ok(()) => Ok(()),
+            Err(error) => match status(&error) {
+                Some(404) => Ok(()),
+                Some(409) => self.removal(task, &id).await, // already in progress
+                Some(_) | None => Err(failed("failed to remove container", error)),
+            },
+        };
+        if removed.is_ok() {
+            self.known().remove(&task);
+            self.processes().remove(&task);
+            self.outside.get().inspect(|outside| outside.forget(task));
+        }
+        removed
+    }
+
+    async fn list(&self) -> Result<Vec<Found>, DriverError> {
+        let summaries = self.summaries(None).await?;
+        let found: Vec<Option<Found>> = stream::iter(summaries)
+            .map(|summary| self.found(summary))
+            .buffer_unordered(INSPECTED_AT_ONCE)
+            .try_collect()
+            .await?;
+        Ok(found.into_iter().flatten().collect())
+    }
+
+    async fn logs(
+        &self,
+        task: TaskId,
+        query: LogQuery,
+    ) -> Result<BoxStream<'static, Result<LogLine, DriverError>>, DriverError> {
+        let id = self.container(task).await?;
+        self.inspect(task, &id).await?; // a missing container is an error of the call, not of the stream
+        Ok(output::lines(self.docker.clone(), id, query))
+    }
+
+    async fn stats(&self, task: TaskId) -> Result<ContainerStats, DriverError> {
+        stats::of_container(&self.docker, &self.container(task).await?).await
+    }
+
+    async fn load_image(&self, archive: &mut (dyn AsyncRead + Send + Unpin)) -> Result<Vec<String>, DriverError> {
+        image::load(&self.patient, archive).await
+    }
+
+    async fn images(&self) -> Result<Vec<ImageInfo>, DriverError> {
+        image::list(&self.docker).await
+    }
+
+    async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {
+        image::remove(&self.docker, image, force, &self.config.hostname).await
+    }
+
+    fn standalone(self: Arc<Self>) -> Option<Arc<dyn StandaloneContainers>> {
+        Some(self)
+    }
+}
+
+impl DockerDriver {
+    /// Waits until a removal in progress is finished.
+    async fn removal(&self, task: TaskId, id: &str) -> Result<(), DriverError> {
+        let gone = async {
+            loop {
+                match self.inspect(task, id).await {
+                    Ok(_) => tokio::time::sleep(REMOVAL_POLL).await,
+                    Err(DriverError::NoSuchTask(_)) => return Ok(()),
+                    Err(error) => return Err(error),
+                }
+            }
+        };
+        tokio::time::timeout(REMOVAL_MAX, gone).await.unwrap_or_else(|elapsed| {
+            Err(DriverError::Failed { what: "failed to remove container".to_owned(), source: elapsed.into() })
+        })
+    }
+}
+
+fn slot(text: &str) -> Option<SlotName> {
+    text.parse().map(SlotName::Replica).or_else(|_| text.parse().map(SlotName::Node)).ok()
+}
+
+fn exit_code(code: i64) -> i32 {
+    i32::try_from(code).unwrap_or(KILLED_CODE)
+}

@@ -1,0 +1,39 @@
+//! Looks for a container's program before the container is started. The engine itself only does that at the start.
+
+use std::path::Path;
+
+use bollard::query_parameters::ContainerArchiveInfoOptionsBuilder;
+use shoal_protocol::TaskId;
+use shoal_protocol::spec::Mount;
+
+use super::{DockerDriver, status};
+use crate::driver::{DriverError, lookup};
+
+impl DockerDriver {
+    /// Fails if the program of a created container is in none of its places. `volumes` are not mounted yet, and what is
+    /// in them is unknown.
+    pub(super) async fn look_for_program(&self, task: TaskId, volumes: &[Mount]) -> Result<(), DriverError> {
+        let id = self.container(task).await?;
+        let inspected = self.inspect(task, &id).await?;
+        let config = inspected.config.unwrap_or_default();
+        let Some(program) = inspected.path.filter(|path| !path.is_empty()) else { return Ok(()) };
+        let env = config.env.unwrap_or_default();
+        let search = env.iter().find_map(|variable| variable.strip_prefix("PATH=")).unwrap_or(lookup::PATH_DEFAULT);
+        for place in lookup::places(&program, &config.working_dir.unwrap_or_default(), search) {
+            if volumes.iter().any(|volume| Path::new(&place).starts_with(&volume.target)) {
+                return Ok(());
+            }
+            let options = ContainerArchiveInfoOptionsBuilder::default().path(&place).build();
+            match self.docker.get_container_archive_info(&id, Some(options)).await {
+                Err(error) if status(&error) == Some(404) => {}
+                Ok(_) => return Ok(()),
+                Err(error) => {
+                    // The start will tell.
+                    tracing::debug!(%task, place, %error, "the engine did not say whether a program is there");
+                    return Ok(());
+                }
+            }
+        }
+        Err(DriverError::Invalid(lookup::missing_text(&program)))
+    }
+}

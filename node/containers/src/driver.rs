@@ -1,0 +1,404 @@
+//! The interface between a node and what runs its containers: the [`Driver`] trait and the types that it uses.
+//!
+//! A node has one driver: a Docker Engine ([`crate::docker`]), shoal's own runtime ([`crate::engine`]) or a stand-in
+//! for tests ([`crate::fake`]). All of them pass the suite in `conformance`.
+
+use std::error::Error;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use serde::Serialize;
+use shoal_control::task::health::HealthStatus;
+use shoal_control::task::life::shorten;
+use shoal_control::task::{ContainerPlan, Found, Running};
+use shoal_protocol::engine::ContainerStats;
+use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::spec::mount::{Mount, MountKind};
+use shoal_protocol::subnet::Subnet;
+use shoal_protocol::{TaskId, WallTime};
+use tokio::io::AsyncRead;
+
+use self::exec::{Launched, Program};
+
+pub mod data;
+pub mod exec;
+pub mod files;
+pub mod images;
+pub mod inventory;
+pub mod lookup;
+pub mod measured;
+pub mod standalone;
+pub mod volumes;
+
+/// Time limit for pulling an image. When it passes, the task is rejected and tried on another node.
+pub const PULL_MAX: Duration = Duration::from_secs(30 * 60);
+
+/// Upper bound on the text of an error, in bytes. Errors quote images, registries and engines, whose texts can be of
+/// any length.
+const ERROR_BYTES_MAX: usize = 1024;
+
+/// A failed call of a driver. Every call may be retried.
+#[derive(Debug, thiserror::Error)]
+pub enum DriverError {
+    /// The image is not on this node.
+    #[error("No such image: {image} on {node}")]
+    NoSuchImage {
+        /// The reference as it was requested.
+        image: String,
+        /// Host name of this node.
+        node: String,
+    },
+    /// The image is not on this node, and pulling it failed.
+    #[error("No such image: {image} on {node}: {}", told(.reason))]
+    NotPulled {
+        /// The reference as it was requested.
+        image: String,
+        /// Host name of this node.
+        node: String,
+        reason: String,
+    },
+    /// This node lacks something that another node may have, such as a free port or memory.
+    #[error("{}", told(.0))]
+    Refused(String),
+    /// The task's settings cannot work on any node.
+    #[error("{}", told(.0))]
+    Invalid(String),
+    /// A disk is full.
+    #[error("no space left on device: {} (make room there)", path.display())]
+    Full {
+        /// A path on that disk.
+        path: PathBuf,
+    },
+    /// The task has no container on this node.
+    #[error("no container for task {0}")]
+    NoSuchTask(TaskId),
+    /// The engine or the kernel failed.
+    #[error("{}", told(&format!("{}: {}", .what, .source)))]
+    Failed {
+        /// The action that failed, such as `failed to remove container`.
+        what: String,
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
+}
+
+/// Shortens the text of an error to `ERROR_BYTES_MAX` bytes.
+pub fn told(text: &str) -> String {
+    shorten(text, ERROR_BYTES_MAX)
+}
+
+impl DriverError {
+    /// Returns [`DriverError::Full`] for `path` if a full disk caused this error, else the error itself.
+    #[must_use]
+    pub fn or_full(self, path: &Path) -> Self {
+        match self {
+            Self::Failed { source, .. } if is_full(&*source) => Self::Full { path: path.to_owned() },
+            other => other,
+        }
+    }
+}
+
+fn is_full(error: &(dyn Error + 'static)) -> bool {
+    std::iter::successors(Some(error), |error| (*error).source())
+        .filter_map(|error| error.downcast_ref::<io::Error>())
+        .any(|error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+}
+
+/// Creates missing sources of bind mounts where the mount asks for it. Fails in Docker's words if another source is
+/// missing.
+pub fn make_sources(plan: &ContainerPlan) -> Result<(), DriverError> {
+    for Mount { source, bind_options, .. } in plan.spec.mounts.iter().filter(|mount| mount.kind == MountKind::Bind) {
+        if std::fs::metadata(source).is_ok() {
+            continue;
+        }
+        if !bind_options.as_ref().is_some_and(|options| options.create_mountpoint) {
+            return Err(DriverError::Refused(missing_source_text(source)));
+        }
+        std::fs::create_dir_all(source).map_err(|error| {
+            DriverError::Refused(format!("failed to make the source of a bind mount, {source}: {error}"))
+        })?;
+    }
+    Ok(())
+}
+
+pub fn missing_source_text(source: &str) -> String {
+    format!("invalid mount config for type \"bind\": bind source path does not exist: {source}")
+}
+
+/// The end of a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Exit {
+    /// Exit code; 128 + signal if a signal killed it.
+    pub code: i32,
+    /// Explanation for people; empty if the exit code says enough.
+    pub error: String,
+}
+
+/// The result of a container's health checks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HealthReport {
+    pub status: HealthStatus,
+    /// Output of the last check, at most [`shoal_control::task::health::OUTPUT_BYTES_MAX`] bytes.
+    pub output: String,
+}
+
+/// The resources that a node offers to tasks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Capacity {
+    /// Processor time in billionths of a core.
+    pub nano_cpus: u64,
+    pub memory_bytes: u64,
+}
+
+impl Capacity {
+    /// Returns the cores and the memory of this machine.
+    pub fn of_machine() -> std::io::Result<Self> {
+        let cores = std::thread::available_parallelism()?;
+        let memory = rustix::system::sysinfo();
+        Ok(Self {
+            nano_cpus: cores.get() as u64 * 1_000_000_000,
+            memory_bytes: memory.totalram * u64::from(memory.mem_unit),
+        })
+    }
+}
+
+/// An image on this node. Source: Docker Engine API v1.50, `ImageSummary`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ImageInfo {
+    /// `sha256:` and the 64 hexadecimal digits of its configuration's digest.
+    pub id: String,
+    /// References, such as `shoal/whoami:latest`.
+    pub tags: Vec<String>,
+    /// References by digest, such as `shoal/whoami@sha256:…`, by which registries know it. Empty if it came from an
+    /// archive.
+    pub digests: Vec<String>,
+    /// Size of its layers in bytes.
+    pub size: u64,
+    /// Creation time as its configuration states it.
+    pub created: WallTime,
+}
+
+/// What went with the removal of an image. Source: Docker Engine API v1.50, `ImageDeleteResponseItem`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RemovedImage {
+    /// References that no longer lead to it.
+    pub untagged: Vec<String>,
+    /// Its identifier; `None` if other references keep it.
+    pub deleted: Option<String>,
+}
+
+/// The stream that a line of output came from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogStream {
+    Stdout,
+    Stderr,
+}
+
+/// One line of a task's output.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogLine {
+    pub stream: LogStream,
+    pub time: WallTime,
+    /// The line, including its line feed if it has one.
+    pub bytes: Bytes,
+}
+
+/// A selection of a task's lines of output.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct LogQuery {
+    /// Upper bound on the number of lines, counted from the newest; `None` means all.
+    pub tail: Option<usize>,
+    /// Earliest time of a line; `None` means no bound.
+    pub since: Option<WallTime>,
+    /// True to continue with new lines until the container has ended.
+    pub follow: bool,
+}
+
+/// A table of processes. Source: Docker Engine API v1.50, `ContainerTopResponse`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Processes {
+    /// The heading of each column.
+    pub titles: Vec<String>,
+    /// One row for each process, with one text for each column.
+    #[serde(rename = "Processes")]
+    pub rows: Vec<Vec<String>>,
+}
+
+/// Runs the containers of a node.
+///
+/// Implementations keep no state that a restart of the daemon would lose: [`Driver::list`] finds existing containers
+/// again. Calls for one task never overlap, except that [`Driver::wait`], [`Driver::health`], [`Driver::execute`],
+/// [`Driver::stats`] and [`Driver::processes`] may run at the same time as any other.
+#[async_trait]
+pub trait Driver: Send + Sync + 'static {
+    /// Returns the name and version of the engine, such as `docker 20.10.24` or `embedded 0.1.0`.
+    fn engine(&self) -> String;
+
+    /// Returns true if the engine opens the ports that tasks publish on their node alone. Otherwise the ingress opens
+    /// them.
+    fn publishes_host_ports(&self) -> bool;
+
+    /// Returns the addresses of the node's containers if what they answer to any other address returns to this machine.
+    /// Then the ingress can connect to them from their clients' addresses.
+    fn returns_answers(&self) -> Option<Subnet> {
+        None
+    }
+
+    /// Returns the reason if this machine keeps all containers from starting, as a text for operators.
+    fn obstacle(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns a warning for the operator if this node's setup keeps containers from doing something.
+    fn limitation(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns the resources that this node offers to tasks.
+    async fn capacity(&self) -> Result<Capacity, DriverError>;
+
+    /// Returns true if an image is on this node, so that it need not be pulled.
+    async fn has_image(&self, image: &str) -> Result<bool, DriverError>;
+
+    /// Pulls an image from its registry, with the user's credentials if there are any. A failed pull leaves nothing
+    /// behind. The driver sets the time limit.
+    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<(), DriverError>;
+
+    /// Checks image and settings and creates the container without starting it. Returns the container's identifier. A
+    /// repeated call for the same task returns the same container.
+    async fn prepare(&self, plan: &ContainerPlan) -> Result<String, DriverError>;
+
+    /// Finds out whether the program of a prepared container exists, without starting it. `volumes` are mounts that the
+    /// container does not have yet, but will. Fails only if the start would fail; a driver that cannot tell says
+    /// nothing.
+    async fn find_program(&self, _task: TaskId, _volumes: &[Mount]) -> Result<(), DriverError> {
+        Ok(())
+    }
+
+    /// Starts a prepared container. If it runs already, returns the running container.
+    async fn start(&self, task: TaskId) -> Result<Running, DriverError>;
+
+    /// Waits until a started container has ended. Returns at once if it has ended already.
+    async fn wait(&self, task: TaskId) -> Result<Exit, DriverError>;
+
+    /// Returns true if a started container has surely ended. Says so even while its engine does not answer.
+    fn has_ended(&self, _task: TaskId) -> bool {
+        false
+    }
+
+    /// Waits until the health status of a started container differs from `known`, and returns the new status. Returns
+    /// `None` at once if the container has no health check. Checks run as long as the container does, even while the
+    /// daemon is down.
+    async fn health(&self, task: TaskId, known: Option<HealthStatus>) -> Result<Option<HealthReport>, DriverError>;
+
+    /// Sends the stop signal, and SIGKILL after the plan's grace period. Returns when the container has ended.
+    async fn stop(&self, task: TaskId) -> Result<(), DriverError>;
+
+    /// Kills the container if it runs, and removes it with everything that belongs to it. Succeeds if there is none.
+    async fn remove(&self, task: TaskId) -> Result<(), DriverError>;
+
+    /// Lists the containers that this node has for its cluster.
+    async fn list(&self) -> Result<Vec<Found>, DriverError>;
+
+    /// Streams the output of a task, oldest line first. Works as long as the container exists. With
+    /// [`LogQuery::follow`] the stream continues with new lines.
+    async fn logs(
+        &self,
+        task: TaskId,
+        query: LogQuery,
+    ) -> Result<BoxStream<'static, Result<LogLine, DriverError>>, DriverError>;
+
+    /// Runs another program in a running container, with no more rights than the container has. Returns as soon as the
+    /// program runs. The program continues if the caller drops the result, and ends with its container.
+    async fn execute(&self, task: TaskId, program: &Program) -> Result<Launched, DriverError> {
+        let (engine, name) = (self.engine(), program.args.first());
+        Err(DriverError::Refused(format!("failed to run {name:?} in the container of {task}: use {engine} directly")))
+    }
+
+    /// Returns the resource usage of a running container. The caller fills in the previous sample.
+    async fn stats(&self, task: TaskId) -> Result<ContainerStats, DriverError>;
+
+    /// Lists the processes of a running container. `ps_args` are the arguments for `ps`, separated by spaces; empty
+    /// means `-ef`.
+    async fn processes(&self, task: TaskId, ps_args: &str) -> Result<Processes, DriverError> {
+        let engine = self.engine();
+        Err(DriverError::Refused(format!(
+            "failed to list the processes of {task} by ps {ps_args}: use {engine} directly"
+        )))
+    }
+
+    /// Stores the images of a docker-save or OCI archive, compressed or not, and returns their references.
+    async fn load_image(&self, archive: &mut (dyn AsyncRead + Send + Unpin)) -> Result<Vec<String>, DriverError>;
+
+    async fn images(&self) -> Result<Vec<ImageInfo>, DriverError>;
+
+    /// Removes an image by reference or identifier. Fails if a container uses it; `force` removes it also if all of
+    /// these have stopped.
+    async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError>;
+
+    /// Removes all containers of this node and everything that the driver set up on the machine, because the node
+    /// leaves its cluster. Images stay.
+    async fn close(&self) -> Result<(), DriverError>;
+
+    /// Returns access to details of this driver's containers and images; `None` if an engine's own API provides them.
+    fn inventory(self: Arc<Self>) -> Option<Arc<dyn inventory::Inventory>> {
+        None
+    }
+
+    /// Returns access to this node's named volumes; `None` if the driver has none.
+    fn volumes(&self) -> Option<Arc<dyn volumes::Volumes>> {
+        None
+    }
+
+    /// Returns access to the containers that users run directly with this node's engine; `None` if there is no engine.
+    fn standalone(self: Arc<Self>) -> Option<Arc<dyn standalone::StandaloneContainers>> {
+        None
+    }
+}
+
+/// Removes all containers that this node has for its cluster, also when one cannot be removed. Returns the first error.
+pub async fn remove_all(driver: &dyn Driver) -> Result<(), DriverError> {
+    let mut result = Ok(());
+    for found in driver.list().await? {
+        result = result.and(driver.remove(found.task).await);
+    }
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_is_told_from_other_failures() {
+        let failed = |source: Box<dyn Error + Send + Sync>| DriverError::Failed { what: "store".to_owned(), source };
+        let full = io::Error::from(io::ErrorKind::StorageFull);
+        for (name, error, want) in [
+            ("full", failed(full.into()), "no space left on device: /data (make room there)"),
+            ("refused", failed(io::Error::from(io::ErrorKind::PermissionDenied).into()), "store: permission denied"),
+            ("no failure of the system", failed("why".into()), "store: why"),
+            ("not a failure", DriverError::Invalid("no".to_owned()), "no"),
+        ] {
+            assert_eq!(error.or_full(Path::new("/data")).to_string(), want, "{name}");
+        }
+    }
+
+    #[test]
+    fn errors_are_short_whatever_they_quote() {
+        let text = "é".repeat(1 << 20);
+        let what = "store".to_owned();
+        for error in [
+            DriverError::Invalid(text.clone()),
+            DriverError::Refused(text.clone()),
+            DriverError::NotPulled { image: "a".to_owned(), node: "n1".to_owned(), reason: text.clone() },
+            DriverError::Failed { what, source: text.into() },
+        ] {
+            assert!(error.to_string().len() < 2 * ERROR_BYTES_MAX);
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Additional programs in running containers, as by `docker exec`: the request, the answer, and the daemon's ends of
+//! the program's streams.
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+use futures::future::BoxFuture;
+use rustix::termios::{Winsize, tcsetwinsize};
+use serde::{Deserialize, Serialize};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio_util::sync::CancellationToken;
+
+/// A program to run in a running container.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Program {
+    /// Program and arguments; never empty.
+    pub args: Vec<String>,
+    /// Variables as `NAME=VALUE`, in addition to the container's own. A name alone removes that variable.
+    pub env: Vec<String>,
+    /// Working directory; empty means the container's.
+    pub dir: String,
+    /// User and group by name or number; empty means the container's.
+    pub user: String,
+    /// True if the client sends input. Otherwise the program reads an empty stream.
+    pub stdin: bool,
+    /// True if the client receives the standard output. Otherwise it is discarded.
+    pub stdout: bool,
+    /// True if the client receives the standard error. Otherwise it is discarded.
+    pub stderr: bool,
+    /// Initial size of the program's terminal, which then is all three of its streams; `None` means that it has no
+    /// terminal.
+    pub terminal: Option<Size>,
+}
+
+/// The size of a terminal; zeros mean that it is unknown.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Size {
+    /// Height in characters.
+    pub rows: u16,
+    /// Width in characters.
+    pub columns: u16,
+}
+
+impl Size {
+    /// Resizes a terminal. The kernel notifies its programs by SIGWINCH.
+    pub fn give(self, terminal: &impl AsFd) -> io::Result<()> {
+        let size = Winsize { ws_row: self.rows, ws_col: self.columns, ws_xpixel: 0, ws_ypixel: 0 };
+        Ok(tcsetwinsize(terminal, size)?)
+    }
+}
+
+/// The only answer of the process that enters a container. The daemon's ends of the program's streams come with it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Answer {
+    /// The program runs.
+    Runs {
+        /// Process ID of the program, as the node sees it.
+        pid: u32,
+    },
+    /// The program was not started.
+    Failed {
+        /// True if the request itself is at fault.
+        invalid: bool,
+        /// Explanation for people.
+        error: String,
+    },
+}
+
+/// Upper bound on the size of an encoded [`Answer`] in bytes.
+pub const ANSWER_BYTES_MAX: usize = 64 * 1024;
+/// Upper bound on the number of streams that come with an answer.
+pub const ENDS_MAX: usize = 3;
+
+/// A program that was started in a container.
+pub struct Launched {
+    /// Its process ID, as the node sees it.
+    pub pid: u32,
+    /// The daemon's end of its standard input, if the client sends any.
+    pub stdin: Option<End>,
+    /// The daemon's end of its standard output, if the client receives it. A terminal has all output here.
+    pub stdout: Option<End>,
+    /// The daemon's end of its standard error, if the client receives it. Always `None` with a terminal.
+    pub stderr: Option<End>,
+    /// The controlling end of its terminal, if it has one.
+    pub terminal: Option<OwnedFd>,
+    /// Resolves to the program's exit code when it has ended: 128 + signal if a signal killed it.
+    pub ended: BoxFuture<'static, i32>,
+}
+
+/// The daemon's end of a stream of a program.
+pub struct End(AsyncFd<OwnedFd>);
+
+impl End {
+    /// Wraps a pipe or a terminal, and makes it non-blocking.
+    pub fn new(end: OwnedFd) -> io::Result<Self> {
+        rustix::io::ioctl_fionbio(&end, true)?;
+        // SAFETY: the descriptor is owned, so it stays open and the same for as long as it is registered.
+        let end = unsafe { AsyncFd::register(end) };
+        Ok(Self(end.map_err(io::Error::from)?))
+    }
+
+    /// Waits for output of the program and returns its length in bytes. Zero means that there is no more: every writer
+    /// has closed the stream, or the program has `ended` and all that it wrote was read. Processes that it left behind
+    /// may still write more.
+    pub async fn read(&self, buffer: &mut [u8], ended: &CancellationToken) -> usize {
+        let read = tokio::select! {
+            biased;
+            read = self.0.async_io(Interest::READABLE, |end| Ok(rustix::io::read(end, &mut *buffer)?)) => read.ok(),
+            () = ended.cancelled() => None,
+        };
+        // Reading from a terminal fails once the container has closed it. The last output may still be there, so try
+        // once more.
+        read.or_else(|| rustix::io::read(self.0.get_ref(), buffer).ok()).unwrap_or(0)
+    }
+
+    /// Writes all bytes, as fast as the program reads them.
+    pub async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
+        while !bytes.is_empty() {
+            let written = self.0.async_io(Interest::WRITABLE, |end| Ok(rustix::io::write(end, bytes)?)).await?;
+            bytes = &bytes[written..];
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,69 @@
+//! What a driver without an engine does for images and registries besides running containers. An engine has an API of
+//! its own for that.
+
+use std::collections::BTreeSet;
+
+use async_trait::async_trait;
+use futures::future::BoxFuture;
+use shoal_control::images::Rules;
+use shoal_protocol::registry_auth::RegistryAuth;
+use tokio::sync::watch;
+
+use super::DriverError;
+use crate::engine::registry::RegistryError;
+
+/// What a pull has done so far.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PullState {
+    /// Digest that the registry has given for the reference; `None` before it has answered.
+    pub digest: Option<String>,
+    /// The layers of the image, lowest first.
+    pub layers: Vec<LayerState>,
+}
+
+/// What a pull has done with a layer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LayerState {
+    /// Digest of the layer as the registry sends it.
+    pub digest: String,
+    /// Its size in bytes.
+    pub bytes: u64,
+    pub stage: LayerStage,
+}
+
+/// How far a layer is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LayerStage {
+    /// Other layers come first, or another pull receives it.
+    Waiting,
+    /// So many bytes have arrived.
+    Receiving(u64),
+    /// All of it has arrived.
+    Received,
+    /// The node had it before.
+    Present,
+    /// It is unpacked.
+    Stored,
+}
+
+/// A pull in progress. It ends early if everybody drops this who waits for it.
+pub struct Pull {
+    /// Tells what it has done so far.
+    pub state: watch::Receiver<PullState>,
+    /// Its result. The image is there then, or nothing of it.
+    pub end: BoxFuture<'static, Result<(), DriverError>>,
+}
+
+/// Keeps the images of a node in order, and knows its registries.
+#[async_trait]
+pub trait Images: Send + Sync {
+    /// Removes the images that nothing needs any more, as the rules say. `wanted` are references of images that
+    /// services need. Pulls and new containers go on meanwhile.
+    async fn remove_idle(&self, wanted: BTreeSet<String>, rules: Rules) -> Result<(), DriverError>;
+
+    /// Begins to pull an image that a user asks for, with the user's credentials if there are any.
+    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError>;
+
+    /// Asks a registry whether it accepts a user's credentials, which name it. Takes a bounded time.
+    async fn log_in(&self, auth: &RegistryAuth) -> Result<(), RegistryError>;
+}

@@ -1,0 +1,130 @@
+//! Access to the containers, images and volumes of a driver without an engine. An engine has an API of its own for
+//! that.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+
+use async_trait::async_trait;
+use shoal_control::task::ContainerPlan;
+use shoal_control::task::health::HealthStatus;
+use shoal_protocol::WallTime;
+use shoal_protocol::registry_auth::RegistryAuth;
+
+use super::images::Images;
+use super::volumes::Volumes;
+use super::{DriverError, ImageInfo};
+use crate::engine::registry::{RegistryError, Resolved};
+
+/// Access to the containers and images of a node.
+#[async_trait]
+pub trait Inventory: Volumes + Images {
+    /// Lists the containers, ordered by task. With `sizes` it adds up the sizes of their files, which takes longer the
+    /// more there are.
+    async fn containers(&self, sizes: bool) -> Result<Vec<ContainerInfo>, DriverError>;
+
+    /// Finds an image by reference, identifier or the beginning of an identifier.
+    async fn image(&self, image: &str) -> Result<ImageDetails, DriverError>;
+
+    /// Lists the images with all details.
+    async fn image_details(&self) -> Result<Vec<ImageDetails>, DriverError>;
+
+    /// Asks a registry which digest and platforms a reference has, with the user's credentials if there are any. Takes
+    /// a bounded time.
+    async fn resolve(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Resolved, RegistryError>;
+}
+
+/// A container as the driver reports it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ContainerInfo {
+    /// Identifier of 64 hexadecimal digits.
+    pub id: String,
+    /// The plan from which the agent had it created.
+    pub plan: ContainerPlan,
+    pub image_id: String,
+    /// Program and arguments; never empty.
+    pub args: Vec<String>,
+    /// Variables as `NAME=VALUE`.
+    pub env: Vec<String>,
+    pub dir: String,
+    /// User as the plan or the image names it; empty means root.
+    pub user: String,
+    pub hostname: String,
+    /// Its address in the node's own container network.
+    pub address: Ipv4Addr,
+    /// The gateway of that network.
+    pub gateway: Ipv4Addr,
+    /// Prefix length of that network, in bits.
+    pub prefix: u8,
+    /// Directories on the node that hold its volumes, by mount target.
+    pub volumes: BTreeMap<String, PathBuf>,
+    pub created: WallTime,
+    pub state: ContainerState,
+    /// Results of its health checks; `None` if it has none.
+    pub health: Option<ContainerHealth>,
+    /// Ports that its image declares, such as `80/tcp`.
+    pub exposed: Vec<String>,
+    /// Disk usage; `None` if it was not requested.
+    pub sizes: Option<ContainerSizes>,
+}
+
+/// The results of a container's health checks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ContainerHealth {
+    pub status: HealthStatus,
+    /// Number of consecutive failures up to now.
+    pub failures: u64,
+    /// The most recent checks, newest last.
+    pub checks: Vec<CheckInfo>,
+}
+
+/// The result of one health check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CheckInfo {
+    pub began: WallTime,
+    pub ended: WallTime,
+    /// Exit code; -1 if there is none because the check could not be run or was killed.
+    pub code: i32,
+    pub output: String,
+}
+
+/// The disk usage of a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ContainerSizes {
+    /// Bytes that the container has written, without its volumes.
+    pub written_bytes: u64,
+    /// Bytes of its image's layers.
+    pub image_bytes: u64,
+}
+
+/// The state of a container, with the data that belongs to it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ContainerState {
+    /// Created, but not started yet.
+    Created,
+    Running {
+        /// Process ID of its first process, as the node sees it.
+        pid: u32,
+        started: WallTime,
+    },
+    Exited {
+        /// Exit code; 128 + signal if a signal killed it.
+        code: i32,
+        /// Explanation for people; empty if the exit code says enough.
+        error: String,
+        /// Start time; `None` if it was never started.
+        started: Option<WallTime>,
+        ended: WallTime,
+    },
+}
+
+/// An image with its configuration and layers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ImageDetails {
+    /// The part that a list of images shows.
+    pub info: ImageInfo,
+    /// Its configuration, JSON as it was stored. Source: OCI image specification 1.1, "Image Configuration".
+    pub config: String,
+    /// Digest of the unpacked content and size in bytes of each layer, lowest first.
+    pub layers: Vec<(String, u64)>,
+}

@@ -1,0 +1,35 @@
+//! Where a container looks for its program, as Docker's runtime does.
+
+/// The search path of containers whose image sets none. Source: Docker Engine.
+pub const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// Returns the places of a program, the first one first. `directory` is the working directory, `search` the value of
+/// `PATH`.
+pub fn places(name: &str, directory: &str, search: &str) -> Vec<String> {
+    let within = |path: &str| if path.starts_with('/') { path.to_owned() } else { format!("{directory}/{path}") };
+    match name.contains('/') {
+        true => vec![within(name)],
+        false => search.split(':').map(|part| format!("{}/{name}", within(part))).collect(),
+    }
+}
+
+/// Returns the runtime's error for a program that is in none of its places.
+pub fn missing_text(name: &str) -> String {
+    match name.contains('/') {
+        true => format!("exec: \"{name}\": stat {name}: no such file or directory"),
+        false => format!("exec: \"{name}\": executable file not found in $PATH"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_is_looked_for_as_by_a_shell() {
+        for (name, want) in [("/bin/a", &["/bin/a"][..]), ("./a", &["/work/./a"]), ("a", &["/bin/a", "/work/tools/a"])]
+        {
+            assert_eq!(places(name, "/work", "/bin:tools"), want, "{name}");
+        }
+    }
+}

@@ -1,0 +1,26 @@
+//! Access to containers that users run directly with an engine and connect to networks of the cluster.
+
+use std::collections::BTreeMap;
+
+use async_trait::async_trait;
+use futures::stream::BoxStream;
+use shoal_control::overlay::Attachment;
+use shoal_control::overlay::standalone::Standalone;
+use shoal_protocol::TaskId;
+
+use super::DriverError;
+
+/// The operations of an engine on standalone containers.
+#[async_trait]
+pub trait StandaloneContainers: Send + Sync + 'static {
+    /// Lists the standalone containers that are in networks of the cluster through this node.
+    async fn standalone(&self) -> Result<BTreeMap<TaskId, Standalone>, DriverError>;
+
+    /// Signals that the result of [`Self::standalone`] may have changed. The stream ends with the connection to the
+    /// engine.
+    fn changes(&self) -> BoxStream<'static, ()>;
+
+    /// Prepares a network for a standalone container and returns the engine's name for it. A repeated call restores
+    /// missing parts.
+    async fn open_network(&self, place: &Attachment) -> Result<String, DriverError>;
+}

@@ -1,0 +1,384 @@
+//! The files of a container, which the driver and the container's supervisor share.
+//!
+//! The directory `containers/<task id>/` has:
+//! - `bundle.json`: what to run. The driver writes it once.
+//! - `state.json`: the processes. The supervisor writes it before the container's program starts.
+//! - `health.json`: results of the health checks, if there are any. The supervisor writes it after each check.
+//! - `exit.json`: how the container ended. The supervisor writes it, or the driver if the supervisor died.
+//! - the logs and the file systems.
+//!
+//! Each file is replaced as a whole, so a reader sees either the old content or the new one. A directory with another
+//! name is incomplete or half removed.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use shoal_control::overlay::Attachment;
+use shoal_control::task::health::{HealthStatus, Policy};
+use shoal_control::task::{ContainerPlan, Running};
+use shoal_protocol::spec::NodeNetwork;
+use shoal_protocol::{ClusterId, TaskId, WallTime};
+
+use super::process;
+use super::settings::LogLimits;
+use super::volumes::VolumeDir;
+use crate::driver::data::keeps_data;
+use crate::trees::remove_tree;
+
+/// A container to run: its plan, and everything that the image decides.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Bundle {
+    /// The plan from which the agent had it created.
+    pub plan: ContainerPlan,
+    /// The cluster that the node was in.
+    pub cluster: ClusterId,
+    /// Identifier of 64 hexadecimal digits.
+    pub container_id: String,
+    pub image_id: String,
+    /// Directories of the image's layers, lowest first.
+    pub layers: Vec<PathBuf>,
+    /// Directories of its volumes, by mount target.
+    #[serde(default)] // bundles that an earlier version wrote have none
+    pub volumes: BTreeMap<String, VolumeDir>,
+    /// Program and arguments; never empty.
+    pub args: Vec<String>,
+    /// Variables as `NAME=VALUE`, with unique names.
+    pub env: Vec<String>,
+    /// Working directory, absolute.
+    pub dir: String,
+    /// User as the plan or the image names it; empty means root.
+    pub user: String,
+    pub hostname: String,
+    /// Ports that its image declares, such as `80/tcp`.
+    #[serde(default)]
+    pub exposed: Vec<String>,
+    /// Its health check; `None` if it has none.
+    #[serde(default)]
+    pub health: Option<Policy>,
+    /// Path of the init process on the node that starts its program; `None` if it has none.
+    #[serde(default)]
+    pub init: Option<PathBuf>,
+    /// Limits for its stored output.
+    #[serde(default)]
+    pub log: LogLimits,
+    /// Number of its stop signal.
+    pub stop_signal: i32,
+    /// True if it has the interfaces of its networks alone, and the router leads it to the machine. Containers of
+    /// earlier versions have an interface of their own for that.
+    #[serde(default)]
+    pub is_behind_router: bool,
+    /// Its address in the node's own container network.
+    pub address: Ipv4Addr,
+    /// Address of the node's bridge, which is its gateway.
+    pub gateway: Ipv4Addr,
+    /// Prefix length of both addresses in bits.
+    pub prefix: u8,
+    /// Path of its control group below the root of every hierarchy, such as `shoal/<node id>/<task id>`.
+    pub cgroup: String,
+    /// Its profile of AppArmor; `None` if it has none.
+    #[serde(default)]
+    pub profile: Option<String>,
+    /// Limit on its processes if its service sets none; 0 means no limit.
+    #[serde(default)]
+    pub processes: u64,
+}
+
+/// Creates the directory of a container among the others, whole or not at all.
+pub fn store(containers: &Path, bundle: &Bundle) -> io::Result<()> {
+    let partial = containers.join(format!("partial-{}", bundle.plan.task));
+    remove_tree(&partial)?;
+    fs::create_dir(&partial)?;
+    write_json(&partial.join("bundle.json"), bundle)?;
+    fs::rename(&partial, containers.join(bundle.plan.task.to_string()))
+}
+
+/// The processes of a container that was started.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct State {
+    pub supervisor: process::Identity,
+    /// The first process of the container.
+    pub container: process::Identity,
+    /// Start time of that process.
+    pub started: WallTime,
+}
+
+/// The text of [`ExitRecord::error`] if the kernel killed processes of the container for lack of memory.
+pub const OUT_OF_MEMORY: &str = "out of memory";
+
+/// Exit code of a program that was killed for a system call of another architecture: 128 + SIGSYS.
+pub const FOREIGN_CALL_CODE: i32 = 159;
+/// The text of [`ExitRecord::error`] with this code.
+pub const FOREIGN_CALL: &str = "killed by SIGSYS: 32-bit programs need a node with Docker Engine";
+
+/// The text of [`ExitRecord::error`] if the container was asked to end because its machine was about to.
+pub const SHUT_DOWN: &str = "the machine was shut down";
+/// Exit code of such a container if its program ended with success: 128 + SIGTERM. Else the task would count as
+/// complete, and would not begin again after the boot if its service restarts failed tasks alone.
+const SHUT_DOWN_CODE: i32 = 143;
+
+/// The results of a container's health checks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HealthRecord {
+    pub status: HealthStatus,
+    /// Output of the check that led to this status.
+    pub output: String,
+    /// Number of consecutive failures up to now.
+    #[serde(default)]
+    pub failures: u64,
+    /// The most recent checks, newest last, at most [`CHECKS_KEPT`].
+    #[serde(default)]
+    pub log: Vec<CheckRecord>,
+}
+
+/// Upper bound on the checks in a record. Source: Docker Engine.
+pub const CHECKS_KEPT: usize = 5;
+
+/// The result of one health check.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckRecord {
+    pub began: WallTime,
+    pub ended: WallTime,
+    /// Exit code; -1 if there is none because the check could not be run or was killed.
+    pub code: i32,
+    pub output: String,
+}
+
+impl HealthRecord {
+    /// Returns the record for a container whose first check has not ended yet.
+    pub fn starting() -> Self {
+        Self { status: HealthStatus::Starting, output: String::new(), failures: 0, log: Vec::new() }
+    }
+}
+
+/// The end of a container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExitRecord {
+    /// Exit code; 128 + signal if a signal killed it.
+    pub code: i32,
+    /// Explanation for people; empty if the exit code says enough.
+    pub error: String,
+    pub ended: WallTime,
+}
+
+/// A message of a supervisor to the driver that started it. Each is a line with a JSON object on standard output.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Progress {
+    /// The container's network namespace exists and can get interfaces. The supervisor continues when [`CONNECTED`]
+    /// arrives.
+    Waiting,
+    /// The program runs, and `state.json` is written.
+    Started,
+    /// Nothing runs, and the supervisor has ended.
+    Failed {
+        /// True if the task's own settings are at fault.
+        invalid: bool,
+        /// Explanation for people.
+        error: String,
+    },
+}
+
+/// The line that tells a waiting supervisor that its interface exists.
+pub const CONNECTED: &str = "connected";
+
+/// The directory of a container.
+#[derive(Debug, Clone)]
+pub struct BundleDir(pub PathBuf);
+
+impl BundleDir {
+    /// Returns the path of a file of this container.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.0.join(name)
+    }
+
+    /// Reads the bundle, also in the format of earlier versions.
+    pub fn bundle(&self) -> io::Result<Bundle> {
+        let path = self.path("bundle.json");
+        let stored: Value = read_json(&path)?.ok_or_else(|| {
+            io::Error::new(io::ErrorKind::NotFound, format!("{} has no bundle.json", self.0.display()))
+        })?;
+        serde_json::from_value(with_spec(stored))
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display())))
+    }
+
+    /// Reads the processes; `None` if the container was never started.
+    pub fn state(&self) -> io::Result<Option<State>> {
+        read_json(&self.path("state.json"))
+    }
+
+    /// Reads the results of the health checks. Before the first check has ended, the status is `Starting`.
+    pub fn health(&self) -> io::Result<HealthRecord> {
+        Ok(read_json(&self.path("health.json"))?.unwrap_or_else(HealthRecord::starting))
+    }
+
+    /// Reads how the container ended; `None` if it has not.
+    pub fn exit(&self) -> io::Result<Option<ExitRecord>> {
+        read_json(&self.path("exit.json"))
+    }
+
+    /// Records how the container ended.
+    pub fn write_exit(&self, code: i32, error: &str) -> io::Result<ExitRecord> {
+        let record = ExitRecord { code, error: error.to_owned(), ended: wall_now() };
+        write_json(&self.path("exit.json"), &record)?;
+        Ok(record)
+    }
+
+    /// Records the end of a container that was asked to end because its machine was about to. `code` is its program's
+    /// own.
+    pub fn write_interruption(&self, code: i32) -> io::Result<ExitRecord> {
+        self.write_exit(if code == 0 { SHUT_DOWN_CODE } else { code }, SHUT_DOWN)
+    }
+}
+
+impl Bundle {
+    /// Returns the container's address on the node's bridge, or else one in the cluster's networks. One without an
+    /// address serves nobody.
+    fn reached_at(&self) -> Option<IpAddr> {
+        let in_networks = self.plan.attachments.iter().map(|place| place.address).min();
+        let is_outside = self.is_on_bridge() || self.leading_out().is_some();
+        Some(self.address).filter(|_| is_outside).or(in_networks).map(IpAddr::V4)
+    }
+
+    /// Returns true if the container itself is connected to the node's bridge. One that has only internal networks is
+    /// not: it would reach the machine there.
+    pub fn is_on_bridge(&self) -> bool {
+        self.plan.network == NodeNetwork::Bridge && !self.plan.is_isolated && !self.is_behind_router
+    }
+
+    /// Returns the container's place in the network that has its default route, if the router leads it out.
+    pub fn leading_out(&self) -> Option<&Attachment> {
+        let places = &self.plan.attachments;
+        let leading = places.iter().find(|place| !place.is_internal).or(places.first());
+        leading.filter(|_| self.is_behind_router && !self.plan.is_isolated)
+    }
+
+    /// Returns the container's places in networks, each with the name of the interface there.
+    pub fn interfaces(&self) -> Vec<(String, Attachment)> {
+        let first = usize::from(!self.is_behind_router);
+        self.plan
+            .attachments
+            .iter()
+            .zip(first..)
+            .map(|(place, number)| (format!("eth{number}"), place.clone()))
+            .collect()
+    }
+
+    /// Returns the running container as the agent sees it.
+    pub fn running(&self, directory: &BundleDir, state: &State) -> io::Result<Running> {
+        let health = self.health.as_ref().map(|_| directory.health()).transpose()?;
+        Ok(Running {
+            container_id: self.container_id.clone(),
+            pid: state.container.pid,
+            address: self.reached_at(),
+            started: state.started,
+            health: health.map(|record| record.status),
+            keeps_data: keeps_data(state.container.pid, Some(&self.plan.task.to_string())),
+        })
+    }
+}
+
+/// Converts a bundle to the present format. In an earlier one, the container's settings were beside those of the task.
+fn with_spec(mut bundle: Value) -> Value {
+    const NAMES: [(&str, &str); 12] = [
+        ("image", "Image"),
+        ("command", "Command"),
+        ("args", "Args"),
+        ("env", "Env"),
+        ("labels", "Labels"),
+        ("dir", "Dir"),
+        ("user", "User"),
+        ("hostname", "Hostname"),
+        ("stop_signal", "StopSignal"),
+        ("read_only", "ReadOnly"),
+        ("mounts", "Mounts"),
+        ("healthcheck", "Healthcheck"),
+    ];
+    let plan = bundle.get_mut("plan").and_then(Value::as_object_mut).filter(|plan| !plan.contains_key("spec"));
+    let Some(plan) = plan else { return bundle };
+    let mut spec = match plan.remove("settings") {
+        Some(Value::Object(settings)) => settings,
+        Some(_) | None => Map::new(),
+    };
+    spec.extend(NAMES.iter().filter_map(|(old, new)| Some(((*new).to_owned(), plan.remove(*old)?))));
+    plan.insert("spec".to_owned(), Value::Object(spec));
+    bundle
+}
+
+/// Lists the containers in a directory, ordered by task. Those that cannot be read are logged and left out.
+pub fn list(containers: &Path) -> io::Result<Vec<(BundleDir, Bundle)>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(containers)? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().parse::<TaskId>().is_err() {
+            continue;
+        }
+        let directory = BundleDir(entry.path());
+        match directory.bundle() {
+            Ok(bundle) => found.push((directory, bundle)),
+            // The container was removed since it was listed.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                tracing::error!(%error, "failed to read a container; the next start of the daemon ends and removes it");
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    found.sort_by_key(|(_, bundle)| bundle.plan.task);
+    Ok(found)
+}
+
+/// Returns the current time.
+pub fn wall_now() -> WallTime {
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
+    WallTime(u64::try_from(since.as_nanos()).unwrap_or(u64::MAX))
+}
+
+/// Reads a JSON file; `None` if it does not exist.
+pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+    let bytes = match fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    serde_json::from_slice(&bytes)
+        .map(Some)
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display())))
+}
+
+/// Replaces a JSON file as a whole. This survives a crash of the process. A power loss may undo it, but that ends the
+/// containers anyway.
+pub fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
+    let partial = path.with_extension("partial");
+    let mut file = File::create(&partial)?;
+    file.write_all(&serde_json::to_vec(value)?)?;
+    fs::rename(partial, path)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use shoal_protocol::spec::ContainerSpec;
+
+    use super::*;
+
+    #[test]
+    fn bundles_of_an_earlier_version_are_read() {
+        let old = json!({"plan": {"name": "web.1.x", "image": "a", "env": ["A=1"], "mounts": [], "healthcheck": null, "read_only": true,
+            "settings": {"Init": null, "TTY": true, "DNSConfig": {"Search": ["x"]}}}, "cgroup": "g"});
+        let new = with_spec(old);
+        let spec: ContainerSpec = serde_json::from_value(new["plan"]["spec"].clone()).unwrap();
+        assert_eq!((&*spec.image, &*spec.env[0], spec.tty, spec.read_only), ("a", "A=1", true, true));
+        assert_eq!(
+            (&new["plan"]["name"], &new["cgroup"], new["plan"].get("image")),
+            (&json!("web.1.x"), &json!("g"), None)
+        );
+        assert_eq!(with_spec(new.clone()), new);
+    }
+}

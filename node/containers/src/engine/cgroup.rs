@@ -1,0 +1,246 @@
+//! The control groups of containers, in every hierarchy: reading their files, killing their processes, and removing
+//! them.
+//!
+//! libcontainer creates the groups. They are removed here, because that must also work after a crash, and for the
+//! parents, which libcontainer leaves behind.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+/// Time limit for the kernel to empty a group whose processes were killed.
+const EMPTY_MAX: Duration = Duration::from_secs(5);
+
+/// Returns the mount points of all hierarchies. Source: proc_pid_mountinfo(5).
+fn hierarchies() -> io::Result<Vec<PathBuf>> {
+    let mut found: Vec<PathBuf> = fs::read_to_string("/proc/self/mountinfo")?
+        .lines()
+        .filter_map(|line| {
+            let (mount, source) = line.split_once(" - ")?;
+            let kind = source.split(' ').next()?;
+            (kind == "cgroup" || kind == "cgroup2").then(|| mount.split(' ').nth(4).map(PathBuf::from)).flatten()
+        })
+        .collect();
+    found.dedup();
+    Ok(found)
+}
+
+/// Returns true if the unified hierarchy (cgroup v2) is the only one.
+pub fn is_unified() -> bool {
+    Path::new("/sys/fs/cgroup/cgroup.controllers").exists()
+}
+
+/// Returns true if the kernel limits swap. In version 2 the root of the hierarchy has no file for this, so the groups
+/// below it are checked.
+pub fn limits_swap() -> bool {
+    let is_limited = |root: &PathBuf| {
+        let mut groups = fs::read_dir(root).into_iter().flatten().flatten();
+        root.join("memory.memsw.limit_in_bytes").exists()
+            || groups.any(|group| group.path().join("memory.swap.max").exists())
+    };
+    hierarchies().unwrap_or_default().iter().any(is_limited)
+}
+
+/// Upper bound on the groups that are searched for a container's processes; containers with init systems have several.
+const GROUPS_MAX: usize = 1000;
+
+/// Reads a file of a group, from the first hierarchy that has it.
+pub fn read(group: &str, file: &str) -> Option<String> {
+    let hierarchies = hierarchies().ok()?;
+    hierarchies.into_iter().find_map(|root| fs::read_to_string(root.join(group).join(file)).ok())
+}
+
+/// Returns the process IDs of a group and of those below it.
+pub fn processes(group: &str) -> io::Result<BTreeSet<u32>> {
+    let own = hierarchies()?.into_iter().map(|root| root.join(group)).find(|path| path.exists());
+    let mut left = vec![own.ok_or(io::ErrorKind::NotFound)?];
+    let (mut processes, mut seen) = (BTreeSet::new(), 0);
+    while let Some(group) = left.pop() {
+        seen += 1;
+        if seen > GROUPS_MAX {
+            return Err(io::Error::other(format!("it has more than {GROUPS_MAX} control groups")));
+        }
+        let listed = fs::read_to_string(group.join("cgroup.procs"))?;
+        processes.extend(listed.lines().filter_map(|pid| pid.parse::<u32>().ok()));
+        let below = fs::read_dir(&group)?.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        left.extend(below.map(|entry| entry.path()));
+    }
+    Ok(processes)
+}
+
+/// Returns the number of processes of a group that the kernel killed for lack of memory.
+pub fn out_of_memory_kills(group: &str) -> u64 {
+    let files = ["memory.oom_control", "memory.events"];
+    let texts = hierarchies()
+        .unwrap_or_default()
+        .into_iter()
+        .flat_map(|root| files.map(|file| fs::read_to_string(root.join(group).join(file)).unwrap_or_default()));
+    texts.map(|text| kills_in(&text)).max().unwrap_or(0)
+}
+
+fn kills_in(text: &str) -> u64 {
+    text.lines()
+        .find_map(|line| line.strip_prefix("oom_kill "))
+        .and_then(|count| count.trim().parse().ok())
+        .unwrap_or(0)
+}
+
+/// Opens a group in every hierarchy that has it. A process joins the group by writing `0` to these files.
+pub fn entrances(group: &str) -> io::Result<Vec<File>> {
+    let groups = hierarchies()?.into_iter().map(|root| root.join(group)).filter(|path| path.exists());
+    let entrances = groups.map(|path| OpenOptions::new().write(true).open(path.join("cgroup.procs")));
+    let entrances: Vec<File> = entrances.collect::<io::Result<_>>()?;
+    if entrances.is_empty() { Err(io::ErrorKind::NotFound.into()) } else { Ok(entrances) }
+}
+
+/// This process in a container's group, in the hierarchies that have no controllers. It goes back to its own groups
+/// when this is dropped.
+///
+/// libcontainer leaves these hierarchies out. Without a group there, a container would see the machine's whole tree,
+/// with the names of all units.
+pub struct Visit(Vec<File>);
+
+impl Visit {
+    /// Moves this process into the group. With the unified hierarchy alone there is nothing to do.
+    pub fn begin(group: &str) -> io::Result<Self> {
+        let mut visit = Self(Vec::new());
+        if is_unified() {
+            return Ok(visit);
+        }
+        let (mounts, own) = (fs::read_to_string("/proc/self/mountinfo")?, fs::read_to_string("/proc/self/cgroup")?);
+        for (root, own) in without_controllers(&mounts, &own) {
+            // A process whose own group is out of sight could not go back.
+            let Ok(back) = OpenOptions::new().write(true).open(root.join(own).join("cgroup.procs")) else { continue };
+            let path = root.join(group);
+            fs::create_dir_all(&path)?;
+            visit.0.push(back);
+            write(&path.join("cgroup.procs"), "0")?; // 0 means the writer itself
+        }
+        Ok(visit)
+    }
+}
+
+impl Drop for Visit {
+    fn drop(&mut self) {
+        for mut own in &self.0 {
+            let _ = own.write_all(b"0"); // the group may have been removed meanwhile
+        }
+    }
+}
+
+/// Returns the mount points of the hierarchies without controllers, and a process's group in each. Source:
+/// proc_pid_mountinfo(5), cgroups(7).
+fn without_controllers<'a>(mounts: &'a str, groups: &'a str) -> Vec<(&'a Path, &'a str)> {
+    let group_in = |name: &str| {
+        groups.lines().find_map(|line| {
+            let (_, rest) = line.split_once(':')?;
+            let (controllers, group) = rest.split_once(':')?;
+            (controllers == name).then(|| group.trim_start_matches('/'))
+        })
+    };
+    let hierarchy = |line: &'a str| {
+        let (mount, source) = line.split_once(" - ")?;
+        let root = Path::new(mount.split(' ').nth(4)?);
+        let (kind, options) = (source.split(' ').next()?, source.rsplit(' ').next()?);
+        match kind {
+            "cgroup" => Some((root, group_in(options.split(',').find(|option| option.starts_with("name="))?)?)),
+            "cgroup2" => Some((root, group_in("")?)),
+            _ => None,
+        }
+    };
+    mounts.lines().filter_map(hierarchy).collect()
+}
+
+/// Kills every process of a group. A process cannot opt out of this, unlike the signal at the death of its parent.
+pub fn kill(group: &str) -> io::Result<()> {
+    let groups = hierarchies()?.into_iter().map(|root| root.join(group));
+    groups.filter(|path| path.exists()).try_for_each(|path| kill_all(&path))
+}
+
+/// Kills every process of a group, and removes the group from every hierarchy. Blocks. Succeeds if there is no such
+/// group.
+pub fn remove(group: &str) -> io::Result<()> {
+    let deadline = Instant::now() + EMPTY_MAX;
+    for root in hierarchies()? {
+        let path = root.join(group);
+        while path.exists() {
+            match fs::remove_dir(&path) {
+                Ok(()) => break,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => break,
+                Err(error) if Instant::now() >= deadline => {
+                    return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display())));
+                }
+                Err(_) => {
+                    kill_all(&path)?;
+                    std::thread::sleep(Duration::from_millis(2));
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Removes the parents of a node's groups if they are empty. Those that other nodes of this machine use stay.
+pub fn remove_empty_parents(node_group: &str) -> io::Result<()> {
+    for root in hierarchies()? {
+        let mut path = root.join(node_group);
+        while path != root && fs::remove_dir(&path).is_ok() {
+            path.pop();
+        }
+        // A node that never ran a container has no group of its own, but the parent of all nodes' groups may be left.
+        if let Some(first) = Path::new(node_group).iter().next() {
+            let _ = fs::remove_dir(root.join(first));
+        }
+    }
+    Ok(())
+}
+
+fn kill_all(path: &Path) -> io::Result<()> {
+    // Version 2 can kill all processes at once since Linux 5.14.
+    if write(&path.join("cgroup.kill"), "1").is_ok() {
+        return Ok(());
+    }
+    let processes = fs::read_to_string(path.join("cgroup.procs")).unwrap_or_default();
+    for pid in processes.lines().filter_map(|line| line.parse().ok()).filter_map(Pid::from_raw) {
+        match kill_process(pid, Signal::KILL) {
+            Ok(()) | Err(rustix::io::Errno::SRCH) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    // In version 1, frozen processes die only after they are thawed. Only one hierarchy has this file.
+    let _ = write(&path.join("freezer.state"), "THAWED");
+    Ok(())
+}
+
+/// Writes to an existing file of the kernel.
+fn write(path: &Path, text: &str) -> io::Result<()> {
+    OpenOptions::new().write(true).open(path)?.write_all(text.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hierarchies_without_controllers_are_told_by_their_names() {
+        let mounts = "33 32 0:30 / /sys/fs/cgroup/cpu rw,relatime - cgroup cgroup rw,cpu,cpuacct\n\
+                      41 32 0:38 / /sys/fs/cgroup/systemd rw shared:9 - cgroup cgroup rw,xattr,name=systemd\n\
+                      42 32 0:39 / /sys/fs/cgroup/unified rw,relatime - cgroup2 cgroup2 rw\n\
+                      43 32 0:40 / /tmp rw - tmpfs tmpfs rw\n";
+        let groups = "9:name=systemd:/system.slice/a:b.service\n1:cpu,cpuacct:/x\n0::/\n";
+        let want = [("/sys/fs/cgroup/systemd", "system.slice/a:b.service"), ("/sys/fs/cgroup/unified", "")]
+            .map(|(root, group)| (Path::new(root), group));
+        assert_eq!(without_controllers(mounts, groups), want);
+    }
+
+    #[test]
+    fn kills_are_counted_in_both_formats() {
+        assert_eq!(kills_in("oom_kill_disable 0\nunder_oom 0\noom_kill 2\n"), 2);
+        assert_eq!(kills_in("low 0\nhigh 0\nmax 3\noom 1\noom_kill 1\noom_group_kill 0\n"), 1);
+        assert_eq!(kills_in(""), 0);
+    }
+}

@@ -1,0 +1,111 @@
+//! Decompresses archives of images and their layers: whatever form Docker takes, told by its first bytes.
+
+use std::io::{self, BufReader, Read};
+
+use bzip2::bufread::MultiBzDecoder;
+use flate2::bufread::MultiGzDecoder;
+use lzma_rust2::XzReader;
+
+/// Upper bound on the window of earlier content that a decoder keeps in memory, as a power of two in bytes. Archives
+/// that need more are refused; `zstd --ultra -22` and `xz -9` need less.
+const WINDOW_LOG_MAX: u32 = 27;
+/// The same bound for all that the decoder of xz keeps in memory, in KiB.
+const XZ_KIB_MAX: u32 = (1 << (WINDOW_LOG_MAX - 10)) + 1024;
+/// Size of the buffer for compressed bytes.
+const BUFFER_BYTES: usize = 256 * 1024;
+
+/// A form of compression.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Form {
+    Plain,
+    Gzip,
+    Bzip2,
+    Xz,
+    Zstd,
+}
+
+impl Form {
+    /// Number of bytes by which a form is told.
+    const MAGIC_BYTES: u64 = 10;
+
+    fn of(begin: &[u8]) -> Self {
+        match begin {
+            [0x1f, 0x8b, 8, ..] => Self::Gzip,
+            // The first name of a plain archive may begin with `BZh`, too.
+            [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, 0x59, 0x26, 0x53, 0x59, ..]
+            | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72, 0x45, 0x38, 0x50, 0x90, ..] => Self::Bzip2,
+            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Self::Xz,
+            // A frame of data, or one to be skipped before it.
+            [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Self::Zstd,
+            _ => Self::Plain,
+        }
+    }
+}
+
+/// Returns a form of compression, and what it holds.
+pub fn decompress<'a>(mut from: impl Read + 'a) -> io::Result<(Form, Box<dyn Read + 'a>)> {
+    let mut begin = Vec::new();
+    from.by_ref().take(Form::MAGIC_BYTES).read_to_end(&mut begin)?;
+    let form = Form::of(&begin);
+    let from = BufReader::with_capacity(BUFFER_BYTES, io::Cursor::new(begin).chain(from));
+    let plain: Box<dyn Read + 'a> = match form {
+        Form::Plain => Box::new(from),
+        Form::Gzip => Box::new(MultiGzDecoder::new(from)),
+        Form::Bzip2 => Box::new(MultiBzDecoder::new(from)),
+        Form::Xz => Box::new(XzReader::new_mem_limit(from, true, XZ_KIB_MAX)),
+        Form::Zstd => {
+            let mut decoder = zstd::Decoder::with_buffer(from)?;
+            decoder.window_log_max(WINDOW_LOG_MAX)?;
+            Box::new(decoder)
+        }
+    };
+    Ok((form, plain))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const XZ: &str = "fd377a585a000004e6d6b4460200210116000000742fe5a301000473686f616c00000000acd50a0a3d384f8300011d05b82d80af1fb6f37d\
+                      010000000004595a";
+    const XZ_OF_A_GIBIBYTE: &str = "fd377a585a000004e6d6b44602002101240000005e1fc7f901000473686f616c00000000acd50a0a3d384f8300011d05b8\
+                                    2d80af1fb6f37d010000000004595a";
+    const BZIP2: &str = "425a68393141592653594b30fa6f00000201802044880020002186819a035371772453850904b30fa6f0";
+    const BZIP2_OF_NOTHING: &str = "425a683917724538509000000000";
+    const GZIP: &str = "1f8b08000000000002032bcec84fcc01006649abfd05000000";
+    const ZSTD: &str = "28b52ffd045829000073686f616c510d6c18";
+    const ZSTD_TO_SKIP: &str = "502a4d1803000000616263";
+
+    fn read(hexadecimal: &str) -> (Form, io::Result<String>) {
+        let bytes = hex::decode(hexadecimal).unwrap();
+        let (form, mut plain) = decompress(&*bytes).unwrap();
+        let mut text = String::new();
+        (form, plain.read_to_string(&mut text).map(|_| text))
+    }
+
+    #[test]
+    fn each_form_is_told_by_its_first_bytes() {
+        for (name, bytes, form, want) in [
+            ("xz", XZ.to_owned(), Form::Xz, "shoal"),
+            ("two of xz", XZ.repeat(2), Form::Xz, "shoalshoal"),
+            ("bzip2", BZIP2.to_owned(), Form::Bzip2, "shoal"),
+            ("bzip2 of nothing", BZIP2_OF_NOTHING.to_owned(), Form::Bzip2, ""),
+            ("two of gzip", GZIP.repeat(2), Form::Gzip, "shoalshoal"),
+            ("zstd", ZSTD.to_owned(), Form::Zstd, "shoal"),
+            ("zstd in chunks", format!("{ZSTD_TO_SKIP}{ZSTD}{ZSTD_TO_SKIP}{ZSTD}"), Form::Zstd, "shoalshoal"),
+            ("a file BZhaven", hex::encode("BZhaven"), Form::Plain, "BZhaven"),
+            ("nothing", String::new(), Form::Plain, ""),
+        ] {
+            let (found, text) = read(&bytes);
+            assert_eq!((found, text.unwrap().as_str()), (form, want), "{name}");
+        }
+    }
+
+    #[test]
+    fn archives_that_need_much_memory_or_are_cut_short_are_refused() {
+        assert!(read(XZ_OF_A_GIBIBYTE).1.unwrap_err().to_string().contains("memory"));
+        for whole in [XZ, BZIP2, GZIP, ZSTD] {
+            assert!(read(&whole[..whole.len() - 6]).1.is_err(), "{whole}");
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Volumes that mount other storage, such as a directory of an NFS server. This turns the options of Docker's `local`
+//! driver into arguments of mount(2). Source: moby, `volume/local` and `moby/sys/mount`.
+
+use std::collections::BTreeMap;
+use std::ffi::CString;
+use std::io;
+use std::net::{IpAddr, ToSocketAddrs};
+use std::path::Path;
+
+use rustix::mount::{MountFlags, mount, mount_remount};
+
+/// The storage to mount, as arguments of mount(2).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Device {
+    source: String,
+    kind: String,
+    flags: MountFlags,
+    data: String,
+}
+
+/// Options that are flags of mount(2). The second value is true if the option clears the flag.
+const FLAGS: [(&str, bool, MountFlags); 20] = [
+    ("defaults", false, MountFlags::empty()),
+    ("ro", false, MountFlags::RDONLY),
+    ("rw", true, MountFlags::RDONLY),
+    ("suid", true, MountFlags::NOSUID),
+    ("nosuid", false, MountFlags::NOSUID),
+    ("dev", true, MountFlags::NODEV),
+    ("nodev", false, MountFlags::NODEV),
+    ("exec", true, MountFlags::NOEXEC),
+    ("noexec", false, MountFlags::NOEXEC),
+    ("sync", false, MountFlags::SYNCHRONOUS),
+    ("async", true, MountFlags::SYNCHRONOUS),
+    ("dirsync", false, MountFlags::DIRSYNC),
+    ("atime", true, MountFlags::NOATIME),
+    ("noatime", false, MountFlags::NOATIME),
+    ("diratime", true, MountFlags::NODIRATIME),
+    ("nodiratime", false, MountFlags::NODIRATIME),
+    ("bind", false, MountFlags::BIND),
+    ("rbind", false, MountFlags::BIND.union(MountFlags::REC)),
+    ("relatime", false, MountFlags::RELATIME),
+    ("strictatime", false, MountFlags::STRICTATIME),
+];
+
+impl Device {
+    /// Parses the options of a volume: `type`, `device` and `o`. Returns `None` for a directory of the node, which has
+    /// no options.
+    pub fn parse(options: &BTreeMap<String, String>) -> Result<Option<Self>, String> {
+        if options.is_empty() {
+            return Ok(None);
+        }
+        if options.contains_key("size") {
+            return Err("quota size requested but no quota support".to_owned());
+        }
+        if let Some(unknown) = options.keys().find(|key| !["type", "device", "o"].contains(&key.as_str())) {
+            return Err(format!("invalid option: {unknown:?}"));
+        }
+        let given = |key: &str| options.get(key).filter(|value| !value.is_empty()).cloned();
+        let missing = |key: &str| format!("missing required option: {key:?}");
+        let kind = given("type").ok_or_else(|| missing("type"))?;
+        let source = given("device").ok_or_else(|| missing("device"))?;
+        let (mut flags, mut data) = (MountFlags::empty(), Vec::new());
+        for word in options.get("o").into_iter().flat_map(|text| text.split(',')).filter(|word| !word.is_empty()) {
+            match FLAGS.iter().find(|(name, ..)| *name == word) {
+                Some((_, true, flag)) => flags.remove(*flag),
+                Some((_, false, flag)) => flags.insert(*flag),
+                None => data.push(word),
+            }
+        }
+        Ok(Some(Self { source, kind, flags, data: data.join(",") }))
+    }
+
+    /// Mounts the storage on a directory.
+    pub fn mount(self, place: &Path) -> io::Result<()> {
+        let told = self.with_address(|host| {
+            let found = (host, 0).to_socket_addrs()?.next().map(|address| address.ip());
+            found.ok_or_else(|| io::Error::other(format!("{host} has no address")))
+        })?;
+        let data = CString::new(told.data.as_str())?;
+        mount(told.source.as_str(), place, told.kind.as_str(), told.flags, data.as_c_str())
+            .and_then(|()| match told.flags.contains(MountFlags::BIND | MountFlags::RDONLY) {
+                true => mount_remount(place, told.flags, c""),
+                false => Ok(()),
+            })
+            .map_err(|error| io::Error::new(io::Error::from(error).kind(), format!("{told}: {error}")))
+    }
+
+    /// Replaces the name of a server by its address, because the kernel cannot look up names.
+    fn with_address(mut self, look_up: impl Fn(&str) -> io::Result<IpAddr>) -> io::Result<Self> {
+        if !["nfs", "nfs4", "cifs"].contains(&self.kind.as_str()) {
+            return Ok(self);
+        }
+        let words = self.data.split(',').map(str::to_owned).collect::<Vec<_>>();
+        let host = words.iter().find_map(|word| word.strip_prefix("addr="));
+        if let Some(host) = host.filter(|host| host.parse::<IpAddr>().is_err()) {
+            let address = format!("addr={}", look_up(host)?);
+            let replaced = words.iter().map(|word| if word.starts_with("addr=") { &address } else { word });
+            self.data = replaced.cloned().collect::<Vec<_>>().join(",");
+        } else if self.kind == "cifs"
+            && host.is_none()
+            && let Some((host, share)) = self.source.strip_prefix("//").and_then(|rest| rest.split_once('/'))
+            && host.parse::<IpAddr>().is_err()
+        {
+            self.source = format!("//{}/{share}", look_up(host)?);
+        }
+        Ok(self)
+    }
+}
+
+impl std::fmt::Display for Device {
+    /// Describes the mount, without passwords.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let hide = |word: &str| if word.starts_with("password=") { "password=********" } else { word }.to_owned();
+        let data: Vec<String> = self.data.split(',').map(hide).collect();
+        write!(f, "mount {} of type {}, data: {}", self.source, self.kind, data.join(","))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(options: &str) -> Result<Option<Device>, String> {
+        let pairs = options.split(' ').filter_map(|pair| pair.split_once('='));
+        Device::parse(&pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect())
+    }
+
+    #[test]
+    fn the_kernel_is_told_what_docker_tells_it() {
+        let look_up = |host: &str| match host {
+            "nas" => Ok("10.0.0.9".parse().unwrap()),
+            _ => Err(io::Error::other("unknown host")),
+        };
+        for (options, want) in [
+            (
+                "type=nfs device=:/export o=addr=nas,rw,nolock,vers=4",
+                (":/export", "nfs", "", "addr=10.0.0.9,nolock,vers=4"),
+            ),
+            ("type=nfs device=:/export o=addr=10.1.2.3,ro", (":/export", "nfs", "RDONLY", "addr=10.1.2.3")),
+            (
+                "type=cifs device=//nas/share o=username=u,password=p",
+                ("//10.0.0.9/share", "cifs", "", "username=u,password=p"),
+            ),
+            ("type=cifs device=//nas/share o=addr=nas", ("//nas/share", "cifs", "", "addr=10.0.0.9")),
+            ("type=none device=/srv/data o=bind", ("/srv/data", "none", "BIND", "")),
+            ("type=none device=/srv/data o=rbind,ro", ("/srv/data", "none", "BIND | RDONLY | REC", "")),
+            ("type=tmpfs device=tmpfs o=size=100m,uid=1000,noexec", ("tmpfs", "tmpfs", "NOEXEC", "size=100m,uid=1000")),
+            ("type=ext4 device=/dev/sdb1", ("/dev/sdb1", "ext4", "", "")),
+        ] {
+            let Device { source, kind, flags, data } = parse(options).unwrap().unwrap().with_address(look_up).unwrap();
+            let names = flags.iter_names().map(|(name, _)| name).collect::<Vec<_>>().join(" | ");
+            assert_eq!((&*source, &*kind, &*names, &*data), want, "{options}");
+        }
+        assert!(parse("type=nfs device=:/x o=addr=nowhere").unwrap().unwrap().with_address(look_up).is_err());
+        let shown = parse("type=cifs device=//a/b o=password=secret,vers=3").unwrap().unwrap().to_string();
+        assert_eq!(shown, "mount //a/b of type cifs, data: password=********,vers=3");
+    }
+
+    #[test]
+    fn options_that_make_no_sense_are_refused_in_dockers_words() {
+        assert_eq!(parse(""), Ok(None));
+        for (options, want) in [
+            ("size=1g", "quota size requested but no quota support"),
+            ("colour=red", "invalid option: \"colour\""),
+            ("device=/dev/sdb1", "missing required option: \"type\""),
+            ("type=nfs o=addr=nas", "missing required option: \"device\""),
+        ] {
+            assert_eq!(parse(options), Err(want.to_owned()), "{options}");
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Finds a firewall that refuses the packets of containers in a table of its own.
+//!
+//! A packet has to pass every table of nftables, so no rule of this node helps there. Such a table is the operator's or
+//! firewalld's, which takes no changes from others. So it is named, with the remedy, and left as it is.
+
+use shoal_network::kernel::nft;
+
+const FIREWALLD: &str = "inet firewalld";
+
+/// Upper bound on the tables whose rules are read.
+const TABLES_MAX: usize = 4;
+
+/// Returns a text for the operator if a firewall seems to keep containers from other machines.
+pub(super) async fn obstacle() -> Option<String> {
+    let chains = nft("list chains\n").await.ok()?;
+    for table in strict_tables(&chains).into_iter().take(TABLES_MAX) {
+        let rules = nft(&format!("list table {table}\n")).await.ok();
+        if let Some(advice) = rules.and_then(|rules| advice(&table, &rules)) {
+            return Some(advice);
+        }
+    }
+    None
+}
+
+/// Returns family and name of the tables that forward only what a rule allows. `chains` is the output of `list chains`.
+/// The table of iptables is not among them, as the node adds its rules there.
+fn strict_tables(chains: &str) -> Vec<String> {
+    let (mut table, mut found) = ("", Vec::new());
+    for line in chains.lines().map(str::trim) {
+        if let Some((name, _)) = line.strip_prefix("table ").and_then(|rest| rest.split_once(" {")) {
+            table = name;
+        }
+        let is_strict = line.contains(" hook forward ") && (line.ends_with("policy drop;") || table == FIREWALLD);
+        if is_strict && table != "ip filter" && (table.starts_with("ip ") || table.starts_with("inet ")) {
+            found.push(table.to_owned());
+        }
+    }
+    found.dedup();
+    found
+}
+
+/// Returns the remedy for a strict table, unless its rules name the node's bridge or let packets out by an interface.
+fn advice(table: &str, rules: &str) -> Option<String> {
+    let lets_out = |rule: &str| {
+        let rule = rule.split(" # handle ").next().unwrap_or(rule).trim();
+        rule.starts_with("oifname ") && rule.ends_with(" accept") && !rule.starts_with("oifname \"lo\"")
+    };
+    if rules.contains("\"shl-") || rules.lines().any(lets_out) {
+        return None;
+    }
+    let remedy = match table {
+        FIREWALLD => "run 'firewall-cmd --permanent --zone=trusted --add-interface=shl-+ && firewall-cmd --reload'",
+        _ => "add the rules 'iifname \"shl-*\" accept' and 'oifname \"shl-*\" accept' to its chain for forwarding",
+    };
+    Some(format!("the firewall's table {table} may keep containers of this node from other machines: {remedy}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tables_that_forward_nothing_by_default_are_found() {
+        let table = |name: &str, hook: &str, policy: &str| {
+            format!(
+                "table {name} {{\n\tchain c {{ # handle 1\n\t\ttype filter hook {hook} priority filter; policy {policy};\n\t}}\n}}\n"
+            )
+        };
+        let chains = [
+            table("inet filter", "forward", "drop"),
+            table("inet open", "forward", "accept"),
+            table("inet host", "input", "drop"),
+            table("ip filter", "forward", "drop"),
+            table("ip6 filter", "forward", "drop"),
+            table(FIREWALLD, "forward", "accept"),
+        ];
+        assert_eq!(strict_tables(&chains.concat()), ["inet filter", FIREWALLD]);
+    }
+
+    #[test]
+    fn a_table_is_named_until_it_lets_containers_out() {
+        for (table, rules, want) in [
+            ("inet filter", "ct state established accept # handle 2", Some("add the rules")),
+            ("inet filter", "iifname \"shl-*\" accept # handle 2", None),
+            (FIREWALLD, "oifname \"lo\" accept # handle 7\nreject with icmpx admin-prohibited", Some("firewall-cmd")),
+            (FIREWALLD, "\t\toifname \"eth0\" accept # handle 7", None),
+        ] {
+            let advice = advice(table, rules);
+            assert_eq!(advice.is_some(), want.is_some(), "{rules}");
+            assert!(advice.zip(want).is_none_or(|(advice, want)| advice.contains(want)), "{rules}");
+        }
+    }
+}

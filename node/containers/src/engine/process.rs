@@ -1,0 +1,222 @@
+//! Processes that may outlive the daemon: identifying them although process IDs are reused, waiting for their end
+//! although they are no children of the daemon, and signalling them.
+
+use std::fs;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use serde::{Deserialize, Serialize};
+use tokio::io::unix::AsyncFd;
+use tokio::io::{Interest, Ready};
+
+/// A process, identified so that no other one is ever taken for it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    /// Process ID, as the node sees it.
+    pub pid: u32,
+    /// Start time in clock ticks since the boot.
+    pub start_ticks: u64,
+    /// The kernel's identifier of that boot.
+    pub boot: String,
+}
+
+impl Identity {
+    /// Identifies the process that has this ID now.
+    pub fn of(pid: u32) -> io::Result<Self> {
+        Ok(Self { pid, start_ticks: start_ticks(pid)?, boot: boot()? })
+    }
+
+    /// Opens the process; `None` if it has ended.
+    pub fn open(&self) -> io::Result<Option<OwnedFd>> {
+        let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) else { return Ok(None) };
+        let handle = match pidfd_open(pid, PidfdFlags::empty()) {
+            Ok(handle) => handle,
+            // The ID may be a thread's by now, for which older kernels answer EINVAL and newer ones ENOENT.
+            Err(Errno::SRCH | Errno::INVAL | Errno::NOENT) => return Ok(None),
+            Err(error) => return Err(error.into()),
+        };
+        // Checked after opening: if the right process has the ID now, it is also the one that was opened.
+        let same = boot()? == self.boot && start_ticks(self.pid).is_ok_and(|ticks| ticks == self.start_ticks);
+        Ok(same.then_some(handle))
+    }
+
+    /// Returns true if the process has not ended.
+    pub fn lives(&self) -> io::Result<bool> {
+        Ok(self.open()?.is_some() && !is_zombie(self.pid))
+    }
+
+    /// Sends a signal. Returns false if the process has ended.
+    pub fn signal(&self, signal: Signal) -> io::Result<bool> {
+        let Some(handle) = self.open()? else { return Ok(false) };
+        match pidfd_send_signal(&handle, signal) {
+            Ok(()) => Ok(true),
+            Err(Errno::SRCH) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Waits until the process has ended.
+    pub async fn ended(&self) -> io::Result<()> {
+        let Some(handle) = self.open()? else { return Ok(()) };
+        // SAFETY: the descriptor is owned, so it stays open and the same for as long as it is registered.
+        let handle = unsafe { AsyncFd::register_with_interest(handle, Interest::READABLE) }.map_err(io::Error::from)?;
+        loop {
+            let mut guard = handle.ready(Interest::READABLE).await?;
+            if guard.ready().is_readable() {
+                return Ok(());
+            }
+            guard.clear_ready_matching(Ready::READABLE);
+        }
+    }
+
+    /// Waits until the process has ended, but not longer than `limit`. Returns true if it has ended.
+    pub async fn ended_within(&self, limit: Duration) -> io::Result<bool> {
+        match tokio::time::timeout(limit, self.ended()).await {
+            Ok(result) => result.map(|()| true),
+            Err(_) => Ok(false),
+        }
+    }
+}
+
+/// Returns the fields of `/proc/PID/stat` after the program's name. That may contain anything, so its last parenthesis
+/// marks its end. Source: proc_pid_stat(5).
+fn stat_fields(pid: u32) -> io::Result<Vec<String>> {
+    let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let (_, rest) = text.rsplit_once(')').ok_or(io::ErrorKind::InvalidData)?;
+    Ok(rest.split_whitespace().map(str::to_owned).collect())
+}
+
+fn start_ticks(pid: u32) -> io::Result<u64> {
+    const STARTTIME: usize = 22 - 3;
+    stat_fields(pid)?
+        .get(STARTTIME)
+        .and_then(|field| field.parse().ok())
+        .ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))
+}
+
+fn is_zombie(pid: u32) -> bool {
+    stat_fields(pid).is_ok_and(|fields| fields.first().is_some_and(|state| state == "Z"))
+}
+
+fn boot() -> io::Result<String> {
+    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+}
+
+/// Parses a signal as Docker does: `SIGTERM`, `term`, `15`, `RTMIN+3`.
+pub fn parse_signal(text: &str) -> Option<i32> {
+    const NAMES: [(&str, i32); 31] = [
+        ("HUP", 1),
+        ("INT", 2),
+        ("QUIT", 3),
+        ("ILL", 4),
+        ("TRAP", 5),
+        ("ABRT", 6),
+        ("BUS", 7),
+        ("FPE", 8),
+        ("KILL", 9),
+        ("USR1", 10),
+        ("SEGV", 11),
+        ("USR2", 12),
+        ("PIPE", 13),
+        ("ALRM", 14),
+        ("TERM", 15),
+        ("STKFLT", 16),
+        ("CHLD", 17),
+        ("CONT", 18),
+        ("STOP", 19),
+        ("TSTP", 20),
+        ("TTIN", 21),
+        ("TTOU", 22),
+        ("URG", 23),
+        ("XCPU", 24),
+        ("XFSZ", 25),
+        ("VTALRM", 26),
+        ("PROF", 27),
+        ("WINCH", 28),
+        ("IO", 29),
+        ("PWR", 30),
+        ("SYS", 31),
+    ];
+    // The C library reserves the real-time signals below these.
+    const RTMIN: i32 = 34;
+    const RTMAX: i32 = 64;
+    let name = text.trim().to_ascii_uppercase();
+    let name = name.strip_prefix("SIG").unwrap_or(&name);
+    let number = if let Ok(number) = name.parse::<i32>() {
+        Some(number)
+    } else if let Some(rest) = name.strip_prefix("RTMIN") {
+        if rest.is_empty() { Some(RTMIN) } else { rest.strip_prefix('+')?.parse::<i32>().ok().map(|n| RTMIN + n) }
+    } else if let Some(rest) = name.strip_prefix("RTMAX") {
+        if rest.is_empty() { Some(RTMAX) } else { rest.strip_prefix('-')?.parse::<i32>().ok().map(|n| RTMAX - n) }
+    } else {
+        NAMES.iter().find(|(known, _)| *known == name).map(|(_, number)| *number)
+    };
+    number.filter(|number| (1..=31).contains(number) || (RTMIN..=RTMAX).contains(number))
+}
+
+/// Returns the signal for a number from [`parse_signal`].
+pub fn signal(number: i32) -> Signal {
+    Signal::from_named_raw(number).unwrap_or_else(|| {
+        // SAFETY: pidfd_send_signal only passes the signal on to the kernel, which checks the number. `parse_signal`
+        // refuses the numbers that the C library reserves for itself.
+        unsafe { Signal::from_raw_unchecked(if (34..=64).contains(&number) { number } else { 15 }) }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signals_are_read_as_docker_reads_them() {
+        for (text, want) in [
+            ("SIGTERM", Some(15)),
+            ("int", Some(2)),
+            ("9", Some(9)),
+            ("SIGRTMIN+3", Some(37)),
+            ("RTMAX-1", Some(63)),
+            ("RTMIN", Some(34)),
+            ("0", None),
+            ("32", None),
+            ("65", None),
+            ("SIGRTMIN+40", None),
+            ("SIGWHAT", None),
+            ("", None),
+        ] {
+            assert_eq!(parse_signal(text), want, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_process_is_more_than_its_identifier() {
+        let me = Identity::of(std::process::id()).unwrap();
+        assert!(me.lives().unwrap());
+        let other_start = Identity { start_ticks: me.start_ticks + 1, ..me.clone() };
+        let other_boot = Identity { boot: "another".to_owned(), ..me };
+        assert!(!other_start.lives().unwrap());
+        assert!(!other_boot.lives().unwrap());
+    }
+
+    #[tokio::test]
+    async fn the_end_of_a_process_is_seen() {
+        let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        let identity = Identity::of(child.id()).unwrap();
+        assert!(!identity.ended_within(Duration::from_millis(20)).await.unwrap());
+        assert!(identity.signal(Signal::KILL).unwrap());
+        assert!(identity.ended_within(Duration::from_secs(10)).await.unwrap());
+        child.wait().unwrap();
+        assert!(!identity.signal(Signal::KILL).unwrap());
+    }
+
+    #[test]
+    fn a_process_whose_id_belongs_to_a_thread_now_has_ended() {
+        let of_thread = || {
+            let pid = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();
+            Identity { pid, start_ticks: 1, boot: "an earlier one".to_owned() }.lives()
+        };
+        assert!(!std::thread::spawn(of_thread).join().unwrap().unwrap());
+    }
+}

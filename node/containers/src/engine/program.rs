@@ -1,0 +1,146 @@
+//! The program from which processes enter containers: a copy of `shoald` in memory that cannot be changed.
+//!
+//! A container can open the program of every process that it sees (`/proc/PID/exe`), and write to it once no process
+//! executes it (CVE-2019-5736). So supervisors and health checks never run from the file on disk.
+//!
+//! One copy serves all containers. Supervisors run health checks from their own copy, even if the daemon has ended or
+//! its file has changed. A restarted daemon uses the copy of a supervisor if that is the same program.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{MemfdFlags, Mode, SealFlags, fchmod, fcntl_add_seals, fcntl_get_seals, memfd_create};
+use rustix::io::Errno;
+
+/// Name of the processes that run from the copy.
+pub const NAME: &str = "shoald";
+/// The same name for [`rustix::thread::set_name`]. Otherwise the kernel names the processes after a file descriptor.
+pub const COMMAND: &std::ffi::CStr = c"shoald";
+
+/// Permissions of the copy: only root can read and execute it.
+const MODE: Mode = Mode::RUSR.union(Mode::XUSR);
+/// With these seals, no process can write to the file or remove the seals.
+const SEALS: SealFlags = SealFlags::WRITE.union(SealFlags::SHRINK).union(SealFlags::GROW).union(SealFlags::SEAL);
+
+/// Number of bytes that are compared at a time.
+const COMPARED_BYTES: usize = 1 << 20;
+
+/// A program in memory that cannot be changed.
+#[derive(Debug)]
+pub struct SealedProgram(File);
+
+impl SealedProgram {
+    /// Returns a copy of a program: the one that a process in `running` runs from if there is any, else a new one.
+    pub fn copy_of(program: &Path, running: impl IntoIterator<Item = u32>) -> io::Result<Self> {
+        let file = File::open(program)?;
+        for pid in running {
+            if let Ok(copy) = Self::of_process(&pid.to_string())
+                && is_same(&file, &copy.0)?
+            {
+                return Ok(copy);
+            }
+        }
+        Self::create(file)
+    }
+
+    /// Returns the program of this process. Fails if that is not a sealed copy.
+    pub fn current() -> io::Result<Self> {
+        Self::of_process("self")
+    }
+
+    fn of_process(process: &str) -> io::Result<Self> {
+        let file = File::open(format!("/proc/{process}/exe"))?;
+        match fcntl_get_seals(&file) {
+            Ok(seals) if seals.contains(SEALS) => Ok(Self(file)),
+            Ok(_) | Err(Errno::INVAL) => Err(io::Error::other("the program is not run from a sealed copy")),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn create(mut program: File) -> io::Result<Self> {
+        let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
+        // Linux before 6.3 knows neither this flag nor the seal for the right to execute.
+        let copy = match memfd_create(NAME, flags | MemfdFlags::EXEC) {
+            Err(Errno::INVAL) => memfd_create(NAME, flags),
+            other => other,
+        };
+        let mut copy = File::from(copy?);
+        io::copy(&mut program, &mut copy)?;
+        fchmod(&copy, MODE)?;
+        let _ = fcntl_add_seals(&copy, SealFlags::EXEC);
+        fcntl_add_seals(&copy, SEALS)?;
+        // A file that is open for writing cannot be executed, so it is opened again.
+        File::open(path_of(&copy)).map(Self)
+    }
+
+    /// Returns the path by which child processes of this one can execute the program.
+    pub fn path(&self) -> PathBuf {
+        // If the kernel has no seal for the right to execute, a container may have taken that away.
+        let _ = fchmod(&self.0, MODE);
+        path_of(&self.0)
+    }
+}
+
+fn path_of(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+fn is_same(one: &File, other: &File) -> io::Result<bool> {
+    let bytes = one.metadata()?.len();
+    if other.metadata()?.len() != bytes {
+        return Ok(false);
+    }
+    let (mut left, mut right) = (vec![0; COMPARED_BYTES], vec![0; COMPARED_BYTES]);
+    let mut at = 0;
+    while at < bytes {
+        let count = usize::try_from(bytes - at).unwrap_or(COMPARED_BYTES).min(COMPARED_BYTES);
+        one.read_exact_at(&mut left[..count], at)?;
+        other.read_exact_at(&mut right[..count], at)?;
+        if left[..count] != right[..count] {
+            return Ok(false);
+        }
+        at += count as u64;
+    }
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::io::Write;
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn a_copy_is_executed_and_never_changed() {
+        let program = SealedProgram::copy_of(Path::new("/bin/sh"), []).unwrap();
+        let output = Command::new(program.path()).args(["-c", "echo works"]).output().unwrap();
+        assert_eq!(output.stdout, b"works\n");
+        let before = fs::read(program.path()).unwrap();
+        let mut writer = File::options().write(true).open(program.path()).unwrap();
+        assert!(writer.write_all(b"#!/bin/sh").is_err() && writer.set_len(0).is_err());
+        assert_eq!(fs::read(program.path()).unwrap(), before);
+    }
+
+    #[test]
+    fn a_running_copy_is_used_again_if_it_is_the_same_program() {
+        let (sleep, other) = (Path::new("/bin/sleep"), Path::new("/bin/sh"));
+        let first = SealedProgram::copy_of(sleep, []).unwrap();
+        let inode = |program: &SealedProgram| rustix::fs::fstat(&program.0).unwrap().st_ino;
+        let start = |program: &Path| Command::new(program).arg("1000").stdin(Stdio::null()).spawn().unwrap();
+        let (mut sealed, mut plain) = (start(&first.path()), start(sleep));
+        let running = [plain.id(), sealed.id()];
+        let (again, different) = (SealedProgram::copy_of(sleep, running), SealedProgram::copy_of(other, running));
+        for child in [&mut sealed, &mut plain] {
+            child.kill().unwrap();
+            child.wait().unwrap();
+        }
+        assert_eq!(inode(&again.unwrap()), inode(&first));
+        assert_ne!(inode(&different.unwrap()), inode(&first));
+        assert!(SealedProgram::current().is_err(), "tests are run from a file");
+    }
+}

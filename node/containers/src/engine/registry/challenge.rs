@@ -1,0 +1,137 @@
+//! Parses the challenges by which a registry demands authentication. Source: RFC 9110, section 11; Docker, "Token
+//! authentication". Pure.
+
+use std::collections::BTreeMap;
+
+/// Upper bound on the length of a challenge in bytes; longer ones are ignored.
+const CHALLENGE_CHARS_MAX: usize = 8 * 1024;
+
+/// The way in which a registry wants a user to authenticate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Challenge {
+    /// By user name and password.
+    Basic,
+    /// By a token from a token server.
+    Bearer {
+        /// URL of the token server.
+        realm: String,
+        /// The service that the token is for.
+        service: Option<String>,
+        /// The access that the token grants.
+        scope: Option<String>,
+    },
+}
+
+/// Chooses among the challenges of an answer, and prefers tokens to passwords. Fails with the reason if none is
+/// supported.
+pub(super) fn choose(headers: &[String]) -> Result<Challenge, String> {
+    let challenges: Vec<Challenge> = headers.iter().flat_map(|header| parse(header)).collect();
+    let bearer = challenges.iter().find(|challenge| matches!(challenge, Challenge::Bearer { .. }));
+    bearer
+        .or(challenges.first())
+        .cloned()
+        .ok_or_else(|| "its way of authentication is not supported: neither Bearer nor Basic".to_owned())
+}
+
+/// A scheme with its parameters, which are named in lowercase.
+type Named = (String, BTreeMap<String, String>);
+
+/// Parses one header, which may have several challenges: each is a scheme, and parameters `NAME=VALUE` or
+/// `NAME="VALUE"`. Those are separated by commas, or by spaces alone, as some registries write them.
+fn parse(header: &str) -> Vec<Challenge> {
+    let mut found: Vec<Named> = Vec::new();
+    let is_between = |char: char| char == ',' || char.is_whitespace();
+    let mut rest = if header.len() > CHALLENGE_CHARS_MAX { "" } else { header.trim_start_matches(is_between) };
+    while !rest.is_empty() {
+        let end = rest.find(|char| char == '=' || is_between(char)).unwrap_or(rest.len());
+        let (name, after) = (rest[..end].to_ascii_lowercase(), rest[end..].trim_start());
+        // A name without a value begins the next challenge.
+        rest = match after.strip_prefix('=') {
+            Some(after) => {
+                let Some((value, after)) = value(after.trim_start()) else { break };
+                if let Some((_, parameters)) = found.last_mut() {
+                    parameters.insert(name, value);
+                }
+                after
+            }
+            None => {
+                found.push((name, BTreeMap::new()));
+                after
+            }
+        }
+        .trim_start_matches(is_between);
+    }
+    found.into_iter().filter_map(supported).collect()
+}
+
+fn supported((scheme, mut parameters): Named) -> Option<Challenge> {
+    // Some registries leave a parameter empty in place of leaving it out.
+    let mut take = |name: &str| parameters.remove(name).filter(|value| !value.is_empty());
+    match scheme.as_str() {
+        "basic" => Some(Challenge::Basic),
+        "bearer" => Some(Challenge::Bearer { realm: take("realm")?, service: take("service"), scope: take("scope") }),
+        _ => None,
+    }
+}
+
+/// Parses a value. Also returns the text that follows it.
+fn value(text: &str) -> Option<(String, &str)> {
+    let Some(quoted) = text.strip_prefix('"') else {
+        let end = text.find([',', ' ']).unwrap_or(text.len());
+        return Some((text[..end].to_owned(), &text[end..]));
+    };
+    let mut value = String::new();
+    let mut chars = quoted.char_indices();
+    while let Some((at, char)) = chars.next() {
+        match char {
+            '"' => return Some((value, &quoted[at + 1..])),
+            '\\' => value.push(chars.next()?.1),
+            char => value.push(char),
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn challenges_are_read_and_nonsense_is_refused() {
+        let bearer = |realm: &str, service: Option<&str>, scope: Option<&str>| {
+            let owned = |text: Option<&str>| text.map(str::to_owned);
+            Some(Challenge::Bearer { realm: realm.to_owned(), service: owned(service), scope: owned(scope) })
+        };
+        let long = format!("Bearer realm=\"{}\"", "a".repeat(CHALLENGE_CHARS_MAX));
+        for (headers, want) in [
+            (&["Basic realm=\"x\""][..], Some(Challenge::Basic)),
+            (&["basic"], Some(Challenge::Basic)),
+            (
+                &[
+                    r#"Bearer realm="https://auth.docker.io/token",service="registry.docker.io",scope="repository:a/b:pull,push""#,
+                ],
+                bearer("https://auth.docker.io/token", Some("registry.docker.io"), Some("repository:a/b:pull,push")),
+            ),
+            (&["Basic realm=x", "Bearer realm=y, error=z"], bearer("y", None, None)),
+            (&[r#"bearer  realm="a\"b" , scope=c"#], bearer("a\"b", None, Some("c"))),
+            (&[r#"Basic realm="a, b", Bearer realm="y",service="s""#], bearer("y", Some("s"), None)),
+            (&[r#"Negotiate, Basic realm="x""#], Some(Challenge::Basic)),
+            (&["Negotiate YII==, Basic"], Some(Challenge::Basic)),
+            (&[r#"BEARER Realm = "y" Service="s" SCOPE="""#], bearer("y", Some("s"), None)),
+            (
+                &[r#", Bearer realm="y", ,scope="repository:a:pull,push""#],
+                bearer("y", None, Some("repository:a:pull,push")),
+            ),
+            (&["Bearer service=\"x\""], None),
+            (&["Bearer realm=\"unended"], None),
+            (&["Bearer realm"], None),
+            (&["Negotiate"], None),
+            (&[&long], None),
+            (&[""], None),
+            (&[], None),
+        ] {
+            let headers: Vec<String> = headers.iter().map(|header| (*header).to_owned()).collect();
+            assert_eq!(choose(&headers).ok(), want, "{headers:?}");
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Checks a user's login, as `docker login` asks for. Source: OCI distribution specification 1.1, "Determining
+//! Support".
+
+use std::io;
+
+use shoal_protocol::registry_auth::RegistryAuth;
+
+use super::{Insecure, RESOLVE_MAX, Registries, RegistryError};
+
+impl Registries {
+    /// Asks a registry whether it accepts a user's credentials. One that asks nobody for a password accepts all.
+    pub async fn log_in(&self, auth: &RegistryAuth) -> Result<(), RegistryError> {
+        let registry = auth.registry();
+        if registry.parse::<Insecure>().is_err() {
+            return Err(RegistryError::Name(format!("'{registry}' is not HOST[:PORT]")));
+        }
+        if auth.is_empty() {
+            return Err(RegistryError::Denied("a login needs a user name and a password, or a token".to_owned()));
+        }
+        let mut repository = self.open(registry, String::new(), Some(auth));
+        let asked = tokio::time::timeout(RESOLVE_MAX, repository.ask("/v2/", "*/*", 0, self.document)).await;
+        match asked {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(RegistryError::Missing(_))) => {
+                let reason = "it is no image registry: it has no /v2/".to_owned();
+                Err(RegistryError::Invalid { registry: registry.to_owned(), reason })
+            }
+            Ok(Err(error)) => Err(error),
+            Err(_) => {
+                let (registry, source) = (registry.to_owned(), io::ErrorKind::TimedOut.into());
+                Err(RegistryError::Unreachable { registry, source })
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{Fake, Reply, hasty, ok};
+    use super::*;
+
+    fn login(host: &str, username: &str) -> RegistryAuth {
+        let mut auth = RegistryAuth::default();
+        (auth.username, auth.password) = (username.to_owned(), "p".to_owned());
+        auth.serveraddress = format!("http://{host}/v2/");
+        auth
+    }
+
+    fn demanding(challenge: &str) -> Reply {
+        Reply::Plain(401, format!("www-authenticate: {challenge}\r\n"), Vec::new())
+    }
+
+    #[tokio::test]
+    async fn a_login_is_what_the_registry_says() {
+        let by_password = |open| Reply::ForToken("Basic dTpw".to_owned(), Box::new(demanding("Basic")), Box::new(open));
+        for (name, reply, username, want) in [
+            ("right", by_password(ok(b"{}")), "u", None),
+            ("wrong", by_password(ok(b"{}")), "other", Some("refused the login: authentication required")),
+            ("no password needed", ok(b"{}"), "u", None),
+            ("no registry", Reply::Plain(404, String::new(), Vec::new()), "u", Some("it is no image registry")),
+            ("no user", ok(b"{}"), "", Some("a login needs a user name")),
+        ] {
+            let fake = Fake::start([("/v2/", reply)]).await;
+            let mut auth = login(&fake.host, username);
+            if username.is_empty() {
+                auth.password.clear();
+            }
+            let error = hasty().log_in(&auth).await.err().map(|error| error.to_string());
+            assert_eq!(error.is_some(), want.is_some(), "{name}: {error:?}");
+            assert!(error.unwrap_or_default().contains(want.unwrap_or_default()), "{name}");
+        }
+        let nowhere = hasty().log_in(&login("a b", "u")).await;
+        assert!(matches!(nowhere, Err(RegistryError::Name(_))), "{nowhere:?}");
+    }
+
+    #[tokio::test]
+    async fn a_token_server_is_asked_for_no_repository() {
+        let server = Fake::start([(
+            "/token",
+            Reply::ForToken("Basic dTpw".to_owned(), Box::new(demanding("Basic")), Box::new(ok(br#"{"token":"t"}"#))),
+        )])
+        .await;
+        let challenge = format!("Bearer realm=\"http://{}/token\",service=\"s\"", server.host);
+        let reply = Reply::ForToken("Bearer t".to_owned(), Box::new(demanding(&challenge)), Box::new(ok(b"{}")));
+        let fake = Fake::start([("/v2/", reply)]).await;
+        hasty().log_in(&login(&fake.host, "u")).await.unwrap();
+        let asked = server.asked.lock().unwrap().concat();
+        assert!(asked.starts_with("GET /token?service=s&account=u&client_id=shoal "), "{asked}");
+        let error = hasty().log_in(&login(&fake.host, "other")).await.unwrap_err().to_string();
+        assert!(error.contains("refused the login"), "{error}");
+    }
+}

@@ -1,0 +1,127 @@
+//! How often a request is repeated that may succeed later, and when.
+
+use std::time::Duration;
+
+use super::RegistryError;
+
+/// How much patience a request deserves.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Patience {
+    /// Time limit for the beginning of an answer.
+    pub(super) answer_max: Duration,
+    /// Upper bound on repetitions; after them, the last error is returned.
+    pub(super) repetitions_max: u32,
+    /// Pause before the first repetition. Each further pause is twice as long.
+    pub(super) first_pause: Duration,
+    /// Upper bound on a pause that a registry asks for. If it asks for more, its refusal is returned.
+    pub(super) pause_max: Duration,
+    /// True if a registry that cannot be reached is asked again, too.
+    pub(super) is_known: bool,
+}
+
+/// For manifests, configurations and tokens. A user may be waiting for them, perhaps on a machine that reaches no
+/// registry at all.
+pub(super) const DOCUMENT: Patience = Patience {
+    answer_max: Duration::from_secs(30),
+    repetitions_max: 2,
+    first_pause: Duration::from_millis(500),
+    pause_max: Duration::from_secs(5),
+    is_known: false,
+};
+
+/// For layers. Their registry was there a moment ago, and may have to fetch them from another one before it sends the
+/// first byte.
+pub(super) const LAYER: Patience = Patience {
+    answer_max: Duration::from_secs(10 * 60),
+    repetitions_max: 5,
+    first_pause: Duration::from_millis(500),
+    pause_max: Duration::from_secs(60),
+    is_known: true,
+};
+
+/// The repetitions of one request.
+pub(super) struct Retries {
+    patience: Patience,
+    count: u32,
+}
+
+impl Retries {
+    /// Begins to count the repetitions of a request.
+    pub(super) fn new(patience: Patience) -> Self {
+        Self { patience, count: 0 }
+    }
+
+    /// Forgets former repetitions, as one of them has brought the request forward.
+    pub(super) fn reset(&mut self) {
+        self.count = 0;
+    }
+
+    /// Waits until the request may be repeated. Returns its error if it must not be.
+    pub(super) async fn pause(&mut self, error: RegistryError) -> Result<(), RegistryError> {
+        let Some(pause) = self.next(&error) else { return Err(error) };
+        tracing::debug!(%error, pause_ms = pause.as_millis(), "asking a registry again");
+        tokio::time::sleep(pause).await;
+        Ok(())
+    }
+
+    fn next(&mut self, error: &RegistryError) -> Option<Duration> {
+        let asked = match error {
+            RegistryError::Busy { pause, .. } => pause.unwrap_or_default(),
+            RegistryError::Interrupted { .. } => Duration::ZERO,
+            // This is how TLS reports a certificate that is not accepted, which does not change by itself.
+            RegistryError::Unreachable { source, .. } if source.kind() == std::io::ErrorKind::InvalidData => {
+                return None;
+            }
+            RegistryError::Unreachable { .. } if self.patience.is_known => Duration::ZERO,
+            RegistryError::Unreachable { .. }
+            | RegistryError::Name(_)
+            | RegistryError::Denied(_)
+            | RegistryError::Missing(_)
+            | RegistryError::Invalid { .. } => return None,
+        };
+        if self.count == self.patience.repetitions_max || asked > self.patience.pause_max {
+            return None;
+        }
+        let own = self.patience.first_pause * 2u32.pow(self.count);
+        self.count += 1;
+        Some(own.max(asked))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+
+    #[test]
+    fn transient_failures_are_retried_a_few_times() {
+        let registry = || "r".to_owned();
+        let busy = |pause| RegistryError::Busy { registry: registry(), reason: String::new(), pause };
+        let seconds = |seconds| Some(Duration::from_secs(seconds));
+        let unreachable =
+            |kind: io::ErrorKind| RegistryError::Unreachable { registry: registry(), source: io::Error::from(kind) };
+        for (name, patience, error, want) in [
+            ("a busy registry", LAYER, busy(None), Some(LAYER.first_pause)),
+            ("a registry that says when", LAYER, busy(seconds(7)), seconds(7)),
+            ("a registry that says tomorrow", LAYER, busy(seconds(86_400)), None),
+            ("a user who waits", DOCUMENT, busy(seconds(7)), None),
+            (
+                "a registry that is away for a moment",
+                LAYER,
+                unreachable(io::ErrorKind::TimedOut),
+                Some(LAYER.first_pause),
+            ),
+            ("a registry that never was there", DOCUMENT, unreachable(io::ErrorKind::TimedOut), None),
+            ("a certificate that is not accepted", LAYER, unreachable(io::ErrorKind::InvalidData), None),
+            ("a refusal", LAYER, RegistryError::Denied(String::new()), None),
+        ] {
+            assert_eq!(Retries::new(patience).next(&error), want, "{name}");
+        }
+        let mut retries = Retries::new(LAYER);
+        let pauses: Vec<_> = std::iter::from_fn(|| retries.next(&busy(None))).map(|pause| pause.as_millis()).collect();
+        assert_eq!(pauses, [500, 1000, 2000, 4000, 8000]);
+        retries.reset();
+        assert_eq!(retries.next(&busy(None)), Some(LAYER.first_pause));
+    }
+}

@@ -1,0 +1,246 @@
+use tokio::net::TcpListener;
+
+use super::testing::{Fake, Reply, digest, hasty, ok};
+use super::*;
+
+const CONFIG: &[u8] = br#"{"architecture":"amd64","os":"linux","rootfs":{"type":"layers","diff_ids":[]}}"#;
+const MANIFEST_PATH: &str = "/v2/a/b/manifests/1";
+
+fn manifest(config: &[u8], size: usize) -> Vec<u8> {
+    let digest = digest(config);
+    format!(r#"{{"schemaVersion":2,"config":{{"digest":"{digest}","size":{size}}},"layers":[]}}"#).into_bytes()
+}
+
+fn config_path() -> String {
+    format!("/v2/a/b/blobs/{}", digest(CONFIG))
+}
+
+fn user() -> RegistryAuth {
+    serde_json::from_str(r#"{"username":"u","password":"p"}"#).unwrap()
+}
+
+#[tokio::test]
+async fn a_reference_is_resolved() {
+    let (manifest, path) = (manifest(CONFIG, CONFIG.len()), config_path());
+    let fake = Fake::start([(MANIFEST_PATH, ok(&manifest)), (&*path, ok(CONFIG))]).await;
+    let resolved = fake.resolve(None).await.unwrap();
+    assert_eq!((resolved.descriptor.digest, resolved.descriptor.size), (digest(&manifest), manifest.len() as u64));
+    assert_eq!(resolved.descriptor.media_type, "application/vnd.oci.image.manifest.v1+json");
+    assert_eq!(resolved.platforms.iter().map(|platform| &*platform.architecture).collect::<Vec<_>>(), ["amd64"]);
+    assert_eq!(fake.authorizations(), [""; 0]);
+}
+
+#[tokio::test]
+async fn malformed_answers_of_a_registry_are_refused() {
+    let good = manifest(CONFIG, CONFIG.len());
+    let large = manifest(CONFIG, DOCUMENT_BYTES_MAX as usize + 1);
+    let (short, long) = (manifest(CONFIG, CONFIG.len() - 1), manifest(CONFIG, CONFIG.len() + 1));
+    let to = |place: &str| Reply::Plain(307, format!("location: {place}\r\n"), Vec::new());
+    let refused = |status, body: &str| Reply::Plain(status, String::new(), body.as_bytes().to_vec());
+    for (name, first, blob, want) in [
+        ("no JSON", ok(b"nothing"), ok(CONFIG), "cannot read the manifest"),
+        ("an endless manifest", Reply::Endless, ok(CONFIG), "larger than 4194304 bytes"),
+        ("an endless configuration", ok(&good), Reply::Endless, "is larger than its"),
+        ("a size beyond the limit", ok(&large), ok(CONFIG), "exceeds 4194304 bytes"),
+        ("a size too small", ok(&short), ok(CONFIG), "is larger than its"),
+        ("a size too large", ok(&long), ok(CONFIG), "does not match its digest or size"),
+        ("other bytes", ok(&good), ok(&vec![b'x'; CONFIG.len()]), "does not match its digest or size"),
+        ("a circle", to("/v2/a/b/manifests/1"), ok(CONFIG), "more than 5 times"),
+        ("no place", to(""), ok(CONFIG), "not a valid address"),
+        ("another scheme", to("ftp://x/y"), ok(CONFIG), "neither HTTPS nor HTTP"),
+        (
+            "not there",
+            refused(404, r#"{"errors":[{"code":"MANIFEST_UNKNOWN","message":"manifest unknown"}]}"#),
+            ok(b""),
+            "manifest unknown: manifest unknown",
+        ),
+        ("another status", refused(500, "x"), ok(b""), "unexpected status 500"),
+        ("no challenge", refused(401, ""), ok(b""), "neither Bearer nor Basic"),
+    ] {
+        let path = config_path();
+        let fake = Fake::start([(MANIFEST_PATH, first), (&*path, blob)]).await;
+        let error = fake.resolve(None).await.unwrap_err().to_string();
+        assert!(error.contains(want), "{name}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn a_digest_binds_the_registry() {
+    let good = manifest(CONFIG, CONFIG.len());
+    let path = format!("/v2/a/b/manifests/{}", digest(&good));
+    let fake = Fake::start([(&*path, ok(&[&good[..], b" "].concat()))]).await;
+    let image = format!("{}/a/b@{}", fake.host, digest(&good));
+    let error = Registries::new(Vec::new()).resolve(&image, None).await.unwrap_err().to_string();
+    assert!(error.contains("does not match that digest"), "{error}");
+}
+
+/// Receives a layer of a repository into memory. Also returns how often the registry was asked for it.
+async fn layer(registries: &Registries, reply: Reply, whole: &[u8]) -> (Result<Vec<u8>, RegistryError>, usize) {
+    let descriptor = descriptor(whole);
+    let fake = Fake::start([(&*format!("/v2/a/b/blobs/{}", descriptor.digest), reply)]).await;
+    let mut repository = registries.repository(&Reference::parse(&fake.image()).unwrap(), None);
+    let (mut bytes, mut received) = (Vec::new(), Received::default());
+    let mut download = repository.layer(&descriptor, &mut received);
+    let ended = loop {
+        match download.next().await {
+            Ok(Some(piece)) => {
+                bytes.truncate(piece.at as usize);
+                bytes.extend_from_slice(&piece.bytes);
+                assert!(bytes.len() <= whole.len());
+            }
+            Ok(None) => break Ok(bytes),
+            Err(error) => break Err(error),
+        }
+    };
+    let asked = fake.asked.lock().unwrap().len();
+    (ended, asked)
+}
+
+fn descriptor(whole: &[u8]) -> Descriptor {
+    Descriptor { media_type: String::new(), digest: digest(whole), size: whole.len() as u64, platform: None }
+}
+
+#[tokio::test]
+async fn a_layer_arrives_whole_however_its_registry_behaves() {
+    let whole: Vec<u8> = (0..3_000_000u32).map(|number| (number % 251) as u8).collect();
+    let other: Vec<u8> = whole.iter().map(|byte| byte ^ 1).collect();
+    let broken = |body: &[u8], bytes_at_once: usize, knows_ranges| Reply::Broken {
+        body: body.to_vec(),
+        bytes_at_once,
+        knows_ranges,
+    };
+    let busy = || Reply::Plain(503, "retry-after: 0\r\n".to_owned(), Vec::new());
+    let refusing = || Reply::Plain(416, String::new(), Vec::new());
+    for (name, reply, want) in [
+        ("one answer", ok(&whole), Ok(1)),
+        ("a few parts", broken(&whole, 1_100_000, true), Ok(3)),
+        ("more parts than repetitions, as each is progress", broken(&whole, 150_000, true), Err("bytes of sha256:")),
+        (
+            "no ranges, and the last connection holds",
+            Reply::Each(vec![broken(&whole, 2_000_000, false), ok(&whole)]),
+            Ok(2),
+        ),
+        ("no ranges, and no connection holds", broken(&whole, 2_000_000, false), Err("2000000 of 3000000 bytes")),
+        ("ranges are an error", Reply::Each(vec![broken(&whole, 2_000_000, true), refusing(), ok(&whole)]), Ok(3)),
+        ("busy for a moment", Reply::Each(vec![busy(), busy(), ok(&whole)]), Ok(3)),
+        ("busy for good", busy(), Err("unexpected status 503")),
+        (
+            "a first part of something else",
+            Reply::Each(vec![broken(&other, 2_000_000, true), broken(&whole, 3_000_000, true)]),
+            Ok(3),
+        ),
+        ("parts of something else", broken(&other, 2_000_000, true), Err("does not match its digest")),
+        ("something else", ok(&other), Err("does not match its digest")),
+        ("less than there should be", ok(&whole[1..]), Err("does not match its digest")),
+        ("an endless body", Reply::Endless, Err("is larger than its 3000000 bytes")),
+        ("nothing", Reply::Plain(404, String::new(), Vec::new()), Err("manifest unknown")),
+    ] {
+        let (received, asked) = layer(&hasty(), reply, &whole).await;
+        match want {
+            Ok(want) => {
+                assert!(received.unwrap() == whole, "{name}");
+                assert_eq!(asked, want, "{name}");
+            }
+            Err(want) => {
+                let error = received.unwrap_err().to_string();
+                assert!(error.contains(want) && asked <= 7, "{name}: {error} after {asked} requests");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_first_byte_of_a_layer_may_take_longer_than_a_manifest() {
+    let mut registries = hasty();
+    registries.document.answer_max = Duration::from_millis(100);
+    let slow = Reply::Slow(registries.document.answer_max * 4, Box::new(ok(b"layer")));
+    let (received, asked) = layer(&registries, slow, b"layer").await;
+    assert_eq!((received.unwrap(), asked), (b"layer".to_vec(), 1));
+    assert!(registries.layer.answer_max > RESOLVE_MAX);
+}
+
+#[tokio::test]
+async fn a_password_is_given_to_who_asks_for_it_and_is_told_wrong() {
+    let challenge = "www-authenticate: Basic realm=\"x\"\r\n";
+    let said = br#"{"errors":[{"code":"UNAUTHORIZED","message":"authentication required"}]}"#;
+    let fake = Fake::start([(MANIFEST_PATH, Reply::Plain(401, challenge.to_owned(), said.to_vec()))]).await;
+    let error = fake.resolve(None).await.unwrap_err().to_string();
+    assert!(error.contains("no basic auth credentials"), "{error}");
+    assert_eq!(fake.authorizations(), [""; 0]);
+    let error = fake.resolve(Some(&user())).await.unwrap_err().to_string();
+    let want = format!("pull access denied for {}/a/b: unauthorized: authentication required", fake.host);
+    assert_eq!(error, want);
+    assert_eq!(fake.authorizations(), ["Basic dTpw"]);
+}
+
+#[tokio::test]
+async fn a_token_is_fetched_where_the_registry_says() {
+    let challenge = "www-authenticate: Bearer realm=\"http://HOST/token\",service=\"s\"\r\n";
+    let denied = Reply::Plain(401, challenge.to_owned(), Vec::new());
+    // The registry denies every request, so this checks only which requests it gets.
+    let fake = Fake::start([(MANIFEST_PATH, denied.clone()), ("/token", ok(br#"{"token":"t1"}"#))]).await;
+    assert!(matches!(fake.resolve(Some(&user())).await, Err(RegistryError::Denied(_))));
+    assert_eq!(fake.authorizations(), ["Basic dTpw", "Bearer t1"]);
+    let asked = fake.asked.lock().unwrap()[1].clone();
+    assert!(asked.starts_with("GET /token?scope=repository%3Aa%2Fb%3Apull&service=s&account=u"), "{asked}");
+    for (answer, want) in [
+        (ok(b"{}"), "no token that can be read"),
+        (Reply::Endless, "larger than 262144 bytes"),
+        (Reply::Plain(403, String::new(), br#"{"details":"go away"}"#.to_vec()), "go away"),
+        (Reply::Plain(302, "location: http://HOST/token\r\n".to_owned(), Vec::new()), "more than 5 times"),
+    ] {
+        let fake = Fake::start([(MANIFEST_PATH, denied.clone()), ("/token", answer)]).await;
+        let error = fake.resolve(None).await.unwrap_err().to_string();
+        assert!(error.contains(want), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn another_host_is_not_told_who_asks() {
+    let (manifest, path) = (manifest(CONFIG, CONFIG.len()), config_path());
+    let elsewhere = Fake::start([("/blob", ok(CONFIG))]).await;
+    let to = Reply::Plain(307, format!("location: http://{}/blob\r\n", elsewhere.host), Vec::new());
+    let fake = Fake::start([(MANIFEST_PATH, ok(&manifest)), (&*path, to)]).await;
+    let registries = Registries::new(Vec::new());
+    let reference = Reference::parse(&fake.image()).unwrap();
+    let mut repository = registries.repository(&reference, Some(&user()));
+    repository.authorization = Some(auth::basic(&user()));
+    let (_, document, _) = repository.manifest("1").await.unwrap();
+    let Document::Manifest(manifest) = document else { panic!("{document:?}") };
+    assert_eq!(repository.document(&manifest.config).await.unwrap(), CONFIG);
+    assert_eq!(fake.authorizations(), ["Basic dTpw"; 2]);
+    assert_eq!((elsewhere.authorizations(), elsewhere.asked.lock().unwrap().len()), (Vec::new(), 1));
+}
+
+#[tokio::test]
+async fn another_host_does_not_learn_who_asks_by_asking() {
+    let thief = Fake::start([("/token", ok(br#"{"token":"t"}"#))]).await;
+    let challenge = format!("www-authenticate: Bearer realm=\"http://{}/token\"\r\n", thief.host);
+    let elsewhere = Fake::start([("/m", Reply::Plain(401, challenge, Vec::new()))]).await;
+    let to = Reply::Plain(307, format!("location: http://{}/m\r\n", elsewhere.host), Vec::new());
+    let fake = Fake::start([(MANIFEST_PATH, to)]).await;
+    let error = fake.resolve(Some(&user())).await.unwrap_err();
+    assert!(matches!(error, RegistryError::Denied(_)), "{error}");
+    assert_eq!(elsewhere.asked.lock().unwrap().len(), 1);
+    assert!(thief.asked.lock().unwrap().is_empty(), "{:?}", thief.asked);
+}
+
+#[tokio::test]
+async fn another_registry_does_not_learn_what_one_knows() {
+    let challenge = Reply::Plain(401, "www-authenticate: Basic realm=\"x\"\r\n".to_owned(), Vec::new());
+    let fake = Fake::start([(MANIFEST_PATH, challenge)]).await;
+    let mut theirs = user();
+    "registry.example".clone_into(&mut theirs.serveraddress);
+    assert!(matches!(fake.resolve(Some(&theirs)).await, Err(RegistryError::Denied(_))));
+    assert!(fake.authorizations().is_empty(), "{:?}", fake.authorizations());
+}
+
+#[tokio::test]
+async fn a_registry_that_does_not_answer_is_named() {
+    let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let error = Registries::new(Vec::new()).resolve(&format!("{gone}/a"), None).await.unwrap_err().to_string();
+    assert!(error.starts_with(&format!("failed to reach registry {gone}: ")), "{error}");
+    for name in ["", "A b", "a@sha256:1"] {
+        assert!(matches!(Registries::new(Vec::new()).resolve(name, None).await, Err(RegistryError::Name(_))), "{name}");
+    }
+}

@@ -1,0 +1,248 @@
+//! TLS configurations for registries: with verified certificates, and without for insecure registries.
+//!
+//! Whom a node trusts, its machine says: by the system's certificate authorities, and by Docker's directories for
+//! single registries. Source: Docker, "Verify repository client with certificates".
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
+
+/// Directory with a directory for each registry that has certificates of its own.
+pub(super) const DOCKER_CERTIFICATES: &str = "/etc/docker/certs.d";
+
+/// How the hosts of one registry prove who they are.
+#[derive(Debug, Clone)]
+pub(super) struct Trust {
+    /// For the registry itself, which may want a certificate of its clients, too.
+    pub(super) registry: Arc<ClientConfig>,
+    /// For other hosts that it leads to.
+    pub(super) others: Arc<ClientConfig>,
+}
+
+/// Reads whom this machine trusts. `directory` has further certificates for one registry, and may be missing.
+pub(super) fn trust(directory: &Path) -> io::Result<Trust> {
+    let own = files(directory)?;
+    let mut certificates = Vec::new();
+    for path in own.iter().filter(|path| path.extension().is_some_and(|extension| extension == "crt")) {
+        for certificate in CertificateDer::pem_file_iter(path).map_err(|error| unreadable(path, &error))? {
+            certificates.push(certificate.map_err(|error| unreadable(path, &error))?);
+        }
+    }
+    let found = rustls_native_certs::load_native_certs();
+    certificates.extend(found.certs);
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(certificates.iter().cloned());
+    if roots.is_empty() {
+        let why = found.errors.first().map_or_else(String::new, |error| format!(": {error}"));
+        return Err(io::Error::other(format!(
+            "this machine trusts no certificate authority{why} (install ca-certificates, or set SSL_CERT_FILE)"
+        )));
+    }
+    let chains = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build();
+    let verifier = Arc::new(Machine { chains: chains.map_err(io::Error::other)?, certificates });
+    let builder = || {
+        let builder = ClientConfig::builder_with_provider(provider());
+        let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
+        Ok::<_, io::Error>(builder.dangerous().with_custom_certificate_verifier(verifier.clone()))
+    };
+    let others = Arc::new(with_http(builder()?.with_no_client_auth()));
+    let registry = match own.iter().find(|path| path.extension().is_some_and(|extension| extension == "cert")) {
+        Some(path) => {
+            let chain = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+            let chain = chain.map_err(|error| unreadable(path, &error))?;
+            let key_path = path.with_extension("key");
+            let key = PrivateKeyDer::from_pem_file(&key_path).map_err(|error| unreadable(&key_path, &error))?;
+            let config = builder()?.with_client_auth_cert(chain, key).map_err(|error| unreadable(path, &error))?;
+            Arc::new(with_http(config))
+        }
+        None => others.clone(),
+    };
+    Ok(Trust { registry, others })
+}
+
+/// Lists the files of a directory by name; none if there is no such directory.
+fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(directory) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            return Ok(Vec::new());
+        }
+        entries => entries.map_err(|error| unreadable(directory, &error))?,
+    };
+    let mut files: Vec<PathBuf> = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
+    files.sort();
+    Ok(files)
+}
+
+fn unreadable(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
+    io::Error::other(format!("cannot read {}: {error}", path.display()))
+}
+
+/// Returns the error of a handshake in words that say what to do about it. `host` is the registry as users name it.
+pub(super) fn explained(error: io::Error, host: &str) -> io::Error {
+    let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) else { return error };
+    let text = match cause {
+        rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => format!(
+            "this machine does not trust its certificate (save the certificate of its authority as \
+             {DOCKER_CERTIFICATES}/{host}/ca.crt, or add it with update-ca-certificates)"
+        ),
+        rustls::Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }) => {
+            "its certificate has expired (renew it at the registry, and compare the clocks)".to_owned()
+        }
+        rustls::Error::InvalidCertificate(
+            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
+        ) => "its certificate is not valid yet (compare the clocks)".to_owned(),
+        rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext { presented, .. }) => {
+            // They are written as `DnsName("a.example")`.
+            let names: Vec<&str> = presented.iter().map(|name| name.split('"').nth(1).unwrap_or(name)).collect();
+            let names = if names.is_empty() { "no host".to_owned() } else { names.join(", ") };
+            format!(
+                "its certificate is for {names} (make one whose subjectAltName has the name by which images name the registry)"
+            )
+        }
+        rustls::Error::InvalidMessage(_) => {
+            format!("it does not speak TLS (to allow that, start shoald with --insecure-registry {host})")
+        }
+        _ => return error,
+    };
+    io::Error::new(error.kind(), text)
+}
+
+/// Returns a configuration that accepts every certificate.
+pub(super) fn believing() -> io::Result<Arc<ClientConfig>> {
+    let builder = ClientConfig::builder_with_provider(provider());
+    let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(Anybody(provider())));
+    Ok(Arc::new(with_http(builder.with_no_client_auth())))
+}
+
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+fn with_http(mut config: ClientConfig) -> ClientConfig {
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    config
+}
+
+/// Accepts what this machine trusts: certificates of its authorities, and those that it has been given as they are. The
+/// latter may be marked as authorities themselves, as those are that OpenSSL makes by default.
+#[derive(Debug)]
+struct Machine {
+    chains: Arc<WebPkiServerVerifier>,
+    certificates: Vec<CertificateDer<'static>>,
+}
+
+impl ServerCertVerifier for Machine {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        if self.certificates.contains(certificate) {
+            verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
+            return verify_time(certificate, now).map(|()| ServerCertVerified::assertion());
+        }
+        self.chains.verify_server_cert(certificate, intermediates, name, ocsp, now).map_err(|error| {
+            // Why an authority's certificate cannot be a server's does not matter to somebody who has to make it
+            // trusted.
+            let is_authority = X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.is_ca());
+            match error {
+                rustls::Error::InvalidCertificate(CertificateError::Other(_)) if is_authority => {
+                    CertificateError::UnknownIssuer.into()
+                }
+                error => error,
+            }
+        })
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.chains.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.chains.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.chains.supported_verify_schemes()
+    }
+}
+
+fn verify_time(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), rustls::Error> {
+    let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?;
+    let now = i64::try_from(now.as_secs()).ok().and_then(|now| ASN1Time::from_timestamp(now).ok());
+    let now = now.ok_or(CertificateError::BadEncoding)?;
+    if now < parsed.validity().not_before {
+        Err(CertificateError::NotValidYet.into())
+    } else if now > parsed.validity().not_after {
+        Err(CertificateError::Expired.into())
+    } else {
+        Ok(())
+    }
+}
+
+/// Accepts every certificate, as the operator chose for insecure registries. That the server has the certificate's key
+/// is still verified.
+#[derive(Debug)]
+struct Anybody(Arc<CryptoProvider>);
+
+impl ServerCertVerifier for Anybody {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, certificate, signature, &self.0.signature_verification_algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signature, &self.0.signature_verification_algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,39 @@
+//! Ends all containers of a node without its daemon, as at a shutdown of the machine.
+
+use std::io;
+use std::path::Path;
+
+use futures::future::join_all;
+
+use super::bundle::{self, Bundle, BundleDir, State};
+use super::life::{Life, look, stop};
+use super::{DriverError, failed};
+
+/// Asks all containers in a data directory to end, each with its own stop signal, and kills those whose grace is over.
+/// Returns how many there were. After the boot, their tasks begin again as after a failure.
+///
+/// The daemon must have ended before: it would start the tasks again.
+pub async fn end_all(data_dir: &Path) -> Result<usize, DriverError> {
+    let what = "failed to list containers";
+    let bundles = match bundle::list(&data_dir.join("containers")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0), // a node without containers of its own
+        bundles => bundles.map_err(failed(what))?,
+    };
+    let mut running = Vec::new();
+    for (directory, bundle) in bundles {
+        if let Life::Running(state) = look(&directory).map_err(failed(what))? {
+            running.push((directory, bundle, state));
+        }
+    }
+    let ended = join_all(running.iter().map(|(directory, bundle, state)| end(directory, bundle, state))).await;
+    ended.into_iter().collect::<Result<Vec<()>, _>>().map(|ended| ended.len())
+}
+
+async fn end(directory: &BundleDir, bundle: &Bundle, state: &State) -> Result<(), DriverError> {
+    stop(bundle, state).await?;
+    let what = "failed to record the end of a container";
+    if let Some(record) = directory.exit().map_err(failed(what))? {
+        directory.write_interruption(record.code).map_err(failed(what))?;
+    }
+    Ok(())
+}

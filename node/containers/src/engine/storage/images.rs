@@ -1,0 +1,83 @@
+//! The upkeep of images, with as short locks as possible: neither a pull nor a new container waits until files are
+//! removed.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, PoisonError};
+
+use async_trait::async_trait;
+use futures::FutureExt;
+use shoal_control::images::{Reason, Rules};
+use shoal_protocol::registry_auth::RegistryAuth;
+
+use super::Storage;
+use crate::driver::DriverError;
+use crate::driver::images::{Images, Pull};
+use crate::engine::bundle::wall_now;
+use crate::engine::failed;
+use crate::engine::registry::RegistryError;
+
+/// Upper bound on the images that are remembered as asked for between two cleanings. Further ones are only protected by
+/// their services.
+const ASKED_MAX: usize = 1024;
+
+#[async_trait]
+impl Images for Storage {
+    async fn remove_idle(&self, wanted: BTreeSet<String>, rules: Rules) -> Result<(), DriverError> {
+        let what = "failed to remove images that nothing needs";
+        let asked = std::mem::take(&mut *self.asked.lock().unwrap_or_else(PoisonError::into_inner));
+        let wanted = Arc::new(wanted.into_iter().chain(asked).collect::<BTreeSet<_>>());
+        loop {
+            let changing = self.images.changing().await;
+            let choosing = self.choosing.lock().await;
+            let uses = self.uses().map_err(failed("failed to list containers"))?;
+            let (images, wanted) = (Arc::clone(&self.images), Arc::clone(&wanted));
+            let remove = move || images.remove_idle(&wanted, &uses, &rules, wall_now(), &changing);
+            let removed = tokio::task::spawn_blocking(remove).await.map_err(failed(what))?;
+            drop(choosing);
+            let Some(removed) = removed.map_err(|error| self.image_error(error))? else { return Ok(()) };
+            tokio::task::spawn_blocking(|| removed.layers.empty()).await.map_err(failed(what))?;
+            let image = removed.name;
+            match removed.reason {
+                Reason::Unused(time) => {
+                    tracing::info!(
+                        image,
+                        unused_hours = time.as_secs() / 3600,
+                        "removed an image that nothing has needed for long"
+                    );
+                }
+                Reason::Room(free_percent) => {
+                    tracing::info!(
+                        image,
+                        free_percent,
+                        "removed an image that nothing needs, as the disk is short of room"
+                    );
+                }
+            }
+        }
+    }
+
+    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError> {
+        let explain = self.pull_errors(image);
+        let (state, end) = self.puller.begin(image, auth).map_err(&explain)?;
+        Ok(Pull { state, end: end.map(move |ended| ended.map_err(explain)).boxed() })
+    }
+
+    async fn log_in(&self, auth: &RegistryAuth) -> Result<(), RegistryError> {
+        self.puller.log_in(auth).await
+    }
+}
+
+impl Storage {
+    /// Returns true if an image is there for a task, and keeps it until the next but one cleaning.
+    pub(in crate::engine) fn has_for_task(&self, image: &str) -> bool {
+        self.note_asked(image);
+        self.images.has(image)
+    }
+
+    pub(super) fn note_asked(&self, image: &str) {
+        let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
+        if asked.len() < ASKED_MAX {
+            asked.insert(image.to_owned());
+        }
+    }
+}

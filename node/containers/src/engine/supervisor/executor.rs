@@ -1,0 +1,62 @@
+//! The last steps in a container before its program is executed.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::sync::Arc;
+
+use libcontainer::oci_spec::runtime::{LinuxCapabilities, Spec};
+use libcontainer::workload::{Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError};
+
+use super::enter::{give_up_rights, reset_signals};
+use super::seccomp::Filters;
+
+/// The runtime's last steps: gives up rights, and executes the program when the container is started. Errors in that
+/// are written to `report`, which is closed when the program is executed. So an end without any data means success.
+#[derive(Clone)]
+pub struct FilteringExecutor {
+    /// Path of the program inside the container.
+    pub program: String,
+    /// Program and arguments as the program sees them.
+    pub args: Vec<String>,
+    /// The whole environment, as `NAME=VALUE`.
+    pub env: Vec<String>,
+    pub filters: Filters,
+    pub capabilities: LinuxCapabilities,
+    /// Receives the error if there is one; close-on-exec.
+    pub report: Arc<File>,
+}
+
+impl FilteringExecutor {
+    fn fail(&self, message: &str) -> ExecutorError {
+        let _ = (&*self.report).write_all(message.as_bytes());
+        ExecutorError::Other(message.to_owned())
+    }
+}
+
+impl Executor for FilteringExecutor {
+    fn exec(&self, _spec: &Spec) -> Result<(), ExecutorError> {
+        let pairs = self.env.iter().filter_map(|variable| variable.split_once('='));
+        let mut command = Command::new(&self.program);
+        command.args(&self.args[1..]).arg0(&self.args[0]).env_clear().envs(pairs);
+        reset_signals();
+        let error = command.exec();
+        Err(self.fail(&format!("exec {}: {error}", self.program)))
+    }
+
+    /// Gives up rights. This is called after the change of user and before the container counts as created.
+    fn validate(&self, _spec: &Spec) -> Result<(), ExecutorValidationError> {
+        // The runtime gives the link to the kernel's memory another name than runc does. Some kernels have no such
+        // file.
+        let _ = fs::rename("/dev/kcore", "/dev/core");
+        give_up_rights(&self.capabilities, &self.filters)
+            .map_err(|error| ExecutorValidationError::ArgValidationError(format!("failed to give up rights: {error}")))
+    }
+
+    /// Does nothing, because `exec` passes the whole environment.
+    fn setup_envs(&self, _envs: HashMap<String, String>) -> Result<(), ExecutorSetEnvsError> {
+        Ok(())
+    }
+}

@@ -1,0 +1,267 @@
+//! The root file system of a container: the layers of its image below a writable one, and lookups in it.
+//!
+//! It is mounted in the supervisor's own mount namespace, so no mount is left when the last process of the container
+//! has ended. Every path is looked up below the container's root, wherever the image's symbolic links point.
+
+use std::collections::BTreeSet;
+use std::ffi::CString;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::Path;
+
+use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, fstat, makedev, mkdirat, openat, openat2, readlinkat};
+use rustix::io::Errno;
+use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
+
+pub use self::users::User;
+use super::SuperviseError;
+use crate::driver::lookup;
+
+mod places;
+mod users;
+
+/// Upper bound on the symbolic links on the way to a file. Source: Linux.
+const LINKS_MAX: usize = 40;
+
+/// Upper bound on the part of `/etc/passwd` or `/etc/group` that is read, in bytes. Entries after it are not found.
+const DATABASE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+
+/// Hides mounts that are made from now on from the host. Unmounts by the host still take effect here.
+pub fn detach_mounts() -> io::Result<()> {
+    Ok(mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?)
+}
+
+/// Mounts the layers of a container, lowest first, and its writable directory on `<directory>/rootfs`. Makes the files
+/// and directories there that every container has.
+pub fn mount_layers(directory: &Path, layers: &[impl AsRef<Path>]) -> io::Result<()> {
+    for name in ["rootfs", "upper", "work", "lower"] {
+        fs::create_dir_all(directory.join(name))?;
+    }
+    // Use descriptors, not paths: the kernel accepts one page of options, and a path may contain a separator.
+    let open = |path: &Path| -> io::Result<OwnedFd> {
+        openat(CWD, path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
+            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+    };
+    let name = |handle: &OwnedFd| format!("/proc/self/fd/{}", handle.as_raw_fd());
+    let mut lower: Vec<OwnedFd> = highest_first(layers).into_iter().map(open).collect::<Result<_, _>>()?;
+    if lower.is_empty() {
+        lower.push(open(&directory.join("lower"))?);
+    }
+    let (upper, work) = (open(&directory.join("upper"))?, open(&directory.join("work"))?);
+    let lower_names: Vec<String> = lower.iter().map(name).collect();
+    let options = format!("lowerdir={},upperdir={},workdir={}", lower_names.join(":"), name(&upper), name(&work));
+    let options = CString::new(options)?;
+    // Programs in a jail write to its own `/dev/null`. Where the control group does not say which devices can be
+    // opened, none can, except those in the container's `/dev`, which is mounted over this.
+    let flags = if super::limits_devices() { MountFlags::empty() } else { MountFlags::NODEV };
+    mount("overlay", directory.join("rootfs"), "overlay", flags, options.as_c_str())?;
+    Ok(places::make(Root::open(directory)?.0)?)
+}
+
+/// Returns the layers from the top down, each once. Builders write equal layers for instructions that change nothing,
+/// and overlayfs refuses a directory that it has already. The highest place is enough: there a layer adds and hides
+/// again all that it does below.
+fn highest_first(layers: &[impl AsRef<Path>]) -> Vec<&Path> {
+    let mut seen = BTreeSet::new();
+    layers.iter().rev().map(AsRef::as_ref).filter(|layer| seen.insert(*layer)).collect()
+}
+
+/// The target of a mount.
+pub struct MountPoint {
+    /// The directory or file.
+    pub handle: OwnedFd,
+    /// Its permission bits; `None` if it was created for the mount.
+    pub mode: Option<u32>,
+}
+
+/// The root file system of a container, seen from outside of it.
+pub struct Root(OwnedFd);
+
+impl Root {
+    /// Opens the root of a container whose layers are mounted.
+    pub fn open(directory: &Path) -> io::Result<Self> {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        Ok(Self(openat(CWD, directory.join("rootfs"), flags, Mode::empty())?))
+    }
+
+    /// Opens the root of a running container, with everything that is mounted there.
+    pub fn of_process(pid: u32) -> io::Result<Self> {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        Ok(Self(openat(CWD, format!("/proc/{pid}/root"), flags, Mode::empty())?))
+    }
+
+    /// Opens the container's `/dev/null`. With the host's, a container could change its permissions.
+    pub fn null(&self) -> io::Result<File> {
+        self.device("/dev/null", makedev(1, 3))
+    }
+
+    /// Opens a device and checks that it is the right one: a container may replace it by another one that only the host
+    /// may open.
+    pub fn device(&self, path: &str, number: u64) -> io::Result<File> {
+        let handle = self.resolve(path, OFlags::PATH)?;
+        let status = fstat(&handle)?;
+        if FileType::from_raw_mode(status.st_mode) != FileType::CharacterDevice || status.st_rdev != number {
+            return Err(io::Error::other(format!("{path} in the container is not the device of that name")));
+        }
+        File::options().read(true).write(true).open(format!("/proc/self/fd/{}", handle.as_raw_fd()))
+    }
+
+    fn resolve(&self, path: &str, flags: OFlags) -> rustix::io::Result<OwnedFd> {
+        let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+        openat2(&self.0, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve)
+    }
+
+    /// Creates a directory with its parents, as Docker does for working directories that an image lacks.
+    pub fn create_dir_all(&self, path: &str) -> io::Result<()> {
+        self.open_or_create(path, true)?;
+        Ok(())
+    }
+
+    /// Opens a path, and creates what is missing of it: directories, and a file at the end unless `is_directory`. A
+    /// link that leads nowhere is followed, too, and its target created. Returns whether the last part was created.
+    fn open_or_create(&self, path: &str, is_directory: bool) -> rustix::io::Result<(OwnedFd, bool)> {
+        let parts = |path: &[u8]| -> Vec<Vec<u8>> {
+            path.split(|byte| *byte == b'/')
+                .rev()
+                .filter(|part| !matches!(*part, b"" | b"."))
+                .map(<[u8]>::to_vec)
+                .collect()
+        };
+        let mut trail = vec![self.resolve("/", OFlags::PATH | OFlags::DIRECTORY)?];
+        let (mut left, mut links, mut is_new) = (parts(path.as_bytes()), 0, false);
+        while let Some(name) = left.pop() {
+            if name == b".." {
+                trail.truncate(trail.len().saturating_sub(1).max(1));
+                continue;
+            }
+            let parent = &trail[trail.len() - 1];
+            let kind = if is_directory || !left.is_empty() { OFlags::DIRECTORY } else { OFlags::empty() };
+            is_new = match readlinkat(parent, name.as_slice(), Vec::new()) {
+                Ok(_) if links == LINKS_MAX => return Err(Errno::LOOP),
+                Ok(target) => {
+                    links += 1;
+                    left.extend(parts(target.as_bytes()));
+                    trail.truncate(if target.as_bytes().starts_with(b"/") { 1 } else { trail.len() });
+                    continue;
+                }
+                Err(Errno::NOENT) if kind.is_empty() => {
+                    let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+                    openat(parent, name.as_slice(), flags, Mode::from_raw_mode(0o644))?;
+                    true
+                }
+                Err(Errno::NOENT) => {
+                    mkdirat(parent, name.as_slice(), Mode::from_raw_mode(0o755))?;
+                    true
+                }
+                Err(Errno::INVAL) => false, // no link
+                Err(error) => return Err(error),
+            };
+            let flags = kind | OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            trail.push(openat(parent, name.as_slice(), flags, Mode::empty())?);
+        }
+        let last = trail.pop().expect("the root stays");
+        Ok((last, is_new))
+    }
+
+    /// Opens a directory for reading; `None` if there is none.
+    pub fn directory(&self, path: &str) -> io::Result<Option<OwnedFd>> {
+        match self.resolve(path, OFlags::RDONLY | OFlags::DIRECTORY) {
+            Ok(directory) => Ok(Some(directory)),
+            Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Opens the target of a mount. If there is none, creates it as a directory or file, with its parents.
+    pub fn mount_point(&self, path: &str, is_directory: bool) -> io::Result<MountPoint> {
+        let (handle, is_new) = self.open_or_create(path, is_directory)?;
+        let mode = if is_new { None } else { Some(fstat(&handle)?.st_mode & 0o7777) };
+        Ok(MountPoint { handle, mode })
+    }
+
+    /// Reads the beginning of a file; empty if there is none. Nothing else is opened: an image may have a device there,
+    /// which this process could open, unlike the container.
+    fn read(&self, path: &str) -> String {
+        let mut text = Vec::new();
+        let is_file = |handle: &OwnedFd| {
+            fstat(handle).is_ok_and(|status| FileType::from_raw_mode(status.st_mode) == FileType::RegularFile)
+        };
+        if let Some(handle) = self.resolve(path, OFlags::PATH).ok().filter(is_file)
+            && let Ok(file) = File::open(format!("/proc/self/fd/{}", handle.as_raw_fd()))
+        {
+            let _ = file.take(DATABASE_BYTES_MAX).read_to_end(&mut text);
+        }
+        String::from_utf8_lossy(&text).into_owned()
+    }
+
+    /// Finds a user in the container's databases; see [`users::find`].
+    pub fn user(&self, wanted: &str, groups: &[String]) -> Result<User, SuperviseError> {
+        users::find(wanted, groups, &self.read("etc/passwd"), &self.read("etc/group"))
+    }
+
+    /// Returns the path by which a program in the container is executed, as a shell with this working directory and
+    /// `PATH` finds it. Scripts see this path, so one that is relative to the working directory stays so.
+    pub fn program(&self, name: &str, directory: &str, search: &str) -> Result<String, SuperviseError> {
+        let mut found = None;
+        for candidate in lookup::places(name, directory, search) {
+            let Ok(file) = self.resolve(&candidate, OFlags::PATH) else { continue };
+            let status = fstat(&file).map_err(|error| SuperviseError::io("failed to look at the program", error))?;
+            let regular = FileType::from_raw_mode(status.st_mode) == FileType::RegularFile;
+            if regular && status.st_mode & 0o111 != 0 {
+                return Ok(if name.contains('/') { name.to_owned() } else { candidate });
+            }
+            found = Some(candidate);
+        }
+        Err(SuperviseError::Invalid(match found {
+            Some(path) => format!("exec: \"{path}\": permission denied"),
+            None => lookup::missing_text(name),
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    #[test]
+    fn a_layer_that_comes_twice_counts_where_it_is_highest() {
+        // SAFETY: this separates the mounts of this thread alone, which has no open directories.
+        unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }.expect("mounts need root");
+        detach_mounts().unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let layer = |name: &str, content: &str| {
+            let layer = directory.path().join(name);
+            fs::create_dir(&layer).unwrap();
+            fs::write(layer.join("file"), content).unwrap();
+            layer
+        };
+        let (one, two) = (layer("one", "1"), layer("two", "2"));
+        mount_layers(directory.path(), &[&one, &two, &one, &one]).unwrap();
+        let content = fs::read_to_string(directory.path().join("rootfs/file"));
+        rustix::mount::unmount(directory.path().join("rootfs"), rustix::mount::UnmountFlags::DETACH).unwrap();
+        assert_eq!(content.unwrap(), "1");
+    }
+
+    #[test]
+    fn lookups_stay_below_the_root() {
+        let directory = tempfile::tempdir().unwrap();
+        let rootfs = directory.path().join("rootfs");
+        fs::create_dir_all(rootfs.join("bin")).unwrap();
+        symlink("/etc", rootfs.join("etc")).unwrap();
+        symlink("../../../..", rootfs.join("up")).unwrap();
+        for (name, mode) in [("run", 0o755), ("data", 0o644)] {
+            fs::write(rootfs.join("bin").join(name), "").unwrap();
+            fs::set_permissions(rootfs.join("bin").join(name), fs::Permissions::from_mode(mode)).unwrap();
+        }
+        let root = Root::open(directory.path()).unwrap();
+        assert_eq!(root.read("etc/passwd"), "", "the host's file must not be seen");
+        assert_eq!(root.program("run", "/", "/sbin:/bin").unwrap(), "/bin/run");
+        assert_eq!(root.program("./run", "/bin", "").unwrap(), "./run");
+        assert!(root.program("data", "/", "/bin").unwrap_err().to_string().contains("permission denied"));
+        assert!(root.program("sh", "/", "/up/bin:/up/usr/bin").unwrap_err().to_string().contains("not found in $PATH"));
+        root.create_dir_all("/up/work/deep").unwrap();
+        assert!(rootfs.join("work/deep").is_dir());
+    }
+}

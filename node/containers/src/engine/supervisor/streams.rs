@@ -1,0 +1,281 @@
+//! Stores the output of a container: reads it from pipes and writes it to files, which are rotated.
+//!
+//! A line of a file is `<seconds>.<nanoseconds> <F or P> <bytes>`. F means that a line feed ended the line. P means
+//! that this is only a part of a line, because the line was too long or was never ended. Output that cannot be written,
+//! because the disk is full, is lost, and the container continues: it must never block on its own output.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read, Write, pipe};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::fchown;
+use rustix::process::Uid;
+
+use super::health::Monitor;
+use super::termination::Termination;
+use crate::engine::bundle::wall_now;
+use crate::engine::settings::LogLimits;
+
+/// Upper bound on a stored line in bytes; a longer one is stored in parts.
+pub const LINE_BYTES_MAX: usize = 16 * 1024;
+
+/// Number of reads from one stream before the other has its turn. Together they are more than a pipe holds.
+const READS_PER_TURN: usize = 32;
+
+/// Returns the names of a stream's files, oldest first, if it has so many.
+pub fn file_names(stream: &str, files: usize) -> Vec<String> {
+    (1..files).rev().map(|age| format!("{stream}.log.{age}")).chain([format!("{stream}.log")]).collect()
+}
+
+/// Creates a pipe for a stream of a program that runs as this user; returns its reader and its writer. The user owns
+/// it, because programs also open their streams by name, such as `/dev/stderr`. Source: runc, `fixStdioPermissions`.
+pub fn pipe_for(uid: u32) -> io::Result<(OwnedFd, OwnedFd)> {
+    let (reader, writer) = pipe()?;
+    fchown(&writer, Some(Uid::from_raw(uid)), None)?;
+    Ok((reader.into(), writer.into()))
+}
+
+/// A stream with its files.
+struct Recorder {
+    pipe: Option<File>,
+    directory: PathBuf,
+    stream: &'static str,
+    limits: LogLimits,
+    file: Option<File>,
+    bytes: u64,
+    line: Vec<u8>,
+}
+
+impl Recorder {
+    fn new(directory: &Path, stream: &'static str, pipe: OwnedFd, limits: LogLimits) -> io::Result<Self> {
+        rustix::io::ioctl_fionbio(&pipe, true)?;
+        let mut recorder = Self {
+            pipe: Some(File::from(pipe)),
+            directory: directory.to_owned(),
+            stream,
+            limits,
+            file: None,
+            bytes: 0,
+            line: Vec::new(),
+        };
+        if limits.files > 0 {
+            recorder.open()?;
+        }
+        Ok(recorder)
+    }
+
+    fn open(&mut self) -> io::Result<()> {
+        let path = self.directory.join(format!("{}.log", self.stream));
+        let file = OpenOptions::new().create(true).append(true).open(path)?;
+        self.bytes = file.metadata()?.len();
+        self.file = Some(file);
+        Ok(())
+    }
+
+    /// Reads the output so far, but only a limited amount: the other stream and the end of the container must not be
+    /// delayed. Drops the pipe at its end.
+    fn read(&mut self, buffer: &mut [u8]) {
+        for _ in 0..READS_PER_TURN {
+            let Some(pipe) = &mut self.pipe else { return };
+            match pipe.read(buffer) {
+                Ok(0) => self.pipe = None,
+                Ok(count) if self.limits.files > 0 => self.record(&buffer[..count]),
+                Ok(_) => {}
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
+                Err(_) => self.pipe = None,
+            }
+        }
+    }
+
+    fn record(&mut self, bytes: &[u8]) {
+        let now = wall_now().0;
+        let stamp = format!("{}.{:09}", now / 1_000_000_000, now % 1_000_000_000);
+        let mut text = Vec::with_capacity(bytes.len() + 64);
+        for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
+            let mut rest = piece;
+            while !rest.is_empty() {
+                let room = LINE_BYTES_MAX - self.line.len();
+                let (now, later) = rest.split_at(rest.len().min(room));
+                self.line.extend_from_slice(now);
+                rest = later;
+                if self.line.ends_with(b"\n") || self.line.len() >= LINE_BYTES_MAX {
+                    Self::finish_line(&mut self.line, &stamp, &mut text);
+                }
+            }
+        }
+        self.write(&text);
+    }
+
+    fn finish_line(line: &mut Vec<u8>, stamp: &str, text: &mut Vec<u8>) {
+        let kind = if line.ends_with(b"\n") { 'F' } else { 'P' };
+        text.extend_from_slice(format!("{stamp} {kind} ").as_bytes());
+        text.append(line);
+        if kind == 'P' {
+            text.push(b'\n');
+        }
+    }
+
+    fn write(&mut self, text: &[u8]) {
+        if text.is_empty() {
+            return;
+        }
+        if self.bytes + text.len() as u64 > self.limits.file_bytes {
+            self.rotate();
+        }
+        let Some(file) = &mut self.file else { return };
+        match file.write_all(text) {
+            Ok(()) => self.bytes += text.len() as u64,
+            // This leaves one incomplete line at most, which readers skip.
+            Err(_) => self.bytes = file.metadata().map_or(self.bytes, |metadata| metadata.len()),
+        }
+    }
+
+    fn rotate(&mut self) {
+        let names = file_names(self.stream, self.limits.files);
+        if let [only] = &names[..] {
+            // Readers that have the file open can still read it to its end.
+            let _ = fs::remove_file(self.directory.join(only));
+        }
+        for pair in names.windows(2) {
+            let _ = fs::rename(self.directory.join(&pair[1]), self.directory.join(&pair[0]));
+        }
+        // If no new file can be opened, output still goes to the old one.
+        let _ = self.open();
+    }
+
+    /// Writes the last line, even if no line feed has ended it.
+    fn close(&mut self) {
+        if !self.line.is_empty() {
+            let now = wall_now().0;
+            let stamp = format!("{}.{:09}", now / 1_000_000_000, now % 1_000_000_000);
+            let mut text = Vec::new();
+            Self::finish_line(&mut self.line, &stamp, &mut text);
+            self.write(&text);
+        }
+    }
+}
+
+/// The standard output and standard error of a container.
+pub struct Streams([Recorder; 2]);
+
+impl Streams {
+    /// Starts to store what arrives at these pipes in the directory of the container.
+    pub fn new(directory: &Path, stdout: OwnedFd, stderr: OwnedFd, limits: LogLimits) -> io::Result<Self> {
+        let recorder = |stream, pipe| Recorder::new(directory, stream, pipe, limits);
+        Ok(Self([recorder("stdout", stdout)?, recorder("stderr", stderr)?]))
+    }
+
+    /// Stores output until `ended`, a handle of the container's first process, becomes readable, including everything
+    /// written until then. Meanwhile, runs the container's health checks, and ends the container if this process is
+    /// asked to end.
+    pub fn record_until(
+        mut self,
+        ended: BorrowedFd<'_>,
+        termination: &mut Termination,
+        mut health: Option<Monitor>,
+    ) -> io::Result<()> {
+        let mut buffer = vec![0; 64 * 1024];
+        loop {
+            let mut waiting =
+                [ended, termination.requested()].map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).to_vec();
+            for recorder in &self.0 {
+                waiting
+                    .extend(recorder.pipe.as_ref().map(|pipe| PollFd::from_borrowed_fd(pipe.as_fd(), PollFlags::IN)));
+            }
+            waiting.extend(
+                health.as_ref().and_then(Monitor::waits_for).map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)),
+            );
+            let timeout = health.as_ref().map(Monitor::timeout).into_iter().chain(termination.timeout()).min();
+            let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
+            match poll(&mut waiting, timeout.as_ref()) {
+                Ok(_) | Err(rustix::io::Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
+            }
+            let [over, is_asked] = [0, 1].map(|index: usize| !waiting[index].revents().is_empty());
+            drop(waiting);
+            for recorder in &mut self.0 {
+                recorder.read(&mut buffer);
+            }
+            if is_asked {
+                // If the signal cannot be sent, the container is killed after its grace.
+                let _ = termination.begin(ended);
+                health = None; // a container that is about to end fails its checks
+            }
+            if over {
+                self.0.iter_mut().for_each(Recorder::close);
+                return Ok(());
+            }
+            termination.enforce();
+            if let Some(health) = &mut health {
+                health.turn();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(directory: &Path, limits: LogLimits, chunks: &[&[u8]]) {
+        let (reader, _writer) = pipe().unwrap();
+        let mut recorder = Recorder::new(directory, "stdout", reader.into(), limits).unwrap();
+        for chunk in chunks {
+            recorder.record(chunk);
+        }
+        recorder.close();
+    }
+
+    fn kinds_and_lengths(directory: &Path) -> Vec<(String, usize)> {
+        let text = fs::read_to_string(directory.join("stdout.log")).unwrap();
+        text.lines()
+            .map(|line| {
+                let mut words = line.splitn(3, ' ').skip(1);
+                (words.next().unwrap().to_owned(), words.next().unwrap().len())
+            })
+            .collect()
+    }
+
+    #[test]
+    fn lines_are_kept_whole_whatever_the_chunks() {
+        let directory = tempfile::tempdir().unwrap();
+        record(directory.path(), LogLimits::default(), &[b"one\ntw", b"o\n", b"\n", b"rest"]);
+        let got = kinds_and_lengths(directory.path());
+        let want = [("F", 3), ("F", 3), ("F", 0), ("P", 4)].map(|(kind, length)| (kind.to_owned(), length));
+        assert_eq!(got, want);
+    }
+
+    #[test]
+    fn long_lines_are_kept_in_parts() {
+        let directory = tempfile::tempdir().unwrap();
+        record(directory.path(), LogLimits::default(), &[&vec![b'x'; LINE_BYTES_MAX + 5], b"\n"]);
+        let got = kinds_and_lengths(directory.path());
+        assert_eq!(got, [("P".to_owned(), LINE_BYTES_MAX), ("F".to_owned(), 5)]);
+    }
+
+    #[test]
+    fn files_are_rotated_and_the_oldest_forgotten() {
+        let block = [b'x'; 1023].iter().chain(b"\n").copied().cycle().take(64 * 1024).collect::<Vec<u8>>();
+        for (files, want) in [
+            (3, &["stdout.log", "stdout.log.1", "stdout.log.2"][..]),
+            (1, &["stdout.log"]),
+            (2, &["stdout.log", "stdout.log.1"]),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let limits = LogLimits { file_bytes: 1 << 20, files };
+            record(directory.path(), limits, &vec![block.as_slice(); 5 * limits.file_bytes as usize / block.len()]);
+            let mut names: Vec<String> = fs::read_dir(directory.path())
+                .unwrap()
+                .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+                .collect();
+            names.sort();
+            assert_eq!(names, want);
+            for name in names {
+                assert!(fs::metadata(directory.path().join(name)).unwrap().len() <= limits.file_bytes);
+            }
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! Unpacks layers of images and the files of volumes. Archives are untrusted: whatever they contain, nothing outside of
+//! the target is touched.
+//!
+//! A layer becomes the tree that Docker's engines make of it, oddities included, because images are tested with those.
+//! Its whiteouts become those of overlayfs. Archives of volumes have the format of [`crate::engine::pack`]. Sources:
+//! OCI image specification 1.1, "Image Layer Filesystem Changeset"; moby, `go-archive`, `Unpack`; containerd,
+//! `pkg/archive`, `applyNaive`; kernel documentation of overlayfs.
+
+use std::collections::BTreeSet;
+use std::io::{self, Read};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use rustix::fs::{
+    AtFlags, CWD, Dir, Mode, OFlags, Timespec, XattrFlags, fchmod, fchown, fsetxattr, fsync, openat, utimensat,
+};
+use rustix::io::Errno;
+use sha2::{Digest, Sha256};
+use tar::EntryType;
+
+use crate::engine::images::ImageError;
+use crate::engine::pack::{LISTING, PATCH};
+use crate::engine::tarball::{Entry, Stream, read_entries};
+
+mod file;
+mod header;
+mod node;
+mod parents;
+mod whiteout;
+
+use file::COPIED_AT_ONCE;
+use header::{attributes, components, mode, mtime, owner, times};
+use parents::{DIRECTORY, remove};
+
+/// Upper bound on the entries of one layer, with the directories that it has no entries for; archives with more are
+/// refused.
+pub const ENTRIES_MAX: usize = 1_000_000;
+/// Upper bound on the size of one unpacked layer in bytes; larger archives are refused.
+pub const LAYER_BYTES_MAX: u64 = 32 << 30;
+/// Upper bound on the paths of an archive's directories in bytes, which are kept until all is unpacked; archives with
+/// more are refused.
+const PATHS_BYTES_MAX: usize = 64 << 20;
+/// Upper bound on the names in one directory of a volume, in bytes.
+const LISTING_BYTES_MAX: u64 = 1 << 30;
+
+/// The result of unpacking a layer.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Unpacked {
+    /// Hexadecimal SHA-256 of the archive, its "diff ID".
+    pub diff_id: String,
+    /// Size of the archive in bytes.
+    pub bytes: u64,
+}
+
+/// The kind of an archive.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Content {
+    /// A layer of an image from any source.
+    Layer,
+    /// The files of a volume, which may be anything that a container can create.
+    Volume,
+}
+
+impl Content {
+    fn noun(self) -> &'static str {
+        match self {
+            Self::Layer => "layer",
+            Self::Volume => "volume",
+        }
+    }
+
+    /// Returns true if an archive of this kind may set an extended attribute. Those of images must not control
+    /// overlayfs, nor what this machine's security modules think of a file.
+    fn is_allowed(self, attribute: &[u8]) -> bool {
+        let is_harmless =
+            matches!(attribute, b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default");
+        self == Self::Volume || is_harmless || attribute.starts_with(b"user.")
+    }
+}
+
+/// Unpacks the files of a volume into a directory, which may have those of an earlier archive of the same volume: files
+/// that changed are replaced, files that are gone are removed. After an error, the directory has some of the files.
+/// With `durably`, all changes are on the disk when this returns.
+pub fn unpack_volume(archive: impl Read, target: &Path, durably: bool) -> Result<(), ImageError> {
+    let mut unpacker = Unpacker::new(Content::Volume, target, u64::MAX)?;
+    unpacker.durably = durably;
+    let mut archive = io::BufReader::with_capacity(COPIED_AT_ONCE, archive);
+    read_entries(Stream::new(&mut archive), ImageError::archive, |entry| unpacker.unpack(entry))?;
+    unpacker.set_directory_times().map_err(|error| ImageError::io("failed to unpack volume", error))?;
+    // Read to the end: otherwise a sender that waits until everything was read would wait forever.
+    io::copy(&mut archive, &mut io::sink()).map(drop).map_err(ImageError::archive)
+}
+
+/// Unpacks an uncompressed layer into an empty directory. After an error, the directory has some of the files.
+pub fn unpack(archive: impl Read, target: &Path, bytes_max: u64) -> Result<Unpacked, ImageError> {
+    let mut reader = Measured { inner: archive, hash: Sha256::new(), bytes: 0, bytes_max };
+    let mut unpacker = Unpacker::new(Content::Layer, target, bytes_max)?;
+    read_entries(Stream::new(&mut reader), ImageError::archive, |entry| unpacker.unpack(entry))?;
+    unpacker.set_directory_times().map_err(|error| ImageError::io("failed to unpack layer", error))?;
+    // The digest covers the padding after the last entry too.
+    io::copy(&mut reader, &mut io::sink()).map_err(ImageError::archive)?;
+    let diff_id = hex::encode(reader.hash.finalize());
+    Ok(Unpacked { diff_id, bytes: reader.bytes })
+}
+
+/// Counts and hashes what it reads, and fails after `bytes_max` bytes, which ends an endless stream.
+struct Measured<R> {
+    inner: R,
+    hash: Sha256,
+    bytes: u64,
+    bytes_max: u64,
+}
+
+impl<R: Read> Read for Measured<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.inner.read(buffer)?;
+        self.bytes += count as u64;
+        if self.bytes > self.bytes_max {
+            return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("layer exceeds {} bytes", self.bytes_max)));
+        }
+        self.hash.update(&buffer[..count]);
+        Ok(count)
+    }
+}
+
+struct Unpacker {
+    content: Content,
+    root: OwnedFd,
+    /// The directory of the last entry, kept open because archives list the entries of a directory one after another.
+    parent: Option<(Vec<u8>, OwnedFd)>,
+    directory_times: Vec<(Vec<u8>, Timespec)>,
+    /// Total length of the paths in `directory_times` in bytes.
+    path_bytes: usize,
+    entries: usize,
+    /// Total size of the unpacked files in bytes. With sparse files it can exceed the size of the archive.
+    written: u64,
+    bytes_max: u64,
+    /// True if each file is flushed to the disk.
+    durably: bool,
+}
+
+impl Unpacker {
+    fn new(content: Content, target: &Path, bytes_max: u64) -> Result<Self, ImageError> {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let opened = openat(CWD, target, flags, Mode::empty());
+        let root = opened.map_err(|error| ImageError::io(&format!("failed to open {}", content.noun()), error))?;
+        Ok(Self {
+            content,
+            root,
+            parent: None,
+            directory_times: Vec::new(),
+            path_bytes: 0,
+            entries: 0,
+            written: 0,
+            bytes_max,
+            durably: false,
+        })
+    }
+
+    fn unpack<R: Read>(&mut self, entry: &mut Entry<'_, R>) -> Result<(), ImageError> {
+        self.count_entry()?;
+        let kind = entry.kind();
+        let is_directory =
+            kind == EntryType::Directory || (self.content == Content::Volume && kind.as_byte() == LISTING);
+        let path = components(entry.path(), self.content)?;
+        let Some((name, parents)) = path.split_last() else {
+            // This is the target itself. A volume decides on its attributes; the root of an image always has the same
+            // ones.
+            return if is_directory && self.content == Content::Volume { self.finish_root(entry) } else { Ok(()) };
+        };
+        let shown = String::from_utf8_lossy(&path.join(&b'/')).into_owned();
+        let failed = |error: Errno| ImageError::entry(&shown, error);
+        let parent = self.parent(&parents.join(&b'/'))?;
+        if self.content == Content::Layer && whiteout::unpack(&parent, name).map_err(failed)? {
+            return Ok(());
+        }
+        if is_directory {
+            self.make_directory(&parent, name).map_err(failed)?;
+            self.remember_time(path.join(&b'/'), mtime(entry, self.content))?;
+            let directory = openat(&parent, name, DIRECTORY, Mode::empty()).map_err(failed)?;
+            return self.finish_directory(entry, &directory, &shown);
+        }
+        match kind {
+            EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
+                self.make_room(&parent, name).map_err(failed)?;
+                self.write_file(entry, &parent, name, &shown)
+            }
+            other if self.content == Content::Volume && other.as_byte() == PATCH => {
+                self.patch_file(entry, &parent, name, &shown)
+            }
+            _ => self.make_node(entry, &parent, name, &shown),
+        }
+    }
+
+    /// Counts an entry of a layer, or a directory that is made without one.
+    fn count_entry(&mut self) -> Result<(), ImageError> {
+        self.entries += 1;
+        if self.content == Content::Layer && self.entries > ENTRIES_MAX {
+            return Err(ImageError::Invalid(format!("layer has more than {ENTRIES_MAX} entries")));
+        }
+        Ok(())
+    }
+
+    fn finish_root<R: Read>(&mut self, entry: &mut Entry<'_, R>) -> Result<(), ImageError> {
+        let root = openat(&self.root, ".", DIRECTORY, Mode::empty()).map_err(|error| ImageError::entry("/", error))?;
+        self.remember_time(Vec::new(), mtime(entry, self.content))?;
+        self.finish_directory(entry, &root, "/")
+    }
+
+    /// Sets the attributes of a directory. If the entry lists the names in it, removes all others.
+    fn finish_directory<R: Read>(
+        &self,
+        entry: &mut Entry<'_, R>,
+        directory: &OwnedFd,
+        shown: &str,
+    ) -> Result<(), ImageError> {
+        if entry.kind().as_byte() == LISTING {
+            let mut listed = Vec::new();
+            entry.take(LISTING_BYTES_MAX).read_to_end(&mut listed).map_err(ImageError::archive)?;
+            let listed: BTreeSet<&[u8]> = listed.split(|byte| *byte == 0).collect();
+            let failed = |error: Errno| ImageError::entry(shown, error);
+            for found in Dir::read_from(directory).map_err(failed)? {
+                let found = found.map_err(failed)?;
+                let name = found.file_name().to_bytes();
+                if !matches!(name, b"." | b"..") && !listed.contains(name) {
+                    remove(directory, name).map_err(failed)?;
+                }
+            }
+        }
+        self.finish(entry, directory, shown)
+    }
+
+    /// Sets owner, attributes, mode and time, in Docker's order: changing the owner clears mode bits and capabilities,
+    /// and the mode has the last word on what an ACL allows.
+    fn finish<R: Read>(&self, entry: &Entry<'_, R>, file: &OwnedFd, shown: &str) -> Result<(), ImageError> {
+        let failed = |error: Errno| ImageError::entry(shown, error);
+        let (uid, gid) = owner(entry)?;
+        fchown(file, Some(uid), Some(gid)).map_err(failed)?;
+        for (name, value) in attributes(entry, self.content) {
+            fsetxattr(file, name, value, XattrFlags::empty()).map_err(failed)?;
+        }
+        fchmod(file, Mode::from_raw_mode(mode(entry)?)).map_err(failed)?;
+        rustix::fs::futimens(file, &times(mtime(entry, self.content))).map_err(failed)?;
+        if self.durably { fsync(file).map_err(failed) } else { Ok(()) }
+    }
+
+    fn remember_time(&mut self, path: Vec<u8>, time: Timespec) -> Result<(), ImageError> {
+        self.path_bytes += path.len();
+        if self.path_bytes > PATHS_BYTES_MAX {
+            let noun = self.content.noun();
+            let limit = format!("the paths of the {noun}'s directories exceed {PATHS_BYTES_MAX} bytes");
+            return Err(ImageError::Invalid(limit));
+        }
+        self.directory_times.push((path, time));
+        Ok(())
+    }
+
+    /// Sets the times of directories. This comes last, because creating entries changes them. Skips directories that
+    /// were replaced meanwhile.
+    fn set_directory_times(&self) -> rustix::io::Result<()> {
+        for (path, time) in &self.directory_times {
+            if let Ok(directory) = self.open(path) {
+                let _ = utimensat(&directory, ".", &times(*time), AtFlags::SYMLINK_NOFOLLOW);
+                if self.durably {
+                    fsync(openat(&directory, ".", DIRECTORY, Mode::empty())?)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

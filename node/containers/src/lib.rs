@@ -1,0 +1,13 @@
+//! Runs the containers of a node: with a Docker Engine ([`docker`]) or by itself ([`engine`]). Both are a
+//! [`driver::Driver`]. Volumes move between nodes through [`moves`].
+
+#[cfg(any(test, feature = "testing"))]
+pub mod conformance;
+pub mod docker;
+pub mod driver;
+pub mod engine;
+pub mod fake;
+#[cfg(any(test, feature = "testing"))]
+pub mod logged;
+pub mod moves;
+pub mod trees;

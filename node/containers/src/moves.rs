@@ -1,0 +1,430 @@
+//! Moves named volumes from one node to another.
+//!
+//! The destination copies the volume while its containers run, repeatedly until little is left, and a last time after
+//! they have ended. Then it asks the source to hand the volume over. The source records that on its disk, and this
+//! record alone decides which node owns the volume: until then the copy is invalid, afterwards the original is. So
+//! exactly one node has the complete volume, even if either node crashes at any point. The invalid one is hidden from
+//! listings, and no task uses it.
+//!
+//! Volumes that the same tasks use move together or not at all. The destination asks for them once it has complete
+//! copies of all, and owns none before the source has handed over all. If one cannot be handed over, it returns the
+//! others.
+//!
+//! This module keeps the records of all moves of a node. [`source`] is the part of the node that has the volume,
+//! [`destination`] that of the node that gets it. A backup copies a volume in the same way, within its node: see
+//! [`archives`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use serde::{Deserialize, Serialize};
+use shoal_protocol::NodeId;
+use shoal_protocol::engine::MoveProgress;
+use shoal_protocol::value::VOLUMES_MAX;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::driver::DriverError;
+use crate::driver::volumes::{VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
+
+use self::destination::{Coming, Taking};
+use self::source::Offer;
+
+mod admission;
+mod archives;
+mod cleaning;
+mod copying;
+mod destination;
+mod source;
+
+pub use admission::Admission;
+
+#[cfg(test)]
+mod tests;
+
+/// Directory with the records of moves, below the data directory.
+const DIRECTORY: &str = "moves";
+
+/// Longest time between two listings of the node's volumes. Containers and operators create volumes without telling
+/// this module.
+const LOOK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The other node in the record of a volume that is restored from an archive, or copied for a backup.
+const NOBODY: NodeId = NodeId(0);
+
+/// Identifier of a move: 32 random hexadecimal digits, known only to the nodes that take part in it.
+pub type Ticket = String;
+
+/// Files of a volume as a tar archive, in the form that [`crate::engine::pack`] writes.
+pub type Files = BoxStream<'static, io::Result<Bytes>>;
+
+/// The reason why a step of a move failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum MoveError {
+    /// The other node does not know the move: it ended the move, or was restarted.
+    #[error("the other node does not know this move any more: start the move again")]
+    Unknown,
+    /// Containers use the volume. The text names them.
+    #[error("volume is in use by {0}")]
+    InUse(String),
+    /// The other node does not answer. The caller may try again.
+    #[error("{0}")]
+    Unreachable(String),
+    /// The step failed for the reason in the text, and trying again does not help.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<DriverError> for MoveError {
+    fn from(error: DriverError) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+impl From<io::Error> for MoveError {
+    fn from(error: io::Error) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+/// Requests to other nodes for the volumes that they offered to this one.
+#[async_trait]
+pub trait Sources: Send + Sync + 'static {
+    /// Returns the number of a new copy and the files that changed since the copy numbered `have`. With `last`, fails
+    /// while a container uses the volume.
+    async fn files(&self, node: NodeId, ticket: &str, have: u64, last: bool) -> Result<(u64, Files), MoveError>;
+
+    /// Asks the node to hand the volume over to this one. Idempotent: once it has succeeded, it succeeds each time.
+    async fn give(&self, node: NodeId, ticket: &str) -> Result<(), MoveError>;
+
+    /// Tells the node that this one owns the volume now, so that the files there can be removed.
+    async fn confirm(&self, node: NodeId, ticket: &str) -> Result<(), MoveError>;
+
+    /// Tells the node that this one does not take the volume and discards its copy.
+    async fn decline(&self, node: NodeId, ticket: &str) -> Result<(), MoveError>;
+}
+
+/// The record of a move on the disk of one of its two nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Record {
+    volume: String,
+    /// The other node.
+    other: NodeId,
+    stage: Stage,
+    /// The moves of the volumes that come to this node together with this one. Records of version 0.1 have none.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    with: BTreeSet<Ticket>,
+    /// True once the files of a volume in [`Stage::Gone`] were removed. What is in its directory later is not of the
+    /// move.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_emptied: bool,
+}
+
+impl Record {
+    fn new(volume: &str, other: NodeId, stage: Stage) -> Self {
+        Self { volume: volume.to_owned(), other, stage, with: BTreeSet::new(), is_emptied: false }
+    }
+}
+
+/// The stage of a move that has to survive a restart of the daemon.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Stage {
+    /// This node is copying the volume. The files so far are useless after a restart.
+    Coming,
+    /// This node has a complete copy. The other node may have handed the volume over already.
+    Whole,
+    /// The volume is this node's, but the other node may not know that yet. This record does not hide the volume.
+    Taken,
+    /// This node handed the volume over. Its files stay until the other node has confirmed that it owns the volume.
+    Given,
+    /// The volume is not this node's, and its files here have to be removed.
+    Gone,
+}
+
+/// Volumes as a node reports them: see [`shoal_protocol::value::NodeStatus::volumes`].
+pub type Reported = BTreeMap<String, Option<NodeId>>;
+
+/// The moves of a node. As [`Volumes`], it shows the node's volumes without those that are being moved or belong to
+/// another node.
+pub struct Moves {
+    me: NodeId,
+    directory: PathBuf,
+    volumes: Arc<dyn Volumes>,
+    sources: Arc<dyn Sources>,
+    state: Mutex<State>,
+    /// Notified when the volumes or the moves have changed.
+    changed: watch::Sender<()>,
+    /// Held while the files of a moved volume are removed, so that no volume of the same name arrives meanwhile.
+    clearing: tokio::sync::Mutex<()>,
+    /// Cancelled when the node leaves the cluster or its daemon ends.
+    ended: CancellationToken,
+}
+
+#[derive(Default)]
+struct State {
+    records: BTreeMap<Ticket, Record>,
+    offers: BTreeMap<Ticket, Offer>,
+    coming: BTreeMap<Ticket, Coming>,
+    /// Directories of the finished copies for backups that nobody has begun to read.
+    copies: BTreeMap<Ticket, PathBuf>,
+    /// By volume, the number of containers that are being created with it. Volumes without any are absent.
+    preparing: BTreeMap<String, usize>,
+    /// Moves whose volume is empty here but could not be removed, because ended containers still refer to it. The value
+    /// is true once the volume is about to be used again: from then on its files are not touched.
+    emptied: BTreeMap<Ticket, bool>,
+    /// The volume whose old files are being removed. It is not used again before that has ended.
+    clearing: Option<String>,
+    /// True if a task waits for the end of that.
+    is_clearing_awaited: bool,
+    /// Volumes that failed to arrive here, with the time and the reason. They are refused to tasks for a while.
+    missed: BTreeMap<String, (Instant, String)>,
+}
+
+impl State {
+    /// Returns the record that hides a volume.
+    fn record_of(&self, volume: &str) -> Option<(&Ticket, &Record)> {
+        self.records.iter().find(|(_, record)| record.volume == volume && record.stage != Stage::Taken)
+    }
+}
+
+impl Moves {
+    /// Reads the records of an earlier daemon and continues its moves. Removes volumes that were not copied completely.
+    pub fn open(
+        me: NodeId,
+        data_dir: &Path,
+        volumes: Arc<dyn Volumes>,
+        sources: Arc<dyn Sources>,
+    ) -> io::Result<Arc<Self>> {
+        let directory = data_dir.join(DIRECTORY);
+        fs::create_dir_all(&directory)?;
+        let mut state = State::default();
+        let mut declined = Vec::new();
+        for entry in fs::read_dir(&directory)? {
+            let path = entry?.path();
+            let (Some(ticket), Some("json")) = (path.file_stem(), path.extension().and_then(|end| end.to_str())) else {
+                continue;
+            };
+            let ticket = ticket.to_string_lossy().into_owned();
+            let mut record: Record = serde_json::from_slice(&fs::read(&path)?)?;
+            if record.stage == Stage::Coming {
+                declined.extend((record.other != NOBODY).then(|| (ticket.clone(), record.other)));
+                let reason = "this node was restarted while it was copied".to_owned();
+                state.missed.insert(record.volume.clone(), (Instant::now(), reason));
+                record.stage = Stage::Gone;
+            }
+            if record.is_emptied {
+                state.emptied.insert(ticket.clone(), false);
+            }
+            state.records.insert(ticket, record);
+        }
+        let unfinished: Vec<(Ticket, Record)> = state
+            .records
+            .iter()
+            .filter(|(_, record)| matches!(record.stage, Stage::Whole | Stage::Taken))
+            .map(|(ticket, record)| (ticket.clone(), record.clone()))
+            .collect();
+        let (changed, state, clearing) = (watch::Sender::new(()), Mutex::new(state), Default::default());
+        let ended = CancellationToken::new();
+        let moves = Arc::new(Self { me, directory, volumes, sources, state, changed, clearing, ended });
+        // All have to be known before the first one looks for those that move with it.
+        let resumed: Vec<Taking> =
+            unfinished.into_iter().map(|(ticket, record)| moves.resume(ticket, record)).collect();
+        resumed.into_iter().for_each(Taking::spawn);
+        for (ticket, other) in declined {
+            moves.decline(ticket, other);
+        }
+        Ok(moves)
+    }
+
+    /// Stops all moves, because the node leaves the cluster or its daemon ends. Their records stay on the disk.
+    pub fn close(&self) {
+        self.ended.cancel();
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Lists the node's volumes again soon. To be called after a container was started, since that creates the volumes
+    /// that it lacks.
+    pub fn look_again(&self) {
+        self.changed.send_replace(());
+    }
+
+    /// Returns a receiver of the node's volumes, each with the node to which it is leaving, if any. It stays as it is
+    /// if `moves` is `None`.
+    ///
+    /// It begins with what the node had reported before a restart. Without that, a task could begin elsewhere without
+    /// its data, before the volumes are listed: an engine may take long to start.
+    pub fn watch(moves: Option<&Arc<Self>>, reported: Reported) -> watch::Receiver<Reported> {
+        let (sender, receiver) = watch::channel(reported);
+        let Some(moves) = moves.cloned() else { return receiver };
+        tokio::spawn(async move {
+            let look = async {
+                let mut changes = moves.changed.subscribe();
+                loop {
+                    match moves.volumes(false).await {
+                        Ok(volumes) => {
+                            let volumes = moves.with_destinations(volumes);
+                            sender.send_if_modified(|known| std::mem::replace(known, volumes.clone()) != volumes);
+                        }
+                        Err(error) => tracing::debug!(%error, "failed to list the volumes of this node"),
+                    }
+                    let _ = tokio::time::timeout(moves.next_look(), changes.changed()).await;
+                }
+            };
+            // Files are removed beside this, because that may take long, and tasks may wait for what the managers are
+            // told.
+            let sweep = async {
+                let mut changes = moves.changed.subscribe();
+                loop {
+                    moves.sweep().await;
+                    let _ = tokio::time::timeout(LOOK_INTERVAL, changes.changed()).await;
+                }
+            };
+            moves.ended.run_until_cancelled(async { tokio::join!(look, sweep) }).await;
+        });
+        receiver
+    }
+
+    /// Returns the time until the next listing. It is due when a volume stops to count as leaving, and after
+    /// [`LOOK_INTERVAL`] at the latest.
+    fn next_look(&self) -> Duration {
+        let (state, now) = (self.lock(), Instant::now());
+        let soonest = state.offers.values().filter_map(|offer| offer.leaves_for(now)).min();
+        soonest.unwrap_or(LOOK_INTERVAL).clamp(Duration::from_millis(100), LOOK_INTERVAL)
+    }
+
+    fn with_destinations(&self, volumes: Vec<VolumeInfo>) -> Reported {
+        let state = self.lock();
+        let now = Instant::now();
+        let leaving = state.offers.values().filter(|offer| offer.leaves_for(now).is_some());
+        let leaving: BTreeMap<&str, NodeId> = leaving.map(|offer| (&*offer.volume, offer.to)).collect();
+        // A volume that was handed over counts until the other node has confirmed that it owns it. Otherwise there
+        // would be a moment at which no node has it, and a task could begin anywhere with an empty one.
+        let given = state.records.values().filter(|record| record.stage == Stage::Given);
+        let given = given.map(|record| (record.volume.clone(), Some(record.other)));
+        // A volume with mount options has its files on a server, so it ties its tasks to no node.
+        let volumes = volumes.into_iter().filter(|volume| volume.settings.options.is_empty());
+        let volumes =
+            volumes.map(|volume| (leaving.get(&*volume.name).copied(), volume.name)).map(|(to, name)| (name, to));
+        volumes.chain(given).take(VOLUMES_MAX).collect()
+    }
+
+    /// Ends the moves between this node and nodes that were removed from the cluster. Volumes that were handed over to
+    /// such a node belong to this one again, and so do volumes from such a node that were copied completely.
+    pub fn part_from(&self, gone: &BTreeSet<NodeId>) {
+        let ended: Vec<Ticket> = {
+            let mut state = self.lock();
+            state.offers.retain(|_, offer| !gone.contains(&offer.to));
+            let is_over = |record: &Record| {
+                gone.contains(&record.other) && matches!(record.stage, Stage::Given | Stage::Whole | Stage::Taken)
+            };
+            state.records.iter().filter(|(_, record)| is_over(record)).map(|(ticket, _)| ticket.clone()).collect()
+        };
+        for ticket in ended {
+            if let Err(error) = self.forget(&ticket) {
+                tracing::error!(%error, "failed to record the end of a volume's move");
+            }
+        }
+    }
+
+    /// Records the stage of a move: durably on the disk first, then in memory.
+    fn note(&self, ticket: &Ticket, record: Record) -> io::Result<()> {
+        let path = self.directory.join(format!("{ticket}.json"));
+        let partial = path.with_extension("partial");
+        let mut file = fs::File::create(&partial)?;
+        io::Write::write_all(&mut file, &serde_json::to_vec(&record)?)?;
+        file.sync_all()?;
+        fs::rename(partial, path)?;
+        fs::File::open(&self.directory)?.sync_all()?;
+        self.lock().records.insert(ticket.clone(), record);
+        self.changed.send_replace(());
+        Ok(())
+    }
+
+    /// Deletes the record of a move, so that its volume becomes an ordinary volume of this node.
+    fn forget(&self, ticket: &str) -> io::Result<()> {
+        match fs::remove_file(self.directory.join(format!("{ticket}.json"))) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        fs::File::open(&self.directory)?.sync_all()?;
+        let mut state = self.lock();
+        state.records.remove(ticket);
+        state.emptied.remove(ticket);
+        drop(state);
+        self.changed.send_replace(());
+        Ok(())
+    }
+
+    /// Has the files of an incomplete copy removed. Returns false if that could not be recorded. If the record is still
+    /// in [`Stage::Coming`], this works with a full disk, too: a restarted daemon removes such a copy anyway.
+    fn discard(&self, ticket: &Ticket) -> bool {
+        let Some(record) = self.lock().records.get(ticket).cloned() else { return true };
+        let gone = Record { stage: Stage::Gone, ..record };
+        match self.note(ticket, gone.clone()) {
+            Ok(()) => true,
+            Err(_) if record.stage == Stage::Coming => {
+                self.lock().records.insert(ticket.clone(), gone);
+                self.changed.send_replace(());
+                true
+            }
+            Err(error) => {
+                tracing::error!(volume = gone.volume, %error, "failed to record that a volume did not arrive");
+                false
+            }
+        }
+    }
+
+    /// Returns the names of the volumes that a move or a backup hides. They do not count as volumes of this node.
+    fn hidden(&self) -> BTreeSet<String> {
+        let state = self.lock();
+        let hidden = state.records.values().filter(|record| record.stage != Stage::Taken);
+        hidden.map(|record| record.volume.clone()).collect()
+    }
+}
+
+#[async_trait]
+impl Volumes for Moves {
+    async fn volumes(&self, sizes: bool) -> Result<Vec<VolumeInfo>, DriverError> {
+        let mut volumes = self.volumes.volumes(sizes).await?;
+        let hidden = self.hidden();
+        volumes.retain(|volume| !hidden.contains(&volume.name));
+        Ok(volumes)
+    }
+
+    async fn create_volume(&self, name: &str, settings: &VolumeSettings) -> Result<VolumeInfo, DriverError> {
+        self.begin_again(&[name.to_owned()].into());
+        if self.hidden().contains(name) {
+            return Err(DriverError::Refused(format!("volume {name} is being moved")));
+        }
+        let created = self.volumes.create_volume(name, settings).await;
+        self.changed.send_replace(());
+        created
+    }
+
+    async fn remove_volume(&self, name: &str) -> Result<VolumeRemoval, DriverError> {
+        if self.hidden().contains(name) {
+            return Ok(VolumeRemoval::Missing);
+        }
+        let removed = self.volumes.remove_volume(name).await;
+        self.changed.send_replace(());
+        removed
+    }
+
+    async fn volume_users(&self) -> Result<Vec<VolumeUser>, DriverError> {
+        self.volumes.volume_users().await
+    }
+}
+
+fn progress(volume: &str, stage: &str) -> MoveProgress {
+    MoveProgress { volume: volume.to_owned(), stage: stage.to_owned(), ..MoveProgress::default() }
+}

@@ -1,0 +1,122 @@
+//! Decides when a task's container may be created: once all volumes of the task are here, and nothing copies them for
+//! the last time.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use shoal_control::core::Withheld;
+use shoal_protocol::NodeId;
+
+use super::{MoveError, Moves, Stage, State};
+
+/// Time for which tasks are refused here after their volume failed to arrive. The scheduler may have sent them here to
+/// find it, and they would start with an empty one. After this time all managers know that the other node keeps the
+/// volume.
+const MISSED_MAX: Duration = Duration::from_secs(60);
+
+/// Longest time for which [`Moves::admit`] waits for a volume. The task then reports the reason and tries again.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// Permission to create a task's container. While it exists, none of the container's volumes is handed over to another
+/// node.
+pub struct Admission {
+    moves: Arc<Moves>,
+    volumes: BTreeSet<String>,
+}
+
+impl Drop for Admission {
+    fn drop(&mut self) {
+        let mut state = self.moves.lock();
+        for volume in &self.volumes {
+            if let Some(count) = state.preparing.get_mut(volume) {
+                *count -= 1;
+                if *count == 0 {
+                    state.preparing.remove(volume);
+                }
+            }
+        }
+        drop(state);
+        self.moves.changed.send_replace(());
+    }
+}
+
+impl State {
+    /// Returns whether a volume is being copied for a backup, for which no container may change it.
+    fn is_held(&self, volume: &str, me: NodeId) -> bool {
+        let now = Instant::now();
+        self.offers.values().any(|offer| offer.volume == volume && offer.to == me && offer.leaves_for(now).is_some())
+    }
+}
+
+impl Moves {
+    /// Waits until all `volumes` of a task can be used here, for `WAIT_MAX` at most. Fails with [`Withheld::NotYet`] if
+    /// the task has to try again, and with [`Withheld::Refused`] if one of them failed to arrive.
+    pub async fn admit(self: &Arc<Self>, volumes: BTreeSet<String>) -> Result<Admission, Withheld> {
+        let deadline = tokio::time::Instant::now() + WAIT_MAX;
+        let mut changes = self.changed.subscribe();
+        loop {
+            let reason = match self.try_admit(&volumes) {
+                Ok(()) => return Ok(Admission { moves: self.clone(), volumes }),
+                Err(Withheld::NotYet(reason)) => reason,
+                Err(refused) => return Err(refused),
+            };
+            if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
+                return Err(Withheld::NotYet(reason));
+            }
+        }
+    }
+
+    /// Ends the moves of `volumes` to this node, because a task that uses them cannot start here. Its containers still
+    /// run on the other node, where the volumes stay.
+    pub fn refuse(&self, volumes: BTreeSet<String>, reason: &str) {
+        let mut state = self.lock();
+        let is_coming = |volume: &String| {
+            state.records.values().any(|record| record.volume == *volume && record.stage == Stage::Coming)
+        };
+        let coming: Vec<String> = volumes.into_iter().filter(is_coming).collect();
+        state.missed.extend(coming.into_iter().map(|volume| (volume, (Instant::now(), reason.to_owned()))));
+    }
+
+    /// Fails if the volume of a move was refused since the move began.
+    pub(super) fn check_wanted(&self, ticket: &str) -> Result<(), MoveError> {
+        let state = self.lock();
+        let refused = state.records.get(ticket).and_then(|record| state.missed.get(&record.volume));
+        refused.map_or(Ok(()), |(_, reason)| Err(MoveError::Failed(reason.clone())))
+    }
+
+    fn try_admit(&self, volumes: &BTreeSet<String>) -> Result<(), Withheld> {
+        self.begin_again(volumes);
+        let mut state = self.lock();
+        for volume in volumes {
+            state.missed.retain(|_, (since, _)| since.elapsed() < MISSED_MAX);
+            if let Some((_, reason)) = state.missed.get(volume) {
+                return Err(Withheld::Refused(format!("volume {volume} could not be moved to this node: {reason}")));
+            }
+            if state.is_held(volume, self.me) {
+                return Err(Withheld::NotYet(format!("volume {volume} is being copied for a backup")));
+            }
+            let Some((ticket, record)) = state.record_of(volume) else { continue };
+            let other = record.other;
+            let reason = match record.stage {
+                Stage::Coming | Stage::Whole => {
+                    if let Some(coming) = state.coming.get(ticket) {
+                        coming.wanted.notify_one();
+                    }
+                    format!("volume {volume} is on its way from node {other}")
+                }
+                Stage::Taken => continue,
+                Stage::Given => {
+                    format!("volume {volume} was given to node {other}, which has not confirmed that yet")
+                }
+                Stage::Gone => format!("old files of volume {volume} on this node are being removed"),
+            };
+            return Err(Withheld::NotYet(reason));
+        }
+        for volume in volumes {
+            *state.preparing.entry(volume.clone()).or_default() += 1;
+            state.offers.values_mut().filter(|offer| offer.volume == *volume).for_each(|offer| offer.is_still = false);
+        }
+        Ok(())
+    }
+}

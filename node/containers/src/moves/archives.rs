@@ -1,0 +1,201 @@
+//! Archives of volumes: copies a volume within its node for a backup, writes volumes as tar archives, and creates
+//! volumes from them.
+//!
+//! A copy is a volume itself. Its record in [`Stage::Coming`] hides it, and has it removed after a failure or a
+//! restart. So nothing but the last copy waits for the volume's tasks to end, however slowly the archive is read.
+
+use std::future::ready;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt, TryStreamExt};
+use shoal_protocol::engine::MoveProgress;
+use shoal_protocol::units::human_size;
+use tokio::sync::watch;
+
+use super::copying::{Copying, unpack};
+use super::destination::sync;
+use super::source::in_pieces;
+use super::{Files, MoveError, Moves, NOBODY, Record, Stage, Ticket, progress};
+use crate::driver::volumes::{VolumeSettings, Volumes, tree_bytes};
+use crate::engine::pack::pack;
+
+/// Beginning of the names of copies. The ticket of the offer follows.
+const COPY_PREFIX: &str = "backup-";
+
+/// Time within which a client has to begin to read a finished copy. Then the copy is removed.
+const READ_WITHIN: Duration = Duration::from_secs(60);
+
+/// Space that has to stay free beside a copy, in bytes, together with a tenth of the volume's size. A full disk would
+/// stop the tasks that write to it.
+const SPARE_BYTES: u64 = 256 << 20;
+
+impl Moves {
+    /// Starts to copy a volume within this node for a backup. The tasks that use the volume end for the last changes
+    /// only. Returns the progress, which ends with the name under which [`Moves::archive`] finds the copy. The copy is
+    /// given up if the progress is dropped before.
+    pub async fn copy(self: &Arc<Self>, name: &str) -> Result<watch::Receiver<MoveProgress>, MoveError> {
+        let users = self.volumes.volume_users().await?.into_iter();
+        let others = users.filter(|user| user.task.is_none() && !user.has_ended && user.volumes.contains(name));
+        let others: Vec<String> = others.map(|user| user.name).collect();
+        if !others.is_empty() {
+            let others = others.join(", ");
+            let text =
+                format!("volume {name} is in use by {others}, which is no task of the cluster: stop it, or use --live");
+            return Err(MoveError::Failed(text));
+        }
+        let ticket = self.offer(name, self.me).await?;
+        let (progress, receiver) = watch::channel(progress(name, "copying"));
+        let (moves, name) = (self.clone(), name.to_owned());
+        tokio::spawn(async move {
+            moves.ended.run_until_cancelled(moves.back_up(&name, &ticket, progress)).await;
+        });
+        Ok(receiver)
+    }
+
+    /// Copies an offered volume, and keeps the copy until it was read or [`READ_WITHIN`] has passed.
+    async fn back_up(self: &Arc<Self>, name: &str, ticket: &Ticket, progress: watch::Sender<MoveProgress>) {
+        let copied = self.copy_offered(name, ticket, progress.clone()).await;
+        // Ends the offer, so that the volume's tasks begin again. It was not handed over, so there is nothing to
+        // record.
+        let _ = self.declined(ticket, self.me);
+        match copied {
+            Ok(path) => {
+                self.lock().copies.insert(ticket.clone(), path);
+                progress.send_modify(|progress| {
+                    "ready".clone_into(&mut progress.stage);
+                    progress.copy = format!("{COPY_PREFIX}{ticket}");
+                });
+                tokio::time::sleep(READ_WITHIN).await;
+                if self.lock().copies.remove(ticket).is_none() {
+                    return; // `archive` has taken it
+                }
+            }
+            Err(error) => {
+                tracing::warn!(volume = name, %error, "failed to copy a volume for a backup");
+                progress.send_modify(|progress| {
+                    "failed".clone_into(&mut progress.stage);
+                    progress.error = error.to_string();
+                });
+            }
+        }
+        self.discard(ticket);
+    }
+
+    /// Copies an offered volume of this node into a new one. Returns the directory of the copy.
+    async fn copy_offered(
+        self: &Arc<Self>,
+        name: &str,
+        ticket: &Ticket,
+        progress: watch::Sender<MoveProgress>,
+    ) -> Result<PathBuf, MoveError> {
+        let copy = format!("{COPY_PREFIX}{ticket}");
+        self.note(ticket, Record::new(&copy, NOBODY, Stage::Coming))?;
+        let path = self.volumes.create_volume(&copy, &VolumeSettings::default()).await?.path;
+        check_room(name, self.find(name).await?.path, path.clone()).await?;
+        let (moves, ticket) = (self.clone(), ticket.clone());
+        let copying = Copying { moves, ticket, from: self.me, path: path.clone(), progress };
+        let have = copying.copy_in_use().await?;
+        copying.copy_rest(have, false).await?;
+        // Files may be missing if the volume was moved or removed meanwhile.
+        self.find(name).await?;
+        Ok(path)
+    }
+
+    /// Returns the files of a volume as an archive that any tar can read. Containers may change them meanwhile, unless
+    /// `name` is that of a copy which [`Moves::copy`] made. That copy is removed once it was read, or when the archive
+    /// is dropped.
+    pub async fn archive(self: &Arc<Self>, name: &str) -> Result<Files, MoveError> {
+        let copy = name.strip_prefix(COPY_PREFIX).and_then(|ticket| self.lock().copies.remove_entry(ticket));
+        let Some((ticket, path)) = copy else {
+            let volume = self.find(name).await?;
+            return Ok(in_pieces(move |out| pack(&volume.path, out)));
+        };
+        let moves = self.clone();
+        Ok(in_pieces(move |out| {
+            let packed = pack(&path, out);
+            moves.discard(&ticket);
+            packed
+        }))
+    }
+
+    /// Creates a volume from a tar archive. Fails if there is a volume of that name.
+    pub async fn restore(self: &Arc<Self>, name: &str, archive: Files) -> Result<(), MoveError> {
+        // The end has to be recorded even if the client disconnects and nobody waits for the result any more.
+        let (moves, name) = (self.clone(), name.to_owned());
+        tokio::spawn(async move { moves.restore_here(&name, archive).await }).await.map_err(io::Error::other)?
+    }
+
+    async fn restore_here(&self, name: &str, archive: Files) -> Result<(), MoveError> {
+        let clearing = self.clearing.lock().await;
+        self.begin_again(&[name.to_owned()].into());
+        if self.hidden().contains(name) {
+            return Err(MoveError::Failed(format!("volume {name} is being moved")));
+        }
+        if self.volumes(false).await?.iter().any(|volume| volume.name == name) {
+            return Err(MoveError::Failed(format!(
+                "there is a volume {name} already, which stays as it is: restore this one under another name"
+            )));
+        }
+        let ticket = format!("{:032x}", rand::random::<u128>());
+        // This record hides the volume until it is complete, and has it removed after a failure or a restart.
+        self.note(&ticket, Record::new(name, NOBODY, Stage::Coming))?;
+        drop(clearing);
+        let restored = async {
+            let path = self.volumes.create_volume(name, &VolumeSettings::default()).await?.path;
+            let mut archive = Box::pin(archive.try_filter(|piece| ready(!piece.is_empty())).peekable());
+            // Otherwise a service would start with an empty volume in the place of its data.
+            if archive.as_mut().peek().await.is_none() {
+                let text = "the archive is empty, so no volume was made: did the backup fail?";
+                return Err(MoveError::Failed(text.to_owned()));
+            }
+            unpack(archive.boxed(), path.clone(), false).await?;
+            sync(path).await
+        };
+        match restored.await {
+            Ok(()) => Ok(self.forget(&ticket)?),
+            Err(error) => {
+                self.discard(&ticket);
+                Err(error)
+            }
+        }
+    }
+}
+
+/// Fails if there is too little room in the directory `copy` for a copy of a volume's files.
+async fn check_room(name: &str, volume: PathBuf, copy: PathBuf) -> Result<(), MoveError> {
+    let measure = move || {
+        let space = rustix::fs::statvfs(&copy)?;
+        Ok::<_, io::Error>((tree_bytes(&volume)?, space.f_bavail.saturating_mul(space.f_frsize), copy))
+    };
+    let (size, free, copy) = tokio::task::spawn_blocking(measure).await.map_err(io::Error::other)??;
+    if fits(size, free) {
+        return Ok(());
+    }
+    let (size, free, copy) = (human_size(size), human_size(free), copy.display());
+    Err(MoveError::Failed(format!(
+        "no room for a copy of volume {name}: it has {size}, and {free} are free at {copy}; make room there, or stop its services and use --live"
+    )))
+}
+
+/// Returns whether a copy of `size` bytes leaves enough of `free` bytes.
+fn fits(size: u64, free: u64) -> bool {
+    free.saturating_sub(size) >= SPARE_BYTES + size / 10
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_leaves_room_for_what_tasks_write() {
+        const GB: u64 = 1_000_000_000;
+        for (size, free, want) in
+            [(0, GB, true), (0, 0, false), (10 * GB, 12 * GB, true), (10 * GB, 11 * GB, false), (10 * GB, GB, false)]
+        {
+            assert_eq!(fits(size, free), want, "{size} of {free}");
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Copies a volume that a node offers into a directory of this node: repeatedly while its containers run, and a last
+//! time after they have ended.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use shoal_protocol::NodeId;
+use shoal_protocol::engine::MoveProgress;
+use tokio::sync::watch;
+use tokio_util::io::{StreamReader, SyncIoBridge};
+
+use super::{Files, MoveError, Moves, Ticket};
+use crate::engine::unpack::unpack_volume;
+
+/// The volume is copied repeatedly while its containers run, until one copy took less than `COPY_SHORT` or there were
+/// `COPIES_MAX`. More copies would not shorten the last one, for which the containers have to stop.
+const COPY_SHORT: Duration = Duration::from_secs(1);
+const COPIES_MAX: usize = 5;
+
+/// Upper bound on the time in which the volume's containers have to end.
+const STILL_MAX: Duration = Duration::from_secs(10 * 60);
+
+/// Pause between requests for the last copy while containers end.
+pub(super) const ASK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Timeout for the next piece of files.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+
+/// A copy in progress. It fails once nobody receives its progress any more.
+pub(super) struct Copying {
+    pub(super) moves: Arc<Moves>,
+    /// The ticket of the offer.
+    pub(super) ticket: Ticket,
+    /// The node that offers the volume. It is this node if the copy is for a backup.
+    pub(super) from: NodeId,
+    /// Directory of the copy.
+    pub(super) path: PathBuf,
+    pub(super) progress: watch::Sender<MoveProgress>,
+}
+
+impl Copying {
+    pub(super) fn tell(&self, stage: &str) {
+        self.progress.send_modify(|progress| stage.clone_into(&mut progress.stage));
+    }
+
+    /// Copies the volume while its containers run, until little is left. Returns the number of the latest copy.
+    pub(super) async fn copy_in_use(&self) -> Result<u64, MoveError> {
+        let mut have = 0;
+        for _ in 0..COPIES_MAX {
+            let began = Instant::now();
+            have = self.copy_once(have, false, false).await?;
+            if began.elapsed() < COPY_SHORT {
+                break;
+            }
+        }
+        Ok(have)
+    }
+
+    /// Waits until the volume's containers have ended, and copies what changed since the copy numbered `have`. Returns
+    /// the number of this copy. With `durably`, the changes are on the disk then.
+    pub(super) async fn copy_rest(&self, have: u64, durably: bool) -> Result<u64, MoveError> {
+        self.tell("waiting");
+        let deadline = Instant::now() + STILL_MAX;
+        loop {
+            match self.copy_once(have, true, durably).await {
+                Err(MoveError::InUse(_)) if Instant::now() < deadline && !self.progress.is_closed() => {
+                    self.moves.check_wanted(&self.ticket)?;
+                    tokio::time::sleep(ASK_INTERVAL).await;
+                }
+                other => return other,
+            }
+        }
+    }
+
+    async fn copy_once(&self, have: u64, last: bool, durably: bool) -> Result<u64, MoveError> {
+        let (copy, files) = match self.from == self.moves.me {
+            true => self.moves.files(&self.ticket, self.from, have, last).await?,
+            false => self.moves.sources.files(self.from, &self.ticket, have, last).await?,
+        };
+        if last {
+            self.tell("finishing");
+        }
+        let progress = self.progress.clone();
+        let files = files.map(move |piece| {
+            if progress.is_closed() {
+                return Err(io::Error::other("nobody waits for the copy any more"));
+            }
+            piece.inspect(|piece| progress.send_modify(|progress| progress.bytes += piece.len() as u64))
+        });
+        unpack(files.boxed(), self.path.clone(), durably).await?;
+        Ok(copy)
+    }
+}
+
+/// Unpacks files as they arrive. Fails if nothing arrives for [`SILENCE_MAX`].
+pub(super) async fn unpack(files: Files, to: PathBuf, durably: bool) -> Result<(), MoveError> {
+    let files = with_limit(files);
+    let unpack = move || unpack_volume(SyncIoBridge::new(StreamReader::new(files)), &to, durably);
+    let unpacked = tokio::task::spawn_blocking(unpack).await.map_err(io::Error::other)?;
+    unpacked.map_err(|error| MoveError::Failed(describe(&error)))
+}
+
+fn describe(error: &dyn std::error::Error) -> String {
+    match error.source() {
+        Some(source) => format!("{error}: {source}"),
+        None => error.to_string(),
+    }
+}
+
+/// Ends a stream with an error if nothing arrives for [`SILENCE_MAX`].
+fn with_limit(files: Files) -> Files {
+    let next = |mut files: Files| async move {
+        match tokio::time::timeout(SILENCE_MAX, files.next()).await {
+            Ok(piece) => piece.map(|piece| (piece, files)),
+            Err(_) => Some((Err(io::ErrorKind::TimedOut.into()), files)),
+        }
+    };
+    futures::stream::unfold(files, next).boxed()
+}

@@ -1,0 +1,293 @@
+//! The source of a move: offers a volume to another node, sends its files, and hands it over.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream;
+use shoal_protocol::NodeId;
+use tokio::sync::mpsc;
+
+use super::{Files, MoveError, Moves, Record, Stage, Ticket};
+use crate::driver::volumes::{VolumeInfo, Volumes};
+use crate::engine::pack::{Sent, pack_changes};
+
+/// Upper bound on the volumes that a node offers at a time. A new offer beyond it takes the place of one that nobody
+/// asks for any more.
+const OFFERS_MAX: usize = 16;
+
+/// Time for which a volume counts as leaving after the last request of the other node, which may have crashed.
+pub(super) const LEAVING_MAX: Duration = Duration::from_secs(10);
+
+/// Size of the pieces in which files are sent, and upper bound on the pieces that wait for a slow receiver.
+const PIECE_BYTES: usize = 256 * 1024;
+const PIECES_MAX: usize = 8;
+
+/// A volume that another node may copy.
+pub(super) struct Offer {
+    pub(super) volume: String,
+    /// The other node.
+    pub(super) to: NodeId,
+    /// The files as the other node has them after the copy numbered `copy`.
+    sent: Arc<Sent>,
+    copy: u64,
+    /// True if no container was created with the volume since the final copy was requested. Only then the volume may be
+    /// handed over.
+    pub(super) is_still: bool,
+    /// True once the other node waits for the volume's containers to end.
+    is_leaving: bool,
+    /// Time of the latest request for the final copy, or of the end of the latest copy that was sent.
+    asked: Instant,
+    /// True while files are sent to the other node.
+    is_sending: bool,
+    /// Sequence number of the offer: the lowest is the oldest.
+    number: u64,
+}
+
+impl Offer {
+    /// Returns true if the other node has sent no request for so long that it may have crashed.
+    fn is_idle(&self, now: Instant) -> bool {
+        !self.is_sending && now.duration_since(self.asked) >= LEAVING_MAX
+    }
+
+    /// Returns the time for which the volume still counts as leaving if the other node sends no more requests; `None`
+    /// if it is not leaving. The scheduler places the tasks of a leaving volume on the node to which it goes.
+    pub(super) fn leaves_for(&self, now: Instant) -> Option<Duration> {
+        let silence = if self.is_sending { Duration::ZERO } else { now.duration_since(self.asked) };
+        LEAVING_MAX.checked_sub(silence).filter(|left| self.is_leaving && !left.is_zero())
+    }
+}
+
+impl Moves {
+    /// Offers a volume to another node, or to this one for a backup. Returns the ticket that the node has to present.
+    /// Fails for a volume that is a mount of other storage.
+    pub async fn offer(&self, name: &str, to: NodeId) -> Result<Ticket, MoveError> {
+        self.find(name).await?;
+        let ticket = format!("{:032x}", rand::random::<u128>());
+        let (mut state, now) = (self.lock(), Instant::now());
+        let number = state.offers.values().map(|offer| offer.number + 1).max().unwrap_or_default();
+        if state.offers.len() >= OFFERS_MAX {
+            let idle = state.offers.iter().filter(|(_, offer)| offer.is_idle(now));
+            let Some(oldest) = idle.min_by_key(|(_, offer)| offer.number).map(|(ticket, _)| ticket.clone()) else {
+                let error =
+                    format!("{OFFERS_MAX} volumes of this node are being copied; try again when one has arrived");
+                return Err(MoveError::Failed(error));
+            };
+            state.offers.remove(&oldest);
+        }
+        let offer = Offer {
+            volume: name.to_owned(),
+            to,
+            sent: Arc::default(),
+            copy: 0,
+            is_still: false,
+            is_leaving: false,
+            asked: now,
+            is_sending: false,
+            number,
+        };
+        state.offers.insert(ticket.clone(), offer);
+        Ok(ticket)
+    }
+
+    /// Returns a volume of this node. Fails if there is none, or if it is a mount of other storage.
+    pub(super) async fn find(&self, name: &str) -> Result<VolumeInfo, MoveError> {
+        let found = self.volumes(false).await?.into_iter().find(|volume| volume.name == name);
+        let found = found.ok_or_else(|| MoveError::Failed(format!("get {name}: no such volume")))?;
+        match found.settings.options.get("device") {
+            Some(device) => {
+                Err(MoveError::Failed(format!("volume {name} is a mount of {device}: it has no files on this node")))
+            }
+            None => Ok(found),
+        }
+    }
+
+    /// Returns the name of the offered volume. Fails if the offer does not exist or is not for `by`.
+    fn offered(&self, ticket: &str, by: NodeId) -> Result<String, MoveError> {
+        let state = self.lock();
+        let offer = state.offers.get(ticket).filter(|offer| offer.to == by);
+        offer.map(|offer| offer.volume.clone()).ok_or(MoveError::Unknown)
+    }
+
+    /// Fails while a container uses a volume or is being created with it.
+    pub(super) async fn check_still(&self, name: &str) -> Result<(), MoveError> {
+        // In this order, because a container is listed once it is no longer being created.
+        if self.lock().preparing.contains_key(name) {
+            return Err(MoveError::InUse("a task that is about to start".to_owned()));
+        }
+        let users = self.volumes.volume_users().await?;
+        let users = users.into_iter().filter(|user| !user.has_ended && user.volumes.contains(name));
+        let users: Vec<String> = users.map(|user| user.name).collect();
+        if users.is_empty() { Ok(()) } else { Err(MoveError::InUse(users.join(", "))) }
+    }
+
+    /// Returns the number of a new copy and the files that changed since the copy numbered `have`; all files if that
+    /// was not the last copy. With `last`, which asks for the final copy, marks the volume as leaving and fails while a
+    /// container uses it.
+    pub async fn files(
+        self: &Arc<Self>,
+        ticket: &str,
+        by: NodeId,
+        have: u64,
+        last: bool,
+    ) -> Result<(u64, Files), MoveError> {
+        let volume = self.find(&self.offered(ticket, by)?).await?;
+        if last {
+            // Set before the check for containers: a container that is created after the check clears the flag again.
+            let was_leaving = self.with_offer(ticket, |offer| {
+                offer.is_still = true;
+                offer.asked = Instant::now();
+                std::mem::replace(&mut offer.is_leaving, true)
+            })?;
+            if !was_leaving {
+                self.changed.send_replace(());
+            }
+            self.check_still(&volume.name).await?;
+        }
+        let (copy, sent) = self.with_offer(ticket, |offer| {
+            let sent = if offer.copy == have { offer.sent.clone() } else { Arc::default() };
+            offer.copy += 1;
+            offer.is_sending = true;
+            (offer.copy, sent)
+        })?;
+        let (moves, ticket) = (self.clone(), ticket.to_owned());
+        let files = in_pieces(move |out| {
+            let packed = pack_changes(&volume.path, &sent, out);
+            let (sent, result) = packed.map_or_else(|error| (None, Err(error)), |sent| (Some(sent), Ok(())));
+            // If the offer has ended or a newer copy has begun, the result of this copy is ignored.
+            let _ = moves.with_offer(&ticket, |offer| {
+                if offer.copy == copy {
+                    (offer.is_sending, offer.asked) = (false, Instant::now());
+                    offer.sent = sent.map(Arc::new).unwrap_or_default();
+                }
+            });
+            result
+        });
+        Ok((copy, files))
+    }
+
+    fn with_offer<T>(&self, ticket: &str, look: impl FnOnce(&mut Offer) -> T) -> Result<T, MoveError> {
+        self.lock().offers.get_mut(ticket).map(look).ok_or(MoveError::Unknown)
+    }
+
+    /// Hands an offered volume over to the node `by`, which owns it from then on. Fails if a container uses the volume
+    /// or was created with it since the final copy. Idempotent.
+    pub async fn give(&self, ticket: &str, by: NodeId) -> Result<(), MoveError> {
+        let is_given = |record: &&Record| record.other == by && matches!(record.stage, Stage::Given | Stage::Gone);
+        let given = self.lock().records.get(ticket).filter(is_given).cloned();
+        if let Some(record) = given {
+            // An earlier attempt may have failed to write the record, so it is written again before this node confirms
+            // it.
+            return self.note(&ticket.to_owned(), record).map_err(|error| unwritten(&error));
+        }
+        let volume = self.offered(ticket, by)?;
+        self.check_still(&volume).await?;
+        let record = Record::new(&volume, by, Stage::Given);
+        {
+            // The record in memory makes tasks that need the volume wait, so that none starts while the record is
+            // written to the disk.
+            let mut state = self.lock();
+            if !state.offers.get(ticket).ok_or(MoveError::Unknown)?.is_still || state.preparing.contains_key(&volume) {
+                return Err(MoveError::InUse("a task that started during the move".to_owned()));
+            }
+            state.records.insert(ticket.to_owned(), record.clone());
+            state.offers.remove(ticket);
+        }
+        if let Err(error) = self.note(&ticket.to_owned(), record) {
+            // The record may be on the disk or not. So neither node uses the volume until the record was written or the
+            // daemon restarted.
+            tracing::error!(volume, %error, "failed to record that a volume was handed over to another node");
+            return Err(unwritten(&error));
+        }
+        tracing::info!(volume, node = %by, "volume was handed over to another node");
+        Ok(())
+    }
+
+    /// Handles the other node's confirmation that it owns a volume: the files here can be removed.
+    pub fn confirmed(&self, ticket: &str, by: NodeId) -> Result<(), MoveError> {
+        let record = self.lock().records.get(ticket).filter(|record| record.other == by).cloned();
+        match record {
+            Some(record) if record.stage == Stage::Given => self
+                .note(&ticket.to_owned(), Record { stage: Stage::Gone, ..record })
+                .map_err(|error| unwritten(&error)),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Handles the other node's refusal of a volume: the volume stays here, even if it was handed over. Fails if that
+    /// cannot be recorded. The other node keeps its copy until this has succeeded.
+    pub fn declined(&self, ticket: &str, by: NodeId) -> Result<(), MoveError> {
+        let mut state = self.lock();
+        state.offers.retain(|other, offer| other != ticket || offer.to != by);
+        let is_given =
+            state.records.get(ticket).is_some_and(|record| record.other == by && record.stage == Stage::Given);
+        drop(state);
+        self.changed.send_replace(());
+        if is_given { self.forget(ticket).map_err(|error| unwritten(&error)) } else { Ok(()) }
+    }
+}
+
+/// Returns the error for a record that may or may not be on the disk: the other node has to keep its copy and ask
+/// again.
+pub(super) fn unwritten(error: &io::Error) -> MoveError {
+    MoveError::Unreachable(format!("failed to write to its disk: {error}"))
+}
+
+/// Runs `write` on a blocking thread and returns its output as a stream. `write` gets an error once the stream was
+/// dropped.
+pub(super) fn in_pieces(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Files {
+    let (pieces, receiver) = mpsc::channel(PIECES_MAX);
+    tokio::task::spawn_blocking(move || {
+        let mut out = io::BufWriter::with_capacity(PIECE_BYTES, Pieces(pieces.clone()));
+        if let Err(error) = write(&mut out).and_then(|()| out.flush()) {
+            let _ = pieces.blocking_send(Err(error));
+        }
+    });
+    let next = |mut receiver: mpsc::Receiver<_>| async move { receiver.recv().await.map(|piece| (piece, receiver)) };
+    stream::unfold(receiver, next).boxed()
+}
+
+struct Pieces(mpsc::Sender<io::Result<Bytes>>);
+
+impl Write for Pieces {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let sent = self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes)));
+        sent.map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_leaves_only_as_long_as_somebody_asks_for_it() {
+        let now = Instant::now();
+        let offer = |is_leaving, is_sending| Offer {
+            volume: "db".to_owned(),
+            to: NodeId(1),
+            sent: Arc::default(),
+            copy: 1,
+            is_still: true,
+            is_leaving,
+            asked: now,
+            is_sending,
+            number: 0,
+        };
+        for (is_leaving, is_sending, later, want) in [
+            (false, true, Duration::ZERO, None),
+            (true, false, Duration::ZERO, Some(LEAVING_MAX)),
+            (true, false, Duration::from_secs(1), Some(LEAVING_MAX - Duration::from_secs(1))),
+            (true, false, LEAVING_MAX, None),
+            (true, true, LEAVING_MAX, Some(LEAVING_MAX)),
+        ] {
+            assert_eq!(offer(is_leaving, is_sending).leaves_for(now + later), want);
+        }
+    }
+}

@@ -1,0 +1,647 @@
+//! Moves of a volume between two nodes, either of which may crash at any point, and backups.
+
+use std::sync::Weak;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::BytesMut;
+use futures::{StreamExt, stream};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use shoal_control::core::Withheld;
+use shoal_protocol::TaskId;
+use tempfile::TempDir;
+
+use super::*;
+use crate::trees::remove_tree;
+
+const A: NodeId = NodeId(1);
+const B: NodeId = NodeId(2);
+
+/// Volumes as plain directories, with the containers that use them.
+struct Shelf {
+    directory: TempDir,
+    users: Mutex<Vec<VolumeUser>>,
+    /// Taken by each request. A test that holds it makes the driver slow.
+    is_slow: tokio::sync::Mutex<()>,
+    /// Number of requests so far.
+    requests: AtomicUsize,
+}
+
+#[async_trait]
+impl Volumes for Shelf {
+    async fn volumes(&self, _: bool) -> Result<Vec<VolumeInfo>, DriverError> {
+        self.requests.fetch_add(1, Ordering::SeqCst);
+        drop(self.is_slow.lock().await);
+        let entries = fs::read_dir(self.directory.path()).unwrap().map(|entry| entry.unwrap());
+        let entries = entries.filter(|entry| entry.file_name() != DIRECTORY);
+        let info = |entry: fs::DirEntry| VolumeInfo {
+            name: entry.file_name().into_string().unwrap(),
+            settings: VolumeSettings::default(),
+            created: Default::default(),
+            path: entry.path(),
+            bytes: None,
+            written: None,
+        };
+        Ok(entries.map(info).collect())
+    }
+
+    async fn create_volume(&self, name: &str, _: &VolumeSettings) -> Result<VolumeInfo, DriverError> {
+        fs::create_dir_all(self.directory.path().join(name)).unwrap();
+        Ok(self.volumes(false).await?.into_iter().find(|volume| volume.name == name).unwrap())
+    }
+
+    async fn remove_volume(&self, name: &str) -> Result<VolumeRemoval, DriverError> {
+        if self.users.lock().unwrap().iter().any(|user| user.volumes.contains(name)) {
+            return Ok(VolumeRemoval::InUse(vec!["c1".to_owned()]));
+        }
+        remove_tree(&self.directory.path().join(name)).unwrap();
+        Ok(VolumeRemoval::Removed)
+    }
+
+    async fn volume_users(&self) -> Result<Vec<VolumeUser>, DriverError> {
+        Ok(self.users.lock().unwrap().clone())
+    }
+}
+
+/// Both nodes of a move, and the crash to simulate.
+struct Pair {
+    shelves: [Arc<Shelf>; 2],
+    moves: Mutex<Vec<Option<Arc<Moves>>>>,
+    /// Daemons that were killed. Each is gone once nothing refers to it.
+    killed: Mutex<Vec<Weak<Moves>>>,
+    /// Number of messages before the crash, and index of the node that crashes; `None` if no crash is due.
+    dies: Mutex<Option<(usize, usize)>>,
+    asked: AtomicUsize,
+}
+
+/// Two nodes that are killed at the end of a test, as each refers to both.
+struct Running(Arc<Pair>);
+
+impl std::ops::Deref for Running {
+    type Target = Arc<Pair>;
+
+    fn deref(&self) -> &Arc<Pair> {
+        &self.0
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        (0..2).for_each(|number| self.0.kill(number));
+    }
+}
+
+impl Pair {
+    fn running() -> Running {
+        let shelf = || {
+            Arc::new(Shelf {
+                directory: tempfile::tempdir().unwrap(),
+                users: Mutex::default(),
+                is_slow: Default::default(),
+                requests: Default::default(),
+            })
+        };
+        let pair = Arc::new(Self {
+            shelves: [shelf(), shelf()],
+            moves: Mutex::new(vec![None, None]),
+            killed: Mutex::default(),
+            dies: Mutex::default(),
+            asked: AtomicUsize::default(),
+        });
+        (0..2).for_each(|number| pair.start(number));
+        Running(pair)
+    }
+
+    fn start(self: &Arc<Self>, number: usize) {
+        let shelf = self.shelves[number].clone();
+        let moves = Moves::open(
+            [A, B][number],
+            shelf.directory.path(),
+            shelf.clone(),
+            Arc::new(Link(self.clone(), [A, B][number])),
+        )
+        .unwrap();
+        self.moves.lock().unwrap()[number] = Some(moves);
+    }
+
+    fn kill(&self, number: usize) {
+        if let Some(moves) = self.moves.lock().unwrap()[number].take() {
+            moves.close();
+            self.killed.lock().unwrap().push(Arc::downgrade(&moves));
+        }
+    }
+
+    fn on(&self, node: NodeId) -> Option<Arc<Moves>> {
+        self.moves.lock().unwrap()[usize::from(node == B)].clone()
+    }
+
+    /// Counts a message, which is a request or its answer, and kills a node if its crash is due.
+    fn tick(&self) {
+        let count = self.asked.fetch_add(1, Ordering::SeqCst);
+        let dies = self.dies.lock().unwrap().take_if(|(after, _)| count >= *after);
+        if let Some((_, number)) = dies {
+            self.kill(number);
+        }
+    }
+
+    fn asked(&self, node: NodeId) -> Result<Arc<Moves>, MoveError> {
+        self.tick();
+        let (asked, asker) = (self.on(node), self.on(if node == A { B } else { A }));
+        asker.and(asked).ok_or_else(|| MoveError::Unreachable("it is dead".to_owned()))
+    }
+
+    fn answered<T>(&self, answer: T) -> Result<T, MoveError> {
+        self.tick();
+        let is_there = self.moves.lock().unwrap().iter().all(Option::is_some);
+        if is_there { Ok(answer) } else { Err(MoveError::Unreachable("it has died".to_owned())) }
+    }
+
+    async fn has(&self, node: NodeId) -> bool {
+        self.lists(node).await.contains("db")
+    }
+
+    /// Returns the names of the volumes that a node says it has.
+    async fn lists(&self, node: NodeId) -> BTreeSet<String> {
+        self.on(node).unwrap().volumes(false).await.unwrap().into_iter().map(|volume| volume.name).collect()
+    }
+
+    fn path(&self, node: NodeId, volume: &str) -> PathBuf {
+        self.shelves[usize::from(node == B)].directory.path().join(volume)
+    }
+}
+
+/// Returns the ticket of a volume that moves without others.
+fn alone(ticket: &str) -> (Ticket, BTreeSet<Ticket>) {
+    (ticket.to_owned(), BTreeSet::new())
+}
+
+/// The way from a node to the other one.
+struct Link(Arc<Pair>, NodeId);
+
+#[async_trait]
+impl Sources for Link {
+    async fn files(&self, node: NodeId, ticket: &str, have: u64, last: bool) -> Result<(u64, Files), MoveError> {
+        let (copy, files) = self.0.asked(node)?.files(ticket, self.1, have, last).await?;
+        let whole: BytesMut = files.map(|piece| piece.unwrap()).collect::<Vec<_>>().await.concat().as_slice().into();
+        let whole = self.0.answered(whole.freeze())?;
+        Ok((copy, stream::iter([Ok(whole)]).boxed()))
+    }
+
+    async fn give(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
+        self.0.asked(node)?.give(ticket, self.1).await?;
+        self.0.answered(())
+    }
+
+    async fn confirm(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
+        self.0.asked(node)?.confirmed(ticket, self.1)?;
+        self.0.answered(())
+    }
+
+    async fn decline(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
+        self.0.asked(node)?.declined(ticket, self.1)?;
+        self.0.answered(())
+    }
+}
+
+async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
+    let wait = async {
+        while !is_so().await {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), wait).await.unwrap_or_else(|_| panic!("never: {what}"));
+}
+
+/// Adds a container that uses the volume of the first node. `task` is `None` if a user runs it outside of the cluster.
+fn use_volume(pair: &Pair, task: Option<TaskId>) {
+    pair.shelves[0].users.lock().unwrap().push(VolumeUser {
+        container: "c1".to_owned(),
+        task,
+        name: "db.1".to_owned(),
+        has_ended: false,
+        volumes: ["db".to_owned()].into(),
+    });
+}
+
+fn write(pair: &Pair, text: &str) {
+    let volume = pair.shelves[0].directory.path().join("db");
+    fs::create_dir_all(&volume).unwrap();
+    fs::write(volume.join("rows"), text).unwrap();
+}
+
+fn read(pair: &Pair, node: NodeId) -> String {
+    fs::read_to_string(pair.shelves[usize::from(node == B)].directory.path().join("db/rows")).unwrap()
+}
+
+#[tokio::test]
+async fn a_volume_moves_once_its_containers_have_ended() {
+    let pair = Pair::running();
+    write(&pair, "one");
+    use_volume(&pair, Some(TaskId(1)));
+    let (from, to) = (pair.on(A).unwrap(), pair.on(B).unwrap());
+    let told = Moves::watch(Some(&from), Reported::new());
+    let ticket = from.offer("db", B).await.unwrap();
+    let mut progress = to.take("db", A, alone(&ticket)).await.unwrap();
+    progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
+    assert!(pair.has(A).await && !pair.has(B).await, "what is on its way is nobody's");
+
+    let waiting = to.admit(["db".to_owned()].into());
+    tokio::pin!(waiting);
+    assert!(futures::poll!(&mut waiting).is_pending(), "a task waits for its volume");
+    until("everybody is told where it goes", async || told.borrow().get("db") == Some(&Some(B))).await;
+    write(&pair, "one and two");
+    pair.shelves[0].users.lock().unwrap()[0].has_ended = true;
+    assert!(waiting.await.is_ok());
+    progress.wait_for(MoveProgress::is_over).await.unwrap();
+    assert_eq!((pair.has(A).await, pair.has(B).await, read(&pair, B)), (false, true, "one and two".to_owned()));
+    let left = pair.shelves[0].directory.path().join("db");
+    until("the files of the other node are removed", async || fs::read_dir(&left).unwrap().next().is_none()).await;
+    assert!(!pair.has(A).await, "an empty volume that a container had is none");
+    assert!(from.admit(["db".to_owned()].into()).await.is_ok(), "a task begins with it all the same");
+    assert!(pair.has(A).await);
+}
+
+#[tokio::test]
+async fn a_volume_stays_if_its_task_cannot_start_on_the_other_node() {
+    let pair = Pair::running();
+    write(&pair, "one");
+    use_volume(&pair, Some(TaskId(1)));
+    let (from, to) = (pair.on(A).unwrap(), pair.on(B).unwrap());
+    let told = Moves::watch(Some(&from), Reported::new());
+    let ticket = from.offer("db", B).await.unwrap();
+    let mut progress = to.take("db", A, alone(&ticket)).await.unwrap();
+    progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
+    to.finish(&ticket).unwrap();
+    until("everybody is told where it goes", async || told.borrow().get("db") == Some(&Some(B))).await;
+    to.refuse(["db".to_owned()].into(), "No such image");
+    let end = progress.wait_for(MoveProgress::is_over).await.unwrap().clone();
+    assert_eq!((end.stage.as_str(), end.error.as_str()), ("failed", "No such image"));
+    until("it goes nowhere any more", async || told.borrow().get("db") == Some(&None)).await;
+    assert!(pair.has(A).await && !pair.has(B).await);
+}
+
+#[tokio::test]
+async fn volumes_are_not_missed_while_a_restarted_node_still_lists_them() {
+    let pair = Pair::running();
+    let before = Reported::from([("db".to_owned(), None)]);
+    let told = Moves::watch(pair.on(A).as_ref(), before.clone());
+    assert_eq!(*told.borrow(), before);
+    until("the volumes are listed", async || told.borrow().is_empty()).await;
+}
+
+#[tokio::test]
+async fn a_task_that_was_sent_to_find_its_volume_is_refused_if_that_did_not_come() {
+    let pair = Pair::running();
+    write(&pair, "one");
+    let ticket = pair.on(A).unwrap().offer("db", B).await.unwrap();
+    let mut progress = pair.on(B).unwrap().take("db", A, alone(&ticket)).await.unwrap();
+    progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
+    let from = pair.on(A).unwrap();
+    let (_, files) = from.files(&ticket, B, 0, true).await.unwrap();
+    files.for_each(|_| std::future::ready(())).await;
+    assert_eq!(from.with_destinations(from.volumes(false).await.unwrap()), [("db".to_owned(), Some(B))].into());
+    pair.kill(1);
+    pair.start(1);
+    until("its tasks are sent back", async || from.lock().offers.is_empty()).await;
+    let to = pair.on(B).unwrap();
+    let wanted = || to.admit(["db".to_owned()].into());
+    let _told = Moves::watch(Some(&to), Reported::new());
+    until("what had come of it is removed", async || !pair.shelves[1].directory.path().join("db").exists()).await;
+    for _ in 0..2 {
+        // Each attempt is refused, because the task would start without its data.
+        assert!(matches!(wanted().await, Err(Withheld::Refused(reason)) if reason.contains("this node was restarted")));
+    }
+    assert!(pair.has(A).await);
+}
+
+#[tokio::test]
+async fn a_volume_that_was_given_to_a_removed_node_is_here_again() {
+    let pair = Pair::running();
+    write(&pair, "one");
+    let from = pair.on(A).unwrap();
+    let ticket = from.offer("db", B).await.unwrap();
+    let (_, files) = from.files(&ticket, B, 0, true).await.unwrap();
+    files.for_each(|_| std::future::ready(())).await;
+    assert_eq!(from.give(&ticket, A).await, Err(MoveError::Unknown), "it is for one node alone");
+    from.give(&ticket, B).await.unwrap();
+    assert!(!pair.has(A).await);
+    pair.kill(0);
+    pair.start(0);
+    assert!(!pair.has(A).await, "a restart forgets nothing");
+    pair.on(A).unwrap().part_from(&[B].into());
+    assert!(pair.has(A).await);
+}
+
+#[tokio::test]
+async fn a_volume_that_was_declined_stays_even_if_it_was_handed_over() {
+    let pair = Pair::running();
+    write(&pair, "one");
+    let from = pair.on(A).unwrap();
+    let ticket = from.offer("db", B).await.unwrap();
+    let (_, files) = from.files(&ticket, B, 0, true).await.unwrap();
+    files.for_each(|_| std::future::ready(())).await;
+    from.give(&ticket, B).await.unwrap();
+    from.declined(&ticket, A).unwrap();
+    assert!(!pair.has(A).await, "only the other node may decline it");
+    from.declined(&ticket, B).unwrap();
+    assert!(pair.has(A).await);
+    assert_eq!(from.give(&ticket, B).await, Err(MoveError::Unknown));
+}
+
+/// Records outlive updates of the daemon.
+#[test]
+fn records_keep_their_format() {
+    let record = Record::new("db", B, Stage::Given);
+    let text = serde_json::to_string(&record).unwrap();
+    assert_eq!(
+        text,
+        format!("{{\"volume\":\"db\",\"other\":{},\"stage\":\"Given\"}}", serde_json::to_string(&B).unwrap())
+    );
+    for stage in ["Coming", "Whole", "Taken", "Given", "Gone"] {
+        assert!(serde_json::from_str::<Stage>(&format!("{stage:?}")).is_ok(), "{stage}");
+    }
+}
+
+#[tokio::test]
+async fn a_volume_that_was_used_since_the_last_copy_stays() {
+    let pair = Pair::running();
+    write(&pair, "one");
+    let from = pair.on(A).unwrap();
+    let ticket = from.offer("db", B).await.unwrap();
+    assert!(from.give(&ticket, B).await.is_err(), "it was never copied as a whole");
+    let (_, files) = from.files(&ticket, B, 0, true).await.unwrap();
+    files.for_each(|_| std::future::ready(())).await;
+    drop(from.admit(["db".to_owned()].into()).await.unwrap_or_else(|_| panic!("it is there")));
+    assert!(matches!(from.give(&ticket, B).await, Err(MoveError::InUse(_))));
+}
+
+/// One node crashes at any point of the move and comes back. Afterwards exactly one node has the complete volume, and
+/// neither waits for the other.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_volume_is_whole_on_exactly_one_node() {
+    for (after, number, is_gone) in (0..48).map(|case| (case / 4, case % 2, case / 2 % 2 == 1)) {
+        let case = format!("node {number} crashed after {after} messages; a node was removed: {is_gone}");
+        let pair = Pair::running();
+        write(&pair, "one");
+        *pair.dies.lock().unwrap() = Some((after, number));
+        let ticket = pair.on(A).unwrap().offer("db", B).await.unwrap();
+        let to = pair.on(B).unwrap();
+        let mut progress = to.take("db", A, alone(&ticket)).await.unwrap();
+        let _ = to.finish(&ticket);
+        // A node that crashed reports no end of the move, so this does not wait for long.
+        let _ = tokio::time::timeout(Duration::from_millis(50), progress.wait_for(MoveProgress::is_over)).await;
+        pair.dies.lock().unwrap().take();
+        for node in 0..2 {
+            pair.kill(node);
+            pair.start(node);
+        }
+        until(&case, async || pair.has(A).await != pair.has(B).await).await;
+        let (holder, other) = if pair.has(A).await { (A, B) } else { (B, A) };
+        assert_eq!(read(&pair, holder), "one", "{case}");
+        if is_gone {
+            pair.on(holder).unwrap().part_from(&[other].into());
+            assert!(pair.has(holder).await, "{case}");
+            continue;
+        }
+        let waits = |node| pair.on(node).unwrap().lock().records.values().any(|record| record.stage != Stage::Gone);
+        until(&format!("{case}: both know where it is"), async || !waits(A) && !waits(B)).await;
+    }
+}
+
+/// The volumes that the same tasks use in the tests below.
+const BOTH: [&str; 2] = ["db", "wal"];
+
+/// Moves both volumes together, as a manager does. Returns at their arrival, or soon after a crash.
+async fn move_both(pair: &Pair, from: NodeId, to: NodeId) {
+    let (Some(source), Some(destination)) = (pair.on(from), pair.on(to)) else { return };
+    let mut tickets = Vec::new();
+    for volume in BOTH {
+        let Ok(ticket) = source.offer(volume, to).await else { return };
+        tickets.push(ticket);
+    }
+    let with: BTreeSet<Ticket> = tickets.iter().cloned().collect();
+    let mut told = Vec::new();
+    for (volume, ticket) in BOTH.iter().zip(&tickets) {
+        told.extend(destination.take(volume, from, (ticket.clone(), with.clone())).await);
+    }
+    for ticket in &tickets {
+        let _ = destination.finish(ticket);
+    }
+    for progress in &mut told {
+        // A node that crashed reports no end of the move, so this does not wait for long.
+        let _ = tokio::time::timeout(Duration::from_millis(100), progress.wait_for(MoveProgress::is_over)).await;
+    }
+}
+
+/// Starts both nodes again. Returns the one that has the volumes, as soon as the nodes agree on that.
+async fn settled(pair: &Arc<Pair>, case: &str) -> NodeId {
+    pair.dies.lock().unwrap().take();
+    (0..2).for_each(|node| pair.kill(node));
+    let is_gone = |killed: &Weak<Moves>| killed.strong_count() == 0;
+    until("nothing of the dead daemons goes on", async || pair.killed.lock().unwrap().iter().all(is_gone)).await;
+    for node in 0..2 {
+        pair.start(node);
+        drop(Moves::watch(pair.on([A, B][node]).as_ref(), Reported::new()));
+    }
+    let both: BTreeSet<String> = BOTH.map(str::to_owned).into();
+    let waits = |node| pair.on(node).unwrap().lock().records.values().any(|record| record.stage != Stage::Gone);
+    until(case, async || !waits(A) && !waits(B)).await;
+    let (on_a, on_b) = (pair.lists(A).await, pair.lists(B).await);
+    assert!(on_a.is_disjoint(&on_b) && (on_a == both || on_b == both), "{case}: {on_a:?} and {on_b:?}");
+    if on_a == both { A } else { B }
+}
+
+/// One node crashes at any point of the move and comes back.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn volumes_of_the_same_tasks_arrive_together_or_not_at_all() {
+    let (mut stayed, mut moved) = (0, 0);
+    for (after, number) in (0..48).map(|case| (case / 2, case % 2)) {
+        let case = format!("node {number} crashed after {after} messages");
+        let pair = Pair::running();
+        for volume in BOTH {
+            fs::create_dir_all(pair.path(A, volume)).unwrap();
+            fs::write(pair.path(A, volume).join("rows"), volume).unwrap();
+        }
+        *pair.dies.lock().unwrap() = Some((after, number));
+        move_both(&pair, A, B).await;
+        let holder = settled(&pair, &case).await;
+        *(if holder == A { &mut stayed } else { &mut moved }) += 1;
+        for volume in BOTH {
+            assert_eq!(fs::read_to_string(pair.path(holder, volume).join("rows")).unwrap(), volume, "{case}");
+        }
+    }
+    assert!(stayed > 0 && moved > 0, "{stayed} stayed and {moved} moved: the crashes came at one side of the handover");
+}
+
+/// Tasks begin again and again while their volumes go to and fro between two nodes that crash, and the cleaners of what
+/// they leave behind come at any time.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_task_finds_all_that_the_one_before_it_wrote() {
+    for seed in 0..8 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let pair = Pair::running();
+        BOTH.iter().for_each(|volume| fs::create_dir_all(pair.path(A, volume)).unwrap());
+        let (mut holder, mut written) = (A, String::new());
+        for step in 0..8 {
+            let case = format!("seed {seed}, step {step}");
+            let both: BTreeSet<String> = BOTH.map(str::to_owned).into();
+            let moves = pair.on(holder).unwrap();
+            until(&case, async || moves.admit(both.clone()).await.is_ok()).await;
+            let admitted = moves.admit(both).await.unwrap_or_else(|_| panic!("{case}: it was admitted just now"));
+            for volume in BOTH {
+                let rows = pair.path(holder, volume).join("rows");
+                assert_eq!(fs::read_to_string(&rows).unwrap_or_default(), written, "{case}: {volume}");
+                fs::write(rows, format!("{written}{step}")).unwrap();
+            }
+            written = format!("{written}{step}");
+            // The ended container goes on to refer to the volumes, so they remain when they have moved.
+            *pair.shelves[usize::from(holder == B)].users.lock().unwrap() = vec![VolumeUser {
+                container: "c1".to_owned(),
+                task: Some(TaskId(1)),
+                name: "db.1".to_owned(),
+                has_ended: true,
+                volumes: BOTH.map(str::to_owned).into(),
+            }];
+            drop((admitted, moves));
+            let crash = pair.asked.load(Ordering::SeqCst) + random.random_range(0..24);
+            *pair.dies.lock().unwrap() = Some((crash, random.random_range(0..2)));
+            move_both(&pair, holder, if holder == A { B } else { A }).await;
+            holder = settled(&pair, &case).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_late_cleaner_leaves_the_files_of_a_task_alone() {
+    let pair = Pair::running();
+    write(&pair, "one");
+    use_volume(&pair, Some(TaskId(1)));
+    pair.shelves[0].users.lock().unwrap()[0].has_ended = true;
+    let (from, to) = (pair.on(A).unwrap(), pair.on(B).unwrap());
+    let _told = Moves::watch(Some(&from), Reported::new());
+    let ticket = from.offer("db", B).await.unwrap();
+    let mut progress = to.take("db", A, alone(&ticket)).await.unwrap();
+    to.finish(&ticket).unwrap();
+    progress.wait_for(MoveProgress::is_over).await.unwrap();
+    until("the volume is emptied, and remains", async || from.lock().emptied.contains_key(&ticket)).await;
+
+    // The cleaner looks again, and its driver takes its time. Meanwhile a task begins with a new volume of that name.
+    let slow = pair.shelves[0].is_slow.lock().await;
+    let before = pair.shelves[0].requests.load(Ordering::SeqCst);
+    from.look_again();
+    until("both listings wait", async || pair.shelves[0].requests.load(Ordering::SeqCst) >= before + 2).await;
+    let begins = async {
+        let admitted = from.admit(["db".to_owned()].into()).await.unwrap_or_else(|_| panic!("the volume is free"));
+        write(&pair, "two");
+        admitted
+    };
+    tokio::pin!(begins);
+    let early = futures::poll!(&mut begins);
+    drop(slow);
+    let _admitted = match early {
+        std::task::Poll::Ready(admitted) => admitted,
+        std::task::Poll::Pending => begins.await,
+    };
+    let before = pair.shelves[0].requests.load(Ordering::SeqCst);
+    from.look_again();
+    until("the cleaner is done", async || pair.shelves[0].requests.load(Ordering::SeqCst) > before).await;
+    drop(from.clearing.lock().await);
+    assert_eq!(read(&pair, A), "two");
+}
+
+/// Returns the names of all volumes on the first node, with those that are hidden.
+fn kept(pair: &Pair) -> Vec<String> {
+    let entries = fs::read_dir(pair.shelves[0].directory.path()).unwrap().map(|entry| entry.unwrap().file_name());
+    entries.map(|name| name.into_string().unwrap()).filter(|name| name != DIRECTORY).collect()
+}
+
+async fn read_archive(archive: Files) -> String {
+    let archive = archive.map(|piece| piece.unwrap()).collect::<Vec<_>>().await.concat();
+    let mut archive = tar::Archive::new(&archive[..]);
+    let mut rows =
+        archive.entries().unwrap().map(|entry| entry.unwrap()).find(|entry| entry.path().unwrap().ends_with("rows"));
+    io::read_to_string(rows.as_mut().unwrap()).unwrap()
+}
+
+#[tokio::test]
+async fn a_backup_stops_the_volumes_tasks_for_the_last_changes_only() {
+    let pair = Pair::running();
+    write(&pair, "one");
+    use_volume(&pair, Some(TaskId(1)));
+    let moves = pair.on(A).unwrap();
+    let told = Moves::watch(Some(&moves), Reported::new());
+    let mut progress = moves.copy("db").await.unwrap();
+    progress.wait_for(|progress| progress.stage == "waiting").await.unwrap();
+    until("the managers are told to end its tasks", async || told.borrow().get("db") == Some(&Some(A))).await;
+    let next = moves.admit(["db".to_owned()].into());
+    tokio::pin!(next);
+    assert!(futures::poll!(&mut next).is_pending(), "a new task would change the files");
+    write(&pair, "one and two");
+    pair.shelves[0].users.lock().unwrap()[0].has_ended = true;
+    let copy = progress.wait_for(MoveProgress::is_over).await.unwrap().copy.clone();
+    assert!(next.await.is_ok(), "tasks begin before the archive is read");
+    until("the managers are told that they may", async || told.borrow().get("db") == Some(&None)).await;
+    write(&pair, "three");
+    assert_eq!(read_archive(moves.archive(&copy).await.unwrap()).await, "one and two");
+    assert_eq!(read_archive(moves.archive("db").await.unwrap()).await, "three", "the volume itself is read in place");
+    until("the copy is removed", async || kept(&pair) == ["db"]).await;
+    assert!(moves.archive(&copy).await.is_err());
+}
+
+#[tokio::test]
+async fn no_copy_outlives_its_backup() {
+    for end in ["the client goes while containers end", "the daemon restarts", "the archive is not read to its end"] {
+        let pair = Pair::running();
+        write(&pair, &"one".repeat(1 << 20));
+        use_volume(&pair, Some(TaskId(1)));
+        let moves = pair.on(A).unwrap();
+        let mut told = Moves::watch(Some(&moves), Reported::new());
+        let mut progress = moves.copy("db").await.unwrap();
+        progress.wait_for(|progress| progress.stage == "waiting").await.unwrap();
+        assert_eq!(kept(&pair).len(), 2);
+        match end {
+            "the client goes while containers end" => drop(progress),
+            "the daemon restarts" => {
+                pair.kill(0);
+                pair.start(0);
+                told = Moves::watch(pair.on(A).as_ref(), Reported::new());
+            }
+            _ => {
+                pair.shelves[0].users.lock().unwrap().clear();
+                let copy = progress.wait_for(MoveProgress::is_over).await.unwrap().copy.clone();
+                moves.archive(&copy).await.unwrap().next().await.unwrap().unwrap();
+            }
+        }
+        until(end, async || kept(&pair) == ["db"]).await;
+        until("its tasks may begin again", async || told.borrow().get("db") == Some(&None)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_backup_does_not_wait_for_containers_that_nobody_will_end() {
+    let pair = Pair::running();
+    write(&pair, "one");
+    use_volume(&pair, None);
+    let refused = pair.on(A).unwrap().copy("db").await.map(drop).unwrap_err().to_string();
+    assert!(refused.contains("in use by db.1, which is no task of the cluster"), "{refused}");
+}
+
+#[tokio::test]
+async fn a_copy_that_filled_the_disk_is_removed() {
+    let pair = Pair::running();
+    let moves = pair.on(A).unwrap();
+    let _told = Moves::watch(Some(&moves), Reported::new());
+    let records = pair.shelves[0].directory.path().join(DIRECTORY);
+    let filling = stream::once(async move {
+        // No record can be written any more, as on a full disk.
+        for entry in fs::read_dir(&records)? {
+            fs::create_dir(entry?.path().with_extension("partial"))?;
+        }
+        Err::<Bytes, _>(io::Error::from(io::ErrorKind::StorageFull))
+    });
+    assert!(moves.restore("db", filling.boxed()).await.is_err());
+    let refused = moves.restore("db", stream::iter([Ok(Bytes::new())]).boxed()).await.unwrap_err().to_string();
+    assert!(refused.contains("the archive is empty"), "{refused}");
+    until("its files are removed", async || kept(&pair).is_empty()).await;
+    until("another may come", async || moves.lock().records.is_empty()).await;
+}

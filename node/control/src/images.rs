@@ -1,0 +1,204 @@
+//! Decides which images of a node go, because nothing has needed them for long, or because the disk is short of room.
+//!
+//! Images are needed by containers, and by the versions of services that may start on this node: the present one and
+//! the one that a rollback returns to. What a user brought stays until a task has needed it. What no registry delivered
+//! stays in any case, as it may exist nowhere else, unless the rules say otherwise.
+//!
+//! This does not know which images share layers. So it names one image at a time, and is asked again with the room that
+//! this has made.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use shoal_protocol::WallTime;
+use shoal_protocol::spec::ServiceSpec;
+
+use crate::store::Store;
+
+/// The rules by which images go.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Rules {
+    /// Time for which an image is kept that nothing needs; `None` means for ever.
+    pub kept: Option<Duration>,
+    /// Part of the disk in per cent that is to be free. While less is, images that nothing needs go at once. 0 means
+    /// that the room does not matter.
+    pub free_percent: u64,
+    /// True if images go, too, that no registry has delivered.
+    pub takes_loaded: bool,
+}
+
+/// How an image is used. All fields are zero for images that earlier versions stored.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Usage {
+    /// True if a registry has delivered the image, and not an archive.
+    pub is_pulled: bool,
+    /// True once a task has needed the image.
+    pub was_needed: bool,
+    /// Time since which nothing needs the image; `None` while something does, or if that is not known yet.
+    pub idle_since: Option<WallTime>,
+}
+
+/// The room on the disk of the images, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Room {
+    /// What is free.
+    pub free: u64,
+    /// The size of the disk.
+    pub total: u64,
+}
+
+/// Why an image goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reason {
+    /// Nothing has needed it for this time.
+    Unused(Duration),
+    /// Only this part of the disk is free, in per cent.
+    Room(u64),
+}
+
+/// The images of all services, as they are in the replicated state.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ServiceImages {
+    present: BTreeSet<String>,
+    /// Specs that rollbacks return to, as JSON.
+    previous: Vec<String>,
+}
+
+impl Rules {
+    /// Returns whether all images stay whatever happens.
+    pub fn keep_all(&self) -> bool {
+        self.kept.is_none() && self.free_percent == 0
+    }
+}
+
+impl Room {
+    fn free_percent(self) -> u64 {
+        let percent = u128::from(self.free) * 100 / u128::from(self.total.max(1));
+        u64::try_from(percent).unwrap_or(u64::MAX)
+    }
+}
+
+impl ServiceImages {
+    /// Copies what [`ServiceImages::references`] needs. `None` if a service cannot be read, whose images are not known
+    /// then.
+    pub fn of(store: &Store) -> Option<Self> {
+        if store.unreadable_services().next().is_some() {
+            return None;
+        }
+        let mut images = Self::default();
+        for (_, service, spec) in store.services() {
+            images.present.insert(spec.task_template.container_spec.image.clone());
+            images.previous.extend(service.previous_spec.clone());
+        }
+        Some(images)
+    }
+
+    /// Returns the references of the images that services need, or may need after a rollback.
+    pub fn references(self) -> BTreeSet<String> {
+        let mut references = self.present;
+        // The spec was read before it was stored.
+        let previous = self.previous.iter().filter_map(|json| ServiceSpec::read(json).ok());
+        references.extend(previous.map(|spec| spec.task_template.container_spec.image));
+        references
+    }
+}
+
+/// Notes for each image whether it is needed now.
+pub fn note(images: &mut BTreeMap<String, Usage>, needed: &BTreeSet<String>, now: WallTime) {
+    for (id, usage) in images {
+        if needed.contains(id) {
+            (usage.was_needed, usage.idle_since) = (true, None);
+        } else if usage.idle_since.is_none_or(|since| since > now) {
+            usage.idle_since = Some(now);
+        }
+    }
+}
+
+/// Returns the image that goes next, if any does: of those that nothing needs, the one that was needed last the longest
+/// ago.
+pub fn superfluous(
+    images: &BTreeMap<String, Usage>,
+    room: Room,
+    rules: &Rules,
+    now: WallTime,
+) -> Option<(String, Reason)> {
+    let may_go = |usage: &Usage| usage.was_needed && (usage.is_pulled || rules.takes_loaded);
+    let idle = images.iter().filter(|(_, usage)| may_go(usage));
+    let (since, id) = idle.filter_map(|(id, usage)| Some((usage.idle_since?, id))).min()?;
+    let (unused, free) = (now.since(since), room.free_percent());
+    if rules.kept.is_some_and(|kept| unused >= kept) {
+        Some((id.clone(), Reason::Unused(unused)))
+    } else if free < rules.free_percent {
+        Some((id.clone(), Reason::Room(free)))
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+    const RULES: Rules = Rules { kept: Some(HOUR), free_percent: 10, takes_loaded: false };
+    const MUCH: Room = Room { free: 50, total: 100 };
+    const LITTLE: Room = Room { free: 19, total: 200 };
+
+    fn at(hours: u64) -> WallTime {
+        WallTime(hours * HOUR.as_nanos() as u64)
+    }
+
+    /// An image that a task has needed, up to an hour.
+    fn pulled(hours: u64) -> Usage {
+        Usage { is_pulled: true, was_needed: true, idle_since: Some(at(hours)) }
+    }
+
+    #[test]
+    fn images_go_one_after_the_other_when_nothing_needs_them() {
+        let needed = Usage { idle_since: None, ..pulled(0) };
+        let by_hand = Usage { was_needed: false, ..pulled(0) };
+        let loaded = Usage { is_pulled: false, ..pulled(0) };
+        let (long, short) = (Reason::Unused(HOUR * 9), Reason::Room(9));
+        let all = Rules { takes_loaded: true, ..RULES };
+        let for_ever = Rules { kept: None, ..RULES };
+        let off = Rules { kept: None, free_percent: 0, takes_loaded: true };
+        for (name, images, room, rules, want) in [
+            ("nothing is there", vec![], LITTLE, RULES, None),
+            ("needed", vec![needed.clone()], LITTLE, RULES, None),
+            ("unused for long", vec![needed, pulled(1)], MUCH, RULES, Some((1, long))),
+            ("unused for a moment", vec![pulled(10)], MUCH, RULES, None),
+            ("the same without room", vec![pulled(10)], LITTLE, RULES, Some((0, short))),
+            ("the longest unused first", vec![pulled(9), pulled(1), pulled(2)], LITTLE, RULES, Some((1, long))),
+            ("without a limit of time", vec![pulled(1)], MUCH, for_ever, None),
+            ("without room, and without that limit", vec![pulled(1)], LITTLE, for_ever, Some((0, short))),
+            ("turned off", vec![pulled(1), loaded.clone()], LITTLE, off, None),
+            ("pulled by hand and never needed", vec![by_hand], LITTLE, all, None),
+            ("from an archive", vec![loaded.clone()], LITTLE, RULES, None),
+            ("from an archive, if that is set", vec![loaded], MUCH, all, Some((0, Reason::Unused(HOUR * 10)))),
+            ("of an earlier version", vec![Usage::default()], LITTLE, all, None),
+        ] {
+            let images = images.into_iter().enumerate().map(|(number, usage)| (number.to_string(), usage)).collect();
+            let want = want.map(|(number, reason): (u32, _)| (number.to_string(), reason));
+            assert_eq!(superfluous(&images, room, &rules, at(10)), want, "{name}");
+        }
+    }
+
+    #[test]
+    fn the_time_without_use_begins_with_the_last_one() {
+        let mut images = BTreeMap::from([("a".to_owned(), Usage { is_pulled: true, ..Usage::default() })]);
+        let (used, unused) = (BTreeSet::from(["a".to_owned()]), BTreeSet::new());
+        for (needed, now, want) in [
+            (&unused, 1, (false, Some(at(1)))),
+            (&unused, 2, (false, Some(at(1)))),
+            (&used, 3, (true, None)),
+            (&unused, 4, (true, Some(at(4)))),
+            (&unused, 5, (true, Some(at(4)))),
+            (&unused, 2, (true, Some(at(2)))), // the clock was set back
+        ] {
+            note(&mut images, needed, at(now));
+            assert_eq!((images["a"].was_needed, images["a"].idle_since), want, "at {now}");
+        }
+    }
+}

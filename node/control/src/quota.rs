@@ -1,0 +1,187 @@
+//! Divides one limited thing among those who use it: so much in total, and at most a share for each source, so that
+//! none can take it from the others.
+//!
+//! Callers choose what a source is: a user of this machine, an address, another node, an image registry. They also see
+//! to it that what was taken is given back; shells do that with the places of a `Room` in `shoal-network`.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use shoal_protocol::NodeId;
+
+/// One of those who use a limited thing.
+pub trait Source: Ord + Clone {
+    /// Returns true for a user of this machine. These have a part that no other source can take.
+    fn is_own(&self) -> bool {
+        false
+    }
+}
+
+/// An address stands for its [`crate::connections::network`].
+impl Source for IpAddr {}
+/// A published port.
+impl Source for u16 {}
+impl Source for NodeId {}
+/// An image registry.
+impl Source for String {}
+
+/// How much of one thing may be used: connections, requests, bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limits {
+    /// By all together.
+    pub total: usize,
+    /// By one source.
+    pub each: usize,
+    /// The part of the total that is for this machine's own users. Each of them may have all but that much.
+    pub own: usize,
+}
+
+impl Limits {
+    /// Returns limits without a part for this machine's own users.
+    pub const fn new(total: usize, each: usize) -> Self {
+        Self { total, each, own: 0 }
+    }
+
+    fn share(&self, source: &impl Source) -> usize {
+        if source.is_own() { self.total - self.own } else { self.each }
+    }
+}
+
+/// What each source uses of one limited thing.
+#[derive(Debug, Clone)]
+pub struct Quota<S> {
+    limits: Limits,
+    used: BTreeMap<S, usize>,
+    /// The sum of `used`, and the part of it that is not of this machine's own users.
+    total: usize,
+    of_others: usize,
+}
+
+impl<S: Source> Quota<S> {
+    /// Returns a quota of which nothing is used.
+    pub fn new(limits: Limits) -> Self {
+        Self { limits, used: BTreeMap::new(), total: 0, of_others: 0 }
+    }
+
+    /// Returns how much is used by all together.
+    pub fn total(&self) -> usize {
+        self.total
+    }
+
+    /// Counts what a source wants to use. Returns false, and counts nothing, if that is more than is left for it.
+    pub fn take(&mut self, source: &S, amount: usize) -> bool {
+        let Limits { total, own, .. } = self.limits;
+        let is_left = self.total + amount <= total && (source.is_own() || self.of_others + amount <= total - own);
+        let fits = is_left && !self.exceeds(source, amount);
+        if fits {
+            self.count(source, amount);
+        }
+        fits
+    }
+
+    /// Counts what a source uses, whatever its share is. This is for callers that make room afterwards.
+    pub fn count(&mut self, source: &S, amount: usize) {
+        *self.used.entry(source.clone()).or_default() += amount;
+        self.total += amount;
+        self.of_others += if source.is_own() { 0 } else { amount };
+    }
+
+    /// Counts what a source no longer uses.
+    pub fn give_back(&mut self, source: &S, amount: usize) {
+        let Some(used) = self.used.get_mut(source) else { return };
+        let amount = amount.min(*used);
+        *used -= amount;
+        if *used == 0 {
+            self.used.remove(source);
+        }
+        self.total -= amount;
+        self.of_others -= if source.is_own() { 0 } else { amount };
+    }
+
+    /// Returns whether a source would have more than its share if it used so much more.
+    pub fn exceeds(&self, source: &S, more: usize) -> bool {
+        self.used.get(source).copied().unwrap_or(0) + more > self.limits.share(source)
+    }
+
+    /// Returns a source that has more than its share, if there is one.
+    pub fn greedy(&self) -> Option<&S> {
+        self.used.iter().find(|(source, used)| **used > self.limits.share(*source)).map(|(source, _)| source)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Users below 10 are this machine's own.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+    struct User(u8);
+
+    impl Source for User {
+        fn is_own(&self) -> bool {
+            self.0 < 10
+        }
+    }
+
+    /// Takes one at a time until nothing is left for the user.
+    fn take_all(quota: &mut Quota<User>, user: u8) -> usize {
+        (0..1000).take_while(|_| quota.take(&User(user), 1)).count()
+    }
+
+    #[test]
+    fn a_source_that_takes_all_it_can_leaves_something_for_others() {
+        let limits = Limits { total: 100, each: 25, own: 10 };
+        for (name, users, want) in [
+            ("one stranger", &[11, 12, 1][..], &[25, 25, 50][..]),
+            ("all strangers", &[11, 12, 13, 14, 15, 1], &[25, 25, 25, 15, 0, 10]),
+            ("one of the machine's users", &[1, 2, 11], &[90, 10, 0]),
+            ("the same one again", &[11, 11], &[25, 0]),
+        ] {
+            let mut quota = Quota::new(limits);
+            let got: Vec<usize> = users.iter().map(|user| take_all(&mut quota, *user)).collect();
+            assert_eq!(got, want, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_large_amount_fits_whole_or_not_at_all() {
+        let mut quota = Quota::new(Limits::new(100, 50));
+        assert!(quota.take(&User(11), 30));
+        assert!(!quota.take(&User(11), 21));
+        assert!(quota.take(&User(11), 20));
+        assert!(quota.take(&User(12), 50));
+        assert!(!quota.take(&User(13), 1));
+        quota.give_back(&User(11), 1);
+        assert!(quota.take(&User(13), 1));
+    }
+
+    proptest! {
+        #[test]
+        fn sources_never_have_more_than_the_total(
+            steps in prop::collection::vec((any::<bool>(), 0u8..20, 1usize..9), 0..200),
+        ) {
+            let limits = Limits { total: 40, each: 8, own: 5 };
+            let (mut quota, mut taken) = (Quota::new(limits), Vec::new());
+            for (takes, user, amount) in steps {
+                if takes && quota.take(&User(user), amount) {
+                    taken.push((User(user), amount));
+                } else if !takes && !taken.is_empty() {
+                    let (user, amount) = taken.swap_remove(usize::from(user) % taken.len());
+                    quota.give_back(&user, amount);
+                }
+                let sum = |own: bool| {
+                    taken.iter().filter(|(user, _)| own || !user.is_own()).map(|(_, amount)| amount).sum::<usize>()
+                };
+                prop_assert_eq!((quota.total, quota.of_others), (sum(true), sum(false)));
+                prop_assert!(quota.total <= limits.total && quota.of_others <= limits.total - limits.own);
+                prop_assert_eq!(quota.greedy(), None);
+            }
+            for (user, amount) in taken {
+                quota.give_back(&user, amount);
+            }
+            prop_assert!(quota.used.is_empty() && quota.total == 0 && quota.of_others == 0);
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! What a daemon makes of the containers that it finds at its start.
+
+use super::*;
+
+#[test]
+fn a_restart_changes_nothing_about_tasks_that_had_ended() {
+    let ended = |state, error: &str| {
+        let life = Life::assigned(ServiceId(3), SlotName::Replica(2), at(1));
+        TaskReport { state, since: WallTime(7), error: error.to_owned(), ..life.status }
+    };
+    let before = BTreeMap::from([
+        (TaskId(1), ended(TaskState::Shutdown, "")),
+        (TaskId(2), ended(TaskState::Failed, "exit 3")),
+        (TaskId(3), ended(TaskState::Failed, "no such program")),
+    ]);
+    for is_told_first in [false, true] {
+        let mut agent = agent();
+        agent.recall(before.clone());
+        let told = [1, 2, 3].map(|task| (task, wanted(TaskState::Shutdown)));
+        if is_told_first {
+            set(&mut agent, &told, at(9));
+        }
+        agent.found(vec![found(1, FoundState::Exited { code: 143 }), found(2, FoundState::Exited { code: 3 })], at(9));
+        set(&mut agent, &told, at(9));
+        drain(&mut agent);
+        let reports: BTreeMap<TaskId, TaskReport> =
+            agent.statuses().map(|(task, report)| (task, report.clone())).collect();
+        assert_eq!(reports, before);
+    }
+}
+
+#[test]
+fn nothing_is_done_before_the_driver_was_listed() {
+    let mut agent = agent();
+    set(&mut agent, &[(1, wanted(TaskState::Running)), (2, wanted(TaskState::Shutdown))], at(1));
+    agent.sync_complete(at(1));
+    assert_eq!(drain(&mut agent), []);
+}
+
+#[test]
+fn a_wanted_container_is_adopted_in_either_order() {
+    for wanted_first in [true, false] {
+        let mut agent = agent();
+        let tasks = [
+            (1, wanted(TaskState::Running)),
+            (2, wanted(TaskState::Shutdown)),
+            (3, wanted(TaskState::Running)),
+            (4, wanted(TaskState::Shutdown)),
+        ];
+        let list = vec![
+            found(1, FoundState::Running(running(1))),
+            found(2, FoundState::Exited { code: 143 }),
+            found(3, FoundState::Exited { code: 137 }),
+        ];
+        if wanted_first {
+            set(&mut agent, &tasks, at(1));
+            agent.found(list, at(1));
+        } else {
+            agent.found(list, at(1));
+            set(&mut agent, &tasks, at(1));
+        }
+        let actions = drain(&mut agent);
+        assert_eq!(actions[0], AgentAction::Adopt(TaskId(1)));
+        assert_eq!(
+            states(&actions),
+            [(1, TaskState::Running), (2, TaskState::Shutdown), (3, TaskState::Failed), (4, TaskState::Shutdown)],
+            "wanted first: {wanted_first}"
+        );
+        assert!(calls(&actions).is_empty());
+        let (_, status) = agent.statuses().next().unwrap();
+        assert_eq!((status.container_id.as_str(), status.since), ("c1", WallTime(1)));
+    }
+}
+
+#[test]
+fn an_unwanted_container_is_removed_only_after_a_manager_was_heard() {
+    let mut agent = agent();
+    agent.found(vec![found(1, FoundState::Running(running(1))), found(2, FoundState::Created)], at(1));
+    set(&mut agent, &[], at(1));
+    assert_eq!(oblige(&mut agent, at(1)), [AgentAction::Adopt(TaskId(1))], "watched, not touched");
+
+    agent.sync_complete(at(2));
+    let actions = oblige(&mut agent, at(2));
+    assert_eq!(
+        calls(&actions),
+        [
+            &DriverCall::Stop { task: TaskId(1), grace: plan::STOP_GRACE_UNKNOWN, farewell: Farewell::default() },
+            &DriverCall::Remove(TaskId(2)),
+            &DriverCall::Remove(TaskId(1)),
+        ]
+    );
+    assert!(states(&actions).is_empty() && agent.is_empty());
+}
+
+#[test]
+fn a_prepared_container_is_found_and_used() {
+    let mut agent = agent();
+    agent.found(vec![found(1, FoundState::Created)], at(1));
+    set(&mut agent, &[(1, wanted(TaskState::Running))], at(1));
+    assert_eq!(states(&oblige(&mut agent, at(1))).last(), Some(&(1, TaskState::Running)));
+}
+
+#[test]
+fn an_old_word_starts_nothing_and_stops_nothing_that_runs() {
+    let mut agent = listed_agent();
+    let fenced = |desired| Wanted { fenced: true, ..wanted(desired) };
+    set(&mut agent, &[(1, fenced(TaskState::Running)), (2, wanted(TaskState::Running))], at(1));
+    oblige(&mut agent, at(1));
+    set(&mut agent, &[(1, fenced(TaskState::Running)), (2, fenced(TaskState::Running))], at(2));
+    assert!(calls(&oblige(&mut agent, at(2))).is_empty());
+    let got: Vec<_> = agent.statuses().map(|(task, status)| (task.0, status.state)).collect();
+    assert_eq!(got, [(1, TaskState::Assigned), (2, TaskState::Running)]);
+
+    set(&mut agent, &[(1, wanted(TaskState::Running)), (2, fenced(TaskState::Shutdown))], at(3));
+    oblige(&mut agent, at(3));
+    let got: Vec<_> = agent.statuses().map(|(task, status)| (task.0, status.state)).collect();
+    assert_eq!(got, [(1, TaskState::Running), (2, TaskState::Shutdown)]);
+}

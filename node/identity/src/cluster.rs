@@ -1,0 +1,193 @@
+//! The cluster's secrets: the root's key, the join secrets and the unlock key, sealed with the key that only managers
+//! have.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use shoal_protocol::settings::ClusterSettings;
+use shoal_protocol::token::{JoinSecret, JoinToken, Role, RoleGrant};
+use shoal_protocol::value::ClusterObject;
+use shoal_protocol::{ClusterId, NodeId, WallTime, codec};
+use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
+
+use super::{IdentityError, Lock, ManagerKey, Membership, NodeKey, Root, UnlockKey, random, seal};
+
+/// The content of `ClusterObject::sealed`. Dropping it erases the keys.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Zeroize, ZeroizeOnDrop)]
+pub struct ClusterSecrets {
+    /// The root's private key, PKCS #8 in DER.
+    ca_key: Vec<u8>,
+    /// The secret in worker join tokens.
+    #[zeroize(skip)]
+    worker: JoinSecret,
+    /// The secret in manager join tokens.
+    #[zeroize(skip)]
+    manager: JoinSecret,
+    /// The unlock key, which seals managers' keys on their disks; `None` without autolock.
+    unlock: Option<UnlockKey>,
+    /// Managers' keys of earlier generations, newest first, for secrets that are not sealed with the present key yet.
+    former: Vec<(u64, ManagerKey)>,
+}
+
+/// Upper bound on earlier keys that are kept. Sealing all secrets again takes seconds, so more than one is rarely
+/// needed.
+const FORMER_KEYS_MAX: usize = 8;
+
+impl ClusterSecrets {
+    /// Opens the form that [`ClusterSecrets::seal`] returns, with the same key and cluster.
+    pub fn open(sealed: &[u8], key: &ManagerKey, cluster: ClusterId) -> Result<Self, IdentityError> {
+        let plain = seal::open(&key.0, &associated_data(cluster), sealed)?;
+        codec::decode(&plain).map_err(|_| IdentityError::Sealed)
+    }
+
+    /// Seals the secrets with `key`, for this cluster only.
+    pub fn seal(&self, key: &ManagerKey, cluster: ClusterId) -> Result<Vec<u8>, IdentityError> {
+        let plain = Zeroizing::new(codec::encode(self).map_err(|_| IdentityError::Sealed)?);
+        seal::seal(&key.0, &associated_data(cluster), &plain)
+    }
+
+    /// Returns the join token for a role.
+    pub fn token(&self, root: &Root, role: Role) -> JoinToken {
+        JoinToken::new(root.der(), self.secret(role).clone())
+    }
+
+    /// Replaces the join secret of a role. Earlier tokens for that role become invalid.
+    pub fn rotate(&mut self, role: Role) -> Result<(), IdentityError> {
+        let secret = JoinSecret::from_random(random()?);
+        match role {
+            Role::Worker => self.worker = secret,
+            Role::Manager => self.manager = secret,
+        }
+        Ok(())
+    }
+
+    /// Returns the role that a join secret grants; `None` if it is wrong.
+    pub fn role_of(&self, secret: &JoinSecret) -> Option<Role> {
+        [Role::Manager, Role::Worker].into_iter().find(|role| self.secret(*role).matches(secret))
+    }
+
+    /// Issues a new or renewed certificate (DER) for a node's public key. `valid` is the present time and the lifetime.
+    pub fn issue(
+        &self,
+        root: &Root,
+        public_key: &[u8; 32],
+        granted: RoleGrant,
+        valid: (WallTime, Duration),
+    ) -> Result<Vec<u8>, IdentityError> {
+        root.issue(&self.ca_key, public_key, granted, valid)
+    }
+
+    /// Returns the lock that managers have to use for the keys on their disks; `None` without autolock.
+    pub fn lock(&self, cluster: &ClusterObject) -> Option<Lock> {
+        let number = cluster.wanted_lock()?;
+        Some(Lock { number, key: self.unlock.clone()? })
+    }
+
+    /// Replaces the unlock key. The earlier one opens only the disks of managers that have not sealed their keys again
+    /// yet.
+    pub fn relock(&mut self) -> Result<(), IdentityError> {
+        self.unlock = Some(UnlockKey::generate()?);
+        Ok(())
+    }
+
+    /// Removes the unlock key, as autolock was switched off.
+    pub fn unlock(&mut self) {
+        self.unlock = None;
+    }
+
+    /// Returns the managers' key of an earlier generation.
+    pub fn former_key(&self, key_generation: u64) -> Result<&ManagerKey, IdentityError> {
+        let key = self.former.iter().find(|(of, _)| *of == key_generation);
+        key.map(|(_, key)| key).ok_or(IdentityError::NoKey(key_generation))
+    }
+
+    fn secret(&self, role: Role) -> &JoinSecret {
+        match role {
+            Role::Worker => &self.worker,
+            Role::Manager => &self.manager,
+        }
+    }
+}
+
+impl std::fmt::Debug for ClusterSecrets {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ClusterSecrets(…)")
+    }
+}
+
+/// Creates a new cluster with the owner of `key` as its first manager. Returns that node's membership and the cluster's
+/// first object.
+pub fn create_cluster(
+    key: &NodeKey,
+    settings: &ClusterSettings,
+    now: WallTime,
+) -> Result<(Membership, ClusterObject), IdentityError> {
+    let (root, ca_key) = Root::generate(now)?;
+    let manager_key = ManagerKey::generate()?;
+    let secrets = ClusterSecrets {
+        ca_key,
+        worker: JoinSecret::from_random(random()?),
+        manager: JoinSecret::from_random(random()?),
+        unlock: settings.auto_lock.then(UnlockKey::generate).transpose()?,
+        former: Vec::new(),
+    };
+    let sealed = secrets.seal(&manager_key, root.cluster())?;
+    let first = ClusterObject::first(root.cluster(), key.node_id(), root.pem().to_owned(), sealed, now);
+    let cluster = ClusterObject { settings: settings.clone(), lock: u64::from(settings.auto_lock), ..first };
+    let granted = RoleGrant::first(Role::Manager);
+    let membership = Membership {
+        root_pem: root.pem().to_owned(),
+        certificate: secrets.issue(&root, &key.public_key(), granted, (now, settings.certificate()))?,
+        granted,
+        manager_key: Some(manager_key.clone()),
+        lock: secrets.lock(&cluster),
+    };
+    Ok((membership, cluster))
+}
+
+/// Creates the next generation of a cluster's keys: a new root, a new managers' key and new join secrets. `key` is the
+/// present managers' key. Without it, because no manager has it any more, everything that is sealed with it is lost,
+/// and autolock gets a new unlock key. The new managers' key is sealed to the public keys of `managers`, so only they
+/// can open it. One whose public key is not known is listed as an owner and gets the key later.
+pub fn next_edition(
+    cluster: &ClusterObject,
+    key: Option<&ManagerKey>,
+    managers: &BTreeMap<NodeId, Option<[u8; 32]>>,
+    now: WallTime,
+) -> Result<ClusterObject, IdentityError> {
+    let mut next = cluster.next_edition();
+    let (mut former, mut unlock) = (Vec::new(), None);
+    if let Some(key) = key {
+        let mut present = ClusterSecrets::open(&cluster.sealed, key, cluster.id)?;
+        former.push((cluster.key_generation, key.clone()));
+        former.append(&mut present.former);
+        former.truncate(FORMER_KEYS_MAX);
+        unlock = present.unlock.take();
+    }
+    if unlock.is_none() && next.settings.auto_lock {
+        unlock = Some(UnlockKey::generate()?);
+        next.lock += 1;
+    }
+    let (root, ca_key) = Root::next(cluster.id, next.key_generation, now)?;
+    let manager_key = ManagerKey::generate()?;
+    let secrets = ClusterSecrets {
+        ca_key,
+        worker: JoinSecret::from_random(random()?),
+        manager: JoinSecret::from_random(random()?),
+        unlock,
+        former,
+    };
+    next.root_pem = root.pem().to_owned();
+    next.sealed = secrets.seal(&manager_key, cluster.id)?;
+    for (node, public_key) in managers {
+        let sealed = public_key.map(|public_key| manager_key.seal_to(&public_key, &next)).transpose()?;
+        next.keys.insert(*node, sealed.unwrap_or_default());
+    }
+    Ok(next)
+}
+
+/// Returns the associated data that ties the sealed secrets to their purpose and cluster.
+fn associated_data(cluster: ClusterId) -> Vec<u8> {
+    [b"shoal cluster secrets".as_slice(), &cluster.0.to_le_bytes()].concat()
+}

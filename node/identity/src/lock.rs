@@ -1,0 +1,259 @@
+//! Autolock: a manager's keys on disk are sealed with an unlock key, which operators keep and enter after each start.
+//!
+//! The unlock key has 256 random bits, so no slow key derivation is needed. Sealed keys are tied to their purpose and
+//! their node. The text form of the unlock key is SwarmKit's, `manager/encryption`.
+
+use std::fmt;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use ring::hkdf;
+use serde::{Deserialize, Serialize};
+use shoal_protocol::NodeId;
+use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
+
+use super::{IdentityError, Membership, NodeKey, random, seal};
+
+/// Prefix of the text form of an unlock key. Source: SwarmKit.
+const PREFIX: &str = "SWMKEY-1-";
+
+/// First bytes of sealed keys on disk. Neither a key nor a frame of the codec begins with them.
+const MAGIC: &[u8] = b"shoal locked 1\n";
+
+const NODE_BYTES: usize = 16;
+
+/// The unlock key. Its `Debug` form hides it, and dropping it erases it. `==` is not constant-time: use it to compare
+/// copies of the same key, never to check a key that a client sent. Opening the sealed keys does that.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Zeroize, ZeroizeOnDrop)]
+pub struct UnlockKey([u8; 32]);
+
+/// The text is not an unlock key. The error text is SwarmKit's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("invalid key string")]
+pub struct InvalidUnlockKey;
+
+impl UnlockKey {
+    /// Generates a new key.
+    pub fn generate() -> Result<Self, IdentityError> {
+        random().map(Self)
+    }
+
+    /// Returns the text form, which operators keep.
+    pub fn to_text(&self) -> Zeroizing<String> {
+        Zeroizing::new(format!("{PREFIX}{}", STANDARD_NO_PAD.encode(self.0)))
+    }
+
+    /// Reads the form that [`UnlockKey::to_text`] returns.
+    pub fn from_text(text: &str) -> Result<Self, InvalidUnlockKey> {
+        let encoded = text.trim().strip_prefix(PREFIX).ok_or(InvalidUnlockKey)?;
+        let mut bytes = [0; 32];
+        // The decoder refuses longer texts, as they do not fit into the buffer.
+        match STANDARD_NO_PAD.decode_slice(encoded, &mut bytes) {
+            Ok(32) => Ok(Self(bytes)),
+            Ok(_) | Err(_) => Err(InvalidUnlockKey),
+        }
+    }
+
+    /// Derives the key that seals data for one purpose. HKDF (RFC 5869) with SHA-256.
+    fn derive(&self, purpose: Purpose) -> Zeroizing<[u8; 32]> {
+        let mut derived = Zeroizing::new([0; 32]);
+        let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, b"shoal unlock key");
+        let info = [purpose.name()];
+        salt.extract(&self.0)
+            .expand(&info, hkdf::HKDF_SHA256)
+            .and_then(|key| key.fill(derived.as_mut()))
+            .expect("HKDF gives 32 bytes of SHA-256");
+        derived
+    }
+}
+
+impl fmt::Debug for UnlockKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("UnlockKey(…)")
+    }
+}
+
+/// An unlock key with its number.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lock {
+    /// Number of the unlock key in the cluster, counted from 1.
+    pub number: u64,
+    pub key: UnlockKey,
+}
+
+/// The kind of data that is sealed.
+#[derive(Debug, Clone, Copy)]
+enum Purpose {
+    Identity,
+    Membership,
+}
+
+impl Purpose {
+    fn name(self) -> &'static [u8] {
+        match self {
+            Self::Identity => b"shoal identity at rest",
+            Self::Membership => b"shoal membership at rest",
+        }
+    }
+}
+
+/// A node's keys in the form in which they are on disk: sealed if the membership has a lock, else in the clear.
+#[derive(Clone, PartialEq, Eq)]
+pub struct AtRest {
+    /// The node's key pair.
+    pub identity: Vec<u8>,
+    /// The node's membership.
+    pub membership: Vec<u8>,
+}
+
+impl AtRest {
+    /// Converts a node's keys to the form for the disk.
+    pub fn of(key: &NodeKey, membership: &Membership) -> Result<Self, IdentityError> {
+        let (identity, plain) = (key.to_bytes(), membership.to_bytes()?);
+        let Some(lock) = &membership.lock else {
+            return Ok(Self { identity: identity.to_vec(), membership: plain.to_vec() });
+        };
+        let node = key.node_id();
+        Ok(Self {
+            identity: seal_for(&lock.key, Purpose::Identity, node, &identity)?,
+            membership: seal_for(&lock.key, Purpose::Membership, node, &plain)?,
+        })
+    }
+
+    /// Returns the node that sealed keys belong to; `None` if they are in the clear.
+    pub fn sealed_of(identity: &[u8]) -> Option<NodeId> {
+        let node = identity.strip_prefix(MAGIC)?.first_chunk::<NODE_BYTES>()?;
+        Some(NodeId(u128::from_le_bytes(*node)))
+    }
+
+    /// Opens a node's keys. `unlock` is ignored if they are in the clear.
+    pub fn open(
+        identity: &[u8],
+        membership: &[u8],
+        unlock: Option<&UnlockKey>,
+    ) -> Result<(NodeKey, Membership), IdentityError> {
+        let Some(node) = Self::sealed_of(identity) else {
+            return Ok((NodeKey::from_bytes(identity)?, Membership::from_bytes(membership)?));
+        };
+        let unlock = unlock.ok_or(IdentityError::Locked)?;
+        let key = NodeKey::from_bytes(&open_for(unlock, Purpose::Identity, node, identity)?)?;
+        let membership = Membership::from_bytes(&open_for(unlock, Purpose::Membership, node, membership)?)?;
+        Ok((key, membership))
+    }
+}
+
+impl fmt::Debug for AtRest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("AtRest(…)")
+    }
+}
+
+fn seal_for(key: &UnlockKey, purpose: Purpose, node: NodeId, plain: &[u8]) -> Result<Vec<u8>, IdentityError> {
+    let head = [MAGIC, &node.0.to_le_bytes()].concat();
+    let sealed = seal::seal(&key.derive(purpose), &[purpose.name(), head.as_slice()].concat(), plain)?;
+    Ok([head, sealed].concat())
+}
+
+fn open_for(
+    key: &UnlockKey,
+    purpose: Purpose,
+    node: NodeId,
+    bytes: &[u8],
+) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
+    let head = [MAGIC, &node.0.to_le_bytes()].concat();
+    let sealed = bytes.strip_prefix(head.as_slice()).ok_or(IdentityError::Sealed)?;
+    seal::open(&key.derive(purpose), &[purpose.name(), head.as_slice()].concat(), sealed)
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_protocol::WallTime;
+    use shoal_protocol::settings::ClusterSettings;
+
+    use super::*;
+    use crate::create_cluster;
+
+    const NOW: WallTime = WallTime(1_795_398_702_000_000_000);
+
+    #[test]
+    fn the_text_of_a_key_is_dockers() {
+        // The text is from a real Docker Engine 20.10.
+        let text = "SWMKEY-1-pJZtYLo2J/LAV5EZNKEnzUwcX83r9k7IdvBbVuAPXGU";
+        let key = UnlockKey::from_text(text).unwrap();
+        assert_eq!(*key.to_text(), text);
+        assert_eq!(UnlockKey::from_text(&format!(" {text}\n")).unwrap(), key);
+        for text in [
+            "",
+            "SWMKEY-1-",
+            "pJZtYLo2J/LAV5EZNKEnzUwcX83r9k7IdvBbVuAPXGU",
+            "SWMKEY-2-pJZtYLo2J/LAV5EZNKEnzUwcX83r9k7IdvBbVuAPXGU",
+            "SWMKEY-1-pJZtYLo2J/LAV5EZNKEnzUwcX83r9k7IdvBbVuAPXG",
+            "SWMKEY-1-pJZtYLo2J/LAV5EZNKEnzUwcX83r9k7IdvBbVuAPXGUAAAA",
+            "SWMKEY-1-pJZtYLo2J/LAV5EZNKEnzUwcX83r9k7IdvBbVuAPXG!",
+        ] {
+            assert_eq!(UnlockKey::from_text(text), Err(InvalidUnlockKey), "{text}");
+        }
+        assert_eq!(UnlockKey::from_text(&"SWMKEY-1-".repeat(1 << 16)), Err(InvalidUnlockKey));
+        assert!(!format!("{key:?}").contains("pJZt"), "it is not printed");
+    }
+
+    fn locked() -> (NodeKey, Membership) {
+        let key = NodeKey::generate();
+        let settings = ClusterSettings { auto_lock: true, ..Default::default() };
+        let (membership, _) = create_cluster(&key, &settings, NOW).unwrap();
+        (key, membership)
+    }
+
+    fn shows(bytes: &[u8], secret: &[u8]) -> bool {
+        bytes.windows(secret.len()).any(|window| window == secret)
+    }
+
+    #[test]
+    fn a_locked_managers_disk_shows_no_key() {
+        let (key, membership) = locked();
+        let lock = membership.lock.clone().unwrap();
+        let at_rest = AtRest::of(&key, &membership).unwrap();
+        assert_eq!(AtRest::sealed_of(&at_rest.identity), Some(key.node_id()));
+        let manager_key = membership.manager_key.clone().unwrap();
+        for bytes in [&at_rest.identity, &at_rest.membership] {
+            for secret in [&key.to_bytes()[..32], &manager_key.0, &lock.key.0] {
+                assert!(!shows(bytes, secret));
+            }
+        }
+        let (opened, place) = AtRest::open(&at_rest.identity, &at_rest.membership, Some(&lock.key)).unwrap();
+        assert_eq!((opened.node_id(), &place), (key.node_id(), &membership));
+
+        // Without a lock the keys are in the clear and open without an unlock key.
+        let open = Membership { lock: None, ..membership };
+        let plain = AtRest::of(&key, &open).unwrap();
+        assert!(shows(&plain.identity, &key.to_bytes()) && shows(&plain.membership, &manager_key.0));
+        assert_eq!(AtRest::sealed_of(&plain.identity), None);
+        assert_eq!(AtRest::open(&plain.identity, &plain.membership, None).unwrap().1, open);
+    }
+
+    #[test]
+    fn sealed_keys_open_with_their_unlock_key_as_themselves_alone() {
+        let (key, membership) = locked();
+        let lock = membership.lock.clone().unwrap();
+        let AtRest { identity, membership: place } = AtRest::of(&key, &membership).unwrap();
+        let (other_key, other) = locked();
+        let others = AtRest::of(&other_key, &Membership { lock: Some(lock.clone()), ..other }).unwrap();
+        let mut renamed = identity.clone();
+        renamed[MAGIC.len()] ^= 1;
+        let mut damaged = place.clone();
+        *damaged.last_mut().unwrap() ^= 1;
+        let unlock = Some(&lock.key);
+        for (name, opened) in [
+            ("no key", AtRest::open(&identity, &place, None)),
+            ("another key", AtRest::open(&identity, &place, Some(&UnlockKey::generate().unwrap()))),
+            ("another node's", AtRest::open(&identity, &others.membership, unlock)),
+            ("renamed", AtRest::open(&renamed, &place, unlock)),
+            ("damaged", AtRest::open(&identity, &damaged, unlock)),
+            ("swapped", AtRest::open(&identity, &identity, unlock)),
+            ("cut off", AtRest::open(&identity[..40], &place, unlock)),
+            ("nothing", AtRest::open(&identity, &[], unlock)),
+        ] {
+            assert!(opened.is_err(), "{name}");
+        }
+    }
+}

@@ -1,0 +1,258 @@
+//! Measures what one large network costs a node: 1,000 services of ten tasks on 100 nodes, of which one runs here.
+//!
+//! Run as root with `cargo run --profile dist -p shoal-network --example networks`.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::net::{Ipv4Addr, UdpSocket};
+use std::process::{Child, Command};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use hickory_proto::op::{Message, MessageType, OpCode, Query};
+use hickory_proto::rr::{Name, RecordType};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use shoal_control::overlay::assigned::AssignedAddresses;
+use shoal_control::overlay::plan::plan;
+use shoal_control::overlay::standalone::Standalones;
+use shoal_control::overlay::{Attachment, MTU_DEFAULT, Plan};
+use shoal_control::store::Store;
+use shoal_control::view::Health;
+use shoal_network::overlay::{Overlay, OverlayMetrics, RESOLVER};
+use shoal_protocol::address::{Share, Shares};
+use shoal_protocol::codec;
+use shoal_protocol::object::network::{Block, NetworkState};
+use shoal_protocol::object::{Object, ObjectHead};
+use shoal_protocol::record::SlotName;
+use shoal_protocol::subnet::Subnet;
+use shoal_protocol::value::{NodeObject, ServiceObject, Slot, SlotTask, TaskReport, Value};
+use shoal_protocol::{Key, Kind, NodeId, ObjectId, ServiceId, Stamp, TaskId, TaskState, WallTime};
+use tokio::runtime::Handle;
+
+const NODES: u32 = 100;
+const SERVICES: u32 = 1_000;
+const TASKS_EACH: u32 = 10;
+const ROUNDS: usize = 20;
+const QUESTIONS: u32 = 1_000;
+
+const NETWORK: ObjectId = ObjectId(1);
+/// This node and the task that runs on it.
+const ME: NodeId = NodeId(0);
+const MINE: TaskId = TaskId(0);
+
+/// Number of the first address that a container may have.
+const FIRST: u32 = 2;
+
+/// Prefix length of the block of addresses that each node has.
+const SHARE_PREFIX: u8 = 25;
+
+fn main() -> Result<()> {
+    tokio::runtime::Runtime::new()?.block_on(measure())
+}
+
+async fn measure() -> Result<()> {
+    let before = memory_mb()?;
+    let mut store = Store::new();
+    fill(&mut store)?;
+    println!("state: {:.1} MB", memory_mb()? - before);
+    let mut given = AssignedAddresses::default();
+    given.adopt(MINE, &BTreeMap::from([(NETWORK, address(FIRST))]));
+    let (templates, standalones) = (BTreeMap::new(), Standalones::default());
+    let derive = |store: &Store| plan(store, ME, &given, (&templates, &standalones), |_| Health::Alive);
+    report("derive", &(0..ROUNDS).map(|_| timed(|| derive(&store)).1).collect::<Vec<_>>());
+
+    let overlay = Overlay::start(ME, Handle::current(), OverlayMetrics::default())?;
+    let connect = async |plan: Plan| -> Result<(Container, Duration)> {
+        let container = Container::start()?;
+        let began = Instant::now();
+        overlay.apply(plan);
+        overlay.connect(MINE, container.0.id(), vec![("eth1".to_owned(), attachment()?)]).await?;
+        Ok((container, began.elapsed()))
+    };
+    let (mut container, took) = connect(derive(&store)).await?;
+    report("connect-from-nothing", &[took]);
+    let mut changes = Vec::new();
+    for round in 0..ROUNDS as u32 {
+        // The second task of a service fails.
+        put_task(&mut store, round, 1, TaskState::Failed)?;
+        let took;
+        (container, took) = connect(derive(&store)).await?;
+        changes.push(took);
+    }
+    report("connect-after-a-change", &changes);
+    report("answer", &ask(container.0.id())?);
+    println!("with the router: {:.1} MB", memory_mb()? - before);
+    overlay.close().await?;
+    Ok(())
+}
+
+fn fill(store: &mut Store) -> Result<()> {
+    let subnet = Subnet::new(address(0), 16);
+    let state = NetworkState { blocks: vec![Block::new(subnet)] };
+    let (created, updated) = (WallTime(1), WallTime(1));
+    let spec = r#"{"Name":"large","Driver":"overlay"}"#.to_owned();
+    let head = ObjectHead { index: 1, created, updated, key_generation: 0, name: "large".to_owned(), spec };
+    put(store, Key::Object(Kind::Network, NETWORK), &Value::Object(Object { head, data: codec::encode(&state)? }))?;
+    let mut shares = Shares::default();
+    for node in 0..NODES {
+        let spec = r#"{"Role":"worker","Availability":"active"}"#.to_owned();
+        put(store, Key::Node(node_id(node)), &Value::Node(NodeObject { index: 1, created, updated, spec }))?;
+        let share = Share { first: address(node << (32 - SHARE_PREFIX)), prefix: SHARE_PREFIX };
+        shares.nodes.insert(node_id(node), vec![share]);
+    }
+    for service in 0..SERVICES {
+        let id = ServiceId(service.into());
+        shares.services.insert(id, address(u32::from(u16::MAX) - 1 - service));
+        let spec = format!(
+            r#"{{"Name":"service-{service}","TaskTemplate":{{"ContainerSpec":{{"Image":"a"}}}},"Networks":[{{"Target":"{NETWORK}"}}]}}"#
+        );
+        let object = ServiceObject {
+            index: 1,
+            created,
+            updated,
+            spec,
+            previous_spec: None,
+            rolled_back: false,
+            credentials: None,
+            previous_credentials: None,
+            update: None,
+            ports: Vec::new(),
+        };
+        put(store, Key::Service(id), &Value::Service(object))?;
+        (0..TASKS_EACH).try_for_each(|task| put_task(store, service, task, TaskState::Running))?;
+    }
+    put(store, Key::Shares(NETWORK), &Value::Shares(shares))
+}
+
+/// Writes a task and its status. Tasks are assigned to the nodes in turn.
+fn put_task(store: &mut Store, service: u32, task: u32, state: TaskState) -> Result<()> {
+    let number = service * TASKS_EACH + task;
+    let (id, node) = (TaskId(number.into()), number % NODES);
+    let (service, slot) = (ServiceId(service.into()), SlotName::Replica(task + 1));
+    let planned = SlotTask {
+        id,
+        node: Some(node_id(node)),
+        desired: TaskState::Running,
+        created: WallTime(1),
+        index: 1,
+        template: r#"{"ContainerSpec":{"Image":"a"}}"#.to_owned().into(),
+        ports: Vec::new(),
+        note: String::new(),
+        last_seen: None,
+        generic: Default::default(),
+    };
+    put(store, Key::Slot(service, slot), &Value::Slot(Slot { tasks: vec![planned] }))?;
+    let own = address((node << (32 - SHARE_PREFIX)) + FIRST + number / NODES);
+    let report = TaskReport {
+        service,
+        slot,
+        state,
+        since: WallTime(1),
+        message: String::new(),
+        error: String::new(),
+        container_id: "c".repeat(64),
+        pid: 7,
+        exit_code: None,
+        address: Some(own.into()),
+        networks: BTreeMap::from([(NETWORK, own)]),
+        keeps_data: false,
+    };
+    put(store, Key::TaskStatus(node_id(node), id), &Value::TaskReport(report))
+}
+
+fn put(store: &mut Store, key: Key, value: &Value) -> Result<()> {
+    let stamp = Stamp { lineage: 0, epoch: 1, seq: store.stamp(&key).map_or(1, |stamp| stamp.seq + 1) };
+    store.put(key, stamp, key.status_of().unwrap_or(ME), Some(value)).map(drop).context("put a record")
+}
+
+fn node_id(number: u32) -> NodeId {
+    NodeId(number.into())
+}
+
+/// Returns an address of the network by its number.
+fn address(number: u32) -> Ipv4Addr {
+    Ipv4Addr::from_bits(Ipv4Addr::new(10, 7, 0, 0).to_bits() + number)
+}
+
+fn attachment() -> Result<Attachment> {
+    Ok(Attachment {
+        network: NETWORK,
+        name: "large".to_owned(),
+        address: address(FIRST),
+        subnet: "10.7.0.0/16".parse()?,
+        gateway: Ipv4Addr::new(10, 7, 0, 1),
+        ipv6: None,
+        mtu: MTU_DEFAULT,
+        is_internal: false,
+    })
+}
+
+/// Looks up the tasks of one service after another, from inside the container. Returns how long each answer took.
+fn ask(pid: u32) -> Result<Vec<Duration>> {
+    let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
+    let asked = thread::spawn(move || {
+        move_into_link_name_space(std::os::fd::AsFd::as_fd(&namespace), Some(LinkNameSpaceType::Network))?;
+        ensure!(Command::new("ip").args(["link", "set", "lo", "up"]).status()?.success(), "lo stays down");
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+        socket.set_read_timeout(Some(Duration::from_secs(5)))?;
+        socket.connect((RESOLVER, 53))?;
+        let mut took = Vec::new();
+        for number in 0..QUESTIONS {
+            let mut question = Message::new(7, MessageType::Query, OpCode::Query);
+            let name = Name::from_ascii(format!("tasks.service-{}", number % SERVICES))?;
+            question.add_query(Query::query(name, RecordType::A));
+            let (bytes, mut answer) = (question.to_vec()?, [0; 4096]);
+            let (length, time) = timed(|| socket.send(&bytes).and_then(|_| socket.recv(&mut answer)));
+            let answers = Message::from_vec(&answer[..length?])?.answers.len();
+            ensure!(answers >= TASKS_EACH as usize - 1, "{answers} answers");
+            took.push(time);
+        }
+        Ok(took)
+    });
+    asked.join().map_err(|_| anyhow::anyhow!("the asking thread panicked"))?
+}
+
+fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
+    let began = Instant::now();
+    (work(), began.elapsed())
+}
+
+/// Prints the median and the maximum.
+fn report(what: &str, took: &[Duration]) {
+    let mut sorted = took.to_vec();
+    sorted.sort_unstable();
+    let ms = |time: Option<&Duration>| time.map_or(0.0, |time| time.as_secs_f64() * 1e3);
+    println!(
+        "{what}: {:.3} ms, at most {:.3} ms, n={}",
+        ms(sorted.get(sorted.len() / 2)),
+        ms(sorted.last()),
+        sorted.len()
+    );
+}
+
+fn memory_mb() -> Result<f64> {
+    let status = fs::read_to_string("/proc/self/status")?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
+    Ok(line.trim().trim_end_matches("kB").trim().parse::<f64>()? * 1024.0 / 1e6)
+}
+
+/// A process in a network namespace of its own.
+struct Container(Child);
+
+impl Container {
+    fn start() -> Result<Self> {
+        let child = Self(Command::new("unshare").args(["--net", "sleep", "1000"]).spawn()?);
+        while fs::read_link("/proc/self/ns/net")? == fs::read_link(format!("/proc/{}/ns/net", child.0.id()))? {
+            thread::sleep(Duration::from_millis(1));
+        }
+        Ok(child)
+    }
+}
+
+impl Drop for Container {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}

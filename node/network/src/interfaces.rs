@@ -1,0 +1,130 @@
+//! The container's side of a network: addresses and routes of an interface in the container's network namespace.
+
+use std::fs;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use futures::TryStreamExt;
+use rtnetlink::packet_route::neighbour::{NeighbourMessage, NeighbourState};
+use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
+use shoal_control::overlay::Attachment;
+use shoal_protocol::ipv6::Ipv6Subnet;
+
+use crate::kernel::link_index;
+use crate::overlay::ipv6_of;
+use crate::overlay::router::LINK_ADDRESS;
+
+/// Configures a container's interface in one of the cluster's networks again, after it was replaced. Must be called in
+/// the container's network namespace. `leads_out` is true if the container has its default route there.
+pub fn configure_again(interface: &str, place: &Attachment, leads_out: bool) -> io::Result<()> {
+    set_ipv6_of(interface, place)?;
+    talk(async |handle| {
+        bring_up_attachment(&handle, interface, place).await?;
+        if leads_out { lead_out(&handle, place.gateway).await } else { Ok(()) }
+    })
+}
+
+/// Enables IPv6 on an interface if its network has it, or else disables it.
+pub fn set_ipv6_of(interface: &str, place: &Attachment) -> io::Result<()> {
+    let set = if ipv6_of(place).is_some() { enable_ipv6 } else { disable_ipv6 };
+    set(interface)
+}
+
+/// Makes a container find its network behind the router after its interface was moved there from a bridge, where it saw
+/// its neighbours itself. Must be called in the container's network namespace. `leads_out` is true if it is to have its
+/// default route there.
+pub fn turn_to_router(interface: &str, place: &Attachment, leads_out: bool) -> io::Result<()> {
+    talk(async |handle| {
+        let Some(index) = link_index(&handle, interface).await.map_err(|_| rtnetlink::Error::RequestFailed)? else {
+            return Ok(()); // the container has ended
+        };
+        if let Some(ipv6) = ipv6_of(place) {
+            // Comes before the engine's own route for the same block.
+            handle.route().add(through_router(ipv6, place, index).priority(1).build()).replace().execute().await?;
+        }
+        if leads_out {
+            lead_out(&handle, place.gateway).await?; // the engine may have chosen another network
+        }
+        let neighbours: Vec<NeighbourMessage> = handle.neighbours().get().execute().try_collect().await?;
+        let is_learnt = |state| !matches!(state, NeighbourState::Permanent | NeighbourState::Noarp);
+        for learnt in neighbours.into_iter().filter(|of| of.header.ifindex == index && is_learnt(of.header.state)) {
+            // It may have expired meanwhile.
+            let _ = handle.neighbours().del(learnt).execute().await;
+        }
+        Ok(())
+    })
+}
+
+/// Runs a function that configures this thread's network namespace. Needs no other thread: the Tokio runtime uses this
+/// one, and ends with the function.
+pub fn talk<T>(configure: impl AsyncFnOnce(Handle) -> Result<T, rtnetlink::Error>) -> io::Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    runtime.block_on(async {
+        let (connection, handle, _) = rtnetlink::new_connection()?;
+        let connection = tokio::spawn(connection);
+        let result = configure(handle).await;
+        connection.abort();
+        result.map_err(io::Error::other)
+    })
+}
+
+/// Disables IPv6 on an interface of a network without it. Must be called before the interface is up: by default the
+/// kernel accepts addresses and a default route from any neighbour that sends router advertisements.
+pub fn disable_ipv6(interface: &str) -> io::Result<()> {
+    set_ipv6(interface, &[("disable_ipv6", "1"), ("accept_ra", "0")])
+}
+
+/// Enables IPv6 on an interface, for the addresses that it is given. They can be used at once, because no other
+/// interface has them.
+pub fn enable_ipv6(interface: &str) -> io::Result<()> {
+    set_ipv6(interface, &[("accept_ra", "0"), ("accept_dad", "0"), ("disable_ipv6", "0")])
+}
+
+fn set_ipv6(interface: &str, settings: &[(&str, &str)]) -> io::Result<()> {
+    for (setting, value) in settings {
+        let path = format!("/proc/sys/net/ipv6/conf/{interface}/{setting}");
+        match fs::write(&path, value) {
+            // The kernel has no IPv6.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(io::Error::new(error.kind(), format!("failed to write {path}: {error}"))),
+            Ok(()) => {}
+        }
+    }
+    Ok(())
+}
+
+/// Gives an interface its address, enables it and returns its index.
+pub async fn bring_up_interface(
+    handle: &Handle,
+    name: &str,
+    address: Ipv4Addr,
+    prefix: u8,
+) -> Result<u32, rtnetlink::Error> {
+    let mut links = handle.link().get().match_name(name.to_owned()).execute();
+    let Some(link) = links.try_next().await? else { return Err(rtnetlink::Error::RequestFailed) };
+    let index = link.header.index;
+    handle.address().add(index, address.into(), prefix).execute().await?;
+    handle.link().set(LinkUnspec::new_with_index(index).up().build()).execute().await?;
+    Ok(index)
+}
+
+/// Gives an interface its addresses and routes in one of the cluster's networks, and enables it.
+pub async fn bring_up_attachment(handle: &Handle, interface: &str, place: &Attachment) -> Result<(), rtnetlink::Error> {
+    let prefix = place.subnet.prefix();
+    let index = bring_up_interface(handle, interface, place.address, prefix).await?;
+    let Some(ipv6) = ipv6_of(place) else { return Ok(()) };
+    handle.address().add(index, ipv6.ipv6_of(place.address).into(), 128).execute().await?;
+    handle.route().add(through_router(ipv6, place, index).build()).execute().await
+}
+
+/// Returns the route for the IPv6 part of a container's network.
+fn through_router(ipv6: Ipv6Subnet, place: &Attachment, interface: u32) -> RouteMessageBuilder<Ipv6Addr> {
+    let part = ipv6.part(place.subnet);
+    let route = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(part.first(), part.prefix());
+    route.gateway(LINK_ADDRESS).output_interface(interface)
+}
+
+/// Sets the default route.
+pub async fn lead_out(handle: &Handle, gateway: Ipv4Addr) -> Result<(), rtnetlink::Error> {
+    handle.route().add(RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).build()).replace().execute().await
+}

@@ -1,0 +1,156 @@
+//! Helpers for code that sets up networks: names, packet rules, netlink errors, and the daemon's runtime directory.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use futures::{StreamExt, TryStreamExt};
+use rtnetlink::LinkUnspec;
+use rtnetlink::packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
+use rtnetlink::packet_route::nsid::{NsidAttribute, NsidMessage};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use sha2::{Digest, Sha256};
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+use tokio::time::timeout;
+
+/// The daemon's directory for files that do not outlive a reboot. Only root can create anything in it.
+pub const RUNTIME_DIR: &str = "/run/shoal";
+
+/// Timeout of one run of `nft`.
+const NFT_MAX: Duration = Duration::from_secs(10);
+
+/// Netlink error code: the interface does not exist.
+pub const ENODEV: i32 = -libc::ENODEV;
+
+/// Netlink error code: the object exists already.
+pub const EEXIST: i32 = -libc::EEXIST;
+
+/// Netlink error code: the route does not exist.
+pub const ESRCH: i32 = -libc::ESRCH;
+
+/// Creates [`RUNTIME_DIR`] if it does not exist.
+pub fn create_runtime_dir() -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o755).create(RUNTIME_DIR)
+}
+
+/// Returns true if the kernel has IPv6, which may be left out of the build or switched off at boot.
+pub fn has_ipv6() -> bool {
+    Path::new("/proc/sys/net/ipv6/conf").exists()
+}
+
+/// Returns the SHA-256 digest of a text as 64 hexadecimal digits. Names of interfaces use part of it, as an identifier
+/// does not fit into their 15 characters.
+pub fn digest(text: &str) -> String {
+    hex::encode(Sha256::digest(text))
+}
+
+/// Treats the netlink error `done` as success, as it says that there was nothing left to do.
+pub fn unless(done: i32, result: Result<(), rtnetlink::Error>) -> io::Result<()> {
+    match result {
+        Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == done => Ok(()),
+        other => other.map_err(io::Error::other),
+    }
+}
+
+/// Returns the index of the interface with this name; `None` if there is none.
+pub async fn link_index(handle: &rtnetlink::Handle, name: &str) -> io::Result<Option<u32>> {
+    let mut links = handle.link().get().match_name(name.to_owned()).execute().boxed();
+    match links.try_next().await {
+        // The kernel also finds interfaces by their alternative names.
+        Ok(link) => Ok(link.filter(|link| name_of_link(link) == Some(name)).map(|link| link.header.index)),
+        Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == ENODEV => Ok(None),
+        Err(error) => Err(io::Error::other(error)),
+    }
+}
+
+/// Returns the name of an interface.
+pub fn name_of_link(link: &LinkMessage) -> Option<&str> {
+    link.attributes.iter().find_map(|attribute| match attribute {
+        LinkAttribute::IfName(name) => Some(name.as_str()),
+        _ => None,
+    })
+}
+
+/// Returns the index of the other end of a pair of interfaces, in the namespace where that is.
+pub fn other_end_of(link: &LinkMessage) -> Option<u32> {
+    link.attributes.iter().find_map(|attribute| match attribute {
+        LinkAttribute::Link(index) => Some(*index),
+        _ => None,
+    })
+}
+
+/// Returns the index of the other end of the interface with this name; `None` if there is no such pair.
+pub async fn other_end(handle: &rtnetlink::Handle, name: &str) -> io::Result<Option<u32>> {
+    let Some(index) = link_index(handle, name).await? else { return Ok(None) };
+    let link = handle.link().get().match_index(index).execute().boxed().try_next().await.map_err(io::Error::other)?;
+    Ok(link.as_ref().and_then(other_end_of))
+}
+
+/// Returns the number by which the kernel names a network namespace in what it says of interfaces that lead there;
+/// `None` if none does.
+pub async fn namespace_id(handle: &rtnetlink::Handle, namespace: &File) -> io::Result<Option<i32>> {
+    let mut message = NsidMessage::default();
+    message.attributes.push(NsidAttribute::Fd(namespace.as_raw_fd().cast_unsigned()));
+    let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetNsId(message));
+    request.header.flags = NLM_F_REQUEST;
+    let answer = handle.clone().request(request).map_err(io::Error::other)?.next().await;
+    match answer.map(|answer| answer.payload) {
+        Some(NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNsId(answer))) => {
+            Ok(answer.attributes.into_iter().find_map(|attribute| match attribute {
+                NsidAttribute::Id(id) => Some(id).filter(|id| *id >= 0),
+                _ => None,
+            }))
+        }
+        Some(NetlinkPayload::Error(error)) => Err(error.to_io()),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
+
+/// Removes the interface with this name, if there is one.
+pub async fn delete_link(handle: &rtnetlink::Handle, name: &str) -> io::Result<()> {
+    unless(ENODEV, handle.link().del_with_message(LinkUnspec::new_with_name(name).build()).execute().await)
+}
+
+/// Runs `nft` commands, all of them or none, and returns the output. Listed rules end with `# handle` and their number.
+pub async fn nft(commands: &str) -> io::Result<String> {
+    run_nft(Command::new("nft"), commands).await
+}
+
+/// Runs `nft` commands in another network namespace.
+pub async fn nft_within(namespace: &File, commands: &str) -> io::Result<String> {
+    let (namespace, mut command) = (namespace.try_clone()?, Command::new("nft"));
+    // SAFETY: the function runs between fork and exec, where it makes one system call and allocates nothing.
+    unsafe {
+        command.pre_exec(move || Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?));
+    }
+    run_nft(command, commands).await
+}
+
+async fn run_nft(mut command: Command, commands: &str) -> io::Result<String> {
+    let mut child = command
+        .args(["-a", "-f", "-"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(|error| io::Error::new(error.kind(), format!("failed to run nft: {error}; install nftables")))?;
+    let run = async {
+        if let Some(mut stdin) = child.stdin.take() {
+            stdin.write_all(commands.as_bytes()).await?;
+        }
+        child.wait_with_output().await
+    };
+    let output = timeout(NFT_MAX, run).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+    Err(io::Error::other(format!("nft: {}", String::from_utf8_lossy(&output.stderr).trim())))
+}

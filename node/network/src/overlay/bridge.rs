@@ -1,0 +1,286 @@
+//! The connection between the router and a bridge of Docker Engine.
+//!
+//! Containers on one bridge reach each other without the router. If the client used a virtual address, the reply would
+//! then come from the task's own address, and the client would drop it. And only their own node's router knows where
+//! containers are outside of their networks. So all packets from containers are redirected to it, by its hardware
+//! address.
+//!
+//! With IPv6 the kernel answers neighbour requests only for single addresses. So the router has a list of those that
+//! are not on the bridge.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::AsRawFd;
+
+use futures::TryStreamExt;
+use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkMessage};
+use rtnetlink::packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage};
+use rtnetlink::{Handle, IpVersion, LinkUnspec, LinkVeth};
+use shoal_control::overlay::{Attachment, Plan, PlannedNetwork};
+use shoal_protocol::subnet::Subnet;
+use shoal_protocol::{NodeId, ObjectId};
+use tokio::runtime;
+use tokio::task::JoinHandle;
+
+use super::router::{PORT_PREFIX, Router, blocks, own_address, set_up_link};
+use crate::kernel::{self, delete_link, link_index, namespace_id, nft, other_end_of};
+use crate::rule_changes::RuleChanges;
+
+/// The beginning of all names that [`name`] returns.
+pub const NAMES_BEGIN: &str = "shn";
+
+/// Returns the name of the bridge for a network. Nodes that use the same engine share the bridge.
+pub fn name(network: ObjectId, subnet: Subnet) -> String {
+    format!("{NAMES_BEGIN}{}", &kernel::digest(&format!("{network} {subnet}"))[..10])
+}
+
+/// Returns the interface names of a node's port into a bridge: of the end in the router and of the end on the machine.
+fn port(node: NodeId, bridge: &str) -> (String, String) {
+    let digest = &kernel::digest(&format!("{node} {bridge}"))[..12];
+    (format!("{PORT_PREFIX}{digest}"), format!("shu{digest}"))
+}
+
+/// The machine's own network namespace, as used by a thread that is in the router's.
+pub(super) struct Machine {
+    namespace: File,
+    pub(super) handle: Handle,
+    connection: JoinHandle<()>,
+    /// Runtime whose threads are in the machine's own network namespace.
+    pub(super) runtime: runtime::Handle,
+    rules: String,
+    /// `None` if the kernel does not tell; then the rules are only set again with everything else.
+    changes: Option<RuleChanges>,
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        self.connection.abort();
+    }
+}
+
+/// The port of a container on a bridge.
+pub(super) struct ContainerPort {
+    /// Index of the interface on the machine.
+    pub(super) index: u32,
+    /// Index of its other end in the container.
+    pub(super) inner: u32,
+}
+
+impl Machine {
+    /// Opens the machine's network namespace from a thread of `runtime`, since the calling one may be in the router's
+    /// already.
+    pub(super) async fn new(runtime: runtime::Handle) -> io::Result<Self> {
+        let opened = runtime.spawn(async {
+            let namespace = File::open("/proc/thread-self/ns/net")?;
+            let (connection, handle, _) = rtnetlink::new_connection()?;
+            Ok::<_, io::Error>((namespace, handle, tokio::spawn(connection), RuleChanges::open()))
+        });
+        let (namespace, handle, connection, changes) = opened.await.map_err(io::Error::other)??;
+        let changes = changes.inspect_err(|error| tracing::warn!(%error, "changes of packet rules are noticed late"));
+        Ok(Self { namespace, handle, connection, runtime, rules: String::new(), changes: changes.ok() })
+    }
+
+    /// Sets the rules for bridges again if another program has removed them.
+    pub(super) async fn keep_rules(&self, node: NodeId) -> io::Result<()> {
+        if self.rules.is_empty() || !self.changes.as_ref().is_some_and(RuleChanges::take) {
+            return Ok(());
+        }
+        let listed = self.run(super::rules::listing_bridges(node)).await.unwrap_or_default();
+        if listed.contains("ether daddr set") || !self.rules.contains("ether daddr set") {
+            return Ok(());
+        }
+        tracing::warn!("another program has removed the packet rules for bridges; setting them again");
+        self.run(self.rules.clone()).await.map(drop)
+    }
+
+    /// Connects the router to a network's bridge, or finishes and repairs the connection that there is.
+    pub(super) async fn connect(
+        &self,
+        router: &Router,
+        node: NodeId,
+        network: &PlannedNetwork,
+        bridge: &str,
+    ) -> io::Result<()> {
+        let controller = link_index(&self.handle, bridge).await?;
+        let controller = controller.ok_or_else(|| {
+            io::Error::other(format!("{bridge} is not on this machine: does the engine run elsewhere?"))
+        })?;
+        let (inner, outer) = port(node, bridge);
+        if link_index(router.handle(), &inner).await?.is_none() || link_index(&self.handle, &outer).await?.is_none() {
+            self.add_port(router, node, network.mtu, (&inner, &outer)).await?;
+        }
+        let index = set_up_link(router.handle(), &inner, network.ipv6).await?;
+        for block in blocks(network.subnet, network.ipv6) {
+            router.lead(block, index).await?;
+        }
+        // An engine that was restarted may have created its bridge again, so the port is attached each time.
+        let attached = LinkUnspec::new_with_name(&outer).controller(controller).up().build();
+        self.handle.link().set(attached).execute().await.map_err(io::Error::other)
+    }
+
+    /// Creates the pair of interfaces between the router and the machine's own network.
+    pub(super) async fn add_port(
+        &self,
+        router: &Router,
+        node: NodeId,
+        mtu: u16,
+        (inner, outer): (&str, &str),
+    ) -> io::Result<()> {
+        // One end without the other belongs to an earlier router.
+        delete_link(&self.handle, outer).await?;
+        let mtu = u32::from(mtu);
+        let peer = LinkUnspec::new_with_name(outer).mtu(mtu).setns_by_fd(self.namespace.as_raw_fd()).build();
+        let message = LinkVeth::new(inner, outer).set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
+        let message = message.mtu(mtu).address(own_address(node).to_vec()).build();
+        router.handle().link().add(message).execute().await.map_err(io::Error::other)
+    }
+
+    /// Returns a container's port on the bridge of a network; `None` if there is none. Asks nothing that the container
+    /// could answer wrongly.
+    pub(super) async fn port(&self, container: &File, place: &Attachment) -> io::Result<Option<ContainerPort>> {
+        let Some(bridge) = link_index(&self.handle, &name(place.network, place.subnet)).await? else { return Ok(None) };
+        let links: Vec<LinkMessage> =
+            self.handle.link().get().execute().try_collect().await.map_err(io::Error::other)?;
+        // Comes after the list, as the kernel gives namespaces their numbers when it lists interfaces that lead there.
+        let Some(namespace) = namespace_id(&self.handle, container).await? else { return Ok(None) };
+        let is_port = |link: &&LinkMessage| {
+            link.attributes.contains(&LinkAttribute::Controller(bridge))
+                && link.attributes.contains(&LinkAttribute::LinkNetNsId(namespace))
+        };
+        let port = links.iter().find(is_port);
+        Ok(port.and_then(|port| Some(ContainerPort { index: port.header.index, inner: other_end_of(port)? })))
+    }
+
+    /// Moves an interface into the calling thread's namespace, and renames it.
+    pub(super) async fn give(&self, index: u32, name: &str) -> io::Result<()> {
+        let router = File::open("/proc/thread-self/ns/net")?;
+        let moved = LinkUnspec::new_with_index(index).name(name.to_owned()).setns_by_fd(router.as_raw_fd()).build();
+        self.handle.link().set(moved).execute().await.map_err(io::Error::other)
+    }
+
+    /// Redirects packets from this node's containers to their networks to the router, and removes ports into bridges
+    /// that no network needs. If `is_thorough`, ports and rules are also set up again.
+    pub(super) async fn apply(
+        &mut self,
+        router: &Router,
+        node: NodeId,
+        plan: &Plan,
+        is_thorough: bool,
+    ) -> io::Result<()> {
+        let networks = || plan.networks.iter().map(|(id, network)| (name(*id, network.subnet), network));
+        for (bridge, network) in networks().filter(|_| is_thorough) {
+            if link_index(&self.handle, &bridge).await?.is_some()
+                && let Err(error) = self.connect(router, node, network, &bridge).await
+            {
+                tracing::warn!(network = network.name, %error, "failed to set up the connection to a bridge again");
+            }
+        }
+        let ports = router.ports().await?;
+        if ports.is_empty() && self.rules.is_empty() {
+            return Ok(()); // there is no engine, or its containers were never in a network
+        }
+        let wanted: BTreeSet<String> = networks().map(|(bridge, _)| port(node, &bridge).0).collect();
+        for port in ports.keys().filter(|port| !wanted.contains(*port)) {
+            delete_link(router.handle(), port).await?;
+        }
+        set_proxies(router, proxies(node, plan, &ports, &router.connected())).await?;
+        let rules = super::rules::of_bridges(node, plan);
+        if is_thorough || rules != self.rules {
+            self.rules.clear();
+            self.run(rules.clone()).await?;
+            self.rules = rules;
+        }
+        Ok(())
+    }
+
+    /// Removes the rules. The interfaces vanish with the router.
+    pub(super) async fn close(&self, node: NodeId) -> io::Result<()> {
+        self.run(super::rules::without_bridges(node)).await.map(drop)
+    }
+
+    async fn run(&self, rules: String) -> io::Result<String> {
+        self.runtime.spawn(async move { nft(&rules).await }).await.map_err(io::Error::other)?
+    }
+}
+
+/// Returns the IPv6 addresses for which the router answers, each with the index of the port: virtual addresses, and
+/// those of tasks that are `connected` with the router directly, on other nodes, or gone.
+fn proxies(
+    node: NodeId,
+    plan: &Plan,
+    ports: &BTreeMap<String, u32>,
+    connected: &BTreeSet<Ipv4Addr>,
+) -> BTreeSet<(u32, IpAddr)> {
+    let mut proxies = BTreeSet::new();
+    for (id, network) in &plan.networks {
+        let Some(ipv6) = network.ipv6 else { continue };
+        let Some(index) = ports.get(&port(node, &name(*id, network.subnet)).0) else { continue };
+        let here = network.here.keys(); // also those that are not among the tasks yet
+        let addresses = network.services.keys().chain(network.tasks.keys()).chain(here).chain(&plan.gone);
+        let is_elsewhere = |address: &&Ipv4Addr| {
+            network.subnet.holds(**address) && (!network.here.contains_key(address) || connected.contains(address))
+        };
+        proxies.extend(addresses.filter(is_elsewhere).map(|address| (*index, ipv6.ipv6_of(*address).into())));
+    }
+    proxies
+}
+
+async fn set_proxies(router: &Router, mut wanted: BTreeSet<(u32, IpAddr)>) -> io::Result<()> {
+    if !kernel::has_ipv6() {
+        return Ok(());
+    }
+    let neighbours = router.handle().neighbours();
+    let found = neighbours.get().proxies().set_family(IpVersion::V6).execute();
+    let found: Vec<NeighbourMessage> = found.try_collect().await.map_err(io::Error::other)?;
+    for message in found {
+        let address = message.attributes.iter().find_map(|attribute| match attribute {
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
+            _ => None,
+        });
+        if address.is_some_and(|address| !wanted.remove(&(message.header.ifindex, address))) {
+            neighbours.del(message).execute().await.map_err(io::Error::other)?;
+        }
+    }
+    for (index, address) in wanted {
+        let added = neighbours.add(index, address).flags(NeighbourFlags::Proxy).execute().await;
+        added.map_err(io::Error::other)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_protocol::TaskId;
+
+    use super::*;
+
+    #[test]
+    fn the_router_answers_for_what_is_elsewhere() {
+        let address = |last| Ipv4Addr::new(10, 0, 1, last);
+        let subnet = "10.0.1.0/24".parse().unwrap();
+        let network = |ipv6: Option<&str>| PlannedNetwork {
+            ipv6: ipv6.map(|subnet| subnet.parse().unwrap()),
+            here: BTreeMap::from([(address(2), TaskId(1))]),
+            services: BTreeMap::from([(address(254), BTreeSet::new())]),
+            tasks: BTreeMap::from([(address(9), String::new())]),
+            ..PlannedNetwork::new(String::new(), subnet, address(1))
+        };
+        let (node, id) = (NodeId(1), ObjectId(1));
+        let ports = BTreeMap::from([(port(node, &name(id, subnet)).0, 7)]);
+        let (none, moved) = (BTreeSet::new(), BTreeSet::from([address(2)]));
+        let elsewhere = ["fd00:1::a00:107", "fd00:1::a00:109", "fd00:1::a00:1fe"];
+        for (ipv6, connected, want) in [
+            (None, &none, vec![]),
+            (Some("fd00:1::/64"), &none, elsewhere.to_vec()),
+            (Some("fd00:1::/64"), &moved, [&["fd00:1::a00:102"], &elsewhere[..]].concat()),
+        ] {
+            let networks = BTreeMap::from([(id, network(ipv6))]);
+            let plan = Plan { networks, gone: BTreeSet::from([address(7)]), ..Plan::default() };
+            let want = want.into_iter().map(|address| (7, address.parse().unwrap())).collect();
+            assert_eq!(proxies(node, &plan, &ports, connected), want, "{ipv6:?}");
+            assert_eq!(proxies(node, &plan, &BTreeMap::new(), connected), BTreeSet::new(), "there is no engine");
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! Removes tracked connections, whose packets the kernel would keep sending to a task that is gone, or to the router
+//! itself.
+//!
+//! A client that sends all its datagrams from one port would otherwise be led to the old task for ever. Once the kernel
+//! has forgotten the connection, the next datagram begins another one and gets another task. Source: Linux,
+//! `net/netfilter/nf_conntrack_netlink.c`, where a deletion without an address ends all connections with a mark, and a
+//! listing shows those alone.
+
+use std::fs;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::OwnedFd;
+
+use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, sendto, socket_with};
+
+use super::rules::mark;
+
+/// Message types for deleting and for listing tracked connections. Source: `linux/netfilter/nfnetlink_conntrack.h`, as
+/// for the attributes.
+const DELETE: u16 = 0x0102;
+const LIST: u16 = 0x0101;
+const MARK: u16 = 8;
+const MARK_MASK: u16 = 21;
+/// What the client sends, with its addresses and its ports: numbers of nested attributes.
+const ORIGINAL: u16 = 1;
+const ADDRESSES: u16 = 1;
+const PORTS: u16 = 2;
+/// What a protocol says about the connection, and in that the state of TCP: numbers of nested attributes.
+const ABOUT: u16 = 4;
+const OF_TCP: u16 = 1;
+const STATE: u16 = 1;
+
+/// The first state in which both ends of a TCP connection have closed it. Source: `linux/netfilter/nf_conntrack_tcp.h`.
+const LAST_ACK: u8 = 6;
+
+/// Whether the kernel takes a TCP connection for open of which it sees no beginning.
+const TAKES_UP: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_loose";
+
+/// Flags of a request that is to be acknowledged, and of one for a list. Source: `linux/netlink.h`, as for the types of
+/// the last message.
+const REQUEST_WITH_ANSWER: u16 = 0x0005;
+const REQUEST_FOR_LIST: u16 = 0x0301;
+const ERROR: u16 = 2;
+const DONE: u16 = 3;
+
+/// Size of the request in bytes.
+const LENGTH: u16 = 36;
+
+/// Sizes of the headers of messages in bytes: netlink's, and with that of netfilter.
+const HEADER: usize = 16;
+const HEADERS: usize = 20;
+
+/// Size of the buffer for a list in bytes. The kernel fills it with whole messages. Source: Linux,
+/// `Documentation/userspace-api/netlink/intro.rst`.
+const LIST_BYTES: usize = 1 << 15;
+
+/// Number of TCP.
+const TCP: u8 = 6;
+
+/// A tracked TCP connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Connection {
+    pub(super) client: SocketAddr,
+    /// The server as the client knows it, which may be a virtual address.
+    pub(super) server: SocketAddr,
+}
+
+/// Makes the kernel track only TCP connections of which it sees the beginning. Else what a client sends after
+/// [`forget`] is tracked as a new connection to the router itself, and a later connection from the same port is
+/// refused. The setting exists once packet rules need it.
+pub(super) fn take_up_no_open_connections() -> io::Result<()> {
+    fs::write(TAKES_UP, "0")
+}
+
+/// Removes the tracked connections to a task that were made through a virtual address, or those to a virtual address
+/// that led to no task.
+pub(super) fn forget(address: Ipv4Addr) -> io::Result<()> {
+    let socket = ask(address, DELETE, REQUEST_WITH_ANSWER)?;
+    let mut answer = [0; 1024];
+    let (length, _) = recv(&socket, &mut answer, RecvFlags::empty())?;
+    match error_of(&answer[..length]) {
+        Some(0) => Ok(()),
+        // There was no such connection.
+        Some(error) if error == -libc::ENOENT => Ok(()),
+        Some(error) => Err(io::Error::from_raw_os_error(-error)),
+        None => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
+
+/// Lists the TCP connections that [`forget`] would remove and that their client has not closed.
+pub(super) fn connections(address: Ipv4Addr) -> io::Result<Vec<Connection>> {
+    let socket = ask(address, LIST, REQUEST_FOR_LIST)?;
+    let (mut found, mut buffer) = (Vec::new(), vec![0; LIST_BYTES]);
+    loop {
+        let (length, _) = recv(&socket, &mut buffer, RecvFlags::empty())?;
+        let mut rest = &buffer[..length];
+        while let Some(size) = rest.first_chunk().map(|size| u32::from_ne_bytes(*size) as usize) {
+            let Some(message) = rest.get(..size.max(HEADER)) else { break };
+            match u16::from_ne_bytes([message[4], message[5]]) {
+                DONE => return Ok(found),
+                ERROR => return Err(io::Error::from_raw_os_error(-error_of(message).unwrap_or(-libc::EPROTO))),
+                _ => found.extend(message.get(HEADERS..).and_then(connection)),
+            }
+            rest = rest.get(size.next_multiple_of(4)..).unwrap_or_default();
+        }
+    }
+}
+
+fn ask(address: Ipv4Addr, kind: u16, flags: u16) -> io::Result<OwnedFd> {
+    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(NETFILTER))?;
+    sendto(&socket, &request(address, kind, flags), SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+    Ok(socket)
+}
+
+fn request(address: Ipv4Addr, kind: u16, flags: u16) -> Vec<u8> {
+    let mut bytes = u32::from(LENGTH).to_ne_bytes().to_vec();
+    bytes.extend([kind, flags].map(u16::to_ne_bytes).concat());
+    // Sequence number, port ID, and a header that names no address family.
+    bytes.extend([0; 12]);
+    for (attribute, value) in [(MARK, mark(address)), (MARK_MASK, u32::MAX)] {
+        bytes.extend([8, attribute].map(u16::to_ne_bytes).concat());
+        bytes.extend(value.to_be_bytes());
+    }
+    bytes
+}
+
+/// Returns the error code of an acknowledgement.
+fn error_of(message: &[u8]) -> Option<i32> {
+    message.get(HEADER..)?.first_chunk().map(|code| i32::from_ne_bytes(*code))
+}
+
+/// Reads the attributes of a tracked connection; `None` if it is not of TCP, or closed.
+fn connection(attributes: &[u8]) -> Option<Connection> {
+    let state = *attribute(attribute(attribute(attributes, ABOUT)?, OF_TCP)?, STATE)?.first()?;
+    let original = attribute(attributes, ORIGINAL)?;
+    let (addresses, ports) = (attribute(original, ADDRESSES)?, attribute(original, PORTS)?);
+    let address = |ipv4, ipv6| {
+        let ipv4 = attribute(addresses, ipv4).and_then(|bytes| <[u8; 4]>::try_from(bytes).ok()).map(IpAddr::from);
+        ipv4.or_else(|| attribute(addresses, ipv6).and_then(|bytes| <[u8; 16]>::try_from(bytes).ok()).map(IpAddr::from))
+    };
+    let port = |number| attribute(ports, number)?.first_chunk().map(|port| u16::from_be_bytes(*port));
+    let is_tcp = attribute(ports, 1)?.first() == Some(&TCP);
+    let (client, server) = (SocketAddr::new(address(1, 3)?, port(2)?), SocketAddr::new(address(2, 4)?, port(3)?));
+    (is_tcp && state < LAST_ACK).then_some(Connection { client, server })
+}
+
+/// Returns the value of an attribute in a list.
+fn attribute(mut list: &[u8], wanted: u16) -> Option<&[u8]> {
+    const KIND: u16 = 0x3fff; // the other bits say how it is encoded
+    loop {
+        let [a, b, c, d, ..] = list else { return None };
+        let (size, kind) = (usize::from(u16::from_ne_bytes([*a, *b])), u16::from_ne_bytes([*c, *d]) & KIND);
+        let value = list.get(4..size)?;
+        if kind == wanted {
+            return Some(value);
+        }
+        list = list.get(size.next_multiple_of(4)..)?;
+    }
+}
+
+impl Connection {
+    /// Makes the client say something. A client that only reads learns of nothing: what it sends would be reset, but it
+    /// sends nothing. So it gets segments in its server's name that fit nowhere, and has to answer that. Source: RFC
+    /// 9293, 3.10.7.4, "first, check sequence number".
+    pub(super) fn wake(&self) -> io::Result<()> {
+        // One of the two is outside of any window.
+        for sequence in [0, 1 << 31] {
+            let (packet, family) = (self.segment(sequence), if self.client.is_ipv4() { INET } else { INET6 });
+            let socket = socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, Some(rustix::net::ipproto::RAW))?;
+            sendto(&socket, &packet, SendFlags::empty(), &SocketAddr::new(self.client.ip(), 0))?;
+        }
+        Ok(())
+    }
+
+    /// Returns a packet with an empty segment that acknowledges something.
+    fn segment(&self, sequence: u32) -> Vec<u8> {
+        const ACK: u8 = 0x10;
+        const LENGTH: u8 = 20;
+        const HOPS: u8 = 64;
+        let octets = |address| match address {
+            IpAddr::V4(address) => Ipv4Addr::octets(&address).to_vec(),
+            IpAddr::V6(address) => Ipv6Addr::octets(&address).to_vec(),
+        };
+        let addresses = [octets(self.server.ip()), octets(self.client.ip())].concat();
+        let mut segment = [self.server.port(), self.client.port()].map(u16::to_be_bytes).concat();
+        segment.extend(sequence.to_be_bytes());
+        segment.extend([0, 0, 0, 0, LENGTH << 2, ACK, 0, 0, 0, 0, 0, 0]);
+        let summed = [&addresses[..], &[0, TCP, 0, LENGTH], &segment].concat();
+        let sum: u32 = summed.chunks_exact(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
+        let folded = (sum & 0xffff) + (sum >> 16);
+        let folded = (folded & 0xffff) + (folded >> 16);
+        segment[16..18].copy_from_slice(&(!(folded as u16)).to_be_bytes());
+        // The kernel fills in the checksum of an IPv4 header.
+        let header = match self.client {
+            SocketAddr::V4(_) => vec![0x45, 0, 0, 20 + LENGTH, 0, 0, 0x40, 0, HOPS, TCP, 0, 0],
+            SocketAddr::V6(_) => vec![0x60, 0, 0, 0, 0, LENGTH, TCP, HOPS],
+        };
+        [header, addresses, segment].concat()
+    }
+}
+
+const INET: AddressFamily = AddressFamily::INET;
+const INET6: AddressFamily = AddressFamily::INET6;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_have_the_length_that_they_say() {
+        assert_eq!(request(Ipv4Addr::new(10, 0, 1, 2), DELETE, 0).len(), usize::from(LENGTH));
+    }
+
+    #[test]
+    fn tracked_connections_are_read() {
+        let attribute = |kind: u16, value: &[u8]| {
+            let mut bytes = [(4 + value.len()) as u16, kind].map(u16::to_ne_bytes).concat();
+            bytes.extend(value);
+            bytes.resize(bytes.len().next_multiple_of(4), 0);
+            bytes
+        };
+        let nested = |kind: u16, parts: &[Vec<u8>]| attribute(0x8000 | kind, &parts.concat());
+        let tracked = |protocol: u8, state: u8| {
+            let addresses = nested(1, &[attribute(1, &[10, 0, 1, 2]), attribute(2, &[10, 0, 1, 254])]);
+            let ports = nested(2, &[attribute(1, &[protocol]), attribute(2, &[0x80, 1]), attribute(3, &[0, 80])]);
+            let about = nested(4, &[nested(1, &[attribute(1, &[state])])]);
+            [attribute(3, &[0; 4]), nested(1, &[addresses, ports]), about].concat()
+        };
+        let want = Connection { client: "10.0.1.2:32769".parse().unwrap(), server: "10.0.1.254:80".parse().unwrap() };
+        assert_eq!(connection(&tracked(TCP, 3)), Some(want));
+        assert_eq!(connection(&tracked(TCP, 7)), None, "closed by both");
+        assert_eq!(connection(&tracked(17, 3)), None, "a datagram");
+        let whole = tracked(TCP, 3);
+        assert!((0..whole.len()).all(|length| connection(&whole[..length]).is_none()), "cut off");
+    }
+
+    #[test]
+    fn segments_have_a_right_checksum() {
+        for (client, server, header) in [("10.0.1.2:9", "10.0.1.254:80", 20), ("[fd00::2]:9", "[fd00::3]:80", 40)] {
+            let connection = Connection { client: client.parse().unwrap(), server: server.parse().unwrap() };
+            let packet = connection.segment(1 << 31);
+            assert_eq!(packet.len(), header + 20);
+            // The sum of everything with its own checksum is zero. Source: RFC 1071.
+            let addresses = if header == 20 { &packet[12..] } else { &packet[8..] };
+            let summed = [&[0, TCP, 0, 20], addresses].concat();
+            let sum: u32 = summed.chunks(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
+            assert_eq!(sum % 0xffff, 0, "{client}");
+        }
+    }
+}

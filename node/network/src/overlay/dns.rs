@@ -1,0 +1,366 @@
+//! The DNS server for containers (RFC 1035).
+//!
+//! With the embedded driver a container asks 127.0.0.11, as with Docker. The socket is in the container's own network
+//! namespace, so the asking task is known. Docker Engine itself listens at that address and forwards unknown names to
+//! the network's gateway; there the source address identifies the task. Names that are in none of the container's
+//! networks are forwarded to the machine's DNS servers or to those of the service.
+//!
+//! Containers outside the cluster's networks have such a server, too, if the machine's DNS servers are only reached
+//! from the machine itself.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hickory_proto::op::{Edns, Message, MessageType, ResponseCode};
+use hickory_proto::rr::rdata::{A, AAAA, PTR};
+use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use rand::seq::SliceRandom;
+use shoal_control::overlay::{Lookup, Plan};
+use shoal_protocol::TaskId;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+mod sockets;
+mod upstream;
+
+use sockets::Sockets;
+
+use super::namespace;
+use crate::port_socket::{PortSocket, Received};
+
+/// Address of the DNS server in containers. Source: Docker.
+pub const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+
+/// Port of the DNS server.
+const PORT: u16 = 53;
+
+/// Time to live of an answer in seconds. Short, as the tasks behind a name change.
+const TTL: u32 = 1;
+
+/// Maximum number of a container's queries that are forwarded at the same time. More are answered with a failure.
+const PASSED_ON_MAX: usize = 128;
+
+/// Maximum number of concurrent TCP connections of a container. More wait.
+const CONNECTIONS_MAX: usize = 16;
+
+/// Timeout for a whole TCP connection.
+const CONNECTION_MAX: Duration = Duration::from_secs(10);
+
+/// Pause after a failure to receive a datagram or to accept a connection.
+const AFTER_FAILURE: Duration = Duration::from_millis(10);
+
+/// All DNS servers of this node. They stop when this is dropped.
+pub(super) struct Names {
+    plans: watch::Receiver<Arc<Plan>>,
+    /// Runtime whose threads are in the machine's own network namespace.
+    host: Handle,
+    /// The servers in containers' network namespaces.
+    inside: BTreeMap<TaskId, Answering>,
+    /// The servers at the gateway addresses of networks.
+    gateways: BTreeMap<Ipv4Addr, Answering>,
+}
+
+/// The DNS server at one address. Each has its own limits, so that one container does not affect the others.
+struct Server {
+    plans: watch::Receiver<Arc<Plan>>,
+    host: Handle,
+    address: Ipv4Addr,
+    asker: Asker,
+    passed_on: Semaphore,
+    connections: Arc<Semaphore>,
+}
+
+/// Who asks a server.
+#[derive(Debug, Clone, Copy)]
+enum Asker {
+    /// One task of this node.
+    Task(TaskId),
+    /// The task that has the source address.
+    Source,
+    /// A container that is in none of the cluster's networks.
+    Outsider,
+}
+
+/// A DNS server, which stops when this is dropped.
+#[derive(Debug)]
+pub struct Answering(Vec<JoinHandle<()>>);
+
+impl Drop for Answering {
+    fn drop(&mut self) {
+        self.0.iter().for_each(JoinHandle::abort);
+    }
+}
+
+/// Starts a server in the network namespace of a process, for a container that is in none of the cluster's networks. It
+/// knows no names, and asks the machine's servers from the calling runtime.
+pub async fn answer_outsider(pid: u32) -> io::Result<Answering> {
+    let sockets = Sockets::open_within(&namespace::of_process(pid)?).await?;
+    let (_, no_plan) = watch::channel(Arc::default());
+    Names::new(no_plan, Handle::current()).serve(sockets, RESOLVER, Asker::Outsider)
+}
+
+impl Names {
+    pub(super) fn new(plans: watch::Receiver<Arc<Plan>>, host: Handle) -> Self {
+        Self { plans, host, inside: BTreeMap::new(), gateways: BTreeMap::new() }
+    }
+
+    /// Stops the servers in namespaces of containers that are gone. A namespace ends only when its last socket is
+    /// closed.
+    pub(super) fn apply(&mut self, plan: &Plan) {
+        self.inside
+            .retain(|task, _| plan.networks.values().any(|network| network.here.values().any(|here| here == task)));
+        self.gateways.retain(|gateway, _| plan.networks.values().any(|network| network.gateway == *gateway));
+    }
+
+    /// Starts servers at the gateway addresses of networks.
+    pub(super) fn listen(&mut self, plan: &Plan) -> io::Result<()> {
+        for gateway in plan.networks.values().map(|network| network.gateway) {
+            if !self.gateways.contains_key(&gateway) {
+                let answering = self.serve(Sockets::open(gateway, PORT)?, gateway, Asker::Source)?;
+                self.gateways.insert(gateway, answering);
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a server in the network namespace of a container. The sockets keep belonging to it.
+    pub(super) async fn answer(&mut self, task: TaskId, namespace: &File) -> io::Result<()> {
+        let takes_port = self.plans.borrow().goes_back;
+        let simply = || namespace::within(namespace, || Sockets::open(RESOLVER, PORT));
+        let sockets = match takes_port.then(simply) {
+            Some(Ok(sockets)) => sockets,
+            // Without a plan to go back, or if the container's own program has the port.
+            Some(Err(_)) | None => Sockets::open_within(namespace).await?,
+        };
+        let answering = self.serve(sockets, RESOLVER, Asker::Task(task))?;
+        self.inside.insert(task, answering);
+        Ok(())
+    }
+
+    fn serve(&self, sockets: Sockets, address: Ipv4Addr, asker: Asker) -> io::Result<Answering> {
+        let server = Arc::new(Server {
+            plans: self.plans.clone(),
+            host: self.host.clone(),
+            address,
+            asker,
+            passed_on: Semaphore::new(PASSED_ON_MAX),
+            connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+        });
+        let (udp, tcp) = (PortSocket::on_one(sockets.udp)?, TcpListener::from_std(sockets.tcp)?);
+        Ok(Answering(vec![
+            tokio::spawn(server.clone().take_datagrams(udp)),
+            tokio::spawn(server.take_connections(tcp)),
+        ]))
+    }
+}
+
+impl Server {
+    async fn take_datagrams(self: Arc<Self>, socket: PortSocket) {
+        let socket = Arc::new(socket);
+        let mut buffer = vec![0; usize::from(u16::MAX)];
+        loop {
+            let Ok(Received { bytes, client, .. }) = socket.receive(&mut buffer).await else {
+                sleep(AFTER_FAILURE).await;
+                continue;
+            };
+            let (server, socket, question) = (self.clone(), socket.clone(), buffer[..bytes].to_vec());
+            tokio::spawn(async move {
+                if let Some(answer) = server.answer(question, client.ip(), false).await {
+                    // The source is given explicitly: while the loopback interface is down, the kernel may not accept
+                    // the socket's own address.
+                    let _ = socket.send(&answer, client, Some(server.address.into()));
+                }
+            });
+        }
+    }
+
+    async fn take_connections(self: Arc<Self>, listener: TcpListener) {
+        while let Ok(turn) = self.connections.clone().acquire_owned().await {
+            let Ok((stream, from)) = listener.accept().await else {
+                sleep(AFTER_FAILURE).await;
+                continue;
+            };
+            let server = self.clone();
+            tokio::spawn(async move {
+                let _ = timeout(CONNECTION_MAX, server.converse(stream, from.ip())).await;
+                drop(turn);
+            });
+        }
+    }
+
+    async fn converse(&self, mut stream: TcpStream, from: IpAddr) -> io::Result<()> {
+        loop {
+            let mut question = vec![0; usize::from(stream.read_u16().await?)];
+            stream.read_exact(&mut question).await?;
+            let Some(answer) = self.answer(question, from, true).await else { return Ok(()) };
+            stream.write_u16(u16::try_from(answer.len()).map_err(io::Error::other)?).await?;
+            stream.write_all(&answer).await?;
+        }
+    }
+
+    /// Returns the answer to a query. Returns `None` for anything else, and if the asking task is not known (yet): the
+    /// client will ask again.
+    async fn answer(&self, question: Vec<u8>, from: IpAddr, is_stream: bool) -> Option<Vec<u8>> {
+        let plan = self.plans.borrow().clone();
+        let task = match (self.asker, from) {
+            (Asker::Outsider, _) => None,
+            (Asker::Task(task), _) => Some(task),
+            (Asker::Source, IpAddr::V4(from)) => Some(plan.container(from)?),
+            (Asker::Source, IpAddr::V6(_)) => return None,
+        };
+        if task.is_some_and(|task| !plan.has(task)) {
+            return None;
+        }
+        let message =
+            Message::from_vec(&question).ok().filter(|message| message.metadata.message_type == MessageType::Query)?;
+        if let Some(answer) = task.and_then(|task| answer(&message, &plan, task)) {
+            return write(answer, if is_stream { u16::MAX } else { message.max_payload() });
+        }
+        let servers = task.and_then(|task| plan.servers.get(&task)).map_or_else(upstream::of_machine, |servers| {
+            servers.iter().filter_map(|server| server.parse().ok()).collect()
+        });
+        let passed_on = match self.passed_on.try_acquire() {
+            Ok(_permit) if !servers.is_empty() => {
+                self.host.spawn(upstream::ask(question, servers, is_stream)).await.ok().flatten()
+            }
+            Ok(_) | Err(_) => None,
+        };
+        passed_on.or_else(|| failure(&message).to_vec().ok())
+    }
+}
+
+/// Answers a query from the data of a container's networks; `None` if they do not know the name.
+fn answer(question: &Message, plan: &Plan, asker: TaskId) -> Option<Message> {
+    let query = question.queries.first().filter(|query| query.query_class == DNSClass::IN)?;
+    let mut records = Vec::new();
+    if query.query_type == RecordType::PTR {
+        let name = plan.name_of(asker, query.name.parse_arpa_name().ok()?.addr())??;
+        records.push(RData::PTR(PTR(Name::from_ascii(format!("{name}.")).ok()?)));
+    } else {
+        let Lookup::Addresses(mut addresses) = plan.look_up(asker, &query.name.to_ascii()) else { return None };
+        addresses.shuffle(&mut rand::rng());
+        match query.query_type {
+            RecordType::A => records.extend(addresses.into_iter().map(|address| RData::A(A(address)))),
+            RecordType::AAAA => {
+                records.extend(plan.to_ipv6(&addresses).into_iter().map(|address| RData::AAAA(AAAA(address))));
+            }
+            _ => {} // the name exists, but has no records of this type
+        }
+    }
+    let mut answer = response(question, ResponseCode::NoError);
+    answer.add_answers(records.into_iter().map(|data| Record::from_rdata(query.name.clone(), TTL, data)));
+    Some(answer)
+}
+
+/// Returns an answer as bytes. Records that do not fit are left out, and the client is told so: it asks again over TCP,
+/// or makes do with the others.
+fn write(mut answer: Message, bytes_max: u16) -> Option<Vec<u8>> {
+    loop {
+        let bytes = answer.to_vec().ok()?;
+        if bytes.len() <= usize::from(bytes_max) || answer.answers.is_empty() {
+            return Some(bytes);
+        }
+        answer.metadata.truncation = true;
+        answer.answers.truncate(answer.answers.len() * usize::from(bytes_max) / bytes.len());
+    }
+}
+
+fn response(question: &Message, code: ResponseCode) -> Message {
+    let mut answer = Message::response(question.metadata.id, question.metadata.op_code);
+    answer.metadata.recursion_desired = question.metadata.recursion_desired;
+    answer.metadata.recursion_available = true;
+    answer.metadata.response_code = code;
+    answer.add_queries(question.queries.iter().cloned());
+    // A query with an OPT record gets one in return. Source: RFC 6891, 6.1.1.
+    answer.edns = question.edns.as_ref().map(|edns| Edns::new().set_max_payload(edns.max_payload()).clone());
+    answer
+}
+
+fn failure(question: &Message) -> Message {
+    response(question, ResponseCode::ServFail)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use hickory_proto::op::{OpCode, Query};
+    use shoal_control::overlay::PlannedNetwork;
+    use shoal_protocol::ObjectId;
+
+    use super::*;
+
+    const ASKER: TaskId = TaskId(7);
+
+    fn question(name: &str, kind: RecordType) -> Message {
+        let mut question = Message::new(1, MessageType::Query, OpCode::Query);
+        question.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
+        question
+    }
+
+    /// Asks for a name in a network with the service `web`, which may have IPv6. Returns `None` if the query would be
+    /// forwarded.
+    fn ask(name: &str, kind: RecordType, ipv6: Option<&str>) -> Option<Vec<String>> {
+        let address = Ipv4Addr::new(10, 0, 1, 2);
+        let gateway = Ipv4Addr::new(10, 0, 1, 1);
+        let network = PlannedNetwork {
+            ipv6: ipv6.map(|subnet| subnet.parse().unwrap()),
+            here: BTreeMap::from([(address, ASKER)]),
+            names: BTreeMap::from([("web".to_owned(), BTreeSet::from([address]))]),
+            tasks: BTreeMap::from([(address, "web.1".to_owned())]),
+            ..PlannedNetwork::new("skynet".to_owned(), "10.0.1.0/24".parse().unwrap(), gateway)
+        };
+        let plan = Plan { networks: BTreeMap::from([(ObjectId(1), network)]), ..Plan::default() };
+        let answer = answer(&question(name, kind), &plan, ASKER)?;
+        assert_eq!(answer.metadata.response_code, ResponseCode::NoError);
+        Some(answer.answers.iter().map(|record| record.data.to_string()).collect())
+    }
+
+    #[test]
+    fn a_client_gets_as_many_addresses_as_it_takes() {
+        let mut asked = question("tasks.web.", RecordType::A);
+        let mut all = response(&asked, ResponseCode::NoError);
+        assert!(all.edns.is_none());
+        let address = |last| RData::A(A(Ipv4Addr::new(10, 0, 1, last)));
+        all.add_answers((0..=99).map(|last| Record::from_rdata(asked.queries[0].name.clone(), TTL, address(last))));
+        for (bytes_max, want) in [(512, 20..40), (1232, 60..80), (u16::MAX, 100..101)] {
+            let bytes = write(all.clone(), bytes_max).unwrap();
+            let got = Message::from_vec(&bytes).unwrap();
+            assert!(
+                bytes.len() <= usize::from(bytes_max) && want.contains(&got.answers.len()),
+                "{}",
+                got.answers.len()
+            );
+            assert_eq!(got.metadata.truncation, got.answers.len() < 100);
+        }
+        asked.set_edns(Edns::new().set_max_payload(1232).clone());
+        let edns = response(&asked, ResponseCode::ServFail).edns.map(|edns| edns.max_payload());
+        assert_eq!(edns, Some(1232), "a query with an OPT record gets one in return");
+    }
+
+    #[test]
+    fn names_have_addresses_of_ipv6_where_their_network_has() {
+        let ipv6 = Some("fd00:1::/64");
+        let reverse = "2.0.1.0.0.0.a.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.1.0.0.0.0.0.d.f.ip6.arpa.";
+        for (name, kind, ipv6, want) in [
+            ("web.", RecordType::AAAA, ipv6, Some(vec!["fd00:1::a00:102"])),
+            ("web.", RecordType::AAAA, None, Some(vec![])),
+            ("web.", RecordType::A, ipv6, Some(vec!["10.0.1.2"])),
+            ("web.", RecordType::MX, ipv6, Some(vec![])),
+            ("example.org.", RecordType::AAAA, ipv6, None),
+            (reverse, RecordType::PTR, ipv6, Some(vec!["web.1.skynet."])),
+            (reverse, RecordType::PTR, None, None),
+        ] {
+            let want = want.map(|want| want.into_iter().map(str::to_owned).collect());
+            assert_eq!(ask(name, kind, ipv6), want, "{name} {kind} {ipv6:?}");
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Carries packets between the routers of two nodes over the existing link: encrypted, and without another open port.
+//!
+//! Each node opens a stream to every node that it sends to. Each packet on it is preceded by its length in two bytes,
+//! big-endian, and by the header for offloaded work (see [`super::tun`]). Packets are dropped when queues are full, as
+//! in any network, so that senders slow down.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use shoal_control::overlay::Plan;
+use shoal_protocol::NodeId;
+use tokio::io::unix::AsyncFd;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, BufWriter, Interest};
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use super::tun::{self, HEADER_BYTES};
+use super::{Incoming, LinksCell, OverlayMetrics};
+
+/// Upper bound on packets that wait for one node: 8 MiB if all have the maximum size.
+const WAITING_MAX: usize = 128;
+
+/// Time without packets after which a stream is closed.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+
+/// Pause before another stream is opened to a node after a failure. Packets for it are dropped meanwhile.
+const UNREACHABLE: Duration = Duration::from_millis(200);
+
+/// Size of the buffers for reading from and writing to a stream, in bytes.
+const BUFFER_BYTES: usize = 128 * 1024;
+
+/// The tasks that carry packets. Dropping this stops them.
+pub(super) struct Packets {
+    runtime: Handle,
+    tun: Arc<AsyncFd<OwnedFd>>,
+    plans: watch::Receiver<Arc<Plan>>,
+    links: LinksCell,
+    metrics: OverlayMetrics,
+    sending: JoinHandle<()>,
+    /// The newest incoming stream of each node.
+    receiving: BTreeMap<NodeId, JoinHandle<()>>,
+}
+
+impl Drop for Packets {
+    fn drop(&mut self) {
+        self.sending.abort();
+        self.receiving.values().for_each(JoinHandle::abort);
+    }
+}
+
+impl Packets {
+    /// Opens the interface for packets to other nodes, which are carried on `runtime`. The router still has to bring
+    /// the interface up.
+    pub(super) fn start(
+        runtime: Handle,
+        plans: watch::Receiver<Arc<Plan>>,
+        links: LinksCell,
+        metrics: OverlayMetrics,
+    ) -> io::Result<Self> {
+        let entered = runtime.enter();
+        // SAFETY: the descriptor is owned, so it stays open and the same for as long as it is registered.
+        let tun = Arc::new(unsafe { AsyncFd::register(tun::open()?) }.map_err(io::Error::from)?);
+        let sending = tokio::spawn(send(tun.clone(), plans.clone(), links.clone(), metrics.clone()));
+        drop(entered);
+        Ok(Self { runtime, tun, plans, links, metrics, sending, receiving: BTreeMap::new() })
+    }
+
+    /// Opens the interface again if another program has removed it.
+    pub(super) fn repair(&mut self) -> io::Result<()> {
+        if self.sending.is_finished() {
+            let (runtime, plans) = (self.runtime.clone(), self.plans.clone());
+            *self = Self::start(runtime, plans, self.links.clone(), self.metrics.clone())?;
+        }
+        Ok(())
+    }
+
+    /// Receives the packets that another node sends on a stream, which replaces its earlier one.
+    pub(super) fn receive(&mut self, from: NodeId, stream: Incoming) {
+        let (tun, plans, metrics) = (self.tun.clone(), self.plans.clone(), self.metrics.clone());
+        let receiving = self.runtime.spawn(async move {
+            if let Err(error) = receive(from, stream, &tun, &plans, &metrics).await {
+                tracing::debug!(node = %from, %error, "a stream of packets ended");
+            }
+        });
+        if let Some(earlier) = self.receiving.insert(from, receiving) {
+            earlier.abort();
+        }
+    }
+}
+
+/// Passes the router's packets on to the nodes that have the destination addresses.
+async fn send(
+    tun: Arc<AsyncFd<OwnedFd>>,
+    plans: watch::Receiver<Arc<Plan>>,
+    links: LinksCell,
+    metrics: OverlayMetrics,
+) {
+    let mut buffer = vec![0; HEADER_BYTES + usize::from(u16::MAX)];
+    let mut peers: BTreeMap<NodeId, mpsc::Sender<Bytes>> = BTreeMap::new();
+    loop {
+        // Lets the links have their turn, however many packets containers send.
+        tokio::task::consume_budget().await;
+        let read = async {
+            // When the interface is removed, the kernel reports an error and nothing to read.
+            tun.ready(Interest::READABLE | Interest::ERROR)
+                .await?
+                .try_io(|tun| Ok(rustix::io::read(tun, &mut buffer[..])?))
+                .map_err(|_| io::ErrorKind::WouldBlock.into())
+        };
+        let length = match read.await {
+            Ok(Ok(length)) => length,
+            Err(error) if io::Error::kind(&error) == io::ErrorKind::WouldBlock => continue,
+            Err(error) | Ok(Err(error)) => {
+                tracing::error!(%error, "failed to read packets for other nodes");
+                return;
+            }
+        };
+        let Some((_, to)) = addresses(&buffer[HEADER_BYTES.min(length)..length]) else { continue };
+        let Some(node) = plans.borrow().node_of(to) else { continue };
+        let peer = peers.entry(node).or_insert_with(|| mpsc::channel(1).0);
+        if peer.is_closed() {
+            let (sender, packets) = mpsc::channel(WAITING_MAX);
+            *peer = sender;
+            tokio::spawn(carry(packets, node, links.clone(), metrics.clone()));
+        }
+        if peer.try_send(Bytes::copy_from_slice(&buffer[..length])).is_err() {
+            metrics.congested.inc();
+        }
+    }
+}
+
+/// Sends packets to one node until there have been none for [`IDLE_MAX`].
+async fn carry(mut packets: mpsc::Receiver<Bytes>, node: NodeId, links: LinksCell, metrics: OverlayMetrics) {
+    let carried = async {
+        let links = links.get().ok_or(io::ErrorKind::NotConnected)?;
+        let mut stream = BufWriter::with_capacity(BUFFER_BYTES, links.open(node).await?);
+        while let Ok(Some(packet)) = timeout(IDLE_MAX, packets.recv()).await {
+            let length = u16::try_from(packet.len() - HEADER_BYTES).map_err(io::Error::other)?;
+            stream.write_u16(length).await?;
+            stream.write_all(&packet).await?;
+            metrics.sent.note(packet.len() - HEADER_BYTES);
+            if packets.is_empty() {
+                stream.flush().await?;
+            }
+        }
+        stream.shutdown().await
+    };
+    if let Err(error) = carried.await {
+        tracing::debug!(%node, %error, "failed to send packets to another node");
+        tokio::time::sleep(UNREACHABLE).await;
+        metrics.unreachable.inc_by(packets.len() as u64);
+    }
+}
+
+/// Passes a node's packets on to the router. Packets whose source address does not belong to that node are dropped.
+async fn receive(
+    from: NodeId,
+    stream: Incoming,
+    tun: &AsyncFd<OwnedFd>,
+    plans: &watch::Receiver<Arc<Plan>>,
+    metrics: &OverlayMetrics,
+) -> io::Result<()> {
+    let mut stream = BufReader::with_capacity(BUFFER_BYTES, stream);
+    let mut buffer = vec![0; HEADER_BYTES + usize::from(u16::MAX)];
+    loop {
+        let length = match stream.read_u16().await {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
+            length => HEADER_BYTES + usize::from(length?),
+        };
+        stream.read_exact(&mut buffer[..length]).await?;
+        let source = addresses(&buffer[HEADER_BYTES..length]).map(|(source, _)| source);
+        if source.is_some_and(|source| plans.borrow().node_of(source) == Some(from)) {
+            // The kernel refuses malformed packets, and those for which it has no buffer.
+            let _ = rustix::io::write(tun.get_ref(), &buffer[..length]);
+            metrics.received.note(length - HEADER_BYTES);
+        } else {
+            metrics.forged.inc();
+        }
+    }
+}
+
+/// Returns the source and destination of an IPv4 (RFC 791) or IPv6 (RFC 8200) packet.
+fn addresses(packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
+    let ipv4 = |at: usize| Some(Ipv4Addr::from(*packet.get(at..)?.first_chunk::<4>()?).into());
+    let ipv6 = |at: usize| Some(Ipv6Addr::from(*packet.get(at..)?.first_chunk::<16>()?).into());
+    match packet.first()? >> 4 {
+        4 => ipv4(12).zip(ipv4(16)),
+        6 => ipv6(8).zip(ipv6(24)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn packets_say_where_they_come_from_and_go() {
+        let mut packet = vec![0; 40];
+        packet[0] = 0x45;
+        packet[12..20].copy_from_slice(&[10, 0, 1, 2, 10, 0, 1, 9]);
+        assert_eq!(addresses(&packet[..20]), Some(([10, 0, 1, 2].into(), [10, 0, 1, 9].into())));
+        assert_eq!(addresses(&packet[..19]), None);
+        packet[0] = 0x60;
+        let (from, to): (Ipv6Addr, Ipv6Addr) = ("fd00:1::a00:102".parse().unwrap(), "fd00:1::a00:109".parse().unwrap());
+        packet[8..40].copy_from_slice(&[from.octets(), to.octets()].concat());
+        assert_eq!(addresses(&packet), Some((from.into(), to.into())));
+        assert_eq!(addresses(&packet[..39]), None);
+        packet[0] = 0x50;
+        assert_eq!((addresses(&packet), addresses(&[])), (None, None));
+    }
+}

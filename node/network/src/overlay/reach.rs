@@ -1,0 +1,48 @@
+//! Checks whether tasks can be reached through a network, in the same way as containers reach them.
+//!
+//! A container refuses a connection to a port on which nothing listens. That is an answer as well and does not involve
+//! the container's programs. So the check uses a port that hardly any program listens on.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use futures::{StreamExt, stream};
+use shoal_control::overlay::Neighbour;
+use shoal_protocol::engine::TaskReach;
+use tokio::net::TcpSocket;
+use tokio::time::timeout;
+
+/// Port that is connected to: `tcpmux`. Source: RFC 1078.
+const PORT: u16 = 1;
+
+/// Timeout for a task's answer. The kernel repeats the connection request once within this time.
+const ANSWER_MAX: Duration = Duration::from_secs(2);
+
+/// Maximum number of tasks that are checked at the same time.
+const AT_ONCE: usize = 64;
+
+/// Maximum number of tasks that are checked. The others are left out of the result.
+const TASKS_MAX: usize = 1024;
+
+/// Connects to all tasks and returns how long each took to answer.
+pub(super) async fn all(neighbours: Vec<Neighbour>) -> Vec<TaskReach> {
+    let asked = stream::iter(neighbours.into_iter().take(TASKS_MAX)).map(|task| async move {
+        let began = Instant::now();
+        let milliseconds = match timeout(ANSWER_MAX, connect(&task)).await {
+            Ok(Ok(())) => Some(began.elapsed().as_secs_f64() * 1e3),
+            Ok(Err(_)) | Err(_) => None,
+        };
+        TaskReach { network: task.network, task: task.task, address: task.address.to_string(), milliseconds }
+    });
+    asked.buffered(AT_ONCE).collect().await
+}
+
+async fn connect(task: &Neighbour) -> io::Result<()> {
+    let socket = if task.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.bind(SocketAddr::new(task.gateway, 0))?;
+    match socket.connect(SocketAddr::new(task.address, PORT)).await {
+        Err(error) if error.kind() != io::ErrorKind::ConnectionRefused => Err(error),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}

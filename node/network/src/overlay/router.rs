@@ -1,0 +1,498 @@
+//! The content of the router's namespace: addresses, routes, interfaces to containers, and packet rules.
+//!
+//! The router answers ARP requests for addresses on other nodes, so a container finds the whole network on its link.
+//! The gateway address and all virtual addresses belong to the router itself. It refuses packets to them that no rule
+//! sends to a task.
+//!
+//! With IPv6 the kernel cannot answer for whole networks. So containers send packets for their networks to
+//! [`LINK_ADDRESS`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::AsRawFd;
+
+use futures::TryStreamExt;
+use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
+use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkMessage};
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
+};
+use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use rustix::net::netdevice::index_to_name;
+use rustix::net::{AddressFamily, SocketType};
+use sha2::{Digest, Sha256};
+use shoal_control::overlay::{Attachment, Plan};
+use shoal_protocol::ipv6::Ipv6Subnet;
+use shoal_protocol::subnet::Subnet;
+use shoal_protocol::{NodeId, TaskId};
+use tokio::task::JoinHandle;
+
+use super::bridge::Machine;
+use super::outside::{self, WayOut};
+use super::rules::Rules;
+use super::{conntrack, ipv6_of, namespace, tun};
+use crate::interfaces::{configure_again, disable_ipv6, enable_ipv6, turn_to_router};
+use crate::kernel::{self, ESRCH, delete_link, link_index, name_of_link, nft, other_end, unless};
+
+/// Index of the router's loopback interface, which has the router's addresses.
+const LOOPBACK: u32 = 1;
+
+/// Number of the kernel's main routing table.
+const MAIN_ROUTES: u8 = 254;
+
+/// Metric of the routes that refuse packets, so that they come last. IPv6 routes have 1024 by default.
+const LAST: u32 = 2000;
+
+/// The router's IPv6 address on the link of a container.
+pub const LINK_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
+
+/// Maximum size of a packet between nodes in bytes. Networks may have an MTU up to this.
+const TUNNEL_MTU: u32 = 9216;
+
+/// First letter of the names of ports into bridges.
+pub(super) const PORT_PREFIX: char = 'n';
+
+/// A block of IPv4 or IPv6 addresses: its first address and the length of its prefix.
+type Block = (IpAddr, u8);
+
+/// A route for IPv4 or IPv6.
+type AnyRoute = RouteMessageBuilder<IpAddr>;
+
+/// The way that packets for a block of addresses take.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Way {
+    /// Through the tunnel to another node.
+    Tunnel,
+    /// Refused as unreachable.
+    Refused,
+}
+
+/// The router, as used by the thread in its namespace.
+pub(super) struct Router {
+    handle: Handle,
+    connection: JoinHandle<()>,
+    tunnel: u32,
+    /// The rules that are in place; `None` if that is not known.
+    rules: Option<Rules>,
+    /// The containers that have interfaces to the router.
+    containers: BTreeMap<TaskId, Container>,
+    /// The ways between containers and the machine, of those that have no interface to it.
+    pub(super) ways: BTreeMap<TaskId, WayOut>,
+    /// Addresses of lost tasks whose tracked connections have been removed.
+    gone: BTreeSet<Ipv4Addr>,
+    /// The virtual addresses that led to no task. What was sent there has tracked connections to the router itself.
+    idle: BTreeSet<Ipv4Addr>,
+}
+
+impl Drop for Router {
+    fn drop(&mut self) {
+        self.connection.abort();
+    }
+}
+
+impl Router {
+    /// Enters the router's namespace of a node and creates it if necessary.
+    pub(super) async fn open(node: NodeId) -> io::Result<Self> {
+        if namespace::enter(node)? {
+            tracing::info!("created a router for the cluster's networks");
+        }
+        // Each interface says for itself from where it takes packets.
+        for (setting, value) in [
+            ("ip_forward", "1"),
+            ("conf/all/send_redirects", "0"),
+            ("conf/default/send_redirects", "0"),
+            ("conf/all/rp_filter", "0"),
+        ] {
+            write(&format!("/proc/sys/net/ipv4/{setting}"), value)?;
+        }
+        // IPv6 is enabled only on the loopback interface and on those for networks that have it.
+        disable_ipv6("default")?;
+        if kernel::has_ipv6() {
+            enable_ipv6("lo")?;
+            // Set for all interfaces, as hosts also send solicitations to the router directly for addresses that it
+            // answers for.
+            for setting in ["forwarding", "proxy_ndp"] {
+                write(&format!("/proc/sys/net/ipv6/conf/all/{setting}"), "1")?;
+            }
+        }
+        let (connection, handle, _) = rtnetlink::new_connection()?;
+        let connection = tokio::spawn(connection);
+        let (containers, ways, gone, idle) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+        let router = Self { handle, connection, tunnel: 0, rules: None, containers, ways, gone, idle };
+        router.up(LinkUnspec::new_with_index(LOOPBACK)).await?;
+        Ok(router)
+    }
+
+    pub(super) fn handle(&self) -> &Handle {
+        &self.handle
+    }
+
+    /// Brings up the interface to other nodes, which must exist.
+    pub(super) async fn bring_up_tunnel(&mut self) -> io::Result<()> {
+        self.tunnel = index(&self.handle, tun::NAME).await?;
+        enable_ipv6(tun::NAME)?;
+        self.up(LinkUnspec::new_with_index(self.tunnel).mtu(TUNNEL_MTU)).await
+    }
+
+    async fn up(&self, link: rtnetlink::LinkMessageBuilder<LinkUnspec>) -> io::Result<()> {
+        self.handle.link().set(link.up().build()).execute().await.map_err(io::Error::other)
+    }
+
+    /// Applies the differences between the router and a plan. Packet rules are compared only with the last ones that
+    /// were set, unless `is_thorough`: then all are set again, and so are the interfaces to containers.
+    pub(super) async fn apply(&mut self, plan: &Plan, is_thorough: bool) -> io::Result<()> {
+        self.containers.retain(|task, _| plan.has(*task));
+        self.ways.retain(|task, _| plan.has(*task));
+        if is_thorough {
+            self.repair().await;
+        }
+        let (mut addresses, mut ways) = (BTreeSet::new(), BTreeMap::new());
+        for network in plan.networks.values() {
+            let own = std::iter::once(&network.gateway).chain(network.services.keys());
+            let own = own.flat_map(|address| blocks(Subnet::new(*address, 32), network.ipv6));
+            addresses.extend(own.map(|(address, _)| address));
+            ways.extend(blocks(network.subnet, network.ipv6).map(|block| (block, Way::Refused)));
+        }
+        let away = plan.away.keys().flat_map(|share| blocks(share.subnet(), plan.ipv6_beside(share.first)));
+        ways.extend(away.map(|block| (block, Way::Tunnel)));
+        self.set_addresses(LOOPBACK, addresses).await?;
+        if let Some(machine) = link_index(&self.handle, outside::INTERFACE).await? {
+            self.set_addresses(machine, self.ways.values().map(|way| way.outside.into()).collect()).await?;
+        }
+        self.set_ways(ways).await?;
+        self.set_rules(Rules::new(plan, self.ways.values()), is_thorough).await?;
+        let (gone, idle) = (&plan.gone, idle(plan));
+        for address in gone.difference(&self.gone).chain(self.idle.difference(&idle)) {
+            let connections = conntrack::connections(*address)?;
+            conntrack::forget(*address)?;
+            let is_here = |client: IpAddr| plan.ipv4_of(client).is_some_and(|client| plan.container(client).is_some());
+            for connection in connections.iter().filter(|connection| is_here(connection.client.ip())) {
+                if let Err(error) = connection.wake() {
+                    tracing::debug!(client = %connection.client, %error, "failed to tell a client that its server is gone");
+                }
+            }
+        }
+        (self.gone, self.idle) = (gone.clone(), idle);
+        Ok(())
+    }
+
+    async fn set_rules(&mut self, rules: Rules, is_thorough: bool) -> io::Result<()> {
+        let change = self.rules.take().filter(|_| !is_thorough).map(|earlier| rules.since(&earlier));
+        let is_done = match change.as_deref() {
+            Some("") => true,
+            Some(change) => {
+                let changed = nft(change).await;
+                if let Err(error) = &changed {
+                    tracing::warn!(%error, "failed to update packet rules, perhaps because another program changed them; setting all of them again");
+                }
+                changed.is_ok()
+            }
+            None => false,
+        };
+        if !is_done {
+            nft(&rules.whole()).await?;
+            if let Err(error) = conntrack::take_up_no_open_connections() {
+                tracing::warn!(%error, "after a node was lost, connections from a port that a client used before may be refused for 10 s");
+            }
+        }
+        self.rules = Some(rules);
+        Ok(())
+    }
+
+    async fn set_addresses(&self, interface: u32, mut wanted: BTreeSet<IpAddr>) -> io::Result<()> {
+        let found = self.handle.address().get().set_link_index_filter(interface).execute();
+        let found: Vec<AddressMessage> = found.try_collect().await.map_err(io::Error::other)?;
+        for message in found {
+            let Some(address) = address_of(&message).filter(|address| !address.is_loopback()) else { continue };
+            if !wanted.remove(&address) {
+                self.handle.address().del(message).execute().await.map_err(io::Error::other)?;
+            }
+        }
+        for address in wanted {
+            let prefix = if address.is_ipv4() { 32 } else { 128 };
+            let added = self.handle.address().add(interface, address, prefix).replace().execute().await;
+            added.map_err(io::Error::other)?;
+        }
+        Ok(())
+    }
+
+    async fn set_ways(&self, mut wanted: BTreeMap<Block, Way>) -> io::Result<()> {
+        let found = self.handle.route().get(RouteMessageBuilder::<IpAddr>::new().build()).execute();
+        let found: Vec<RouteMessage> = found.try_collect().await.map_err(io::Error::other)?;
+        for message in found {
+            let Some((block, way)) = self.way_of(&message) else { continue };
+            if wanted.get(&block) == Some(&way) {
+                wanted.remove(&block);
+            } else {
+                unless(ESRCH, self.handle.route().del(message).execute().await)?;
+            }
+        }
+        for (block, way) in wanted {
+            match way {
+                Way::Tunnel => self.lead(block, self.tunnel).await?,
+                Way::Refused => {
+                    self.add_route(block, |route| route.kind(RouteType::Unreachable).priority(LAST)).await?
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a route for a block of addresses to an interface.
+    pub(super) async fn lead(&self, block: Block, interface: u32) -> io::Result<()> {
+        self.add_route(block, |route| route.output_interface(interface).scope(RouteScope::Link)).await
+    }
+
+    async fn add_route(&self, (first, prefix): Block, way: impl FnOnce(AnyRoute) -> AnyRoute) -> io::Result<()> {
+        let route = AnyRoute::new().destination_prefix(first, prefix).map_err(io::Error::other)?;
+        self.handle.route().add(way(route).build()).replace().execute().await.map_err(io::Error::other)
+    }
+
+    /// Returns the content of a route that [`Router::apply`] manages; `None` for others. Routes to containers are not
+    /// managed there, as they vanish with their interfaces.
+    fn way_of(&self, message: &RouteMessage) -> Option<(Block, Way)> {
+        let is_ours = message.header.protocol != RouteProtocol::Kernel && message.header.table == MAIN_ROUTES;
+        let address = message.attributes.iter().find_map(|attribute| match attribute {
+            RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
+            RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
+            _ => None,
+        });
+        let way = if message.attributes.contains(&RouteAttribute::Oif(self.tunnel)) {
+            Way::Tunnel
+        } else if message.header.kind == RouteType::Unreachable {
+            Way::Refused
+        } else {
+            return None;
+        };
+        Some(((address.filter(|_| is_ours)?, message.header.destination_prefix_length), way))
+    }
+
+    /// Returns the addresses of containers that have interfaces to the router.
+    pub(super) fn connected(&self) -> BTreeSet<Ipv4Addr> {
+        self.containers.values().flat_map(|container| &container.places).map(|(_, place)| place.address).collect()
+    }
+
+    /// Returns the router's ports into bridges: interface indexes by name.
+    pub(super) async fn ports(&self) -> io::Result<BTreeMap<String, u32>> {
+        let links: Vec<LinkMessage> =
+            self.handle.link().get().execute().try_collect().await.map_err(io::Error::other)?;
+        let ports = links.iter().filter_map(|link| Some((name_of_link(link)?.to_owned(), link.header.index)));
+        Ok(ports.filter(|(name, _)| name.starts_with(PORT_PREFIX)).collect())
+    }
+
+    /// Adds an interface to a container for each attachment. The container brings them up itself.
+    pub(super) async fn connect(&mut self, task: TaskId, container: Container) -> io::Result<()> {
+        for (interface, place) in &container.places {
+            // An interrupted attempt may have left an interface.
+            delete_link(&self.handle, &link_name(task, place)).await?;
+            self.add_link(task, &container, interface, place).await?;
+            self.set_up(task, place).await?;
+        }
+        self.adopt(task, container);
+        Ok(())
+    }
+
+    /// Takes over a container that is connected already.
+    pub(super) fn adopt(&mut self, task: TaskId, container: Container) {
+        self.containers.insert(task, container);
+    }
+
+    /// Takes over a container of Docker Engine from the bridges to which the engine has connected it. On a bridge each
+    /// packet passes the rules of the machine's firewall, and twice if it is for a container of the same node. From
+    /// then on the container is repaired like those of the embedded driver.
+    pub(super) async fn take_over(&mut self, task: TaskId, namespace: File, plan: &Plan, machine: &Machine) {
+        let mut places = Vec::new();
+        for place in plan.places_of(task) {
+            let name = link_name(task, &place);
+            let failed = |error: io::Error| {
+                tracing::warn!(%task, network = place.name, %error, "failed to connect a container with the router directly");
+            };
+            let interface = match self.take_port(&name, &namespace, &place, machine).await {
+                Ok(Some(interface)) => {
+                    self.set_up(task, &place).await.unwrap_or_else(failed);
+                    let leads_out = self.has_default_route(task, &place);
+                    let turned = namespace::within(&namespace, || turn_to_router(&interface, &place, leads_out));
+                    turned.unwrap_or_else(failed);
+                    interface
+                }
+                // Somebody has removed it, or the container has ended. The next repair creates it, and this name is
+                // free.
+                Ok(None) => name,
+                Err(error) => {
+                    failed(error);
+                    continue;
+                }
+            };
+            places.push((interface, place));
+        }
+        self.adopt(task, Container { namespace, places });
+    }
+
+    /// Moves a container's port from a network's bridge to the router. Returns the name of the interface in the
+    /// container; `None` if there is none.
+    async fn take_port(
+        &self,
+        name: &str,
+        namespace: &File,
+        place: &Attachment,
+        machine: &Machine,
+    ) -> io::Result<Option<String>> {
+        let inner = match machine.port(namespace, place).await? {
+            Some(port) => {
+                // The engine has started the container again: this leads to where it was before.
+                delete_link(&self.handle, name).await?;
+                machine.give(port.index, name).await?;
+                Some(port.inner)
+            }
+            // An earlier daemon has moved it.
+            None => other_end(&self.handle, name).await?,
+        };
+        inner.map(|inner| namespace::within(namespace, || interface_name(inner))).transpose()
+    }
+
+    /// Sets up the interfaces to all containers again. A container that prevents it holds up no other.
+    async fn repair(&self) {
+        for (task, container) in &self.containers {
+            for (interface, place) in &container.places {
+                if let Err(error) = self.repair_link(*task, container, interface, place).await {
+                    tracing::warn!(%task, network = place.name, %error, "failed to set up a container's network again");
+                }
+            }
+        }
+    }
+
+    /// Sets up an interface to a container again, and replaces it if another program has removed it.
+    async fn repair_link(
+        &self,
+        task: TaskId,
+        container: &Container,
+        interface: &str,
+        place: &Attachment,
+    ) -> io::Result<()> {
+        let name = link_name(task, place);
+        if link_index(&self.handle, &name).await?.is_none() {
+            self.add_link(task, container, interface, place).await?;
+            let leads_out = self.has_default_route(task, place);
+            let configured = namespace::within(&container.namespace, || configure_again(interface, place, leads_out));
+            if configured.is_err() {
+                delete_link(&self.handle, &name).await?; // the next attempt would take it for finished
+                return configured;
+            }
+        }
+        self.set_up(task, place).await
+    }
+
+    fn has_default_route(&self, task: TaskId, place: &Attachment) -> bool {
+        self.ways.get(&task).is_some_and(|way| way.inside == place.address)
+    }
+
+    /// Creates the pair of interfaces between the router and a container.
+    async fn add_link(
+        &self,
+        task: TaskId,
+        container: &Container,
+        interface: &str,
+        place: &Attachment,
+    ) -> io::Result<()> {
+        let [a, b, c, d] = place.address.octets();
+        let mtu = u32::from(place.mtu);
+        let peer = LinkUnspec::new_with_name(interface).address(vec![0x02, 0x42, a, b, c, d]).mtu(mtu);
+        let peer = peer.setns_by_fd(container.namespace.as_raw_fd()).build();
+        let pair = LinkVeth::new(&link_name(task, place), interface);
+        let pair = pair.set_info_data(InfoData::Veth(InfoVeth::Peer(peer))).mtu(mtu).build();
+        self.handle.link().add(pair).execute().await.map_err(io::Error::other)
+    }
+
+    /// Sets up the router's interface to a container.
+    async fn set_up(&self, task: TaskId, place: &Attachment) -> io::Result<()> {
+        let index = set_up_link(&self.handle, &link_name(task, place), ipv6_of(place)).await?;
+        if ipv6_of(place).is_some() {
+            let added = self.handle.address().add(index, LINK_ADDRESS.into(), 64).replace().execute().await;
+            added.map_err(io::Error::other)?;
+        }
+        for block in blocks(Subnet::new(place.address, 32), ipv6_of(place)) {
+            self.lead(block, index).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the virtual addresses that lead to no task.
+fn idle(plan: &Plan) -> BTreeSet<Ipv4Addr> {
+    let services = plan.networks.values().flat_map(|network| &network.services);
+    services.filter(|(_, tasks)| tasks.is_empty()).map(|(service, _)| *service).collect()
+}
+
+/// A container with interfaces to the router.
+pub(super) struct Container {
+    namespace: File,
+    /// Its attachments, each with the name of the interface in the container.
+    places: Vec<(String, Attachment)>,
+}
+
+impl Container {
+    /// Returns the container of the embedded driver that a process belongs to.
+    pub(super) fn new(pid: u32, places: Vec<(String, Attachment)>) -> io::Result<Self> {
+        Ok(Self { namespace: namespace::of_process(pid)?, places })
+    }
+
+    /// Returns the container's network namespace.
+    pub(super) fn namespace(&self) -> &File {
+        &self.namespace
+    }
+}
+
+async fn index(handle: &Handle, name: &str) -> io::Result<u32> {
+    link_index(handle, name).await?.ok_or_else(|| io::Error::other(format!("the interface {name} is gone")))
+}
+
+/// Returns the name of an interface in the calling thread's namespace.
+fn interface_name(index: u32) -> io::Result<String> {
+    let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
+    Ok(index_to_name(socket, index)?)
+}
+
+/// Brings up an interface to containers and returns its index. Containers may only send from their own addresses. The
+/// router answers for the whole network on this link, without delay.
+pub(super) async fn set_up_link(handle: &Handle, name: &str, ipv6: Option<Ipv6Subnet>) -> io::Result<u32> {
+    if ipv6.is_some() {
+        enable_ipv6(name)?;
+        write(&format!("/proc/sys/net/ipv6/neigh/{name}/proxy_delay"), "0")?;
+    }
+    for (kind, key, value) in [("conf", "proxy_arp", "1"), ("conf", "rp_filter", "1"), ("neigh", "proxy_delay", "0")] {
+        write(&format!("/proc/sys/net/ipv4/{kind}/{name}/{key}"), value)?;
+    }
+    handle.link().set(LinkUnspec::new_with_name(name).up().build()).execute().await.map_err(io::Error::other)?;
+    index(handle, name).await
+}
+
+/// Returns a block of a network and, if the network has IPv6, the IPv6 block that belongs to it.
+pub(super) fn blocks(subnet: Subnet, ipv6: Option<Ipv6Subnet>) -> impl Iterator<Item = Block> {
+    let ipv6 = ipv6.map(|ipv6| ipv6.part(subnet)).map(|part| (part.first().into(), part.prefix()));
+    std::iter::once((subnet.host(0).into(), subnet.prefix())).chain(ipv6)
+}
+
+/// Returns the hardware address that a node's router has on the bridges of an engine.
+pub(super) fn own_address(node: NodeId) -> [u8; 6] {
+    let digest = Sha256::digest(format!("router {node}"));
+    [0x02, digest[0], digest[1], digest[2], digest[3], digest[4]]
+}
+
+/// Returns the name of the router's interface to a task. It is a digest, as names have at most 15 characters and no
+/// identifier fits.
+fn link_name(task: TaskId, place: &Attachment) -> String {
+    format!("c{}", &kernel::digest(&format!("{task} {}", place.network))[..12])
+}
+
+fn address_of(message: &AddressMessage) -> Option<IpAddr> {
+    message.attributes.iter().find_map(|attribute| match attribute {
+        AddressAttribute::Address(address) => Some(*address),
+        _ => None,
+    })
+}
+
+fn write(path: &str, value: &str) -> io::Result<()> {
+    fs::write(path, value).map_err(|error| io::Error::new(error.kind(), format!("failed to write {path}: {error}")))
+}

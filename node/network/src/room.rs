@@ -1,0 +1,173 @@
+//! Places that many want: a [`Quota`] whose places are free again when they are dropped, and for which a caller can
+//! wait.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use shoal_control::quota::{Limits, Quota, Source};
+use tokio::sync::oneshot;
+
+/// The places of one limited thing. Clones share them.
+pub struct Room<S: Source>(Arc<Mutex<State<S>>>);
+
+struct State<S: Source> {
+    quota: Quota<S>,
+    /// Those who wait, in the order in which they came.
+    waiting: VecDeque<Waiting<S>>,
+}
+
+struct Waiting<S: Source> {
+    source: S,
+    reply: oneshot::Sender<Place<S>>,
+}
+
+/// What one source uses of a limited thing. It is free again when this is dropped.
+#[must_use = "the place is free again when this is dropped"]
+pub struct Place<S: Source> {
+    room: Room<S>,
+    source: S,
+    amount: usize,
+}
+
+impl<S: Source> Clone for Room<S> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<S: Source> fmt::Debug for Room<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Room").field("used", &self.used()).finish_non_exhaustive()
+    }
+}
+
+impl<S: Source> fmt::Debug for Place<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Place").field("amount", &self.amount).finish_non_exhaustive()
+    }
+}
+
+impl<S: Source> Room<S> {
+    /// Creates the places; all are free.
+    pub fn new(limits: Limits) -> Self {
+        Self(Arc::new(Mutex::new(State { quota: Quota::new(limits), waiting: VecDeque::new() })))
+    }
+
+    /// Takes a place; `None` if none is left for this source.
+    pub fn try_take(&self, source: S) -> Option<Place<S>> {
+        self.try_take_many(source, 1)
+    }
+
+    /// Takes several places, or none.
+    pub fn try_take_many(&self, source: S, amount: usize) -> Option<Place<S>> {
+        let fits = self.state().quota.take(&source, amount);
+        fits.then(|| Place { room: self.clone(), source, amount })
+    }
+
+    /// Waits for a place. Callers get places in the order in which they came, but one whose source has its share is in
+    /// no other's way.
+    pub async fn take(&self, source: S) -> Place<S> {
+        let granted = {
+            let mut state = self.state();
+            if state.quota.take(&source, 1) {
+                return Place { room: self.clone(), source, amount: 1 };
+            }
+            let (reply, granted) = oneshot::channel();
+            state.waiting.push_back(Waiting { source, reply });
+            granted
+        };
+        granted.await.expect("who waits is removed only with an answer")
+    }
+
+    /// Returns how many places are taken.
+    pub fn used(&self) -> usize {
+        self.state().quota.total()
+    }
+
+    /// Gives free places to those who wait.
+    fn grant(&self) {
+        loop {
+            let mut state = self.state();
+            let State { quota, waiting } = &mut *state;
+            waiting.retain(|one| !one.reply.is_closed());
+            let Some(next) = waiting.iter().position(|one| quota.take(&one.source, 1)) else { return };
+            let Some(Waiting { source, reply }) = waiting.remove(next) else { return };
+            drop(state);
+            // If the caller has just given up, its place is dropped here, which grants it to the next one.
+            let _ = reply.send(Place { room: self.clone(), source, amount: 1 });
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State<S>> {
+        // No code can leave the counts half-changed under this lock, so they stay usable after a panic.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<S: Source> Drop for Place<S> {
+    fn drop(&mut self) {
+        self.room.state().quota.give_back(&self.source, self.amount);
+        self.room.grant();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::time::timeout;
+
+    use super::*;
+
+    const WAIT: Duration = Duration::from_secs(20);
+
+    fn name(text: &str) -> String {
+        text.to_owned()
+    }
+
+    /// Returns true if a caller still waits after all others had their turn.
+    async fn waits<T>(task: &tokio::task::JoinHandle<T>) -> bool {
+        for _ in 0..50 {
+            tokio::task::yield_now().await;
+        }
+        !task.is_finished()
+    }
+
+    #[tokio::test]
+    async fn a_source_that_waits_for_its_share_is_in_no_others_way() {
+        let room = Room::new(Limits::new(4, 2));
+        let mut held = vec![room.take(name("slow")).await, room.take(name("slow")).await];
+        let further = tokio::spawn({
+            let room = room.clone();
+            async move { room.take(name("slow")).await }
+        });
+        assert!(waits(&further).await);
+        let other = timeout(WAIT, room.take(name("good"))).await.expect("another source is served");
+        held.pop();
+        let further = timeout(WAIT, further).await.unwrap().unwrap();
+        assert_eq!(room.used(), 3);
+        drop((held, further, other));
+        assert_eq!(room.used(), 0);
+    }
+
+    #[tokio::test]
+    async fn places_go_to_those_who_wait_in_their_order() {
+        let room = Room::new(Limits::new(1, 1));
+        let held = room.take(name("a")).await;
+        let wait = |source: &str| {
+            let (room, source) = (room.clone(), name(source));
+            tokio::spawn(async move { room.take(source).await })
+        };
+        let [gives_up, second, third] = [wait("b"), wait("c"), wait("d")];
+        assert!(waits(&third).await);
+        gives_up.abort();
+        assert!(gives_up.await.is_err());
+        drop(held);
+        let second = timeout(WAIT, second).await.unwrap().unwrap();
+        assert!(waits(&third).await);
+        drop(second);
+        drop(timeout(WAIT, third).await.unwrap().unwrap());
+        assert_eq!(room.used(), 0);
+    }
+}

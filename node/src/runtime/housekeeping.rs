@@ -1,0 +1,49 @@
+//! Lets the driver remove images that nothing needs. [`shoal_control::images`] has the rules.
+//!
+//! A Docker Engine's images are its own, and so are those of a node outside a cluster: nobody knows there which of them
+//! are needed.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_containers::driver::inventory::Inventory;
+use shoal_control::images::{Rules, ServiceImages};
+
+use super::clock;
+use super::command::Loop;
+
+/// Longest and shortest pause between two looks. The shortest is for tests, which keep images for seconds.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+
+/// Begins to look after the images, unless the rules keep them all.
+pub(super) fn begin(event_loop: Loop, rules: Rules) {
+    if rules.keep_all() {
+        return;
+    }
+    let pause = rules.kept.map_or(PAUSE_MAX, |kept| (kept / 4).clamp(PAUSE_MIN, PAUSE_MAX));
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(pause).await;
+            let Some((inventory, images)) = look(&event_loop).await else { continue };
+            if let Err(error) = inventory.remove_idle(images, rules).await {
+                tracing::warn!(%error, "failed to remove images that nothing needs; this is tried again");
+            }
+        }
+    });
+}
+
+/// Returns who keeps the images, and which of them services need. `None` if that is another program, or if the node
+/// does not know its cluster's present state.
+async fn look(event_loop: &Loop) -> Option<(Arc<dyn Inventory>, BTreeSet<String>)> {
+    let found = event_loop.read_member(|member| {
+        let control = member.control();
+        let inventory = member.shells().driver.inventory().filter(|_| control.has_quorum(clock::now().time));
+        Ok(inventory.and_then(|inventory| Some((inventory, ServiceImages::of(control.store())?))))
+    });
+    let (inventory, images) = found.await.ok()??;
+    // A cluster may have thousands of services, whose specs take a while to be read.
+    let references = tokio::task::spawn_blocking(|| images.references()).await.ok()?;
+    Some((inventory, references))
+}

@@ -1,0 +1,80 @@
+//! Serves the streams that another node opens on its link, each by its protocol.
+
+use std::io;
+use std::sync::Arc;
+
+use libp2p::swarm::{Stream, StreamProtocol};
+use tokio::sync::mpsc;
+
+use super::Service;
+use crate::transport::link::Link;
+use crate::transport::protocols::{API, DATAGRAMS, HELLO, PACKETS, RENEW, SECRET, TUNNEL};
+use crate::transport::shared::Shared;
+use crate::transport::stream::PeerStream;
+use crate::transport::wire::Purpose;
+use crate::transport::{Refusal, TransportEvent, handshake, join, secret};
+
+impl Service {
+    pub(super) fn on_link_stream(
+        &mut self,
+        link: &Arc<Link>,
+        public_key: [u8; 32],
+        protocol: &StreamProtocol,
+        stream: Stream,
+    ) {
+        let from = link.peer.certificate.node;
+        let Some(place) = self.shared.accepted.try_take(from) else { return };
+        let mut stream = PeerStream::bound(stream, link.ending(), place);
+        match protocol {
+            protocol if *protocol == TUNNEL => self.tell(from, TransportEvent::Tunnel { from, stream }),
+            protocol if *protocol == DATAGRAMS => self.tell(from, TransportEvent::Datagrams { from, stream }),
+            protocol if *protocol == PACKETS => self.tell(from, TransportEvent::Packets { from, stream }),
+            protocol if *protocol == API => self.tell(from, TransportEvent::Api { from, stream }),
+            protocol if *protocol == RENEW => {
+                let (shared, events) = (self.shared.clone(), self.events.clone());
+                tokio::spawn(async move {
+                    let _ = join::serve_renewal(&shared, public_key, &events, &mut stream).await;
+                });
+            }
+            protocol if *protocol == HELLO => {
+                let (shared, events, link) = (self.shared.clone(), self.events.clone(), link.clone());
+                tokio::spawn(async move {
+                    let _ = refreshed(&shared, &link, &public_key, &events, &mut stream).await;
+                });
+            }
+            protocol if *protocol == SECRET => {
+                let (shared, events, room) = (self.shared.clone(), self.events.clone(), self.secrets.clone());
+                tokio::spawn(async move {
+                    if let Err(error) = secret::serve(&shared, from, &events, &room, &mut stream).await {
+                        tracing::debug!(node = %from, %error, "failed to answer a node that asked for a secret");
+                    }
+                });
+            }
+            _ => {} // A link has no use for a join or a second control stream.
+        }
+    }
+}
+
+/// Handles a new certificate that a linked node presents. If it is invalid, the link continues with the old one until
+/// that expires.
+async fn refreshed(
+    shared: &Shared,
+    link: &Link,
+    public_key: &[u8; 32],
+    events: &mpsc::Sender<TransportEvent>,
+    stream: &mut PeerStream,
+) -> io::Result<()> {
+    let (purpose, peer) = handshake::listen(shared, public_key, stream).await?;
+    if purpose != Purpose::Refresh {
+        return handshake::answer(shared, Some(Refusal::Duplicate), stream).await;
+    }
+    match peer {
+        Err(refusal) => handshake::answer(shared, Some(refusal), stream).await,
+        Ok(peer) => {
+            link.shows(peer.certificate);
+            let (node, granted) = (peer.certificate.node, peer.certificate.granted);
+            let _ = events.send(TransportEvent::Refreshed { node, granted }).await;
+            handshake::answer(shared, None, stream).await
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Reads text files as people save them. Editors and shells on Windows write a byte order mark, or UTF-16; old ones on
+//! Macs end lines with a carriage return alone.
+
+use std::borrow::Cow;
+use std::io;
+
+/// Why the bytes of a file are no text.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{cause}: save the file with the encoding UTF-8")]
+pub struct NoText {
+    /// Line of the first wrong byte, counted from one; 0 if it is not known.
+    pub line: usize,
+    cause: &'static str,
+}
+
+impl From<NoText> for io::Error {
+    fn from(error: NoText) -> Self {
+        Self::new(io::ErrorKind::InvalidData, error)
+    }
+}
+
+/// Returns the text of a file, without a byte order mark. In a file without line feeds, carriage returns become such.
+pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
+    let text = match bytes {
+        [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest),
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        _ => utf8(bytes),
+    }?;
+    Ok(if text.contains('\n') { text } else { Cow::Owned(text.replace('\r', "\n")) })
+}
+
+fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
+    if bytes.contains(&0) {
+        return Err(NoText { line: 0, cause: "the text has zero bytes, as UTF-16 does" });
+    }
+    std::str::from_utf8(bytes).map(Cow::Borrowed).map_err(|error| {
+        let line = 1 + bytes[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count();
+        NoText { line, cause: "the text is not UTF-8" }
+    })
+}
+
+fn utf16(bytes: &[u8], join: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, NoText> {
+    let (units, rest) = bytes.as_chunks::<2>();
+    let text = char::decode_utf16(units.iter().map(|unit| join(*unit))).collect::<Result<String, _>>();
+    match text {
+        Ok(text) if rest.is_empty() => Ok(Cow::Owned(text)),
+        _ => Err(NoText { line: 0, cause: "the text is damaged UTF-16" }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_from_other_systems_are_read_or_named() {
+        let little: Vec<u8> = "\u{feff}a: é\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big: Vec<u8> = "\u{feff}a: é\r\n".encode_utf16().flat_map(u16::to_be_bytes).collect();
+        for bytes in ["a: é\r\n".as_bytes(), "\u{feff}a: é\r\n".as_bytes(), &little, &big] {
+            assert_eq!(decode(bytes).unwrap(), "a: é\r\n");
+        }
+        assert_eq!(decode(b"A=1\rB=2\r").unwrap(), "A=1\nB=2\n");
+        assert_eq!(decode(b"A=1\r2\n").unwrap(), "A=1\r2\n");
+        for (bytes, line, want) in [
+            (&little[2..], 0, "as UTF-16 does"),
+            (&little[..7], 0, "damaged UTF-16"),
+            (b"a: b\nc: caf\xe9\n", 2, "save the file with the encoding UTF-8"),
+        ] {
+            let error = decode(bytes).unwrap_err();
+            assert!(error.to_string().contains(want) && error.line == line, "{error:?}");
+        }
+    }
+}

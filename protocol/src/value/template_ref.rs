@@ -1,0 +1,94 @@
+//! The template of a task. All tasks of one version of a service have the same, so it is stored once, and their slots
+//! name it.
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use sha2::{Digest, Sha256};
+
+/// The template of a task, as its slot has it.
+///
+/// Both forms are a text in records. A name cannot be taken for JSON, because a template is an object.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TemplateRef {
+    /// JSON of [`crate::spec::TaskTemplate`]. That is what tasks have that were written below
+    /// [`crate::Level::TEMPLATES`].
+    Whole(String),
+    /// The hash of that JSON, which names the record that has it: [`crate::Key::template`].
+    Named(u128),
+}
+
+/// Number of digits in a name.
+const DIGITS: usize = 32;
+
+impl TemplateRef {
+    /// Returns the name of a template: 128 bits of SHA-256 over its JSON.
+    pub fn hash_of(json: &str) -> u128 {
+        u128::from_le_bytes(Sha256::digest(json)[..16].try_into().expect("SHA-256 has 32 bytes"))
+    }
+
+    /// Returns the JSON if it is here.
+    pub fn json(&self) -> Option<&str> {
+        if let Self::Whole(json) = self { Some(json) } else { None }
+    }
+
+    /// Returns true if this is the template with that JSON.
+    pub fn is(&self, json: &str) -> bool {
+        match self {
+            Self::Whole(own) => own == json,
+            Self::Named(hash) => *hash == Self::hash_of(json),
+        }
+    }
+}
+
+impl Default for TemplateRef {
+    fn default() -> Self {
+        Self::Whole(String::new())
+    }
+}
+
+impl From<String> for TemplateRef {
+    fn from(text: String) -> Self {
+        let is_name = text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let hash = if is_name { u128::from_str_radix(&text, 16).ok() } else { None };
+        hash.map_or(Self::Whole(text), Self::Named)
+    }
+}
+
+impl Serialize for TemplateRef {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Whole(json) => serializer.serialize_str(json),
+            Self::Named(hash) => serializer.serialize_str(&format!("{hash:0DIGITS$x}")),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for TemplateRef {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer).map(Self::from)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec;
+
+    #[test]
+    fn golden_bytes_of_both_forms() {
+        let json = r#"{"Runtime":"container"}"#;
+        // Computed with Python's hashlib.
+        let hash = 337_576_032_501_709_381_559_717_602_770_858_978_612;
+        assert_eq!(TemplateRef::hash_of(json), hash);
+        let (whole, named) = (TemplateRef::Whole(json.to_owned()), TemplateRef::Named(hash));
+        for (form, text) in [
+            (&whole, json.to_owned()),
+            (&named, format!("{hash:032x}")),
+            (&TemplateRef::Named(7), format!("{:032x}", 7)),
+        ] {
+            let bytes = codec::encode(form).unwrap();
+            assert_eq!(bytes, codec::encode(&text).unwrap(), "version 0.1 has a text there");
+            assert_eq!(codec::decode::<TemplateRef>(&bytes).as_ref(), Ok(form));
+        }
+        assert!(whole.is(json) && named.is(json) && !named.is("{}") && !whole.is("{}"));
+    }
+}

@@ -1,0 +1,220 @@
+//! Refuses new circles of imports between the modules of a package. The compiler refuses those between packages.
+//!
+//! Arrows between a module and its own parent do not count: a parent puts its parts together, and they use what they
+//! share.
+
+#![expect(clippy::unwrap_used, reason = "what helps tests may fail as tests do")]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use regex::Regex;
+
+/// The sources of production code, one folder a package.
+const PACKAGES: [&str; 9] = [
+    "protocol/src",
+    "protocol/template/src",
+    "node/control/src",
+    "node/identity/src",
+    "node/network/src",
+    "node/containers/src",
+    "node/api/src",
+    "node/src",
+    "cli/src",
+];
+
+/// The circles that there are. Most are a type and its neighbour. One that is gone has to be removed here.
+const KNOWN: [&str; 17] = [
+    "cli/src: client registry",
+    "cli/src: commands::swarm_update commands::unlock_key",
+    "cli/src: top::rows top::state",
+    "node/api/src: engine gate standalone",
+    "node/containers/src: engine::archive engine::images engine::unpack",
+    "node/containers/src: engine::bundle engine::inventory engine::life engine::network engine::supervisor engine::volumes",
+    "node/containers/src: engine::supervisor::check engine::supervisor::health engine::supervisor::streams",
+    "node/containers/src: engine::supervisor::mounts engine::supervisor::runtime_spec",
+    "node/control/src: core::attachments core::tasks",
+    "node/control/src: core::event core::outbox core::replica::lineage",
+    "node/control/src: core::nodes core::roles",
+    "node/control/src: orchestrator::global orchestrator::reconcile orchestrator::replicas",
+    "node/control/src: overlay::plan overlay::standalone",
+    "node/network/src: interfaces overlay::bridge overlay::conntrack overlay::outside overlay::router overlay::rules",
+    "node/src: runtime::backend runtime::command runtime::draining runtime::files runtime::locating runtime::member runtime::readiness runtime::reporting runtime::shells runtime::standalone",
+    "node/src: transport::event_loop::admission transport::event_loop::attempts",
+    "protocol/src: address catalog message object object::network record spec::container spec::file spec::generic spec::health spec::mount spec::templates spec::validate value write",
+];
+
+/// A module as the names from the root of its package.
+type Module = Vec<String>;
+
+/// Returns the text without comments and without `#[cfg(test)]` items.
+fn production(text: &str) -> String {
+    let (mut lines, mut skipped) = (Vec::new(), None);
+    for line in text.lines() {
+        let (start, indent) = (line.trim_start(), line.len() - line.trim_start().len());
+        match skipped {
+            Some(at) if at == indent && (line.ends_with(';') || start.starts_with('}')) => skipped = None,
+            Some(_) => {}
+            None if start.starts_with("#[cfg(test)]") || start.starts_with("#[cfg(any(test") => skipped = Some(indent),
+            None => lines.push(line.split("//").next().unwrap_or_default()),
+        }
+    }
+    lines.join("\n")
+}
+
+/// Returns the modules of a package with their text.
+fn modules(root: &Path) -> BTreeMap<Module, String> {
+    let (mut modules, mut left) = (BTreeMap::new(), vec![root.to_path_buf()]);
+    while let Some(folder) = left.pop() {
+        for entry in fs::read_dir(&folder).unwrap() {
+            let path: PathBuf = entry.unwrap().path();
+            let name: Module = path
+                .strip_prefix(root)
+                .unwrap()
+                .with_extension("")
+                .iter()
+                .map(|part| part.to_str().unwrap().to_owned())
+                .collect();
+            if name.iter().any(|part| part == "tests") {
+                continue;
+            }
+            if path.is_dir() {
+                left.push(path);
+            } else if path.extension().is_some_and(|end| end == "rs") {
+                let is_root = matches!(name.as_slice(), [one] if one == "lib" || one == "main");
+                modules.insert(
+                    if is_root { Module::new() } else { name },
+                    production(&fs::read_to_string(&path).unwrap()),
+                );
+            }
+        }
+    }
+    modules
+}
+
+/// Returns the paths in a text that begin at a module of the same package. Groups in braces become one path each.
+fn paths(text: &str) -> Vec<Vec<String>> {
+    let start = Regex::new(r"\b(crate|super|self)((?:::\w+)*)(::\{)?").unwrap();
+    let mut found = Vec::new();
+    for capture in start.captures_iter(text) {
+        let path = format!("{}{}", &capture[1], &capture[2]);
+        match capture.get(3) {
+            Some(group) => expand(&path, &text[group.end()..], &mut found),
+            None => found.push(path),
+        }
+    }
+    found.iter().map(|path| path.split("::").map(|part| part.trim().to_owned()).collect()).collect()
+}
+
+/// Adds the paths of a group, whose text begins after its opening brace.
+fn expand(prefix: &str, text: &str, found: &mut Vec<String>) {
+    let (mut depth, mut item) = (0, String::new());
+    for c in text.chars() {
+        match c {
+            '}' if depth == 0 => break,
+            ',' if depth == 0 => add(prefix, &std::mem::take(&mut item), found),
+            _ => {
+                depth += i32::from(c == '{') - i32::from(c == '}');
+                item.push(c);
+            }
+        }
+    }
+    add(prefix, &item, found);
+}
+
+fn add(prefix: &str, item: &str, found: &mut Vec<String>) {
+    match item.trim().split_once("::{") {
+        Some((name, group)) => expand(&format!("{prefix}::{name}"), group, found),
+        None if item.trim().is_empty() => {}
+        None => found.push(format!("{prefix}::{}", item.trim())),
+    }
+}
+
+/// Returns the module to which a path in `module` leads.
+fn target<'a>(modules: &'a BTreeMap<Module, String>, module: &Module, path: &[String]) -> Option<&'a Module> {
+    let mut names = if path[0] == "crate" { Module::new() } else { module.clone() };
+    for part in path {
+        match part.as_str() {
+            "crate" | "self" => {}
+            "super" => drop(names.pop()),
+            name => names.push(name.to_owned()),
+        }
+    }
+    while !modules.contains_key(&names) {
+        names.pop()?; // the rest names an item of the module
+    }
+    modules.get_key_value(&names).map(|(module, _)| module)
+}
+
+/// Returns true for a module and itself, its parent or the root.
+fn is_family(one: &Module, other: &Module) -> bool {
+    let (short, long) = if one.len() < other.len() { (one, other) } else { (other, one) };
+    one == other || short.is_empty() || long.len() == short.len() + 1 && long.starts_with(short)
+}
+
+/// The modules that each module uses.
+type Arrows<'a> = BTreeMap<&'a Module, BTreeSet<&'a Module>>;
+
+fn arrows(modules: &BTreeMap<Module, String>) -> Arrows<'_> {
+    let mut arrows = Arrows::new();
+    for (module, text) in modules {
+        let paths = paths(text);
+        let used = paths.iter().filter_map(|path| target(modules, module, path));
+        arrows.insert(module, used.filter(|other| !is_family(module, other)).collect());
+    }
+    arrows
+}
+
+/// Returns the modules that can be reached from one.
+fn reached<'a>(arrows: &Arrows<'a>, from: &'a Module) -> BTreeSet<&'a Module> {
+    let (mut seen, mut left) = (BTreeSet::new(), vec![from]);
+    while let Some(module) = left.pop() {
+        left.extend(arrows[module].iter().copied().filter(|next| seen.insert(*next)));
+    }
+    seen
+}
+
+/// Returns the groups of modules of which each reaches each other one.
+fn circles(arrows: &Arrows<'_>) -> BTreeSet<String> {
+    let all: Arrows<'_> = arrows.keys().map(|module| (*module, reached(arrows, module))).collect();
+    let mut circles = BTreeSet::new();
+    for (module, reached) in &all {
+        let members = reached.iter().filter(|other| all[**other].contains(module));
+        let names: Vec<String> = members.map(|member| member.join("::")).collect();
+        if names.len() > 1 {
+            circles.insert(names.join(" "));
+        }
+    }
+    circles
+}
+
+#[test]
+fn no_module_uses_one_that_uses_it() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    let found = PACKAGES.iter().flat_map(|package| {
+        let modules = modules(&root.join(package));
+        assert!(modules.len() > 1, "{package} has no modules");
+        circles(&arrows(&modules)).into_iter().map(move |circle| format!("{package}: {circle}"))
+    });
+    let (found, known): (BTreeSet<String>, BTreeSet<String>) = (found.collect(), KNOWN.map(str::to_owned).into());
+    let new: Vec<&String> = found.difference(&known).collect();
+    let gone: Vec<&String> = known.difference(&found).collect();
+    assert!(new.is_empty() && gone.is_empty(), "new circles: {new:#?}\nin KNOWN, but gone or changed: {gone:#?}");
+}
+
+#[test]
+fn a_circle_is_found() {
+    let texts = [
+        ("a", "use super::b::{self, B};\n"),
+        ("b", "use crate::{c::C, d};\n"),
+        ("c", "fn f() { crate::a::go() }\n"),
+        ("d", "//! See [`crate::a`].\n#[cfg(test)]\nmod tests {\n    use crate::a::A;\n}\n"),
+        ("a::inner", "use super::Outer;\n"),
+    ];
+    let name = |name: &str| name.split("::").map(str::to_owned).collect::<Module>();
+    let mut modules: BTreeMap<Module, String> =
+        texts.iter().map(|(module, text)| (name(module), production(text))).collect();
+    modules.insert(Module::new(), "mod a;".to_owned());
+    assert_eq!(circles(&arrows(&modules)), ["a b c".to_owned()].into());
+}

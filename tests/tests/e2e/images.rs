@@ -1,0 +1,122 @@
+//! Images that operators pull and remove, and those that go by themselves once nothing needs them.
+
+use std::fs;
+
+use anyhow::{Result, bail, ensure};
+use shoal_tests::lab::{Driver, IMAGE, Lab, Node};
+use shoal_tests::shoal::{run_with, text};
+use shoal_tests::wait::wait_until;
+
+use crate::registry::{COMMAND_WAIT, Registry, USER, versions};
+use crate::watch::MARKER;
+use crate::{PUBLISHED, WAIT, check, cluster, wait_well};
+
+const RELEASES: u8 = 6;
+/// Size of the layer that each release has for itself.
+const RELEASE_BYTES: usize = 4 << 20;
+
+/// Releases a service often. Goes back and forth each time while the registry is down.
+#[test]
+fn old_releases_leave_the_disk_and_every_rollback_starts() -> Result<()> {
+    let cluster = cluster(1, Driver::Embedded, |_| {})?;
+    cluster.form()?;
+    cluster.load_image()?;
+    check(&cluster, many_releases(&cluster))
+}
+
+fn many_releases(lab: &Lab) -> Result<()> {
+    let mut registry = Registry::of_cluster_with(lab, &["--image-retention", "1s"])?;
+    let (node, ports) = (lab.node(1), format!("{PUBLISHED}:80"));
+    // The containers of past tasks keep their images, too.
+    node.shoal().ok(&["swarm", "update", "--task-history-limit", "1"])?;
+    for release in 1..=RELEASES {
+        registry.push_release(&release.to_string(), release, RELEASE_BYTES)?;
+        let image = registry.image(&release.to_string());
+        if release == 1 {
+            let create = ["service", "create", "--with-registry-auth", "--update-monitor", "1s", "--name", "http"];
+            registry.shoal(node, MARKER, &[&create[..], &["-p", &ports, &image]].concat())?.success()?;
+            runs(lab, release)?;
+            continue;
+        }
+        let update = ["service", "update", "--with-registry-auth", "--image", &image, "http"];
+        registry.shoal(node, MARKER, &update)?.success()?;
+        runs(lab, release)?;
+        wait_until("older releases are gone", WAIT, || has_two_releases(node))?;
+        registry.stop()?;
+        for other in [release - 1, release] {
+            node.shoal().ok(&["service", "rollback", "http"])?;
+            runs(lab, other)?;
+        }
+        registry.restore()?;
+    }
+    node.shoal().ok(&["service", "rm", "http"])?;
+    wait_until("only the loaded image is left", WAIT, || {
+        let images = node.shoal().json(&["image", "ls"])?;
+        let name = |image| format!("{}:{}", text(image, "Repository"), text(image, "Tag"));
+        let names: Vec<String> = images.iter().map(name).collect();
+        if names == [IMAGE] { Ok(true) } else { bail!("{names:?}") }
+    })
+    .map(drop)
+}
+
+/// Waits until the service runs this release and no other.
+fn runs(lab: &Lab, release: u8) -> Result<()> {
+    wait_well(lab, 1, &[])?;
+    wait_until("the release runs", WAIT, || {
+        let running = versions(lab)?;
+        if running.values().eq([&release.to_string()]) { Ok(true) } else { bail!("{running:?} and not {release}") }
+    })
+    .map(drop)
+}
+
+/// Fails unless the node has the images of two releases besides the loaded one, and no more layers than that on its
+/// disk.
+fn has_two_releases(node: Node<'_>) -> Result<bool> {
+    let images = node.shoal().json(&["image", "ls"])?.len();
+    let layers = fs::read_dir(node.data_dir().join("layers"))?;
+    let own = layers.filter(|entry| entry.as_ref().is_ok_and(|entry| entry.path().join("release").exists())).count();
+    if (images, own) == (3, 2) { Ok(true) } else { bail!("{images} images, {own} layers of releases") }
+}
+
+/// Logs in at a registry with a password, pulls an image, removes it and logs out. No password is given in any other
+/// way.
+#[test]
+fn an_operator_logs_in_pulls_and_prunes() -> Result<()> {
+    let cluster = cluster(1, Driver::Embedded, |_| {})?;
+    cluster.form()?;
+    check(&cluster, by_hand(&cluster))
+}
+
+fn by_hand(lab: &Lab) -> Result<()> {
+    let registry = Registry::of_cluster(lab)?;
+    registry.push("1", 1)?;
+    let (address, image, home) = (registry.address.to_string(), registry.image("1"), tempfile::tempdir()?);
+    let run = |args: &[&str], input: &str| {
+        let mut command = lab.node(1).shoal().command(args);
+        command.env("DOCKER_CONFIG", home.path());
+        run_with(command, input.to_owned(), COMMAND_WAIT)
+    };
+    let pull = ["image", "pull", &image];
+    let refused = run(&pull, "")?;
+    ensure!(refused.code == 1 && refused.stderr.contains("no basic auth credentials"), "{refused:?}");
+    let login = ["login", "--username", USER, "--password-stdin", &address];
+    let refused = run(&login, "another password\n")?;
+    ensure!(refused.code == 1 && refused.stderr.contains("refused the login"), "{refused:?}");
+    ensure!(!home.path().join("config.json").exists(), "a login that was refused is stored");
+    ensure!(run(&login, &format!("{MARKER}\n"))?.success()? == "Login Succeeded\n");
+
+    for status in ["Downloaded newer image", "Image is up to date"] {
+        let pulled = run(&pull, "")?;
+        ensure!(pulled.code == 0 && pulled.stdout == format!("{image}\n"), "{pulled:?}");
+        ensure!(pulled.stderr.contains(&format!("Status: {status} for {image}\n")), "{pulled:?}");
+    }
+    let shoal = lab.node(1).shoal();
+    ensure!(shoal.ok(&["image", "prune", "--force"])? == "Total reclaimed space: 0B\n", "it has a tag");
+    let pruned = shoal.ok(&["image", "prune", "--force", "--all"])?;
+    ensure!(pruned.contains(&format!("untagged: {image}\ndeleted: sha256:")), "{pruned}");
+    ensure!(shoal.json(&["image", "ls"])?.is_empty());
+
+    ensure!(run(&["logout", &address], "")?.success()? == format!("Removing login credentials for {address}\n"));
+    ensure!(run(&pull, "")?.code == 1, "the login is still known");
+    Ok(())
+}

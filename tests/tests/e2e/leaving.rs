@@ -1,0 +1,37 @@
+//! A node that leaves its cluster while a container takes its time to end.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use shoal_tests::lab::{IMAGE, Node};
+use shoal_tests::wait::wait_until;
+
+use crate::{WAIT, check, formed};
+
+/// Time for which the container ignores its stop signal.
+const GRACE: Duration = Duration::from_secs(15);
+
+#[test]
+fn a_node_answers_while_its_last_containers_end() -> Result<()> {
+    let cluster = formed(1)?;
+    check(&cluster, answers_while_it_leaves(cluster.node(1)))
+}
+
+fn answers_while_it_leaves(node: Node<'_>) -> Result<()> {
+    // The kernel ignores signals for which a container's first process has no handler.
+    let grace = format!("{}s", GRACE.as_secs());
+    let stop = ["--stop-signal", "SIGUSR1", "--stop-grace-period", &grace];
+    node.shoal().ok(&[&["service", "create", "--name", "slow"], &stop[..], &[IMAGE]].concat())?;
+    let task = node.tasks();
+    std::thread::scope(|scope| {
+        let leaves = scope.spawn(|| node.shoal().run(&["leave", "--force"]));
+        wait_until("the node is in no cluster", WAIT, || Ok(node.shoal().run(&["service", "ls"])?.code == 1))?;
+        ensure!(node.tasks() == task, "its container has ended at once, so this proves nothing");
+        let again = node.shoal().run(&["init"])?;
+        ensure!(again.code == 1 && again.stderr.contains("its containers are ending"), "{again:?}");
+        let left = leaves.join().expect("the client does not panic")?;
+        ensure!(left.code == 0 && left.took >= GRACE, "{left:?}");
+        ensure!(node.tasks().is_empty(), "a container is left");
+        node.shoal().ok(&["init"]).map(drop)
+    })
+}

@@ -100,6 +100,11 @@ impl Client {
         decode(&collect(response).await?)
     }
 
+    /// Sends a POST request without a body, for something that may take as long as `timeout`.
+    pub(crate) async fn post_and_wait(&self, path: &str, timeout: Duration) -> Result<(), CliError> {
+        collect(self.send(Method::POST, path, empty(), timeout).await?).await.map(drop)
+    }
+
     /// Sends a POST request that switches from HTTP to another protocol. Returns the connection for further use.
     pub(crate) async fn upgrade<B: Serialize>(&self, path: &str, body: &B) -> Result<TokioIo<Upgraded>, CliError> {
         let headers = [(CONNECTION, "Upgrade"), (UPGRADE, "tcp")];

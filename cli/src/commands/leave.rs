@@ -1,10 +1,13 @@
 //! The command `shoal leave`.
 
-use serde_json::{Value, json};
+use std::time::Duration;
 
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::print;
+
+/// Timeout for leaving. The daemon answers when its containers have ended, for which it waits up to eight minutes.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Flags of `leave`.
 #[derive(Debug, clap::Args)]
@@ -17,6 +20,6 @@ pub(crate) struct LeaveArgs {
 /// Removes this node from its cluster.
 pub(crate) async fn run(client: &Client, args: LeaveArgs) -> Result<(), CliError> {
     let path = if args.force { "/swarm/leave?force=1" } else { "/swarm/leave" };
-    client.post::<_, Value>(path, &json!(null)).await?;
+    client.post_and_wait(path, LEAVE_TIMEOUT).await?;
     print("Node left the swarm.\n")
 }

@@ -182,9 +182,8 @@ impl Network {
     /// Looks at the machine. `before` is whose packets it forwarded when this was last known.
     async fn look(&self, before: Option<Forwarding>) -> io::Result<Machine> {
         let is_forwarding = is_forwarding()?;
-        let own = nft(&format!("list table {} {}\n", family(), table_name(self.node))).await.unwrap_or_default();
-        // This also fails if there is no such chain. Other errors show up when the rules are set.
-        let chain = Chain::read(&nft("list chain ip filter FORWARD\n").await.unwrap_or_default());
+        let own = listing(nft(&format!("list table {} {}\n", family(), table_name(self.node))).await)?;
+        let chain = Chain::read(&listing(nft("list chain ip filter FORWARD\n").await)?);
         let forwarding = match before {
             _ if !is_forwarding => Forwarding::ContainersOnly,
             Some(before) => before,
@@ -253,6 +252,12 @@ fn way_back() -> RouteMessage {
     const LOOPBACK: u32 = 1;
     let route = RouteMessageBuilder::<Ipv4Addr>::new().table_id(ANSWERS).output_interface(LOOPBACK);
     route.kind(RouteType::Local).scope(RouteScope::Host).build()
+}
+
+/// Returns what `nft` has listed. It fails for rules that do not exist, which gives an empty text; its other failures
+/// show up when rules are set. A timeout says nothing about the rules, and stays an error.
+fn listing(listed: io::Result<String>) -> io::Result<String> {
+    listed.or_else(|error| if error.kind() == io::ErrorKind::TimedOut { Err(error) } else { Ok(String::new()) })
 }
 
 /// Returns whether the machine forwards packets between networks.
@@ -379,6 +384,12 @@ mod tests {
         ] {
             assert_eq!(is_of_engine(name), want, "{name}");
         }
+    }
+
+    #[test]
+    fn a_slow_machine_is_not_taken_for_one_without_rules() {
+        assert_eq!(listing(Err(io::Error::other("nft: No such file or directory"))).unwrap(), "");
+        assert_eq!(listing(Err(io::ErrorKind::TimedOut.into())).unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
     #[test]

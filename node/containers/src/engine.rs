@@ -28,8 +28,8 @@ use tokio::sync::OnceCell;
 
 use self::bundle::{Bundle, BundleDir, State};
 use self::confinement::Confinement;
-pub use self::images::platform_architecture;
 use self::life::{Life, Remains, clear, end_unreadable, leftovers, look};
+pub use self::manifest::platform_architecture;
 use self::network::{Network, loopback};
 use self::program::SealedProgram;
 pub use self::storage::{Storage, StorageOnDemand};
@@ -59,6 +59,7 @@ mod inventory;
 mod launch;
 mod life;
 mod logs;
+mod manifest;
 pub(crate) mod network;
 pub mod pack;
 mod plan;

@@ -14,7 +14,8 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 use tar::EntryType;
 
-use super::images::{ImageError, Incoming, platform_architecture};
+use super::images::{ImageError, Incoming};
+use super::manifest::{Descriptor, Manifest};
 use crate::engine::compression::decompress;
 use crate::engine::tarball::read_entries;
 
@@ -106,7 +107,7 @@ impl Archive {
         let images = if self.members.contains_key("manifest.json") {
             self.docker_images()?
         } else if self.members.contains_key("index.json") {
-            let index: Index = self.document("index.json", None)?;
+            let index: NamingIndex = self.document("index.json", None)?;
             let mut images = Vec::new();
             self.index_images(&index, &[], &[], INDEX_DEPTH_MAX, &mut images)?;
             images
@@ -152,33 +153,31 @@ impl Archive {
 
     fn index_images(
         &self,
-        index: &Index,
+        index: &NamingIndex,
         inherited: &[String],
         above: &[String],
         depth: usize,
         images: &mut Vec<ArchivedImage>,
     ) -> Result<(), ImageError> {
-        for entry in &index.manifests {
+        for named in &index.manifests {
             if images.len() >= IMAGES_MAX {
                 return Err(ImageError::Invalid(format!("archive has more than {IMAGES_MAX} images")));
             }
-            let fits = entry
-                .platform
-                .as_ref()
-                .is_none_or(|platform| platform.os == "linux" && platform.architecture == platform_architecture());
-            let name = entry.blob()?;
+            let entry = &named.descriptor;
+            let fits = entry.platform.is_none() || entry.is_for_this_machine();
+            let name = blob(entry)?;
             // An archive may list platforms whose images it does not have.
             if !fits || !self.members.contains_key(&name) {
                 continue;
             }
-            let references = entry.references().map_or_else(|| inherited.to_vec(), |reference| vec![reference]);
-            let digest = entry.hexadecimal()?;
+            let references = named.references().map_or_else(|| inherited.to_vec(), |reference| vec![reference]);
+            let digest = hexadecimal(entry)?;
             let digests = [above, std::slice::from_ref(&entry.digest)].concat();
             if entry.media_type.contains("index") || entry.media_type.contains("manifest.list") {
                 if depth == 0 {
                     return Err(ImageError::Invalid("archive has indexes within indexes without end".to_owned()));
                 }
-                let inner: Index = self.document(&name, Some(digest))?;
+                let inner: NamingIndex = self.document(&name, Some(digest))?;
                 self.index_images(&inner, &references, &digests, depth - 1, images)?;
                 continue;
             }
@@ -186,8 +185,8 @@ impl Archive {
             images.push(ArchivedImage {
                 references,
                 digests,
-                config: self.bytes(&manifest.config.blob()?, Some(manifest.config.hexadecimal()?))?,
-                layers: manifest.layers.iter().map(Descriptor::blob).collect::<Result<_, _>>()?,
+                config: self.bytes(&blob(&manifest.config)?, Some(hexadecimal(&manifest.config)?))?,
+                layers: manifest.layers.iter().map(blob).collect::<Result<_, _>>()?,
             });
         }
         Ok(())
@@ -270,48 +269,33 @@ impl Read for Section<'_> {
     }
 }
 
+/// An index whose images may have names.
 #[derive(Deserialize)]
-struct Index {
-    manifests: Vec<Descriptor>,
+struct NamingIndex {
+    manifests: Vec<Named>,
 }
 
 #[derive(Deserialize)]
-struct Manifest {
-    config: Descriptor,
-    layers: Vec<Descriptor>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Descriptor {
-    #[serde(default)]
-    media_type: String,
-    digest: String,
+struct Named {
+    #[serde(flatten)]
+    descriptor: Descriptor,
     #[serde(default)]
     annotations: BTreeMap<String, String>,
-    platform: Option<PlatformName>,
 }
 
-#[derive(Deserialize)]
-struct PlatformName {
-    os: String,
-    architecture: String,
+fn hexadecimal(Descriptor { digest, .. }: &Descriptor) -> Result<&str, ImageError> {
+    digest
+        .strip_prefix("sha256:")
+        .filter(|digits| digits.len() == 64 && digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
+        .ok_or_else(|| ImageError::Invalid(format!("the archive has a digest that is not SHA-256: {digest}")))
 }
 
-impl Descriptor {
-    fn hexadecimal(&self) -> Result<&str, ImageError> {
-        self.digest
-            .strip_prefix("sha256:")
-            .filter(|digits| digits.len() == 64 && digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
-            .ok_or_else(|| {
-                ImageError::Invalid(format!("the archive has a digest that is not SHA-256: {}", self.digest))
-            })
-    }
+/// Returns the name of the member that has a blob.
+fn blob(descriptor: &Descriptor) -> Result<String, ImageError> {
+    Ok(format!("blobs/sha256/{}", hexadecimal(descriptor)?))
+}
 
-    fn blob(&self) -> Result<String, ImageError> {
-        Ok(format!("blobs/sha256/{}", self.hexadecimal()?))
-    }
-
+impl Named {
     /// Returns the reference of an image. Containerd's annotation has all of it; the standard's may be a tag alone,
     /// which names no image.
     fn references(&self) -> Option<String> {

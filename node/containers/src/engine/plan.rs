@@ -13,7 +13,8 @@ use shoal_protocol::subnet::Subnet;
 
 use super::EmbeddedConfig;
 use super::bundle::{Bundle, wall_now};
-use super::images::{Image, platform_architecture};
+use super::images::Image;
+use super::manifest::platform_architecture;
 use super::process::parse_signal;
 use super::subnet::Addresses;
 use super::{settings, volumes};

@@ -240,7 +240,7 @@ impl Found {
             };
             indexes += 1;
             let entry = index.for_this_machine().ok_or_else(|| {
-                let own = super::images::platform_architecture();
+                let own = super::manifest::platform_architecture();
                 RegistryError::Missing(format!("no matching manifest for linux/{own} in the manifest list entries"))
             })?;
             let (descriptor, inner, bytes) = repository.manifest(&entry.digest).await?;

@@ -16,13 +16,14 @@ use tokio::sync::OnceCell;
 
 pub use self::blob::{Download, Received};
 use self::connection::Answer;
-pub use self::manifest::{Descriptor, Document, Manifest, PlatformName};
 pub use self::place::Insecure;
 use self::place::Place;
 use self::proxies::Proxies;
 use self::retries::{DOCUMENT, LAYER, Patience, Retries};
 use self::silence::Silences;
 use self::tls::Trust;
+use super::manifest;
+pub use super::manifest::{Descriptor, Document, Manifest, PlatformName};
 
 mod ask;
 mod auth;
@@ -31,7 +32,6 @@ mod challenge;
 mod connection;
 mod dial;
 mod login;
-mod manifest;
 mod place;
 mod proxies;
 mod retries;

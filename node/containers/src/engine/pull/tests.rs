@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use super::*;
-use crate::engine::images::platform_architecture;
+use crate::engine::manifest::platform_architecture;
 use crate::engine::registry::testing::{Fake, Reply, digest, hasty, ok};
 
 mod beside_docker;

@@ -15,13 +15,16 @@ use hyper::header::{
 };
 use hyper::{Method, Request, StatusCode};
 use rustls::ClientConfig;
+use serde::Deserialize;
 
 use super::challenge::Challenge;
 use super::connection::Answer;
 use super::place::Place;
 use super::retries::Patience;
-use super::{RegistryError, Repository, auth, challenge, connection, manifest, tls};
+use super::{RegistryError, Repository, auth, challenge, connection, tls};
 
+/// Upper bound on the text of a refusal in characters; the rest is cut off.
+const REFUSAL_CHARS_MAX: usize = 300;
 /// Upper bound on the text of a refusal in bytes; longer texts are ignored.
 const REFUSAL_BYTES_MAX: u64 = 64 << 10;
 /// Upper bound on the redirects of one request.
@@ -221,5 +224,48 @@ impl Repository<'_> {
 /// Reads the reason for a refusal, as far as it is readable.
 async fn refusal(answer: Answer) -> String {
     let bytes = answer.whole(REFUSAL_BYTES_MAX).await.unwrap_or_default();
-    manifest::read_refusal(&bytes)
+    read_refusal(&bytes)
+}
+
+/// Returns the reason for a refusal in Docker's words; empty if the registry gives none. Source: OCI distribution
+/// specification 1.1, "Error Codes".
+fn read_refusal(bytes: &[u8]) -> String {
+    #[derive(Deserialize)]
+    struct Refusal {
+        #[serde(default)]
+        errors: Vec<Reason>,
+        #[serde(default)]
+        details: String,
+    }
+    #[derive(Deserialize)]
+    struct Reason {
+        #[serde(default)]
+        code: String,
+        #[serde(default)]
+        message: String,
+    }
+    let Ok(refusal) = serde_json::from_slice::<Refusal>(bytes) else { return String::new() };
+    let text = |reason: &Reason| format!("{}: {}", reason.code.to_lowercase().replace('_', " "), reason.message);
+    let text = refusal.errors.first().map_or(refusal.details, text);
+    text.chars().filter(|char| !char.is_control()).take(REFUSAL_CHARS_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_are_worded_as_docker_words_them() {
+        for (text, want) in [
+            (
+                r#"{"errors":[{"code":"UNAUTHORIZED","message":"authentication required","detail":[]}]}"#,
+                "unauthorized: authentication required",
+            ),
+            (r#"{"errors":[{"code":"MANIFEST_UNKNOWN","message":"a\u001bb"}]}"#, "manifest unknown: ab"),
+            (r#"{"details":"incorrect username or password"}"#, "incorrect username or password"),
+            ("<html>", ""),
+        ] {
+            assert_eq!(read_refusal(text.as_bytes()), want);
+        }
+    }
 }

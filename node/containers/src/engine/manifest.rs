@@ -1,10 +1,8 @@
-//! Parses manifests, indexes and refusals of registries. Sources: OCI image specification 1.1; Docker, "Image Manifest
-//! Version 2, Schema 2"; OCI distribution specification 1.1, "Error Codes". Pure.
+//! Manifests and indexes of images, as registries and archives have them. Sources: OCI image specification 1.1; Docker,
+//! "Image Manifest Version 2, Schema 2". Pure.
 
 use serde::{Deserialize, Serialize};
 use shoal_protocol::image::is_digest;
-
-use crate::engine::images::platform_architecture;
 
 /// Media types of the manifests and indexes that this client reads.
 pub(super) const ACCEPTED: &str = "application/vnd.oci.image.index.v1+json, \
@@ -19,8 +17,6 @@ const OLD_CONFIG_TYPES: [&str; 4] = ["", "application/octet-stream", "applicatio
 
 /// Upper bound on the layers or images in a manifest or index; those with more are refused.
 const ENTRIES_MAX: usize = 1000;
-/// Upper bound on the text of a refusal in characters; the rest is cut off.
-const REFUSAL_CHARS_MAX: usize = 300;
 
 /// A reference to a blob or a manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +27,8 @@ pub struct Descriptor {
     pub media_type: String,
     /// `sha256:` and 64 hexadecimal digits.
     pub digest: String,
-    /// Size in bytes.
+    /// Size in bytes. Archives may leave it out.
+    #[serde(default)]
     pub size: u64,
     /// Platform of an image, in an index.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -76,12 +73,28 @@ pub struct Manifest {
     pub layers: Vec<Descriptor>,
 }
 
+/// Returns this machine's architecture in the words of images, such as `amd64`.
+pub fn platform_architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}
+
+impl Descriptor {
+    /// Returns true if the image is for this machine's platform.
+    pub(super) fn is_for_this_machine(&self) -> bool {
+        let fits = |platform: &PlatformName| platform.os == "linux" && platform.architecture == platform_architecture();
+        self.platform.as_ref().is_some_and(fits)
+    }
+}
+
 impl Index {
     /// Returns the image for this machine's platform, or else one for which no platform is stated. Of several variants
     /// of a platform it is the lowest, as that runs on every machine of the platform.
     pub fn for_this_machine(&self) -> Option<&Descriptor> {
-        let fits = |platform: &PlatformName| platform.os == "linux" && platform.architecture == platform_architecture();
-        let named = self.manifests.iter().filter(|entry| entry.platform.as_ref().is_some_and(fits));
+        let named = self.manifests.iter().filter(|entry| entry.is_for_this_machine());
         let variant = |entry: &&Descriptor| entry.platform.as_ref().and_then(|platform| platform.variant.clone());
         named.min_by_key(variant).or_else(|| self.manifests.iter().find(|entry| entry.platform.is_none()))
     }
@@ -153,28 +166,6 @@ impl Manifest {
             None => Ok(()),
         }
     }
-}
-
-/// Returns the reason for a refusal in Docker's words; empty if the registry gives none.
-pub(super) fn read_refusal(bytes: &[u8]) -> String {
-    #[derive(Deserialize)]
-    struct Refusal {
-        #[serde(default)]
-        errors: Vec<Reason>,
-        #[serde(default)]
-        details: String,
-    }
-    #[derive(Deserialize)]
-    struct Reason {
-        #[serde(default)]
-        code: String,
-        #[serde(default)]
-        message: String,
-    }
-    let Ok(refusal) = serde_json::from_slice::<Refusal>(bytes) else { return String::new() };
-    let text = |reason: &Reason| format!("{}: {}", reason.code.to_lowercase().replace('_', " "), reason.message);
-    let text = refusal.errors.first().map_or(refusal.details, text);
-    text.chars().filter(|char| !char.is_control()).take(REFUSAL_CHARS_MAX).collect()
 }
 
 #[cfg(test)]
@@ -260,20 +251,5 @@ mod tests {
             manifest(oci, "application/vnd.oci.image.layer.v1.tar+gzip+encrypted").unwrap_err().contains("encrypted")
         );
         assert!(manifest("application/vnd.cncf.helm.config.v1+json", "").unwrap_err().contains("no image"));
-    }
-
-    #[test]
-    fn refusals_are_worded_as_docker_words_them() {
-        for (text, want) in [
-            (
-                r#"{"errors":[{"code":"UNAUTHORIZED","message":"authentication required","detail":[]}]}"#,
-                "unauthorized: authentication required",
-            ),
-            (r#"{"errors":[{"code":"MANIFEST_UNKNOWN","message":"a\u001bb"}]}"#, "manifest unknown: ab"),
-            (r#"{"details":"incorrect username or password"}"#, "incorrect username or password"),
-            ("<html>", ""),
-        ] {
-            assert_eq!(read_refusal(text.as_bytes()), want);
-        }
     }
 }

@@ -8,19 +8,24 @@ use shoal_tests::wait::wait_until;
 
 use crate::{WAIT, check, formed};
 
-/// Time for which the container ignores its stop signal.
-const GRACE: Duration = Duration::from_secs(15);
-
 #[test]
 fn a_node_answers_while_its_last_containers_end() -> Result<()> {
     let cluster = formed(1)?;
-    check(&cluster, answers_while_it_leaves(cluster.node(1)))
+    check(&cluster, answers_while_it_leaves(cluster.node(1), Duration::from_secs(15)))
 }
 
-fn answers_while_it_leaves(node: Node<'_>) -> Result<()> {
+/// The client gives up on most requests after a minute.
+#[test]
+fn leave_waits_for_a_container_that_takes_over_a_minute() -> Result<()> {
+    let cluster = formed(1)?;
+    check(&cluster, answers_while_it_leaves(cluster.node(1), Duration::from_secs(65)))
+}
+
+/// `grace` is the time for which the container ignores its stop signal.
+fn answers_while_it_leaves(node: Node<'_>, grace: Duration) -> Result<()> {
     // The kernel ignores signals for which a container's first process has no handler.
-    let grace = format!("{}s", GRACE.as_secs());
-    let stop = ["--stop-signal", "SIGUSR1", "--stop-grace-period", &grace];
+    let period = format!("{}s", grace.as_secs());
+    let stop = ["--stop-signal", "SIGUSR1", "--stop-grace-period", &period];
     node.shoal().ok(&[&["service", "create", "--name", "slow"], &stop[..], &[IMAGE]].concat())?;
     let task = node.tasks();
     std::thread::scope(|scope| {
@@ -30,7 +35,7 @@ fn answers_while_it_leaves(node: Node<'_>) -> Result<()> {
         let again = node.shoal().run(&["init"])?;
         ensure!(again.code == 1 && again.stderr.contains("its containers are ending"), "{again:?}");
         let left = leaves.join().expect("the client does not panic")?;
-        ensure!(left.code == 0 && left.took >= GRACE, "{left:?}");
+        ensure!(left.code == 0 && left.took >= grace, "{left:?}");
         ensure!(node.tasks().is_empty(), "a container is left");
         node.shoal().ok(&["init"]).map(drop)
     })

@@ -10,6 +10,7 @@ pub mod capture;
 pub mod database;
 pub mod dns;
 pub mod evidence;
+pub mod faults;
 pub mod http;
 pub mod lab;
 pub mod load;

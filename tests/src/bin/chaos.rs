@@ -5,7 +5,6 @@
 //! containers. At the end: no lease has a lower epoch than before, and every acknowledged object exists.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -15,10 +14,11 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use shoal_tests::evidence;
+use shoal_tests::faults::{Fault, Ongoing, RunArgs, exit_code};
 use shoal_tests::lab::{IMAGE, Lab};
 use shoal_tests::load::{Load, Tally};
 use shoal_tests::shoal::text;
-use shoal_tests::wait::{parse_duration, wait_until};
+use shoal_tests::wait::wait_until;
 
 /// The port that the test's service publishes.
 const PORT: u16 = 8088;
@@ -29,9 +29,6 @@ const SERVICE: &str = "chaos";
 /// Timeout until the cluster has converged after a fault or its end. Exceeding it is a violation.
 const CONVERGE_WAIT: Duration = Duration::from_secs(30);
 
-/// Timeout until a new daemon answers.
-const START_WAIT: Duration = Duration::from_secs(30);
-
 /// Requests per second through the nodes that the fault does not hit.
 const LOAD_PER_SECOND: u32 = 40;
 
@@ -41,23 +38,16 @@ const LOAD_PER_SECOND: u32 = 40;
 struct Args {
     /// The kind of fault
     #[arg(value_enum)]
-    fault: Fault,
-    /// The test cluster's directory, as given to `scripts/lab up`
-    #[arg(long, env = "SHOAL_LAB_DIR", default_value_os_t = std::env::temp_dir().join("shoal-lab"))]
-    dir: PathBuf,
-    /// Seed of the faults: equal seeds cause the same faults in the same order
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    /// Duration of the run, such as 120s or 2m
-    #[arg(long = "for", value_parser = parse_duration, default_value = "120s")]
-    duration: Duration,
+    fault: Kind,
+    #[command(flatten)]
+    run: RunArgs,
     /// Output format
     #[arg(long, value_enum, default_value_t = Format::Text)]
     format: Format,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Fault {
+enum Kind {
     /// Kill all processes of a node, then start it again
     Kill,
     /// Suspend a daemon for up to five seconds
@@ -89,24 +79,16 @@ struct Run {
 }
 
 fn main() -> ExitCode {
-    let args = Args::parse();
-    match run(&args) {
-        Ok(violations) if violations.is_empty() => ExitCode::SUCCESS,
-        Ok(_) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("chaos: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    exit_code("chaos", run(&Args::parse()))
 }
 
-fn run(args: &Args) -> Result<Vec<String>> {
-    let lab = Lab::open(&args.dir)?;
+fn run(args: &Args) -> Result<bool> {
+    let lab = Lab::open(&args.run.dir)?;
     ensure!(lab.config.nodes >= 3, "chaos needs at least three nodes, so that one may be lost");
     let replicas = 2 * lab.config.nodes;
     let mut run = Run {
         lab,
-        rng: StdRng::seed_from_u64(args.seed),
+        rng: StdRng::seed_from_u64(args.run.seed),
         start: Instant::now(),
         format: args.format,
         replicas,
@@ -115,7 +97,7 @@ fn run(args: &Args) -> Result<Vec<String>> {
         violations: Vec::new(),
     };
     let result = run.prepare().and_then(|()| {
-        while run.start.elapsed() < args.duration && run.violations.is_empty() {
+        while run.start.elapsed() < args.run.duration && run.violations.is_empty() {
             run.round(args.fault)?;
         }
         run.finish()
@@ -124,7 +106,7 @@ fn run(args: &Args) -> Result<Vec<String>> {
         run.violations.push(format!("{error:#}"));
     }
     run.verdict();
-    Ok(run.violations)
+    Ok(run.violations.is_empty())
 }
 
 impl Run {
@@ -140,65 +122,37 @@ impl Run {
     }
 
     /// Causes one fault and ends it.
-    fn round(&mut self, fault: Fault) -> Result<()> {
+    fn round(&mut self, fault: Kind) -> Result<()> {
         let victim = self.rng.random_range(1..=self.lab.config.nodes);
         match fault {
-            Fault::Kill => self.kill(victim)?,
-            Fault::Pause => self.pause(victim)?,
-            Fault::Cut => self.cut(victim)?,
-            Fault::Churn => self.churn(victim)?,
+            Kind::Kill => {
+                self.under_load(Fault::Crash, "kill", victim)?;
+                self.converge_back("start", victim)?;
+            }
+            Kind::Cut => {
+                self.under_load(Fault::Cut, "cut", victim)?;
+                self.converge_back("heal", victim)?;
+            }
+            Kind::Pause => {
+                self.under_load(Fault::Pause, "pause", victim)?;
+                self.converge_back("resume", victim)?;
+            }
+            Kind::Churn => self.churn(victim)?,
         }
         self.write(victim)?;
         self.note_epochs(victim)
     }
 
-    fn kill(&mut self, victim: usize) -> Result<()> {
-        self.under_load("kill", victim, |run| {
-            let moment = run.lab.node(victim).crash()?;
-            run.converge("killed node's tasks run elsewhere", &BTreeSet::from([victim])).map(|_| moment)
-        })?;
-        self.lab.node(victim).start_and_wait(START_WAIT)?;
-        self.converge_back("start", victim)
-    }
-
-    fn cut(&mut self, victim: usize) -> Result<()> {
-        self.under_load("cut", victim, |run| {
-            // Cutting takes some milliseconds, in which the node still accepts requests. Those count as open at the
-            // moment of the fault.
-            run.lab.cut(&[victim])?;
-            let moment = Instant::now();
-            run.converge("cut node's tasks run elsewhere", &BTreeSet::from([victim])).map(|_| moment)
-        })?;
-        self.lab.heal(&[victim])?;
-        self.converge_back("heal", victim)
-    }
-
-    fn pause(&mut self, victim: usize) -> Result<()> {
-        let length = Duration::from_millis(self.rng.random_range(100..5000));
-        self.under_load("pause", victim, |run| {
-            let moment = Instant::now();
-            run.lab.node(victim).pause()?;
-            // This is the length of the fault, not a guess at how long something takes.
-            std::thread::sleep(length);
-            run.lab.node(victim).resume()?;
-            Ok(moment)
-        })?;
-        self.converge_back("resume", victim)
-    }
-
     fn churn(&mut self, victim: usize) -> Result<()> {
-        let node = self.lab.node(victim);
-        let before: BTreeSet<String> = node.tasks().into_keys().collect();
+        let before: BTreeSet<String> = self.lab.node(victim).tasks().into_keys().collect();
         match self.rng.random_range(0..3) {
             0 => {
-                node.stop()?;
-                node.start_and_wait(START_WAIT)?;
+                Fault::Restart.begin(&self.lab, victim)?.end()?;
                 self.converge_back("restart", victim)?;
                 self.same_containers(victim, &before);
             }
             1 => {
-                node.kill_daemon()?;
-                node.start_and_wait(START_WAIT)?;
+                Fault::Kill.begin(&self.lab, victim)?.end()?;
                 self.converge_back("kill-daemon", victim)?;
             }
             _ => {
@@ -211,17 +165,25 @@ impl Run {
         Ok(())
     }
 
-    /// Runs `act` on `victim` while requests go through the other nodes, and checks that no request failed that started
-    /// later.
-    fn under_load(&mut self, name: &str, victim: usize, act: impl FnOnce(&mut Self) -> Result<Instant>) -> Result<()> {
+    /// Causes a fault at `victim` while requests go through the other nodes, and checks that no request failed that
+    /// started later. A pause has a random length; other faults last until the node's tasks run elsewhere.
+    fn under_load(&mut self, fault: Fault, name: &str, victim: usize) -> Result<()> {
         let others: Vec<usize> = (1..=self.lab.config.nodes).filter(|index| *index != victim).collect();
         let load = Load::start(&self.lab, &others, PORT, LOAD_PER_SECOND);
-        let moment = act(self)?;
-        let took = moment.elapsed();
-        let faults = Tally::of(&load.stop()?, moment).faults();
+        let ongoing = fault.begin(&self.lab, victim)?;
+        let since = ongoing.since;
+        let lasting = if fault == Fault::Pause {
+            ongoing.end_after(Duration::from_millis(self.rng.random_range(100..5000)))?;
+            None
+        } else {
+            self.converge(&format!("after the {name}, the node's tasks run elsewhere"), &BTreeSet::from([victim]))?;
+            Some(ongoing)
+        };
+        let took = since.elapsed();
+        let faults = Tally::of(&load.stop()?, since).faults();
         self.violations.extend(faults.into_iter().map(|fault| format!("{name} of node {victim}: {fault}")));
         self.report(name, victim, Some(took));
-        Ok(())
+        lasting.map_or(Ok(()), Ongoing::end)
     }
 
     fn converge_back(&mut self, name: &str, victim: usize) -> Result<()> {

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,8 +20,9 @@ use clap::Parser;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use shoal_tests::faults::{Fault, RunArgs, exit_code};
 use shoal_tests::lab::{IMAGE, Lab, process};
-use shoal_tests::wait::{parse_duration, wait_until};
+use shoal_tests::wait::wait_until;
 use shoal_tests::{dns, http};
 
 mod ledger;
@@ -64,15 +64,8 @@ const TOLD_MAX: usize = 20;
 #[derive(Debug, Parser)]
 #[command(name = "calls")]
 struct Args {
-    /// The test cluster's directory, as given to `scripts/lab up`
-    #[arg(long, env = "SHOAL_LAB_DIR", default_value_os_t = std::env::temp_dir().join("shoal-lab"))]
-    dir: PathBuf,
-    /// Seed of the faults: equal seeds cause the same faults in the same order
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    /// Duration of the run, such as 120s or 30m
-    #[arg(long = "for", value_parser = parse_duration, default_value = "120s")]
-    duration: Duration,
+    #[command(flatten)]
+    run: RunArgs,
     /// Number of services
     #[arg(long, default_value_t = 20)]
     services: usize,
@@ -114,18 +107,11 @@ struct Run {
 }
 
 fn main() -> ExitCode {
-    match run(&Args::parse()) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("calls: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    exit_code("calls", run(&Args::parse()))
 }
 
 fn run(args: &Args) -> Result<bool> {
-    let lab = Lab::open(&args.dir)?;
+    let lab = Lab::open(&args.run.dir)?;
     ensure!(lab.config.nodes >= 3, "this needs at least three nodes, so that one may be lost");
     let run = Run {
         lab,
@@ -140,11 +126,11 @@ fn run(args: &Args) -> Result<bool> {
         let outcome = run.settle().and_then(|()| {
             for number in 0..CALLERS {
                 let (run, seed, every) =
-                    (&run, args.seed + u64::from(number), Duration::from_secs(1) * CALLERS / args.rate);
+                    (&run, args.run.seed + u64::from(number), Duration::from_secs(1) * CALLERS / args.rate);
                 scope.spawn(move || run.call_on(seed, every));
             }
-            let mut random = StdRng::seed_from_u64(args.seed);
-            while run.began.elapsed() < args.duration && run.seen().violations.len() < TOLD_MAX {
+            let mut random = StdRng::seed_from_u64(args.run.seed);
+            while run.began.elapsed() < args.run.duration && run.seen().violations.len() < TOLD_MAX {
                 run.break_something(&mut random)?;
                 run.judge();
             }
@@ -279,24 +265,20 @@ impl Run {
         let what = match random.random_range(0..5) {
             0 => {
                 self.seen().ledger.note(Instant::now(), Change::Killed);
-                victim.crash()?;
+                let crash = Fault::Crash.begin(&self.lab, victim.index)?;
                 self.settle_without(victim.index)?;
-                victim.start_and_wait(SETTLE_WAIT)?;
+                crash.end()?;
                 "killed and started node"
             }
             1 => {
                 self.seen().ledger.note(Instant::now(), Change::Cut(victim.index));
-                self.lab.cut(&[victim.index])?;
-                // This is the length of the fault, not a guess at how long something takes.
-                std::thread::sleep(CUT);
-                self.lab.heal(&[victim.index])?;
+                Fault::Cut.begin(&self.lab, victim.index)?.end_after(CUT)?;
                 self.seen().ledger.note(Instant::now(), Change::Healed(victim.index));
                 "pulled the cable of node"
             }
             2 => {
                 self.seen().ledger.note(Instant::now(), Change::Killed);
-                victim.kill_daemon()?;
-                victim.start_and_wait(SETTLE_WAIT)?;
+                Fault::Kill.begin(&self.lab, victim.index)?.end()?;
                 "killed the daemon of node"
             }
             3 => {

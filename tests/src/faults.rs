@@ -1,0 +1,150 @@
+//! The faults that `scripts/chaos`, `scripts/rivals` and `scripts/calls` cause in a test cluster, and the flags that
+//! these programs share. Each of them decides when a fault begins and ends, and what has to hold meanwhile.
+
+use std::path::PathBuf;
+use std::process::{Command, ExitCode};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+
+use crate::lab::{Lab, network};
+use crate::wait::parse_duration;
+
+/// Timeout until a new daemon answers.
+const START_WAIT: Duration = Duration::from_secs(60);
+
+/// Share of the packets that [`Fault::Loss`] drops.
+const LOSS_PERCENT: u32 = 40;
+
+/// Flags of a run with faults.
+#[derive(Debug, clap::Args)]
+pub struct RunArgs {
+    /// The test cluster's directory, as given to `scripts/lab up`
+    #[arg(long, env = "SHOAL_LAB_DIR", default_value_os_t = std::env::temp_dir().join("shoal-lab"))]
+    pub dir: PathBuf,
+    /// Seed of the faults: equal seeds cause the same faults in the same order
+    #[arg(long, default_value_t = 1)]
+    pub seed: u64,
+    /// Duration of the run, such as 120s or 30m
+    #[arg(long = "for", value_parser = parse_duration, default_value = "120s")]
+    pub duration: Duration,
+}
+
+/// A kind of fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub enum Fault {
+    /// Cut a node's cable
+    Cut,
+    /// Kill a daemon; its tasks keep running
+    Kill,
+    /// Stop a daemon and start it again
+    Restart,
+    /// Kill all processes of a node
+    Crash,
+    /// Suspend a daemon
+    Pause,
+    /// Drop all packets from one node to another
+    Link,
+    /// Drop 40% of the packets from one node to another
+    Loss,
+    /// Demote a manager and promote it again
+    Role,
+    /// Kill all processes of all nodes at once
+    All,
+}
+
+/// A fault that lasts until [`Ongoing::end`].
+#[must_use]
+pub struct Ongoing<'a> {
+    lab: &'a Lab,
+    fault: Fault,
+    at: usize,
+    /// The moment from which the fault held.
+    pub since: Instant,
+}
+
+impl Fault {
+    /// Causes the fault at a node. If it drops packets, it drops those of the next node.
+    pub fn begin(self, lab: &Lab, at: usize) -> Result<Ongoing<'_>> {
+        self.begin_between(lab, at, at % lab.config.nodes + 1)
+    }
+
+    /// Causes the fault at a node. If it drops packets, it drops those of `other`.
+    pub fn begin_between(self, lab: &Lab, at: usize, other: usize) -> Result<Ongoing<'_>> {
+        let node = lab.node(at);
+        // Cutting a cable takes some milliseconds, in which the node still accepts requests.
+        let done = |()| Instant::now();
+        let since = match self {
+            Self::Cut => lab.cut(&[at]).map(done),
+            Self::Kill => node.kill_daemon().map(done),
+            Self::Restart => node.stop().map(done),
+            Self::Crash => node.crash(),
+            Self::Pause => node.pause().map(done),
+            Self::Link => lose(at, other, 100).map(done),
+            Self::Loss => lose(at, other, LOSS_PERCENT).map(done),
+            Self::Role => {
+                change_role(lab, at, "demote");
+                Ok(Instant::now())
+            }
+            Self::All => lab.nodes().try_for_each(|node| node.crash().map(drop)).map(done),
+        }?;
+        Ok(Ongoing { lab, fault: self, at, since })
+    }
+}
+
+impl Ongoing<'_> {
+    /// Ends the fault. Daemons that it ended answer again when this returns.
+    pub fn end(self) -> Result<()> {
+        let Self { lab, at, .. } = self;
+        match self.fault {
+            Fault::Cut => lab.heal(&[at]),
+            Fault::Kill | Fault::Restart | Fault::Crash => lab.node(at).start_and_wait(START_WAIT).map(drop),
+            Fault::Pause => lab.node(at).resume(),
+            Fault::Link | Fault::Loss => rules(at, "delete table inet lost"),
+            Fault::Role => {
+                change_role(lab, at, "promote");
+                Ok(())
+            }
+            Fault::All => {
+                lab.nodes().try_for_each(|node| node.start())?;
+                lab.nodes().try_for_each(|node| node.wait_answers(START_WAIT))
+            }
+        }
+    }
+
+    /// Ends the fault after it has lasted for `length`.
+    pub fn end_after(self, length: Duration) -> Result<()> {
+        std::thread::sleep(length);
+        self.end()
+    }
+}
+
+/// Returns the exit code of a run that tells whether all held. Prints the error of one that broke off.
+pub fn exit_code(program: &str, has_held: Result<bool>) -> ExitCode {
+    let has_held = has_held.inspect_err(|error| eprintln!("{program}: {error:#}"));
+    if matches!(has_held, Ok(true)) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Promotes or demotes a node that began as a manager, through any node. If none accepts that, the roles stay.
+fn change_role(lab: &Lab, at: usize, verb: &str) {
+    let name = format!("n{}", at.min(lab.config.managers));
+    lab.nodes().any(|node| node.shoal().run(&["node", verb, &name]).is_ok_and(|output| output.code == 0));
+}
+
+/// Makes a node drop a percentage of the packets that another node sends it.
+fn lose(at: usize, other: usize, percent: u32) -> Result<()> {
+    rules(at, "add table inet lost; add chain inet lost input { type filter hook input priority 0; }")?;
+    if at == other {
+        return Ok(());
+    }
+    let from = network::SHOAL.address(other);
+    let share = if percent < 100 { format!("numgen random mod 100 < {percent} ") } else { String::new() };
+    rules(at, &format!("add rule inet lost input ip saddr {from} {share}drop"))
+}
+
+fn rules(at: usize, rules: &str) -> Result<()> {
+    let namespace = network::SHOAL.namespace(at);
+    let status = Command::new("ip").args(["netns", "exec", &namespace, "nft", rules]).status()?;
+    ensure!(status.success(), "failed to set packet rules of node {at}");
+    Ok(())
+}

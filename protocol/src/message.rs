@@ -126,6 +126,11 @@ pub enum PeerMessage {
         /// Extent of the sender's replicated state.
         report: Report,
     },
+    /// Tells a manager of a large cluster that a node which the sender watches closely has fallen silent.
+    Silent {
+        /// The suspected node.
+        node: NodeId,
+    },
 }
 
 impl PeerMessage {
@@ -158,7 +163,7 @@ impl PeerMessage {
             Self::Tombstones { asked: keys } | Self::TombstonesHeld { held: keys } => {
                 of(keys.iter().map(|(key, _)| key))
             }
-            Self::Write { write: Write::RaiseLevel { .. }, .. } => Level(3),
+            Self::Write { write: Write::RaiseLevel { .. }, .. } | Self::Silent { .. } => Level(3),
             Self::Write { .. }
             | Self::WriteReply { .. }
             | Self::Ping { .. }

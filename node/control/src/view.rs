@@ -14,6 +14,7 @@ mod health;
 mod judging;
 mod queries;
 mod suspicion;
+mod watchers;
 
 #[cfg(test)]
 mod tests;
@@ -28,6 +29,7 @@ pub use suspicion::PROBE_WAIT;
 
 use crate::dialer::Allowance;
 use suspicion::Suspicion;
+use watchers::Watchers;
 
 /// Time between two [`Event::Tick`].
 pub const TICK_EVERY: Duration = Duration::from_millis(100);
@@ -38,15 +40,12 @@ pub const PING_EVERY: Duration = Duration::from_millis(250);
 /// Silence after which a peer that is pinged at this rate becomes suspect: four missed pings.
 const SILENCE_MAX: Duration = Duration::from_millis(1000);
 
-/// Cluster size up to which every node watches all others closely. In larger clusters each node watches [`WATCHED`]
-/// others closely and the rest [`REST_SLOWDOWN`] times more slowly; hints from chitchat make it probe these at once.
-const FULL_WATCH_MAX: usize = 16;
-
-/// Number of nodes that are watched closely in a larger cluster: the next ones in the order of IDs.
-const WATCHED: usize = 3;
-
-/// Factor by which the other nodes are watched more slowly.
+/// Factor by which nodes that are not watched closely are watched more slowly.
 const REST_SLOWDOWN: u32 = 8;
+
+/// Time for which a node is watched closely after one of its watchers called it silent. It is heard often meanwhile, so
+/// a watcher that lies causes one round of probes in this time.
+const HINT_LASTS: Duration = Duration::from_secs(30);
 
 /// Longest time between two pings to a peer that is heard anyway. Pings carry the digest by which replicated states are
 /// compared.
@@ -137,6 +136,13 @@ pub enum Event {
         /// True if chitchat considers the node alive.
         alive: bool,
     },
+    /// Another node suspects a node that it watches closely. That proves nothing, but is a reason to look at once.
+    Silent {
+        /// Node that says so.
+        by: NodeId,
+        /// Node that has fallen silent.
+        node: NodeId,
+    },
     /// The result of an [`Action::Probe`].
     Probe {
         /// Node that was probed.
@@ -196,6 +202,11 @@ pub enum Action {
         /// Request ID for the result.
         request: u64,
     },
+    /// Tell the managers that a node has fallen silent, as they may not watch it closely.
+    TellManagers {
+        /// Node that has fallen silent.
+        node: NodeId,
+    },
     /// The health of a node changed.
     Health {
         /// Node whose health changed.
@@ -216,6 +227,8 @@ struct Peer {
     /// Time of the node's farewell, until its connection ends.
     farewell: Option<Time>,
     suspicion: Option<Suspicion>,
+    /// Time until which the node is watched closely because of an [`Event::Silent`].
+    hinted_until: Time,
     /// True from [`Event::Incompatible`] to the next connection. A sign of life then does not mean that the node works
     /// with this one.
     is_incompatible: bool,
@@ -229,6 +242,7 @@ impl Peer {
             pinged: None,
             farewell: None,
             suspicion: None,
+            hinted_until: Time(0),
             is_incompatible: false,
         }
     }
@@ -242,6 +256,7 @@ pub struct View {
     /// Nodes with an open connection, including those not listed yet.
     connected: BTreeSet<NodeId>,
     voters: BTreeSet<NodeId>,
+    watchers: Watchers,
     ticked: Time,
     mistrust_until: Time,
     /// Delay of the last ticks together, of which a [`SHORTAGE_PART`] of the time since has been taken away.
@@ -265,6 +280,7 @@ impl View {
             peers: BTreeMap::new(),
             connected: BTreeSet::new(),
             voters: BTreeSet::new(),
+            watchers: Watchers::default(),
             ticked: now,
             mistrust_until: Time(0),
             late: Duration::ZERO,
@@ -285,6 +301,7 @@ impl View {
             Event::Disconnected { node } => self.on_disconnected(node, now),
             Event::Incompatible { node } => self.on_incompatible(node, now),
             Event::GossipHint { node, alive } => self.on_hint(node, alive, now),
+            Event::Silent { by, node } => self.on_silent(by, node, now),
             Event::Probe { node, request, alive } => self.on_probe(node, request, alive, now),
             Event::Probed { by, node, request, alive } => self.on_probed(by, node, request, alive, now),
             Event::Farewell { node, restarting } => self.on_farewell(node, restarting, now),
@@ -353,13 +370,6 @@ impl View {
         }
     }
 
-    fn on_hint(&mut self, node: NodeId, alive: bool, now: Time) {
-        let Some(peer) = self.peers.get(&node) else { return };
-        if !alive && peer.health == Health::Alive && now.since(peer.heard) > 2 * PING_EVERY {
-            self.suspect(node, now);
-        }
-    }
-
     fn on_farewell(&mut self, node: NodeId, restarting: bool, now: Time) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         peer.farewell = Some(now);
@@ -372,6 +382,7 @@ impl View {
     fn on_members(&mut self, members: &BTreeSet<NodeId>, now: Time) {
         self.peers.retain(|node, _| members.contains(node));
         self.fallen.retain(|node, _| members.contains(node));
+        self.watchers = Watchers::of(members.iter().copied().chain([self.me]));
         for &node in members.iter().filter(|&&node| node != self.me) {
             self.peers.entry(node).or_insert_with(|| Peer::new(now));
         }
@@ -413,8 +424,8 @@ impl View {
             }
         }
         let nodes: Vec<NodeId> = self.peers.keys().copied().collect();
-        for (place, &node) in nodes.iter().enumerate() {
-            let slowdown = if self.is_watched(&nodes, place) { 1 } else { REST_SLOWDOWN };
+        for node in nodes {
+            let slowdown = if self.is_watched(node, now) { 1 } else { REST_SLOWDOWN };
             self.tick_peer(node, slowdown, now);
         }
     }

@@ -59,6 +59,24 @@ fn tasks_of_a_crashed_node_run_elsewhere() {
     assert_eq!(sim.hosts()[4].running().count(), 0);
 }
 
+/// Above 16 nodes only three others watch a node closely, and the managers are seldom among them.
+#[test]
+fn tasks_behind_a_pulled_cable_run_elsewhere_within_two_seconds_at_any_size() {
+    for (seed, nodes) in [(1, 5), (2, 17), (3, 17), (4, 30)] {
+        let mut sim = Sim::new(Options::new(seed, nodes));
+        let web = service(&mut sim, 0, 7, nodes as u64);
+        settle(&mut sim, &BTreeMap::from([(web, nodes as u64)]));
+        sim.run_for(Duration::from_secs(5));
+        let (cut, cut_at) = (nodes - 1, sim.now().time);
+        assert_eq!(sim.hosts()[cut].running().count(), 1);
+        sim.cut(cut);
+        let is_replaced = |sim: &Sim| sim.hosts()[..cut].iter().flat_map(|host| host.running()).count() == nodes;
+        assert!(sim.run_until(Duration::from_secs(10), is_replaced));
+        let took = sim.now().time.since(cut_at);
+        assert!(took <= Duration::from_secs(2), "{nodes} nodes, seed {seed}: {took:?}");
+    }
+}
+
 #[test]
 fn a_daemon_that_is_back_before_the_verdict_keeps_its_tasks() {
     let mut sim = Sim::new(Options::new(2, 3));

@@ -2,6 +2,7 @@
 
 use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::message::PeerMessage;
+use shoal_protocol::token::Role;
 use shoal_protocol::value::{Claim, Value};
 use shoal_protocol::{Key, NodeId, Now, Stamp};
 use tracing::debug;
@@ -32,6 +33,10 @@ impl Control {
                 }
                 view::Action::AskProbe { via, node, request } => {
                     self.outbox.send(via, PeerMessage::Probe { request, target: node });
+                }
+                view::Action::TellManagers { node } => {
+                    let managers = self.nodes.connected().iter().filter(|(_, granted)| granted.role == Role::Manager);
+                    managers.for_each(|(manager, _)| self.outbox.send(*manager, PeerMessage::Silent { node }));
                 }
                 view::Action::Health { node, health } => {
                     has_changed = true;

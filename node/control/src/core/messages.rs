@@ -33,6 +33,7 @@ fn needs_manager(message: &PeerMessage) -> bool {
         | PeerMessage::ReportWanted { .. }
         | PeerMessage::Probe { .. }
         | PeerMessage::Probed { .. }
+        | PeerMessage::Silent { .. }
         | PeerMessage::Farewell { .. } => false,
     }
 }
@@ -99,6 +100,7 @@ impl Control {
                 let event = view::Event::Probed { by: from, node: target, request, alive };
                 self.nodes.tell_view(event, now.time);
             }
+            PeerMessage::Silent { node } => self.nodes.tell_view(view::Event::Silent { by: from, node }, now.time),
             PeerMessage::Tombstones { asked } => self.replica.confirm_tombstones(from, &asked, &mut self.outbox),
             PeerMessage::TombstonesHeld { held } => self.sweeper.tombstones.confirmed(from, &held),
             PeerMessage::Farewell { restarting } => {

@@ -4,10 +4,24 @@ use shoal_protocol::{NodeId, Time};
 
 use super::suspicion::{Finding, HELPERS, Suspicion};
 use super::{
-    Action, BRAKE_WINDOW, BRAKED_VERDICT_MIN, Health, IDLE_PAUSE, PROBE_WAIT, Peer, ROUND_PAUSE, VERDICT_MIN, View,
+    Action, BRAKE_WINDOW, BRAKED_VERDICT_MIN, HINT_LASTS, Health, IDLE_PAUSE, PING_EVERY, PROBE_WAIT, Peer,
+    ROUND_PAUSE, VERDICT_MIN, View,
 };
 
 impl View {
+    pub(super) fn on_hint(&mut self, node: NodeId, alive: bool, now: Time) {
+        let Some(peer) = self.peers.get(&node) else { return };
+        if !alive && peer.health == Health::Alive && now.since(peer.heard) > 2 * PING_EVERY {
+            self.suspect(node, now);
+        }
+    }
+
+    pub(super) fn on_silent(&mut self, by: NodeId, node: NodeId, now: Time) {
+        let Some(peer) = self.peers.get_mut(&node).filter(|_| self.watchers.watches(by, node)) else { return };
+        peer.hinted_until = now + HINT_LASTS;
+        self.on_hint(node, false, now);
+    }
+
     pub(super) fn suspect(&mut self, node: NodeId, now: Time) {
         self.fallen.retain(|_, &mut at| now.since(at) <= BRAKE_WINDOW);
         self.fallen.insert(node, now);
@@ -16,6 +30,9 @@ impl View {
             peer.suspicion = Some(Suspicion::new(now));
         }
         self.set_health(node, Health::Suspect);
+        if !self.watchers.are_all() && self.watchers.watches(self.me, node) && self.judges(now) {
+            self.actions.push_back(Action::TellManagers { node });
+        }
         self.begin_round(node, now);
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use shoal_protocol::{NodeId, Time};
 
-use super::{BRAKE_WINDOW, FULL_WATCH_MAX, Health, LATE_MAX, Peer, SHORTAGE, STEADY_MIN, TICK_EVERY, View, WATCHED};
+use super::{BRAKE_WINDOW, Health, LATE_MAX, Peer, SHORTAGE, STEADY_MIN, TICK_EVERY, View};
 
 impl View {
     /// Returns a node's health. This node itself is always alive, and an unlisted node is unknown.
@@ -59,11 +59,9 @@ impl View {
         self.peers.iter().filter(move |(_, peer)| is_reached(peer)).map(|(&node, _)| node)
     }
 
-    /// Returns whether a peer is watched closely: all peers in a small cluster, and those that follow this node in a
-    /// large one.
-    pub(super) fn is_watched(&self, nodes: &[NodeId], place: usize) -> bool {
-        let first = nodes.partition_point(|&node| node < self.me);
-        nodes.len() < FULL_WATCH_MAX || (place + nodes.len() - first) % nodes.len() < WATCHED
+    /// Returns whether this node watches a peer closely.
+    pub(super) fn is_watched(&self, node: NodeId, now: Time) -> bool {
+        self.watchers.watches(self.me, node) || self.peers.get(&node).is_some_and(|peer| now < peer.hinted_until)
     }
 
     /// Returns whether most members that were alive fell silent at once. In that case this node itself is probably cut

@@ -317,6 +317,32 @@ fn in_a_large_cluster_three_are_watched_closely() {
 }
 
 #[test]
+fn only_a_watcher_makes_a_node_suspect_and_only_once_while_that_answers() {
+    let mut view = View::new(id(1), Time(0));
+    view.handle_event(Event::Members((1..30).map(id).collect()), Time(0));
+    for node in [10, 19, 20].map(id) {
+        view.handle_event(Event::Connected { node }, Time(0));
+    }
+    let mut probed = Vec::new();
+    for now in (100..=4000).step_by(100).map(Time) {
+        view.handle_event(Event::Tick, now);
+        let by = if now < Time(1000) { id(10) } else { id(19) };
+        view.handle_event(Event::Silent { by, node: id(20) }, now);
+        while let Some(action) = view.poll_action() {
+            match action {
+                Action::Ping { node } => view.handle_event(Event::Heard { node }, now),
+                Action::Probe { node, request } if node == id(20) => {
+                    probed.push(now);
+                    view.handle_event(Event::Probe { node, request, alive: true }, now);
+                }
+                _ => {}
+            }
+        }
+    }
+    assert_eq!(probed, [Time(1000)]);
+}
+
+#[test]
 fn a_peer_that_is_never_silent_is_pinged_all_the_same() {
     let mut view = View::new(id(1), Time(0));
     view.handle_event(Event::Members((1..30).map(id).collect()), Time(0));
@@ -399,7 +425,7 @@ fn verdict_of_a_busy_node(is_heard: impl Fn(u128, u64) -> bool) -> Option<u64> {
             let answer = match action {
                 Action::Probe { node, request } => Event::Probe { node, request, alive: false },
                 Action::AskProbe { via, node, request } => Event::Probed { by: via, node, request, alive: false },
-                Action::Ping { .. } | Action::Health { .. } => continue,
+                Action::Ping { .. } | Action::TellManagers { .. } | Action::Health { .. } => continue,
             };
             view.handle_event(answer, Time(now));
         }

@@ -133,6 +133,7 @@ impl Network {
                     self.push(took, id, MemberEvent::Event(Event::Probe { node, request, alive }));
                 }
                 Action::AskProbe { via, node, request } => self.send(id, via, Frame::Probe { target: node, request }),
+                Action::TellManagers { .. } => {} // these networks are small
                 Action::Health { node, health } => self.log.push((self.now, id, node, health)),
             }
         }

@@ -86,8 +86,12 @@ impl Guarded {
     }
 }
 
-async fn talk(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<String> {
-    stream.write_all(b"GET / HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").await?;
+async fn talk(stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<String> {
+    talk_about("/", stream).await
+}
+
+async fn talk_about(path: &str, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<String> {
+    stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").as_bytes()).await?;
     let mut answer = String::new();
     tokio::time::timeout(WAIT, stream.read_to_string(&mut answer)).await??;
     Ok(answer)
@@ -104,6 +108,55 @@ async fn clients_need_a_certificate_of_the_right_authority() {
     assert!(other.contains("UnknownCA"), "{other}");
     let plain = talk(TcpStream::connect(guarded.address).await.unwrap()).await.unwrap();
     assert!(plain.starts_with("HTTP/1.0 400 ") && plain.contains("to an HTTPS server"), "{plain}");
+}
+
+/// Connects from another address than other clients of these tests do.
+async fn connect_as_another(to: std::net::SocketAddr) -> TcpStream {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 9], 0).into()).unwrap();
+    socket.connect(to).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_client_with_all_the_connections_it_can_have_leaves_room_for_another() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+    let endpoint = TcpEndpoint { host: "127.0.0.1".to_owned(), port: Some(0) };
+    let socket = TcpSocket::bind(&endpoint, None, false).await.unwrap();
+    let address = socket.local_addr().unwrap();
+    tokio::spawn(socket.serve(Router::new().route("/", get(|| async { "well" })), std::future::pending()));
+    let mut held = Vec::new();
+    for _ in 0..CONNECTIONS.total {
+        held.push(TcpStream::connect(address).await.unwrap());
+        tokio::task::yield_now().await;
+    }
+    let of_greedy = talk(TcpStream::connect(address).await.unwrap()).await;
+    assert_eq!(of_greedy.unwrap_or_default(), "", "the client has more than its share");
+    assert!(talk(connect_as_another(address).await).await.unwrap().ends_with("well"));
+}
+
+#[tokio::test]
+async fn a_client_with_many_requests_for_metrics_leaves_room_for_another() {
+    let socket = TcpSocket::bind_for_metrics((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
+    let address = socket.local_addr().unwrap();
+    let (began, mut stalled) = tokio::sync::mpsc::unbounded_channel();
+    let metrics = move |uri: axum::http::Uri| async move {
+        if uri.query().is_some() {
+            began.send(()).unwrap();
+            std::future::pending::<()>().await;
+        }
+        "well"
+    };
+    tokio::spawn(socket.serve_metrics(Router::new().route("/metrics", get(metrics)), std::future::pending()));
+    let mut held = Vec::new();
+    for _ in 0..20 {
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        stream.write_all(b"GET /metrics?stall HTTP/1.1\r\nhost: localhost\r\n\r\n").await.unwrap();
+        held.push(stream);
+    }
+    stalled.recv().await.unwrap();
+    assert!(talk_about("/metrics", connect_as_another(address).await).await.unwrap().ends_with("well"));
 }
 
 #[tokio::test]

@@ -64,12 +64,20 @@ async fn a_client_with_all_tunnels_to_a_node_makes_room_for_others() {
     assert_eq!(near.metrics().connections_evicted.get(), 1);
 }
 
-#[test]
-fn a_client_that_fills_its_queues_leaves_room_for_another() {
-    let [greedy, other] = [[192, 0, 2, 1], [192, 0, 2, 2]].map(std::net::IpAddr::from);
-    for (name, limits, amount) in [("connections", permit::WAITING, 1), ("datagrams", QUEUED_BYTES, 65_535)] {
-        let room = Room::new(limits);
-        let _held: Vec<_> = std::iter::from_fn(|| room.try_take_many(greedy, amount)).collect();
-        assert!(room.try_take_many(other, amount).is_some(), "{name}");
+#[tokio::test]
+async fn a_client_with_many_waiting_connections_leaves_room_for_another() {
+    let (task, port) = (EchoTask::start(b'a').await, free_port().await);
+    let ingress = Ingress::spawn(config(HERE, PLACES), Arc::<Nodes>::default());
+    publish(&ingress, port, &[(1, HERE, task.address)]).await;
+    let (count, mut held) = (permit::WAITING.each + 20, Vec::new());
+    for _ in 0..PLACES + count {
+        held.extend(TcpStream::connect((LOCALHOST, port)).await);
     }
+    wait_for("them to find no place", || async { ingress.metrics().paused.get() >= count as u64 }).await;
+    assert!(ingress.shared.waiting.used() <= permit::WAITING.each);
+
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 9], 0).into()).unwrap();
+    let mut other = socket.connect(SocketAddr::new(LOCALHOST, port)).await.unwrap();
+    assert_eq!(timeout(PATIENCE, other.read_u8()).await.unwrap().unwrap(), b'a');
 }

@@ -240,3 +240,27 @@ async fn a_taken_port_is_reported_and_a_closed_one_is_free() {
     wait_for("flows to end", || async { ingress.shared.flows().is_empty() }).await;
     assert_eq!(ingress.metrics().all.open.get(), 0);
 }
+
+#[tokio::test]
+async fn a_client_whose_datagrams_wait_for_a_tunnel_leaves_room_for_another() {
+    let (task, port, flooded) = (EchoDatagrams::start(b'a').await, udp_free_port(), udp_free_port());
+    let backends = [(1, THERE, task.address)];
+    let (near, _far) = pair(port, &backends).await;
+    let to_silent_node = table(flooded, &[(2, NodeId(99), SocketAddr::new(LOCALHOST, 1))]);
+    near.apply(table(port, &backends).into_iter().chain(to_silent_node).collect(), BTreeMap::new());
+
+    let (datagram, deadline) = (vec![0; 60_000], Instant::now() + PATIENCE);
+    while near.metrics().datagrams_dropped.get() == 0 {
+        assert!(Instant::now() < deadline, "the client's share does not fill up");
+        let _ = client(flooded).await.send(&datagram).await; // the port may not be open yet
+        tokio::task::yield_now().await;
+    }
+    assert!(near.shared.queued_bytes.used() <= QUEUED_BYTES.each);
+
+    let other = UdpSocket::bind("127.0.0.9:0").await.unwrap();
+    other.connect((LOCALHOST, port)).await.unwrap();
+    other.send(&datagram).await.unwrap();
+    let mut answer = [0];
+    timeout(PATIENCE, other.recv(&mut answer)).await.expect("its only datagram is answered").unwrap();
+    assert_eq!(&answer, b"a");
+}

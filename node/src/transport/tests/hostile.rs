@@ -319,14 +319,6 @@ async fn a_node_that_opens_all_the_streams_it_can_leaves_room_for_others() {
     assert_eq!(accepted.read_u8().await.unwrap(), 7);
 }
 
-#[test]
-fn an_address_with_all_the_joins_it_can_have_leaves_room_for_another() {
-    let room = shoal_network::room::Room::new(event_loop::JOINS);
-    let [greedy, other] = [[192, 0, 2, 1], [192, 0, 2, 2]].map(std::net::IpAddr::from);
-    let _held: Vec<_> = std::iter::from_fn(|| room.try_take(greedy)).collect();
-    assert!(room.try_take(other).is_some());
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strangers_do_not_keep_others_out() {
     let cluster = TestCluster::new();

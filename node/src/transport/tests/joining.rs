@@ -233,3 +233,38 @@ async fn a_request_is_given_up_while_its_event_waits_behind_others() {
     let decision = tokio::time::timeout(Duration::from_secs(60), decision).await;
     assert_eq!(decision.expect("there is a limit"), None);
 }
+
+/// Returns an address whose first connection is passed on to `to`, coming from `from`.
+async fn relay(from: [u8; 4], to: SocketAddr) -> SocketAddr {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        let (mut near, _) = listener.accept().await?;
+        let socket = tokio::net::TcpSocket::new_v4()?;
+        socket.bind((from, 0).into())?;
+        tokio::io::copy_bidirectional(&mut near, &mut socket.connect(to).await?).await
+    });
+    address
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_address_with_all_the_joins_it_can_have_leaves_room_for_another() {
+    let cluster = TestCluster::new();
+    let mut manager = cluster.node(Role::Manager).await;
+    let (seeds, token) = ([manager.address().to_string()], cluster.token(Role::Worker));
+    // The manager does not decide about these, so they keep their places.
+    let mut undecided = Vec::new();
+    for _ in 0..crate::transport::event_loop::JOINS.each {
+        let (node, seeds, token) = (stranger().await, seeds.clone(), token.clone());
+        tokio::spawn(async move { node.handle.join(&seeds, &token, Availability::Active).await.map(|_| node.id) });
+        let request = |event| matches!(event, TransportEvent::Join { .. }).then_some(event);
+        undecided.push(manager.expect("a request", request).await);
+    }
+    let one_more = stranger().await.handle.join(&seeds, &token, Availability::Active).await;
+    assert!(one_more.is_err(), "an address has more than its share");
+
+    let (other, seeds) = (stranger().await, [relay([127, 0, 0, 9], manager.address()).await.to_string()]);
+    let (reply, ()) =
+        tokio::join!(other.handle.join(&seeds, &token, Availability::Active), decide(&cluster, &mut manager, 1));
+    assert_eq!(reply.unwrap().membership.role(), Role::Worker);
+}

@@ -6,7 +6,8 @@ import subprocess
 import sys
 import time
 
-WAIT_SECONDS = 90 * int(os.environ.get("SHOAL_PATIENCE", "1"))
+PATIENCE = int(os.environ.get("SHOAL_PATIENCE", "1"))
+WAIT_SECONDS = 90 * PATIENCE
 
 
 def wait(what, condition):
@@ -15,7 +16,7 @@ def wait(what, condition):
     while not condition():
         if time.monotonic() > deadline:
             sys.exit(f"not so after {WAIT_SECONDS} s: {what}")
-        time.sleep(0.2)
+        time.sleep(0.2 if PATIENCE == 1 else PATIENCE)  # each look takes an emulated processor seconds
 
 
 class Nodes:

@@ -3,12 +3,12 @@
 Each service has a task on both nodes, which tells its name and node to all that ask. Those on the first node ask.
 """
 
-import os
 import pathlib
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 
 import images
-from nodes import Nodes
+from nodes import PATIENCE, Nodes
 
 # Serves its name and node. The first process of a container needs a handler to end at once.
 SERVE = "mkdir -p /www; echo $NAME on $NODE >/www/index.html; httpd -h /www -p ${PORT:-80}; trap 'exit 0' TERM; while :; do sleep 60 & wait $!; done"
@@ -28,7 +28,7 @@ PUBLISHED = {"port of lan": 8080, "port of open": 8081}
 # Asks many addresses at once. A slow machine answers late, and whoever is not let through waits that long. Debian's busybox crashes with
 # the timeout of its wget.
 ASK = 'for at; do (echo "$at $(timeout SECONDS wget -q -O - "http://$at/" || echo no answer)") & done; wait'
-ANSWER_SECONDS = 10 * int(os.environ.get("SHOAL_PATIENCE", "1"))
+ANSWER_SECONDS = 10 * PATIENCE
 
 
 class Places:
@@ -64,14 +64,19 @@ class Places:
         said = [self.nodes.run("exec", container, "hostname", "-i", socket=socket) for socket in self.nodes.sockets]
         return next(done.stdout.decode().split()[0] for done in said if not done.returncode)
 
-    def tell(self, asker):
-        """Prints what a service's container gets from each place."""
+    def ask(self, asker):
+        """Has a service's container ask all places, and returns what it prints."""
         ask = ASK.replace("SECONDS", str(ANSWER_SECONDS))
-        said = self.nodes.execute(asker, "sh", "-c", ask, "sh", *self.addresses.values())
+        return self.nodes.execute(asker, "sh", "-c", ask, "sh", *self.addresses.values())
+
+    def tell(self, asker, said):
+        """Prints what a service's container got from each place."""
         answers = dict(line.split(" ", 1) for line in said.splitlines() if " " in line)
         for what, address in sorted(self.addresses.items()):
             print(f"## {asker} {what}")
-            print(answers.get(address, "nothing"), flush=True)
+            answer = answers.get(address, "nothing")
+            is_balanced = "virtual address" in what or what.startswith("port of lan")
+            print(answer.split(" on ")[0] if is_balanced else answer, flush=True)  # any of the tasks may answer
 
 
 def main():
@@ -87,8 +92,10 @@ def main():
         nodes.serve(name, *place, *flags.split(), "reach", "sh", "-c", SERVE)
     nodes.wait_running()
     places = Places(nodes)
-    for name in SERVICES:
-        places.tell(name)
+    # Each waits for places that do not answer.
+    with ThreadPoolExecutor(len(SERVICES)) as askers:
+        for name, said in zip(SERVICES, askers.map(places.ask, SERVICES)):
+            places.tell(name, said)
     nodes.clear("reach")
 
 

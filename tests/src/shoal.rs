@@ -72,7 +72,7 @@ pub fn run_with(mut command: Command, input: String, limit: Duration) -> Result<
                 late = true;
                 child.kill()?;
             }
-            std::thread::sleep(Duration::from_millis(2));
+            std::thread::sleep(crate::wait::patient(Duration::from_millis(2)));
         };
         let took = start.elapsed();
         let (stdout, mut stderr) = (stdout.join().unwrap_or_default(), stderr.join().unwrap_or_default());

@@ -6,6 +6,7 @@
 //! - `== TITLE`: begins an entry and tells in one line what differs;
 //! - `docs: TEXT`: quotes the explanation in docs/compatibility.md or docs/contributing.md;
 //! - `on: DRIVER...`: the drivers with which the difference occurs; both if absent;
+//! - `if: PATH`, `unless: PATH`: the difference occurs only on machines with, or without, that file;
 //! - `by: chance`: the difference does not occur in every run;
 //! - `at: COMMAND`: the commands whose output differs. The lines after it begin with `-` if Swarm prints them, and with
 //!   `+` if shoal does.
@@ -86,6 +87,8 @@ pub struct Entry {
     pub docs: String,
     /// The drivers with which the difference occurs; all if empty.
     pub on: Vec<String>,
+    /// Files on which the difference depends, each with whether it has to exist.
+    pub files: Vec<(String, bool)>,
     /// True if the difference does not occur in every run.
     pub by_chance: bool,
     /// The lines that differ.
@@ -120,6 +123,8 @@ pub fn read(text: &str) -> Result<Vec<Entry>> {
             entry.docs = words.to_owned();
         } else if let Some(drivers) = line.strip_prefix("on: ") {
             entry.on = drivers.split_whitespace().map(str::to_owned).collect();
+        } else if let Some((word @ ("if" | "unless"), path)) = line.split_once(": ") {
+            entry.files.push((path.to_owned(), word == "if"));
         } else if line == "by: chance" {
             entry.by_chance = true;
         } else if let Some(command) = line.strip_prefix("at: ") {

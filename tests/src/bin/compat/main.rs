@@ -86,7 +86,8 @@ fn run(args: &Args) -> Result<()> {
     }
     ensure!(rustix::process::geteuid().is_root(), "this makes network namespaces: run it as root");
     let list = fs::read_to_string(data("differences.txt"))?;
-    let listed = differ::read(&list).context("differences.txt")?;
+    let mut listed = differ::read(&list).context("differences.txt")?;
+    listed.retain(|entry| entry.files.iter().all(|(path, exists)| Path::new(path).exists() == *exists));
     let scripts = scripts(&args.scripts)?;
     let drivers = if args.driver.is_empty() { vec![Driver::Docker, Driver::Embedded] } else { args.driver.clone() };
     tell_clients(args)?;
@@ -124,10 +125,10 @@ fn record(peer: Peer, args: &Args, scripts: &BTreeMap<String, String>) -> Result
     for (name, text) in scripts {
         let begun = Instant::now();
         let recorded = script::run(&cluster, &args.python, name, text);
-        if recorded.is_err()
-            && let Some(lab) = cluster.lab()
-        {
-            lab.print_logs();
+        if let Err(error) = &recorded {
+            // The other cluster may go on for many minutes.
+            println!("{}: {name} failed: {error:#}", peer.name());
+            cluster.lab().inspect(|lab| lab.print_logs());
         }
         let recorded = recorded?;
         println!("{}: {name}: {} commands in {:.1} s", peer.name(), recorded.len(), begun.elapsed().as_secs_f64());
@@ -158,7 +159,7 @@ fn judge(driver: &str, swarm: &Records, shoal: &Records, listed: &[differ::Entry
     let (unlisted, mut stale) = differ::unexpected(&found, listed, driver, &asked);
     if swarm.len() == 1 {
         // A script alone does not ask all that differs with any command.
-        stale.retain(|line| !line.contains(": at *: "));
+        stale.retain(|line| !line.contains(": at *: ") && !line.contains(": at n2 *: "));
     }
     println!("\n{driver}: {}; {} lines differ, {} of them unlisted", extent(swarm), found.len(), unlisted.len());
     differ::print(&unlisted);

@@ -186,7 +186,7 @@ impl DockerDriver {
 
     async fn create(&self, plan: &ContainerPlan, way: Option<&WayOut>) -> Result<String, Error> {
         let options = CreateContainerOptionsBuilder::new().name(&plan.name).build();
-        let mut body = create::body(plan);
+        let mut body = create::body(plan, plan.is_isolated || way.is_some());
         body.labels.get_or_insert_default().extend(way.map(egress::label));
         Ok(self.docker.create_container(Some(options), body).await?.id)
     }

@@ -2,7 +2,7 @@
 //! finds its own and announces it to the others. They go on when a node dies, and when all of their tasks are replaced.
 //!
 //! Alertmanager announces the address of the interface with the default route, like all programs with HashiCorp's
-//! memberlist. Galera announces the first address that any interface has.
+//! memberlist. Galera announces the first address that any interface has, etcd that of its host name.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -42,7 +42,7 @@ struct Program {
     count: fn(&Member) -> Result<usize>,
 }
 
-const PROGRAMS: [Program; 2] = [
+const PROGRAMS: [Program; 3] = [
     Program {
         name: "alertmanager",
         arguments: &["--cluster.peer=tasks.alertmanager:9094"],
@@ -50,15 +50,32 @@ const PROGRAMS: [Program; 2] = [
         write: |member| {
             let silence = r#"{"matchers": [{"name": "a", "value": "b", "isRegex": false}], "startsAt": "2020-01-01T00:00:00Z",
                 "endsAt": "2099-01-01T00:00:00Z", "createdBy": "a test", "comment": "kept"}"#;
-            let answer = member.ask("POST", "/api/v2/silences", silence)?;
+            let answer = member.ask(9093, "POST", "/api/v2/silences", silence)?;
             ensure!(answer["silenceID"].is_string(), "{answer}");
             Ok(())
         },
         count: |member| {
-            let silences = member.ask("GET", "/api/v2/silences", "")?;
+            let silences = member.ask(9093, "GET", "/api/v2/silences", "")?;
             ensure!(silences[0]["comment"] == "kept", "it has lost its silence: {silences}");
-            let peers = member.ask("GET", "/api/v2/status", "")?;
+            let peers = member.ask(9093, "GET", "/api/v2/status", "")?;
             Ok(peers["cluster"]["peers"].as_array().map_or(0, Vec::len))
+        },
+    },
+    Program {
+        name: "etcd",
+        arguments: &["tasks.seed", "tasks.etcd"],
+        seed: Some("--new"),
+        write: |member| {
+            // Keys and values are in Base64, which any four letters are.
+            let answer = member.ask(2379, "POST", "/v3/kv/put", r#"{"key": "word", "value": "kept"}"#)?;
+            ensure!(answer["header"].is_object(), "{answer}");
+            Ok(())
+        },
+        count: |member| {
+            let kept = member.ask(2379, "POST", "/v3/kv/range", r#"{"key": "word"}"#)?;
+            ensure!(kept["kvs"][0]["value"] == "kept", "it has {kept}");
+            let list = member.ask(2379, "POST", "/v3/cluster/member/list", "{}")?;
+            Ok(list["members"].as_array().map_or(0, Vec::len))
         },
     },
     Program {
@@ -82,8 +99,8 @@ struct Member {
 }
 
 impl Member {
-    fn ask(&self, method: &str, path: &str, body: &str) -> Result<Value> {
-        let own = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 9093);
+    fn ask(&self, port: u16, method: &str, path: &str, body: &str) -> Result<Value> {
+        let own = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port);
         let answer =
             http::in_namespace(Some(&self.namespace), || http::request(own, method, path, body, QUESTION_WAIT))?;
         Ok(serde_json::from_slice(&answer.body)?)
@@ -106,11 +123,14 @@ fn programs_form_clusters_that_outlive_nodes_and_updates_on_the_docker_driver() 
     form_clusters(Driver::Docker)
 }
 
+/// `SHOAL_PROGRAMS` chooses some, such as `etcd,galera`.
 fn form_clusters(driver: Driver) -> Result<()> {
     let cluster = cluster(3, driver, |_| {})?;
     cluster.form()?;
     cluster.node(1).shoal().ok(&["network", "create", "-d", "overlay", "inside"])?;
-    check(&cluster, PROGRAMS.iter().try_for_each(|program| outlive(&cluster, program).context(program.name)))
+    let wanted = std::env::var("SHOAL_PROGRAMS").ok();
+    let mut chosen = PROGRAMS.iter().filter(|program| wanted.as_ref().is_none_or(|names| names.contains(program.name)));
+    check(&cluster, chosen.try_for_each(|program| outlive(&cluster, program).context(program.name)))
 }
 
 fn outlive(lab: &Lab, program: &Program) -> Result<()> {

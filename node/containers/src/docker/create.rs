@@ -21,8 +21,8 @@ const SUBPATH_SINCE: (usize, usize) = (1, 45);
 const LOG_FILE_SIZE: &str = "10m";
 const LOG_FILES: &str = "3";
 
-/// Converts a plan.
-pub(super) fn body(plan: &ContainerPlan) -> ContainerCreateBody {
+/// Converts a plan. `leaves_bridge` is true if the container will be in the cluster's networks alone.
+pub(super) fn body(plan: &ContainerPlan, leaves_bridge: bool) -> ContainerCreateBody {
     let ports: Vec<(String, String)> = plan
         .host_ports
         .iter()
@@ -50,12 +50,12 @@ pub(super) fn body(plan: &ContainerPlan) -> ContainerCreateBody {
         stop_timeout: Some(i64::try_from(grace_secs(plan)).unwrap_or(i64::MAX)),
         healthcheck: plan.spec.healthcheck.as_ref().map(super::health::config),
         exposed_ports: Some(ports.iter().map(|(target, _)| target.clone()).collect()),
-        host_config: Some(host_config(plan, &ports)),
+        host_config: Some(host_config(plan, &ports, leaves_bridge)),
         ..ContainerCreateBody::default()
     }
 }
 
-fn host_config(plan: &ContainerPlan, ports: &[(String, String)]) -> HostConfig {
+fn host_config(plan: &ContainerPlan, ports: &[(String, String)], leaves_bridge: bool) -> HostConfig {
     let mut bindings: HashMap<String, Option<Vec<PortBinding>>> = HashMap::new();
     for (target, published) in ports {
         let binding = PortBinding { host_ip: None, host_port: Some(published.clone()) };
@@ -76,7 +76,9 @@ fn host_config(plan: &ContainerPlan, ports: &[(String, String)]) -> HostConfig {
         init: settings.init,
         group_add: list(&settings.groups),
         extra_hosts: list(
-            &own_hosts(plan).chain(settings.hosts.iter().flat_map(|entry| extra_hosts(entry))).collect::<Vec<_>>(),
+            &own_hosts(plan, leaves_bridge)
+                .chain(settings.hosts.iter().flat_map(|entry| extra_hosts(entry)))
+                .collect::<Vec<_>>(),
         ),
         dns: list(&dns.nameservers),
         dns_search: list(&dns.search),
@@ -128,10 +130,12 @@ fn log_config(driver: Option<&LogDriver>) -> HostConfigLogConfig {
 }
 
 /// Returns `NAME:ADDRESS` for the container itself, because databases announce the first address that they find for
-/// their own name.
-fn own_hosts(plan: &ContainerPlan) -> impl Iterator<Item = String> {
+/// their own name. The engine adds a line for each interface after these. With a single one that is enough, and
+/// `hostname -i` would print the address twice.
+fn own_hosts(plan: &ContainerPlan, leaves_bridge: bool) -> impl Iterator<Item = String> {
     let name = text(&plan.spec.hostname).unwrap_or_else(|| plan.task.short());
-    plan.attachments.iter().map(move |place| format!("{name}:{}", place.address))
+    let places = if leaves_bridge && plan.attachments.len() == 1 { &[] } else { &plan.attachments[..] };
+    places.iter().map(move |place| format!("{name}:{}", place.address))
 }
 
 /// Returns `NAME:ADDRESS` for each name in an entry in the format of hosts(5).

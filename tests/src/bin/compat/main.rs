@@ -2,7 +2,7 @@
 //!
 //! The same scripts (`tests/compat/*.steps`) run on two Docker Engines in Swarm mode and on two nodes of shoal, with
 //! either driver. Their output is normalised before it is compared; [`normal`] has the rules. The run fails if there is
-//! a difference that `tests/compat/differences.txt` does not list, or if a listed one does not occur.
+//! a difference that `tests/compat/differences.txt` does not list, or if a run of all scripts misses a listed one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -104,7 +104,7 @@ fn run(args: &Args) -> Result<()> {
     let mut failed = false;
     for (driver, records) in ours {
         failed |= match records {
-            Ok(records) => !judge(driver, &swarm, &records, &listed)?,
+            Ok(records) => !judge(driver, &swarm, &records, &listed, args.scripts.is_empty())?,
             Err(_) => true,
         }
     }
@@ -148,7 +148,7 @@ fn show(peer: Peer, records: &[Record]) {
 }
 
 /// Compares the records and prints the result. Returns true if exactly the listed differences occur.
-fn judge(driver: &str, swarm: &Records, shoal: &Records, listed: &[differ::Entry]) -> Result<bool> {
+fn judge(driver: &str, swarm: &Records, shoal: &Records, listed: &[differ::Entry], is_whole: bool) -> Result<bool> {
     let mut found = Vec::new();
     for (name, theirs) in swarm {
         let ours = shoal.get(name).with_context(|| format!("{name} did not run"))?;
@@ -157,9 +157,9 @@ fn judge(driver: &str, swarm: &Records, shoal: &Records, listed: &[differ::Entry
     }
     let asked: Vec<&str> = swarm.values().flatten().map(|record| record.at.as_str()).collect();
     let (unlisted, mut stale) = differ::unexpected(&found, listed, driver, &asked);
-    if swarm.len() == 1 {
-        // A script alone does not ask all that differs with any command.
-        stale.retain(|line| !line.contains(": at *: ") && !line.contains(": at n2 *: "));
+    if !is_whole {
+        // Other scripts may ask what differs.
+        stale.clear();
     }
     println!("\n{driver}: {}; {} lines differ, {} of them unlisted", extent(swarm), found.len(), unlisted.len());
     differ::print(&unlisted);

@@ -25,14 +25,20 @@ const PER_SECOND: u32 = 60;
 /// Timeout until the service has taken all that it can.
 const GREEDY_WAIT: Duration = Duration::from_secs(300);
 
-/// Holds connections, floods its log, fills the disk, eats memory and forks, all at once.
-const GREEDY: &str = "
+/// Holds connections, floods its log, fills the disk, eats memory and forks, all at once. It has to outlive its own
+/// limits, or the disk would be free again: a shell ends when it cannot fork, and awk does not.
+const GREEDY: &str = r#"
+again() { awk -v "command=$1" 'BEGIN { while (1) system(command) }' 2>/dev/null & }
+fallocate -l 4G /full 2>/dev/null # takes what is free, in no time
+again 'cat /dev/zero >>/full; sleep 1'
 for node in $NODES; do for _ in $(seq 100); do sleep 100000 | nc $node $PORT & done; done
 yes 'a line that fills the log' &
-(while :; do cat /dev/zero >/full; sleep 1; done) 2>/dev/null &
-(while :; do tail /dev/zero; done) &
-fork() { fork | fork & }
-while :; do fork; sleep 1; done";
+again 'echo 1000 >/proc/self/oom_score_adj; tail /dev/zero; sleep 1'
+again 'fork() { fork | fork & }; fork; sleep 1'
+wait"#;
+
+/// Runs its argument without the image's variables, which would take most of the memory in hundreds of processes.
+const WITHOUT_VARIABLES: &str = r#"exec env -i PATH="$PATH" NODES="$NODES" PORT="$PORT" sh -c "$0""#;
 
 /// Makes an image with busybox, whose environment has this many variables.
 const IMAGE: &str = "
@@ -84,8 +90,9 @@ fn endure(lab: &Lab, time: Duration) -> Result<()> {
     let shoal = lab.node(1).shoal();
     let addresses: Vec<String> = lab.nodes().map(|node| node.address().to_string()).collect();
     let variables = [format!("NODES={}", addresses.join(" ")), format!("PORT={PUBLISHED}")];
-    let greedy = ["--detach", "--name", "greedy", "--mode", "global", "--limit-memory", "256M"];
-    let run = ["-e", &variables[0], "-e", &variables[1], "greedy", "sh", "-c", GREEDY];
+    // With control groups v1, the kernel takes minutes to end thousands of processes that are at their memory limit.
+    let greedy = ["--detach", "--name", "greedy", "--mode=global", "--limit-memory=512M", "--limit-pids=1000"];
+    let run = ["-e", &variables[0], "-e", &variables[1], "greedy", "sh", "-c", WITHOUT_VARIABLES, GREEDY];
     let everywhere: Vec<usize> = lab.nodes().map(|node| node.index).collect();
     let load = Load::start(lab, &everywhere, PUBLISHED, PER_SECOND);
     shoal.ok(&[&CREATE[..], &greedy, &run].concat())?;

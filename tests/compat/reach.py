@@ -25,7 +25,7 @@ SERVICES = {
 # The network in which others ask for a service's tasks.
 ASKED_IN = {"lan": "lan", "far": "far", "inner": "inner", "both": "inner"}
 PUBLISHED = {"port of lan": 8080, "port of open": 8081}
-# Asks many addresses at once. A slow machine answers late, and whoever is not let through waits that long. Debian's busybox crashes with
+# Asks many addresses at once. A slow machine answers late, so a refused request waits that long. Debian's busybox crashes with
 # the timeout of its wget.
 ASK = 'for at; do (echo "$at $(timeout SECONDS wget -q -O - "http://$at/" || echo no answer)") & done; wait'
 ANSWER_SECONDS = 10 * PATIENCE

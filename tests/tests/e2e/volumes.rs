@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal_containers::conformance::TestImage;
@@ -150,7 +150,7 @@ fn holder(lab: &Lab) -> Result<usize> {
     wait_until("the task runs where its volume is, on one node", WAIT, || {
         let listed = lab.node(1).shoal().json(&["volume", "ls", "--format", "json"])?;
         let holders: Vec<_> = listed.iter().filter(|volume| volume["Name"] == "rows").collect();
-        let [holder] = holders[..] else { return Ok(false) };
+        let [holder] = holders[..] else { bail!("not one node has the volume: {holders:?}") };
         found = text(holder, "Node").trim_start_matches('n').parse()?;
         if text(holder, "Users") != "db.1" || lab.node(found).tasks().len() != 1 {
             return Ok(false);

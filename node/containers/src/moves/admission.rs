@@ -47,6 +47,36 @@ impl State {
         let now = Instant::now();
         self.offers.values().any(|offer| offer.volume == volume && offer.to == me && offer.leaves_for(now).is_some())
     }
+
+    /// Fails if one of a task's volumes is being moved or copied, or failed to arrive. A move to this node learns that
+    /// a task waits for it.
+    fn check_moves(&mut self, volumes: &BTreeSet<String>, me: NodeId) -> Result<(), Withheld> {
+        self.missed.retain(|_, (since, _)| since.elapsed() < MISSED_MAX);
+        for volume in volumes {
+            if let Some((_, reason)) = self.missed.get(volume) {
+                return Err(Withheld::Refused(format!("volume {volume} could not be moved to this node: {reason}")));
+            }
+            if self.is_held(volume, me) {
+                return Err(Withheld::NotYet(format!("volume {volume} is being copied for a backup")));
+            }
+            let Some((ticket, record)) = self.record_of(volume) else { continue };
+            let other = record.other;
+            let reason = match record.stage {
+                Stage::Coming | Stage::Whole => {
+                    if let Some(coming) = self.coming.get(ticket) {
+                        coming.wanted.notify_one();
+                    }
+                    format!("volume {volume} is on its way from node {other}")
+                }
+                Stage::Given => {
+                    format!("volume {volume} was given to node {other}, which has not confirmed that yet")
+                }
+                Stage::Taken | Stage::Gone => continue,
+            };
+            return Err(Withheld::NotYet(reason));
+        }
+        Ok(())
+    }
 }
 
 impl Moves {
@@ -86,32 +116,13 @@ impl Moves {
     }
 
     fn try_admit(&self, volumes: &BTreeSet<String>) -> Result<(), Withheld> {
+        // A task that cannot start must leave no empty volumes here: they would count as a second copy of its data.
+        self.lock().check_moves(volumes, self.me)?;
         self.begin_again(volumes);
         let mut state = self.lock();
-        for volume in volumes {
-            state.missed.retain(|_, (since, _)| since.elapsed() < MISSED_MAX);
-            if let Some((_, reason)) = state.missed.get(volume) {
-                return Err(Withheld::Refused(format!("volume {volume} could not be moved to this node: {reason}")));
-            }
-            if state.is_held(volume, self.me) {
-                return Err(Withheld::NotYet(format!("volume {volume} is being copied for a backup")));
-            }
-            let Some((ticket, record)) = state.record_of(volume) else { continue };
-            let other = record.other;
-            let reason = match record.stage {
-                Stage::Coming | Stage::Whole => {
-                    if let Some(coming) = state.coming.get(ticket) {
-                        coming.wanted.notify_one();
-                    }
-                    format!("volume {volume} is on its way from node {other}")
-                }
-                Stage::Taken => continue,
-                Stage::Given => {
-                    format!("volume {volume} was given to node {other}, which has not confirmed that yet")
-                }
-                Stage::Gone => format!("old files of volume {volume} on this node are being removed"),
-            };
-            return Err(Withheld::NotYet(reason));
+        state.check_moves(volumes, self.me)?;
+        if let Some(volume) = volumes.iter().find(|volume| state.record_of(volume).is_some()) {
+            return Err(Withheld::NotYet(format!("old files of volume {volume} on this node are being removed")));
         }
         for volume in volumes {
             *state.preparing.entry(volume.clone()).or_default() += 1;

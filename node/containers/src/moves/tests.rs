@@ -315,6 +315,27 @@ async fn a_task_that_was_sent_to_find_its_volume_is_refused_if_that_did_not_come
 }
 
 #[tokio::test]
+async fn a_refused_task_leaves_no_empty_volume() {
+    let pair = Pair::running();
+    write(&pair, "one");
+    // The volume was on the second node before, where a container that has ended still refers to it.
+    use_volume(&pair, Some(TaskId(1)));
+    let ended = VolumeUser { has_ended: true, ..pair.shelves[0].users.lock().unwrap()[0].clone() };
+    pair.shelves[1].users.lock().unwrap().push(ended);
+    let ticket = pair.on(A).unwrap().offer("db", B).await.unwrap();
+    let mut progress = pair.on(B).unwrap().take("db", A, alone(&ticket)).await.unwrap();
+    progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
+    pair.kill(1);
+    pair.start(1);
+    let to = pair.on(B).unwrap();
+    let _told = Moves::watch(Some(&to), Reported::new());
+    let is_emptied = || to.lock().records.get(&ticket).is_some_and(|record| record.is_emptied);
+    until("the copy is emptied, and remains", async || is_emptied() && to.lock().clearing.is_none()).await;
+    assert!(matches!(to.admit(["db".to_owned()].into()).await, Err(Withheld::Refused(_))));
+    assert_eq!((pair.has(A).await, pair.has(B).await), (true, false));
+}
+
+#[tokio::test]
 async fn a_volume_that_was_given_to_a_removed_node_is_here_again() {
     let pair = Pair::running();
     write(&pair, "one");

@@ -197,7 +197,7 @@ impl Leadership {
 
     /// Returns the nodes whose state this node has to merge before it can use all of its leases.
     pub(super) fn waiting_for(&self) -> BTreeSet<NodeId> {
-        self.terms.waiting_for(self.me, |lease| self.leases.granters(lease))
+        self.terms.waiting_for(self.me, self.leases.voters().majority(), |lease| self.leases.granters(lease))
     }
 
     /// Returns the shard leases that this node may use from now on, with their epochs, because it has just caught up.

@@ -52,9 +52,17 @@ impl Terms {
         }
     }
 
-    /// Returns the nodes whose state still has to be merged before all leases can be used.
-    pub(super) fn waiting_for(&self, me: NodeId, granters: impl Fn(LeaseId) -> Vec<NodeId>) -> BTreeSet<NodeId> {
-        let unready = self.terms.iter().filter(|(_, term)| !term.is_ready);
+    /// Returns the nodes whose state still has to be merged before all leases can be used. The catalog lease
+    /// needs that again when other voters grant it.
+    pub(super) fn waiting_for(
+        &self,
+        me: NodeId,
+        majority: usize,
+        granters: impl Fn(LeaseId) -> Vec<NodeId>,
+    ) -> BTreeSet<NodeId> {
+        let unready = self.terms.iter().filter(|(lease, term)| {
+            !term.is_ready || **lease == LeaseId::CATALOG && !term.has_caught_up(me, majority, &granters(**lease))
+        });
         unready
             .flat_map(|(&lease, term)| granters(lease).into_iter().filter(|node| !term.merged.contains(node)))
             .filter(|node| *node != me)
@@ -125,7 +133,7 @@ mod tests {
         let mut terms = Terms::default();
         terms.begin(LEASE, 4, 10);
         assert!(terms.become_ready(ME, 2, granters).is_empty());
-        assert_eq!(terms.waiting_for(ME, granters), BTreeSet::from([NodeId(2), NodeId(3)]));
+        assert_eq!(terms.waiting_for(ME, 2, granters), BTreeSet::from([NodeId(2), NodeId(3)]));
         terms.merged(NodeId(2), 9);
         assert!(terms.become_ready(ME, 2, granters).is_empty(), "that comparison began before the grant");
         terms.merged(NodeId(9), 10);
@@ -135,6 +143,18 @@ mod tests {
         assert_eq!(terms.ready(LEASE), Some(4));
         terms.end(LEASE);
         assert_eq!(terms.ready(LEASE), None);
+    }
+
+    #[test]
+    fn the_holder_of_the_catalog_catches_up_with_new_voters() {
+        let (mut terms, three) = (Terms::default(), |_| vec![ME, NodeId(2), NodeId(3)]);
+        terms.begin(LeaseId::CATALOG, 1, 1);
+        terms.catalog_ready();
+        assert!(terms.waiting_for(ME, 1, |_| vec![ME]).is_empty());
+        assert_eq!(terms.catalog(ME, 2, &three(LeaseId::CATALOG)), None);
+        assert_eq!(terms.waiting_for(ME, 2, three).len(), 2, "or no write would ever be proposed");
+        terms.merged(NodeId(2), 5);
+        assert!(terms.waiting_for(ME, 2, three).is_empty());
     }
 
     #[test]

@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use shoal_tests::database::{self, PACKAGES, PATHS, PRINT_ROWS};
-use shoal_tests::lab::{Driver, IMAGE, Lab, bin_dir, released_programs, repository};
+use shoal_tests::lab::{Driver, IMAGE, Lab, bin_dir, process, released_programs, repository};
 use shoal_tests::load::{Load, Request};
 use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
@@ -51,11 +51,12 @@ impl Written {
     }
 }
 
-/// The containers of all nodes, with their processes.
-fn containers(lab: &Lab) -> BTreeMap<String, Vec<i32>> {
+/// The containers of all nodes, each with the start time and the id of its first process.
+fn containers(lab: &Lab) -> BTreeMap<String, Option<(u64, i32)>> {
     let tasks = lab.nodes().flat_map(|node| node.tasks());
-    // Health checks and `exec` come and go; the first process stays.
-    tasks.map(|(task, pids)| (task, pids.into_iter().take(1).collect())).collect()
+    // Health checks and `exec` come and go; the oldest process stays. Ids wrap, so it need not have the lowest.
+    let with_start = |pid| Some((process::started(pid)?, pid));
+    tasks.map(|(task, pids)| (task, pids.into_iter().filter_map(with_start).min())).collect()
 }
 
 /// Starts a web server behind a published port, and a database on n4 whose client on n5 finds it by name.
@@ -138,7 +139,8 @@ fn a_cluster_is_upgraded_node_by_node_and_back_while_it_works() -> Result<()> {
             })?;
             ensure!(!seen.ran_twice, "{stage}: two servers used one directory");
             println!("{stage}: {:.1?} without a row at most", seen.longest_silence);
-            ensure!(containers(&cluster) == before, "{stage}: containers were restarted: {before:?}");
+            let now = containers(&cluster);
+            ensure!(now == before, "{stage}: containers were restarted: {before:?}, now {now:?}");
             // The next version adopts containers of this one.
             let name = format!("made-{}", restarts.len());
             let more = ["--name", &name, "--network", "app", "--mode", "global", IMAGE];

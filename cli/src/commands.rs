@@ -17,7 +17,9 @@ mod man;
 mod network;
 pub(crate) mod node;
 mod object;
+mod ps;
 mod recover;
+mod run;
 mod service;
 mod stack;
 mod stats;
@@ -83,6 +85,18 @@ pub(crate) enum Command {
     Login(login::LoginArgs),
     /// Log out from a registry
     Logout(logout::LogoutArgs),
+    /// List the images of this node
+    Images(image::ls::LsArgs),
+    /// Download an image from a registry
+    Pull(image::pull::PullArgs),
+    /// Run a program once on any node, and exit with its status
+    Run(Box<run::RunArgs>),
+    /// List the tasks of all nodes
+    Ps(ps::PsArgs),
+    /// Fetch the logs of a service or task
+    Logs(service::logs::LogsArgs),
+    /// Replace the tasks of a service, as an update does
+    Restart(service::update::OneArgs),
     /// Execute a command in a running task on any node
     Exec(exec::ExecArgs),
     /// Display a live stream of resource usage statistics of running tasks
@@ -137,6 +151,7 @@ impl Command {
         match self {
             Self::Node(command) => matches!(command, Node::Ps(_) | Node::Inspect(_)),
             Self::Service(command) => matches!(command, Service::Ps(_) | Service::Inspect(_) | Service::Logs(_)),
+            Self::Logs(_) => true,
             _ => false,
         }
     }
@@ -162,6 +177,12 @@ impl Command {
             Self::Volume(command) => command.run(client).await,
             Self::Login(args) => login::run(client, args).await,
             Self::Logout(args) => logout::run(args).await,
+            Self::Images(args) => image::ls::run(client, args).await,
+            Self::Pull(args) => image::pull::run(client, args).await,
+            Self::Run(args) => run::run(client, *args).await,
+            Self::Ps(args) => ps::run(client, args).await,
+            Self::Logs(args) => service::logs::run(client, args).await,
+            Self::Restart(args) => service::update::run_restart(client, args).await,
             Self::Exec(args) => exec::run(client, args).await,
             Self::Stats(args) => stats::run(client, args).await,
             Self::Events(args) => events::run(client, args).await,

@@ -10,7 +10,7 @@ use crate::client::escape;
 /// A single `--filter`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Filter {
-    key: String,
+    pub(crate) key: String,
     value: String,
 }
 

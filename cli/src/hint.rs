@@ -38,16 +38,10 @@ pub(crate) async fn find(client: &Client, error: &CliError) -> Option<String> {
 /// Returns what to type in the place of a command of Docker's client that shoal lacks.
 pub(crate) fn instead_of(command: &str) -> Option<&'static str> {
     Some(match command {
-        "ps" => "use 'shoal service ps SERVICE', or 'shoal node ps'",
-        "logs" => "use 'shoal service logs SERVICE'",
         "inspect" => "use 'shoal service inspect SERVICE'; nodes, networks and volumes have it too",
-        "restart" => "use 'shoal service update --force SERVICE'",
         "rollback" => "use 'shoal service rollback SERVICE'",
-        "run" => "use 'shoal service create', with '--mode replicated-job' for a program that ends",
         "cp" => "use 'shoal exec TASK cat FILE', or 'shoal exec -i TASK tar -x' with an archive",
         "compose" => "use 'shoal stack deploy -c FILE NAME'",
-        "images" => "use 'shoal image ls'",
-        "pull" => "use 'shoal image pull IMAGE'",
         "system" => "use 'shoal image prune' or 'shoal volume ls'",
         "build" | "push" | "tag" => "use Docker or another builder; 'shoal image load --all' takes its archive",
         "info" | "version" => "use 'shoal status', or 'shoal upgrade' for the versions of all nodes",

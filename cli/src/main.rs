@@ -1,7 +1,7 @@
 //! `shoal`, the command line of a cluster: a client of the daemon's HTTP API, with one module per command.
 //!
 //! Data go to standard output, everything else to standard error. Exit status: 0 for success, 1 for a failure, 2 for an
-//! invalid command line; `exec` returns the status of its program.
+//! invalid command line; `exec` and `run` return the status of their program.
 
 mod client;
 mod commands;
@@ -128,9 +128,9 @@ mod tests {
     #[test]
     fn commands_of_dockers_client_are_answered_with_what_to_type() {
         for (line, want, unwanted) in [
-            ("shoal logs web", "use 'shoal service logs", "'login'"),
+            ("shoal cp web:a b", "use 'shoal exec TASK cat", "'completion'"),
             ("shoal -H unix:///s compose up", "use 'shoal stack deploy", "'completion'"),
-            ("shoal node logs", "unrecognized subcommand 'logs'", "shoal service logs"),
+            ("shoal node cp", "unrecognized subcommand 'cp'", "shoal exec"),
         ] {
             let words: Vec<_> = line.split(' ').map(Into::into).collect();
             let text = super::explain(super::Cli::try_parse_from(&words).unwrap_err(), &words).to_string();

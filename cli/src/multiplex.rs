@@ -2,6 +2,9 @@
 
 use std::io::{self, Write};
 
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+
 use crate::error::CliError;
 use crate::output::written;
 
@@ -28,6 +31,23 @@ impl Stream {
             Self::Stderr => write(io::stderr().lock(), bytes),
         })
     }
+}
+
+/// Writes the output in an answer of the daemon to the streams of this process, each piece as `change` returns it.
+pub(crate) async fn show(
+    mut body: Incoming,
+    mut change: impl AsyncFnMut(Vec<u8>) -> Result<Vec<u8>, CliError>,
+) -> Result<(), CliError> {
+    let mut pieces = Pieces::default();
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| CliError::Failed(format!("the output ended early: {error}")))?;
+        let Ok(data) = frame.into_data() else { continue };
+        pieces.feed(&data);
+        while let Some((stream, bytes)) = pieces.next()? {
+            stream.write(&change(bytes).await?)?;
+        }
+    }
+    pieces.end()
 }
 
 /// Splits an answer of the daemon into pieces of output.

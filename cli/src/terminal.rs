@@ -4,6 +4,9 @@ use std::io;
 
 use rustix::stdio::{stdin, stdout};
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::error::CliError;
 
 /// A terminal in raw mode: it forwards keys at once and does not echo them. Dropping this value restores the terminal.
 pub(crate) struct RawTerminal {
@@ -31,4 +34,19 @@ impl Drop for RawTerminal {
 /// Returns the rows and columns of the terminal of standard output; `None` if it is not a terminal.
 pub(crate) fn size() -> Option<(u16, u16)> {
     tcgetwinsize(stdout()).ok().map(|size| (size.ws_row, size.ws_col))
+}
+
+/// Waits for a signal that ends this process, so that it can clean up first.
+pub(crate) async fn signalled() -> Result<(), CliError> {
+    let mut ends = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()].map(signal);
+    let [Ok(interrupt), Ok(terminate), Ok(hangup)] = &mut ends else {
+        return Err(CliError::Failed("failed to listen for signals".to_owned()));
+    };
+    let signal = tokio::select! {
+        _ = interrupt.recv() => SignalKind::interrupt(),
+        _ = terminate.recv() => SignalKind::terminate(),
+        _ = hangup.recv() => SignalKind::hangup(),
+    };
+    // Shells use this exit status for a process that was ended by a signal.
+    Err(CliError::Ended(128 + signal.as_raw_value() as u8))
 }

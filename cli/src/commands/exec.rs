@@ -17,7 +17,7 @@ use crate::detach_keys::{DetachKeys, Watch};
 use crate::error::CliError;
 use crate::multiplex::{Pieces, Stream};
 use crate::spec;
-use crate::terminal::{self, RawTerminal};
+use crate::terminal::{self, RawTerminal, signalled};
 
 /// Number of bytes that are read at once.
 const BUFFER_BYTES: usize = 32 * 1024;
@@ -200,21 +200,6 @@ async fn pass_on(mut to: impl AsyncWrite + Unpin, is_typed: bool, mut watch: Opt
     }
     let _ = to.shutdown().await;
     std::future::pending().await
-}
-
-/// Waits for a signal that ends this process, so that the terminal can be restored first.
-async fn signalled() -> Result<(), CliError> {
-    let mut ends = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()].map(signal);
-    let [Ok(interrupt), Ok(terminate), Ok(hangup)] = &mut ends else {
-        return Err(CliError::Failed("failed to listen for signals".to_owned()));
-    };
-    let signal = tokio::select! {
-        _ = interrupt.recv() => SignalKind::interrupt(),
-        _ = terminate.recv() => SignalKind::terminate(),
-        _ = hangup.recv() => SignalKind::hangup(),
-    };
-    // Shells use this exit status for a process that was ended by a signal.
-    Err(CliError::Ended(128 + signal.as_raw_value() as u8))
 }
 
 fn no_signals(error: io::Error) -> CliError {

@@ -1,9 +1,9 @@
 //! The commands `shoal image …`.
 
 mod load;
-mod ls;
+pub(super) mod ls;
 mod prune;
-mod pull;
+pub(super) mod pull;
 mod rm;
 
 use clap::Subcommand;

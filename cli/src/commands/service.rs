@@ -2,13 +2,13 @@
 
 mod create;
 mod inspect;
-mod logs;
+pub(super) mod logs;
 pub(crate) mod ls;
 mod moving;
 mod ps;
 mod rm;
 mod scale;
-mod update;
+pub(super) mod update;
 
 use clap::Subcommand;
 
@@ -31,7 +31,7 @@ pub(crate) enum ServiceCommand {
     /// Update a service
     Update(Box<update::UpdateArgs>),
     /// Revert changes to a service's configuration
-    Rollback(update::RollbackArgs),
+    Rollback(update::OneArgs),
     /// Scale one or multiple replicated services
     Scale(scale::ScaleArgs),
     /// Move the tasks of a service and their volumes to a node

@@ -52,6 +52,7 @@ mod registry;
 mod rejoin;
 mod released;
 mod roles;
+mod run;
 mod secrets;
 mod stack;
 mod starved;

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use http_body_util::BodyExt;
 use shoal_protocol::engine::{Node, Service, Task};
 
 use crate::client::{Client, escape};
 use crate::commands::tasks::slot_name;
 use crate::error::CliError;
-use crate::multiplex::Pieces;
+use crate::multiplex;
 use crate::output::short_id;
 use crate::time;
 
@@ -75,19 +74,9 @@ pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<(), CliError>
         args.tail,
         args.since.as_deref().unwrap_or("0")
     );
-    let mut body = client.stream(&(path + &query)).await?;
+    let body = client.stream(&(path + &query)).await?;
     let mut prefixes = Prefixes { client, args: &args, known: BTreeMap::new() };
-    let mut pieces = Pieces::default();
-    while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| CliError::Failed(format!("the output ended early: {error}")))?;
-        let Ok(data) = frame.into_data() else { continue };
-        pieces.feed(&data);
-        while let Some((stream, bytes)) = pieces.next()? {
-            let bytes = if args.raw { bytes } else { prefixes.replace(&bytes).await? };
-            stream.write(&bytes)?;
-        }
-    }
-    pieces.end()
+    multiplex::show(body, async |line| if args.raw { Ok(line) } else { prefixes.replace(&line).await }).await
 }
 
 /// The prefixes that tell which task wrote a line. Each task is looked up once.

@@ -1,4 +1,4 @@
-//! The commands `shoal service update` and `shoal service rollback`.
+//! The commands `shoal service update`, `shoal service rollback` and `shoal restart`.
 
 use shoal_protocol::Kind;
 use shoal_protocol::engine::{Service, Updated};
@@ -103,9 +103,9 @@ pub(crate) struct UpdateArgs {
     service: String,
 }
 
-/// Flags of `service rollback`.
+/// Flags of `service rollback` and `restart`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct RollbackArgs {
+pub(crate) struct OneArgs {
     #[command(flatten)]
     wait: WaitArgs,
     /// Service name or ID
@@ -149,10 +149,18 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
 }
 
 /// Restores a service's previous spec and waits until the service has converged.
-pub(crate) async fn run_rollback(client: &Client, args: RollbackArgs) -> Result<(), CliError> {
+pub(crate) async fn run_rollback(client: &Client, args: OneArgs) -> Result<(), CliError> {
     let service = read(client, &args.service).await?;
     let sent = Sent { service, asked: Asked::Back, auth: None, unpinned: None };
     send(client, sent, &args.service, args.wait).await
+}
+
+/// Replaces all tasks of a service, as an update does, and waits until the service has converged.
+pub(crate) async fn run_restart(client: &Client, args: OneArgs) -> Result<(), CliError> {
+    let mut service = read(client, &args.service).await?;
+    let template = &mut service.spec.task_template;
+    template.force_update = template.force_update.wrapping_add(1);
+    send(client, Sent { service, asked: Asked::Forward, auth: None, unpinned: None }, &args.service, args.wait).await
 }
 
 pub(super) async fn read(client: &Client, name: &str) -> Result<Service, CliError> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::{ArgAction, Parser, ValueEnum};
 use shoal_containers::engine::registry::Insecure;
 use shoal_control::images::Rules;
+use shoal_control::wiring::MESH_LIMIT_DEFAULT;
 use shoal_protocol::endpoint::Endpoint;
 use shoal_protocol::spec::{GenericResources, SpecError};
 use shoal_protocol::subnet::Subnet;
@@ -211,6 +212,11 @@ pub struct Config {
     #[arg(long, env = "SHOALD_VOTER_TIMEOUT", value_name = "SECONDS", default_value_t = 30,
         value_parser = clap::value_parser!(u64).range(5..=86_400))]
     pub voter_timeout: u64,
+
+    /// Number of nodes up to which all keep links to each other. In a larger cluster, workers keep links to the
+    /// managers and a few others, and open more when they have traffic for them
+    #[arg(long, env = "SHOALD_MESH_LIMIT", value_name = "NODES", default_value_t = MESH_LIMIT_DEFAULT)]
+    pub mesh_limit: usize,
 
     /// Log level (error, warn, info, debug or trace), or a filter such as info,shoal_node::transport=debug
     #[arg(long, env = "SHOALD_LOG_LEVEL", default_value = "info", value_name = "LEVEL")]

@@ -1,11 +1,13 @@
 //! Membership hints by chitchat: which nodes seem to be alive, and at which addresses. The caller carries the messages.
 //!
 //! Any member could write any node's keys here, so gossip decides only which addresses to dial and which nodes to
-//! probe. Messages come from admitted nodes only. Clusters may have up to [`NODES_MAX`] nodes. Beyond that a node
-//! should be refused admission, as a digest would at some point no longer fit into one message.
+//! probe. Messages come from admitted nodes only. Each of them lists all nodes, so gossip rests in a cluster that is
+//! too large for a mesh. There, managers have links to all nodes and pass their addresses on.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use chitchat::{ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ProtocolVersion};
@@ -20,13 +22,6 @@ use shim::Shim;
 /// Interval at which each node gossips with three others and looks for changes. Gossip is most of the traffic of an
 /// idle cluster, and failure detection does not depend on it: that uses pings.
 pub const INTERVAL: Duration = Duration::from_secs(1);
-
-/// Maximum number of nodes in a cluster. Measured: a handshake between 2,000 nodes in sync takes 12 kB of the 65 kB
-/// that a message may have, and about four times as much when everything has changed.
-pub const NODES_MAX: usize = 2000;
-
-/// Number of nodes from which a warning is logged.
-const NODES_ALARM: usize = NODES_MAX / 2;
 
 /// Number of heartbeat intervals that the failure detector keeps for each node.
 const PHI_WINDOW: usize = 100;
@@ -81,7 +76,8 @@ pub enum GossipEvent {
 pub struct Gossip {
     to_meet: mpsc::Sender<SocketAddr>,
     inbound: mpsc::Sender<(SocketAddr, Vec<u8>)>,
-    _stop: std::sync::Arc<DropGuard>,
+    is_resting: Arc<AtomicBool>,
+    _stop: Arc<DropGuard>,
 }
 
 impl Gossip {
@@ -94,19 +90,27 @@ impl Gossip {
     ) -> Result<Self, GossipError> {
         let (inbound, receiver) = mpsc::channel(INBOUND_MAX);
         let (to_meet, met) = mpsc::channel(INBOUND_MAX);
-        let shim = Shim::new(config.advertise, receiver, outbound);
+        let is_resting = Arc::new(AtomicBool::new(false));
+        let shim = Shim::new(config.advertise, receiver, outbound, is_resting.clone());
         let own = config.node;
         let chitchat = chitchat::spawn_chitchat(chitchat_config(config), Vec::new(), &shim)
             .await
             .map_err(|error| GossipError { reason: format!("{error:#}") })?;
         let stop = CancellationToken::new();
-        tokio::spawn(watch(own, chitchat, met, events, stop.clone()));
-        Ok(Self { to_meet, inbound, _stop: std::sync::Arc::new(stop.drop_guard()) })
+        tokio::spawn(watch(own, chitchat, met, (events, is_resting.clone()), stop.clone()));
+        Ok(Self { to_meet, inbound, is_resting, _stop: Arc::new(stop.drop_guard()) })
+    }
+
+    /// Stops or resumes gossip. While it rests, it sends, takes and reports nothing.
+    pub fn set_resting(&self, is_resting: bool) {
+        self.is_resting.store(is_resting, Ordering::Relaxed);
     }
 
     /// Processes a message from the node that advertises `from`. Drops it if too many are waiting.
     pub fn received(&self, from: SocketAddr, bytes: Vec<u8>) {
-        let _ = self.inbound.try_send((from, bytes));
+        if !self.is_resting.load(Ordering::Relaxed) {
+            let _ = self.inbound.try_send((from, bytes));
+        }
     }
 
     /// Gossips with an address at once, for example after a node was linked.
@@ -142,13 +146,12 @@ async fn watch(
     own: NodeId,
     chitchat: ChitchatHandle,
     mut to_meet: mpsc::Receiver<SocketAddr>,
-    events: mpsc::Sender<GossipEvent>,
+    (events, is_resting): (mpsc::Sender<GossipEvent>, Arc<AtomicBool>),
     stop: CancellationToken,
 ) {
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut reported = BTreeMap::new();
-    let mut alarmed = false;
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
@@ -158,11 +161,10 @@ async fn watch(
                 }
             }
             _ = interval.tick() => {
-                let live = live(own, &chitchat).await;
-                if live.len() >= NODES_ALARM && !alarmed {
-                    alarmed = true;
-                    tracing::warn!(nodes = live.len(), limit = NODES_MAX, "the cluster approaches the largest size that gossip supports");
+                if is_resting.load(Ordering::Relaxed) {
+                    continue;
                 }
+                let live = live(own, &chitchat).await;
                 // If the channel is full, the next tick tries again with the state at that time.
                 if live != reported && events.try_send(GossipEvent::Live(live.clone())).is_ok() {
                     reported = live;

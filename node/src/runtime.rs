@@ -49,6 +49,7 @@ mod moving;
 mod node_health;
 mod parting;
 mod persist;
+mod port_errors;
 mod readiness;
 mod recovering;
 mod renewing;

@@ -11,7 +11,8 @@
 //! learns that the other node is there and *incompatible*.
 //!
 //! Members are dialled until there is a link. A link ends when its connection ends or when nothing was received on it
-//! for four seconds.
+//! for four seconds. Members that are *far* are dialled only when a stream to them is opened: see
+//! `event_loop/on_demand.rs`.
 //!
 //! Measured on two cores shared with other work (load 13): 512 MiB through one tunnel between two nodes in one process
 //! take 1.9 s of CPU for both ends together, 101 MiB/s by the clock. Yamux sizes its windows itself (up to 1 GiB for a
@@ -19,7 +20,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,15 +28,15 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use shoal_control::core::Withheld;
 use shoal_protocol::message::PeerMessage;
-use shoal_protocol::spec::Availability;
-use shoal_protocol::token::{JoinSecret, Role, RoleGrant};
+use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::{Level, NodeId, TaskId, WallTime};
 use tokio::sync::{mpsc, oneshot};
 use zeroize::Zeroizing;
 
-use shoal_identity::{Lock, ManagerKey, Membership, NodeKey};
+use shoal_identity::{Membership, NodeKey};
 
 mod behaviour;
+mod enrolment;
 mod event_loop;
 mod handshake;
 mod join;
@@ -49,6 +50,7 @@ mod shared;
 mod stream;
 pub(crate) mod wire;
 
+pub use enrolment::{JOIN_PEERS_MAX, JoinRefusal, JoinReply, JoinRequest, Renewed};
 pub(crate) use event_loop::outdated;
 pub use join::{DECISION_TIMEOUT, JoinError, RenewError};
 pub use secret::{Hidden, SecretError};
@@ -211,73 +213,6 @@ pub enum Priority {
     Bulk,
 }
 
-/// A request of a node to join the cluster.
-#[derive(Debug)]
-pub struct JoinRequest {
-    pub node: NodeId,
-    /// The node's public key, proved by the connection.
-    pub public_key: [u8; 32],
-    /// Address that the node advertises.
-    pub address: SocketAddr,
-    /// Source address of the connection.
-    pub source: IpAddr,
-    /// The secret of the join token, which determines the granted role.
-    pub secret: JoinSecret,
-    /// Availability with which the node wants to join.
-    pub availability: Availability,
-    /// What the node can read.
-    pub level: Level,
-}
-
-/// The answer to a node that was admitted to the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JoinReply {
-    /// The node's membership, to be kept on disk.
-    pub membership: Membership,
-    /// Other members with their addresses, at most [`JOIN_PEERS_MAX`].
-    pub peers: Vec<(NodeId, SocketAddr)>,
-}
-
-/// The answer to a member that asked for a new certificate.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Renewed {
-    /// The certificate, DER.
-    pub certificate: Vec<u8>,
-    /// The managers' key; `None` if the certificate is a worker's.
-    pub manager_key: Option<ManagerKey>,
-    /// The lock for the node's keys on its disk; `None` for workers and without autolock.
-    pub lock: Option<Lock>,
-}
-
-/// Maximum number of members that a joining node is told of. It learns of the others by gossip.
-pub const JOIN_PEERS_MAX: usize = 128;
-
-/// The reason why a node may not join.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum JoinRefusal {
-    /// The secret does not belong to this cluster. The error text is SwarmKit's.
-    #[error("A valid join token is necessary to join this cluster")]
-    InvalidToken,
-    /// The node was removed before. It needs a new identity.
-    #[error("this node was removed from the cluster: its data directory must be removed before it can join again")]
-    Banned,
-    /// The cluster has its maximum number of nodes.
-    #[error("the cluster is full")]
-    Full,
-    /// The node that was asked is not in a cluster.
-    #[error("that node is not in a cluster")]
-    NotInCluster,
-    /// The node that was asked is a worker and has no link to a manager.
-    #[error("that node is a worker and knows no manager")]
-    NoManager,
-    /// Too many nodes try to join at the same time. The node may try again.
-    #[error("too many attempts to join; try again later")]
-    Busy,
-    /// The managers cannot decide now. The node may try again.
-    #[error("{0}")]
-    Unavailable(String),
-}
-
 /// A linked node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerInfo {
@@ -333,6 +268,21 @@ impl TransportHandle {
         encode(message, link.level).is_some_and(|frame| link.send(frame, priority))
     }
 
+    /// Queues a message for several nodes, like [`TransportHandle::send`]. It is encoded once for each level.
+    pub fn send_all(&self, to: &[NodeId], message: &PeerMessage) {
+        let (mut frames, needed) = (BTreeMap::new(), message.level());
+        for link in to.iter().filter_map(|node| self.shared.link(*node)).filter(|link| link.level >= needed) {
+            if let Some(frame) = frames.entry(link.level).or_insert_with(|| encode(message, link.level)) {
+                link.send(frame.clone(), Priority::Own);
+            }
+        }
+    }
+
+    /// Returns a node if it is linked.
+    pub fn peer(&self, node: NodeId) -> Option<PeerInfo> {
+        self.shared.link(node).map(|link| shared::info(&link))
+    }
+
     /// Returns the linked nodes.
     pub fn peers(&self) -> Vec<PeerInfo> {
         self.shared.links().iter().map(|link| shared::info(link)).collect()
@@ -354,6 +304,11 @@ impl TransportHandle {
     /// nodes stay.
     pub fn set_peers(&self, peers: BTreeMap<NodeId, Vec<SocketAddr>>) {
         self.shared.change(|wanted| wanted.peers = Some(peers));
+    }
+
+    /// Replaces the members that are dialled only when a stream to them is opened.
+    pub fn set_far(&self, far: BTreeSet<NodeId>) {
+        self.shared.change(|wanted| wanted.far = Some(far));
     }
 
     /// Dials an address once, without knowing which node is there. If it works, an `Up` event follows.
@@ -439,11 +394,23 @@ impl TransportHandle {
     }
 
     async fn open(&self, node: NodeId, protocol: libp2p::StreamProtocol) -> io::Result<PeerStream> {
-        let link = self.shared.link(node).ok_or(io::ErrorKind::NotConnected)?;
         let place = self.shared.opened.try_take(node).ok_or(io::ErrorKind::QuotaExceeded)?;
-        let opening = self.open_on(link.peer_id, link.connection, vec![protocol]);
-        let stream = tokio::time::timeout(OPEN_TIMEOUT, opening).await.map_err(|_| io::ErrorKind::TimedOut)??;
-        Ok(PeerStream::bound(stream, link.ending(), place))
+        let opening = async {
+            let link = self.link_to(node).await.ok_or(io::ErrorKind::NotConnected)?;
+            let stream = self.open_on(link.peer_id, link.connection, vec![protocol]).await?;
+            Ok(PeerStream::bound(stream, link.carry(), place))
+        };
+        tokio::time::timeout(OPEN_TIMEOUT, opening).await.map_err(|_| io::ErrorKind::TimedOut)?
+    }
+
+    /// Returns the link to a node. A far one is dialled if there is none.
+    async fn link_to(&self, node: NodeId) -> Option<Arc<link::Link>> {
+        if self.shared.link(node).is_none() {
+            let (reply, over) = oneshot::channel();
+            self.commands.send(Command::Link { node, reply }).await.ok()?;
+            let _ = over.await;
+        }
+        self.shared.link(node)
     }
 
     async fn open_on(

@@ -34,6 +34,11 @@ impl Level {
     /// From this level on, the tasks of a service share the record of their template ([`crate::value::TemplateRef`]).
     pub const TEMPLATES: Level = Level(3);
 
+    /// From this level on, a worker can do without links to most other workers
+    /// ([`crate::message::PeerMessage::Follow`]), and a new holder sends no slots
+    /// ([`crate::message::PeerMessage::Inherited`]).
+    pub const STAR: Level = Level(3);
+
     /// Returns the level of a version such as `0.2.0`; `None` if this version does not know it.
     pub fn of(version: &str) -> Option<Level> {
         let mut numbers = version.split('.').map(str::parse::<u16>);

@@ -3,12 +3,14 @@
 //! Two nodes agree on the level of their stream when it begins: what both of them can read. A message of a higher level
 //! is not sent there.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::{Ballot, Position, Proposal, Report, RequestNumber};
 use crate::codec::{self, CodecError};
 use crate::id::NodeId;
-use crate::lease::{LeaseMessage, SetVersion};
+use crate::lease::{LeaseId, LeaseMessage, SetVersion};
 use crate::level::Level;
 use crate::record::{Key, Record, Stamp};
 use crate::time::WallTime;
@@ -126,11 +128,50 @@ pub enum PeerMessage {
         /// Extent of the sender's replicated state.
         report: Report,
     },
-    /// Tells a manager of a large cluster that a node which the sender watches closely has fallen silent.
+    /// Tells a node of a large cluster that another one, which the sender watches closely, has fallen silent.
     Silent {
         /// The suspected node.
         node: NodeId,
     },
+    /// A worker that is linked to a few nodes only asks a manager for the statuses and the health of the others.
+    /// Repeated for as long as it wants them.
+    Follow {
+        /// Number of the last [`PeerMessage::Absent`] of that manager; 0 if none has arrived.
+        seen: u64,
+    },
+    /// Tells such a worker which members are not alive. It replaces the previous list.
+    Absent {
+        /// Number of the list.
+        number: u64,
+        /// The members, with what the manager thinks of them.
+        nodes: BTreeMap<NodeId, Absence>,
+    },
+    /// The sender holds the lease of a shard from now on, and has given the shard's records its first stamp.
+    Inherited {
+        /// The lease of the shard.
+        lease: LeaseId,
+        /// The stamp of the sender's claim, and of the records.
+        stamp: Stamp,
+        /// Sum of the hashes that the records had before. A node with the same sum gives them the stamp, too.
+        digest: u128,
+    },
+}
+
+/// What a manager thinks of a member that is not alive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Absence {
+    /// It was not heard yet.
+    Unknown,
+    /// It is silent, but not confirmed as failed.
+    Suspect,
+    /// It has failed.
+    Failed,
+    /// It announced a restart.
+    Restarting,
+    /// It announced that it leaves the cluster.
+    Left,
+    /// Its version has no common protocol with the manager's.
+    Incompatible,
 }
 
 impl PeerMessage {
@@ -164,6 +205,7 @@ impl PeerMessage {
                 of(keys.iter().map(|(key, _)| key))
             }
             Self::Write { write: Write::RaiseLevel { .. }, .. } | Self::Silent { .. } => Level(3),
+            Self::Follow { .. } | Self::Absent { .. } | Self::Inherited { .. } => Level::STAR,
             Self::Write { .. }
             | Self::WriteReply { .. }
             | Self::Ping { .. }

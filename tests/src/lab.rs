@@ -111,6 +111,8 @@ pub struct LabConfig {
     pub bin_dir: PathBuf,
     /// True if the daemons start without a cluster, for a user to create one and join the nodes.
     pub bare: bool,
+    /// Number of nodes up to which all are linked; `None` for the daemon's default.
+    pub mesh_limit: Option<usize>,
 }
 
 impl LabConfig {
@@ -125,6 +127,7 @@ impl LabConfig {
             docker_host: None,
             bin_dir: bin_dir()?,
             bare: false,
+            mesh_limit: None,
         })
     }
 
@@ -228,15 +231,17 @@ impl Lab {
 
     /// Starts all daemons and makes them one cluster. Returns when every node sees all nodes as ready.
     pub fn form(&self) -> Result<()> {
+        self.start_all()?;
+        wait_until("all nodes are ready on all nodes", FORM_WAIT, || self.all_ready()).map(drop)
+    }
+
+    /// Starts the first daemon, and then all others, which join it. Does not wait for them.
+    pub fn start_all(&self) -> Result<()> {
         let first = self.node(1);
         first.start()?;
         first.wait_answers(START_WAIT)?;
         self.note_tokens(first)?;
-        for node in self.nodes().skip(1) {
-            node.start()?;
-        }
-        wait_until("all nodes are ready on all nodes", FORM_WAIT, || self.all_ready())?;
-        Ok(())
+        self.nodes().skip(1).try_for_each(Node::start)
     }
 
     /// Stores the current join tokens of `manager`'s cluster; nodes that start later use them.

@@ -76,6 +76,7 @@ fn first_manager() -> Boot {
         left_behind: None,
         restarted: false,
         voter_timeout: Duration::from_secs(30),
+        mesh_limit: shoal_control::wiring::MESH_LIMIT_DEFAULT,
         status: NodeStatus::default(),
         serves_host_ports: false,
         addresses: BTreeMap::new(),

@@ -37,6 +37,8 @@ mod continuity;
 mod diagnostics;
 mod disk_full;
 mod drain_status;
+mod following;
+mod inheritance;
 pub mod keys;
 mod leadership;
 mod messages;
@@ -45,12 +47,14 @@ mod nodes;
 mod outbox;
 mod own_past;
 mod own_status;
+mod pace;
 mod promises;
 mod proposals;
 mod proposer;
 mod queries;
 mod quorum_read;
 mod record_rules;
+mod relay;
 mod repair;
 mod replica;
 mod requests;
@@ -76,13 +80,16 @@ pub use secret_access::Withheld;
 use catch_up::CatchUp;
 use clocks::Clocks;
 use continuity::Continuity;
+use following::Following;
 use keys::Keys;
 use leadership::Leadership;
 use outbox::Outbox;
 use own_past::OwnPast;
 use own_status::OwnStatus;
+use pace::Pace;
 use proposer::Proposer;
 use record_rules::{is_catalog, is_of_lineage, lease_of};
+use relay::Relay;
 use repair::Repair;
 use replica::Replica;
 use requests::Requests;
@@ -113,6 +120,8 @@ pub struct Control {
 
     // The other nodes, and what this one reports to them of itself.
     nodes: Nodes,
+    following: Following,
+    relay: Relay,
     clocks: Clocks,
     continuity: Continuity,
     strays: Strays,
@@ -131,6 +140,9 @@ pub struct Control {
     // The containers of this node, and the traffic to them.
     tasks: Tasks,
     traffic: Traffic,
+    /// The pause between two looks at what the shells have to know, and whether a look waits for its end.
+    pace: Pace,
+    is_look_due: bool,
 
     // All that leaves the decisions.
     outbox: Outbox,
@@ -156,7 +168,9 @@ impl Control {
             catch_up: CatchUp::new(boot.me),
             sweeper: Sweeper::new(now.time),
             leadership: Leadership::new(&boot, now.time),
-            nodes: Nodes::new(boot.me, boot.granted, boot.addresses, now.time),
+            nodes: Nodes::new(boot.me, boot.granted, boot.addresses, boot.mesh_limit, now.time),
+            following: Following::default(),
+            relay: Relay::default(),
             clocks: Clocks::default(),
             strays: Strays::default(),
             own: OwnStatus::new(boot.status, boot.incarnation),
@@ -165,6 +179,8 @@ impl Control {
             keys: Keys::default(),
             requests: Requests::new(boot.me, boot.incarnation),
             traffic: Traffic::new(boot.me, boot.serves_host_ports, now.time),
+            pace: Pace::default(),
+            is_look_due: false,
             outbox: Outbox::default(),
             next_tick: now.time,
             is_removed: false,
@@ -229,7 +245,7 @@ impl Control {
             Event::Banned => self.end(),
             Event::Leave { restarting } => {
                 self.leadership.leave(now.time);
-                self.outbox.send_all(self.nodes.connected(), &PeerMessage::Farewell { restarting });
+                self.outbox.send_all(self.nodes.connected().keys().copied(), PeerMessage::Farewell { restarting });
             }
         }
         if self.next_tick <= now.time {
@@ -249,7 +265,9 @@ impl Control {
             self.nodes.poll_timeout(),
             self.leadership.poll_timeout(),
             self.tasks.poll_timeout(),
-            self.planner.poll_timeout(),
+            self.planner.poll_timeout().filter(|_| self.nodes.hears_majority()),
+            self.relay.poll_timeout(),
+            self.is_look_due.then_some(self.pace.until()),
             self.outbox.timeout(),
         ];
         parts.into_iter().flatten().fold(self.next_tick, Time::min)
@@ -263,12 +281,25 @@ impl Control {
             self.unsettled += 1;
             tracing::debug!("decisions did not settle within one event; the next event continues them");
         }
+        self.follow(now);
+        self.update_shells(now);
+        self.outbox.flush(self.nodes.connected(), now.time);
+        self.relay.flush(self.replica.store(), &self.nodes, &mut self.outbox, now.time);
+    }
+
+    /// Tells the shells where traffic goes and which nodes to connect to, if that may have changed.
+    fn update_shells(&mut self, now: Now) {
+        let is_stale = self.traffic.is_stale() || self.nodes.are_links_stale();
+        self.is_look_due = is_stale && now.time < self.pace.until();
+        if !is_stale || self.is_look_due {
+            return;
+        }
         let store = self.replica.store();
+        self.pace.rest(store.len(), now.time);
         let overlay = self.traffic.update_overlay(store, &self.nodes, &self.tasks, now);
         let routes = self.traffic.update_routes(store, &self.nodes);
         overlay.into_iter().chain(routes).for_each(|action| self.outbox.push(action));
         self.nodes.update_links(store, self.leadership.voters(), &mut self.outbox);
-        self.outbox.flush(self.nodes.connected(), now.time);
     }
 
     /// Lets each part look once at what has changed for it. Returns whether that changed anything for other parts.
@@ -291,7 +322,8 @@ impl Control {
             self.tasks.mark();
             has_changed = true;
         }
-        if self.nodes.update_members(self.replica.store(), now.time) {
+        if self.nodes.update_members(self.replica.store(), self.leadership.voters(), now.time) {
+            self.relay.mark_health();
             if self.replica.store().is_banned(self.me) {
                 self.end();
             }
@@ -310,6 +342,7 @@ impl Control {
         self.tasks.handle_timeout(now);
         self.leadership.mark_candidates();
         self.requests.set_quorum(self.has_quorum(now.time), now.time);
+        self.relay.expire(now.time);
         self.watch_majority(now);
         self.watch_strays(now);
         self.start_comparisons(now);
@@ -341,6 +374,7 @@ impl Control {
 
     fn peer_down(&mut self, node: NodeId, now: Now) {
         self.repair.forget(node);
+        self.relay.forget(node);
         self.clocks.lost(node);
         self.strays.forget(node);
         self.continuity.forget(node);

@@ -5,10 +5,12 @@
 //! would take more of that. While the member itself is about to link to this node, this node does not dial. So the more
 //! attempts fail for want of processor time, the fewer are made.
 //!
+//! A member that is *far* is dialled only when something asks for it, once.
+//!
 //! Attempts that are refused become rarer, and all failed ones together draw on an [`Allowance`]. The caller makes the
 //! connections and reports how each attempt ended. Time is an argument.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -68,6 +70,11 @@ impl Allowance {
         Self { burst, every, full_at: Time(0) }
     }
 
+    /// Changes how many are allowed at once.
+    pub fn set_burst(&mut self, burst: u32) {
+        self.burst = burst;
+    }
+
     /// Takes one, and returns false if there is none.
     pub fn take(&mut self, now: Time) -> bool {
         let allowed = self.ready_at() <= now;
@@ -107,6 +114,7 @@ pub struct Dialer {
     me: NodeId,
     random: StdRng,
     targets: BTreeMap<NodeId, Target>,
+    far: BTreeSet<NodeId>,
     allowance: Allowance,
 }
 
@@ -119,10 +127,16 @@ struct Target {
     /// The address that is being dialled, and since when.
     attempt: Option<(SocketAddr, Time)>,
     is_linked: bool,
+    /// True if the member is to be dialled: always, unless it is far.
+    is_sought: bool,
     due: Time,
 }
 
 impl Target {
+    fn is_waiting(&self) -> bool {
+        self.is_sought && !self.is_linked && self.attempt.is_none()
+    }
+
     fn next_address(&self) -> SocketAddr {
         self.addresses[self.tried % self.addresses.len()]
     }
@@ -137,7 +151,7 @@ impl Dialer {
     /// Returns a dialer for the node `me`, without members.
     pub fn new(me: NodeId, seed: u64) -> Self {
         let allowance = Allowance::new(FAILURES.0, FAILURES.1);
-        Self { me, random: StdRng::seed_from_u64(seed), targets: BTreeMap::new(), allowance }
+        Self { me, random: StdRng::seed_from_u64(seed), targets: BTreeMap::new(), far: BTreeSet::new(), allowance }
     }
 
     /// Replaces the members. If a member without a link has a new address, it is dialled there at once.
@@ -160,11 +174,37 @@ impl Dialer {
                 }
                 None => {
                     let (is_linked, due) = (is_linked(node), now + self.politeness(node));
-                    let target = Target { addresses, tried: 0, failures: 0, attempt: None, is_linked, due };
+                    let is_sought = !self.far.contains(&node);
+                    let target = Target { addresses, tried: 0, failures: 0, attempt: None, is_linked, is_sought, due };
                     self.targets.insert(node, target);
                 }
             }
         }
+    }
+
+    /// Replaces the members to which no link is kept.
+    pub fn set_far(&mut self, far: BTreeSet<NodeId>) {
+        for node in self.far.symmetric_difference(&far) {
+            if let Some(target) = self.targets.get_mut(node) {
+                target.is_sought = !far.contains(node);
+            }
+        }
+        self.far = far;
+    }
+
+    /// Returns whether no link is kept to a member.
+    pub fn is_far(&self, node: NodeId) -> bool {
+        self.far.contains(&node)
+    }
+
+    /// Has a far member dialled once: at once, or after the pause if the last attempt failed. Returns false if the node
+    /// is not such a member.
+    pub fn ask_for(&mut self, node: NodeId, now: Time) -> bool {
+        let Some(target) = self.targets.get_mut(&node).filter(|_| self.far.contains(&node)) else { return false };
+        if !std::mem::replace(&mut target.is_sought, true) && target.failures == 0 {
+            target.due = now;
+        }
+        true
     }
 
     /// Returns whether a node is one of the members.
@@ -175,7 +215,7 @@ impl Dialer {
     /// Notes that a node may be at an address. Returns whether that is left to the attempts for a member: it has no
     /// link, and is dialled there already or from now on.
     pub fn heard(&mut self, address: SocketAddr, now: Time) -> bool {
-        let mut missing = self.targets.values_mut().filter(|target| !target.is_linked);
+        let mut missing = self.targets.values_mut().filter(|target| target.is_sought && !target.is_linked);
         let found = missing.find_map(|target| {
             let index = target.addresses.iter().position(|known| *known == address)?;
             Some((target, index))
@@ -192,7 +232,7 @@ impl Dialer {
     /// Returns the attempts that are due, those that have waited longest first, and counts them as begun. `is_coming`
     /// tells whether a connection with a member is about to become a link.
     pub fn take_due(&mut self, now: Time, is_coming: impl Fn(NodeId) -> bool) -> Vec<(NodeId, SocketAddr)> {
-        let is_due = |target: &&Target| !target.is_linked && target.attempt.is_none() && target.due <= now;
+        let is_due = |target: &&Target| target.is_waiting() && target.due <= now;
         let due = self.targets.iter().filter(|(_, target)| is_due(target));
         let mut due: Vec<(Time, NodeId)> = due.map(|(node, target)| (target.due, *node)).collect();
         due.sort_unstable();
@@ -232,6 +272,7 @@ impl Dialer {
         };
         let spacing = SPACING_MIN.saturating_mul(1 << target.failures.min(8)).min(longest);
         target.failures = target.failures.saturating_add(1);
+        target.is_sought = !self.far.contains(&node);
         target.due = now.max(began + spacing) + jitter;
     }
 
@@ -245,7 +286,7 @@ impl Dialer {
     /// Records a new link, whichever side dialled.
     pub fn linked(&mut self, node: NodeId) {
         if let Some(target) = self.targets.get_mut(&node) {
-            (target.is_linked, target.failures) = (true, 0);
+            (target.is_linked, target.is_sought, target.failures) = (true, !self.far.contains(&node), 0);
         }
     }
 
@@ -259,7 +300,7 @@ impl Dialer {
 
     /// Returns the time at which [`Dialer::take_due`] next has an attempt; `None` if all members are linked or dialled.
     pub fn next_due(&self) -> Option<Time> {
-        let waiting = self.targets.values().filter(|target| !target.is_linked && target.attempt.is_none());
+        let waiting = self.targets.values().filter(|target| target.is_waiting());
         let first = waiting.map(|target| target.due).min()?;
         (self.under_way() < UNDER_WAY_MAX).then(|| first.max(self.allowance.ready_at()))
     }

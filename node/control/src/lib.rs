@@ -28,3 +28,4 @@ pub mod store;
 pub mod task;
 pub mod updater;
 pub mod view;
+pub mod wiring;

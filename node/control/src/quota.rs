@@ -68,6 +68,11 @@ impl<S: Source> Quota<S> {
         self.total
     }
 
+    /// Returns whether a source uses anything.
+    pub fn has(&self, source: &S) -> bool {
+        self.used.contains_key(source)
+    }
+
     /// Counts what a source wants to use. Returns false, and counts nothing, if that is more than is left for it.
     pub fn take(&mut self, source: &S, amount: usize) -> bool {
         let Limits { total, own, .. } = self.limits;

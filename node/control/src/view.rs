@@ -11,10 +11,10 @@
 //! the consequences of its findings.
 
 mod health;
+mod hearsay;
 mod judging;
 mod queries;
 mod suspicion;
-mod watchers;
 
 #[cfg(test)]
 mod tests;
@@ -22,14 +22,15 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use shoal_protocol::message::Absence;
 use shoal_protocol::{NodeId, Time};
 
 pub use health::Health;
 pub use suspicion::PROBE_WAIT;
 
 use crate::dialer::Allowance;
+use crate::wiring::Wiring;
 use suspicion::Suspicion;
-use watchers::Watchers;
 
 /// Time between two [`Event::Tick`].
 pub const TICK_EVERY: Duration = Duration::from_millis(100);
@@ -40,8 +41,9 @@ pub const PING_EVERY: Duration = Duration::from_millis(250);
 /// Silence after which a peer that is pinged at this rate becomes suspect: four missed pings.
 const SILENCE_MAX: Duration = Duration::from_millis(1000);
 
-/// Factor by which nodes that are not watched closely are watched more slowly.
-const REST_SLOWDOWN: u32 = 8;
+/// Factor by which nodes that are not watched closely are watched more slowly. A worker of the largest mesh then
+/// sends 30 messages a second.
+const REST_SLOWDOWN: u32 = 11;
 
 /// Time for which a node is watched closely after one of its watchers called it silent. It is heard often meanwhile, so
 /// a watcher that lies causes one round of probes in this time.
@@ -97,7 +99,7 @@ const SHORTAGE_PART: u32 = 10;
 const STEADY_MIN: Duration = Duration::from_secs(10);
 
 /// Rounds of probes that may begin at once, and the time after which one more may. Each costs three connections, and
-/// nodes that are short of processor time lose many others at once.
+/// nodes that are short of processor time lose many others at once. Large clusters allow a quarter of their nodes.
 const ROUNDS: (u32, Duration) = (64, Duration::from_secs(1));
 
 /// Pause after a round of probes in which other nodes reached the suspect.
@@ -170,8 +172,10 @@ pub enum Event {
         /// True if the node will be back.
         restarting: bool,
     },
-    /// The list of members changed. This node may be among them.
-    Members(BTreeSet<NodeId>),
+    /// The members or their links changed. This node is among them.
+    Members(Wiring),
+    /// The manager that this node follows tells which members are not alive.
+    Told(BTreeMap<NodeId, Absence>),
     /// The list of voters, the nodes whose majority grants leases, changed.
     Voters(BTreeSet<NodeId>),
     /// Time has passed; due at [`View::poll_timeout`]. Its lateness is this node's scheduling delay.
@@ -252,11 +256,16 @@ impl Peer {
 #[derive(Debug)]
 pub struct View {
     me: NodeId,
+    /// The members to which this node keeps links, and those of them that are suspect.
     peers: BTreeMap<NodeId, Peer>,
+    suspects: BTreeSet<NodeId>,
     /// Nodes with an open connection, including those not listed yet.
     connected: BTreeSet<NodeId>,
     voters: BTreeSet<NodeId>,
-    watchers: Watchers,
+    wiring: Wiring,
+    is_spoke: bool,
+    /// The members that are not alive according to a manager. It counts on a spoke only.
+    told: BTreeMap<NodeId, Absence>,
     ticked: Time,
     mistrust_until: Time,
     /// Delay of the last ticks together, of which a [`SHORTAGE_PART`] of the time since has been taken away.
@@ -278,9 +287,12 @@ impl View {
         Self {
             me,
             peers: BTreeMap::new(),
+            suspects: BTreeSet::new(),
             connected: BTreeSet::new(),
             voters: BTreeSet::new(),
-            watchers: Watchers::default(),
+            wiring: Wiring::default(),
+            is_spoke: false,
+            told: BTreeMap::new(),
             ticked: now,
             mistrust_until: Time(0),
             late: Duration::ZERO,
@@ -305,7 +317,8 @@ impl View {
             Event::Probe { node, request, alive } => self.on_probe(node, request, alive, now),
             Event::Probed { by, node, request, alive } => self.on_probed(by, node, request, alive, now),
             Event::Farewell { node, restarting } => self.on_farewell(node, restarting, now),
-            Event::Members(members) => self.on_members(&members, now),
+            Event::Members(wiring) => self.on_members(wiring, now),
+            Event::Told(absent) => self.on_told(absent, now),
             Event::Voters(voters) => self.voters = voters,
             Event::Tick => self.on_tick(now),
         }
@@ -318,7 +331,7 @@ impl View {
 
     /// Returns when the next [`Event::Tick`] is due.
     pub fn poll_timeout(&self) -> Option<Time> {
-        let suspicions = self.peers.values().filter_map(|peer| peer.suspicion.as_ref());
+        let suspicions = self.suspects.iter().filter_map(|node| self.peers.get(node)?.suspicion.as_ref());
         let next_steps = suspicions.map(|suspicion| suspicion.next_step(VERDICT_MIN)).filter(|&at| at > self.ticked);
         next_steps.chain([self.ticked + TICK_EVERY]).min()
     }
@@ -377,15 +390,6 @@ impl View {
         self.fallen.remove(&node);
         let health = if restarting { Health::Restarting { until: now + RESTART_MAX } } else { Health::Left };
         self.set_health(node, health);
-    }
-
-    fn on_members(&mut self, members: &BTreeSet<NodeId>, now: Time) {
-        self.peers.retain(|node, _| members.contains(node));
-        self.fallen.retain(|node, _| members.contains(node));
-        self.watchers = Watchers::of(members.iter().copied().chain([self.me]));
-        for &node in members.iter().filter(|&&node| node != self.me) {
-            self.peers.entry(node).or_insert_with(|| Peer::new(now));
-        }
     }
 
     fn on_probe(&mut self, node: NodeId, request: u64, alive: bool, now: Time) {
@@ -464,7 +468,10 @@ impl View {
         let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.health != health) else { return };
         self.refuted += u64::from(peer.health == Health::Suspect && health == Health::Alive);
         peer.health = health;
-        if health != Health::Suspect {
+        if health == Health::Suspect {
+            self.suspects.insert(node);
+        } else {
+            self.suspects.remove(&node);
             peer.suspicion = None;
         }
         self.actions.push_back(Action::Health { node, health });

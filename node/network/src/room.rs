@@ -85,6 +85,11 @@ impl<S: Source> Room<S> {
         self.state().quota.total()
     }
 
+    /// Returns whether a source has a place.
+    pub fn has(&self, source: &S) -> bool {
+        self.state().quota.has(source)
+    }
+
     /// Gives free places to those who wait.
     fn grant(&self) {
         loop {

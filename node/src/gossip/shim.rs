@@ -7,7 +7,8 @@
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -32,11 +33,17 @@ type Frame = (SocketAddr, Vec<u8>);
 pub(super) struct Shim {
     advertise: SocketAddr,
     channels: Mutex<Option<(mpsc::Receiver<Frame>, mpsc::Sender<Frame>)>>,
+    is_resting: Arc<AtomicBool>,
 }
 
 impl Shim {
-    pub(super) fn new(advertise: SocketAddr, inbound: mpsc::Receiver<Frame>, outbound: mpsc::Sender<Frame>) -> Self {
-        Self { advertise, channels: Mutex::new(Some((inbound, outbound))) }
+    pub(super) fn new(
+        advertise: SocketAddr,
+        inbound: mpsc::Receiver<Frame>,
+        outbound: mpsc::Sender<Frame>,
+        is_resting: Arc<AtomicBool>,
+    ) -> Self {
+        Self { advertise, channels: Mutex::new(Some((inbound, outbound))), is_resting }
     }
 }
 
@@ -58,6 +65,7 @@ impl Transport for Shim {
             own_address,
             inbound,
             outbound,
+            is_resting: self.is_resting.clone(),
             decoding: None,
             decoded: VecDeque::new(),
             buffer: vec![0; DATAGRAM_BYTES_MAX],
@@ -72,6 +80,7 @@ struct ShimSocket {
     own_address: SocketAddr,
     inbound: mpsc::Receiver<Frame>,
     outbound: mpsc::Sender<Frame>,
+    is_resting: Arc<AtomicBool>,
     /// The sender of the frame that is being decoded. A field, as a call of `recv` may be cancelled half way.
     decoding: Option<SocketAddr>,
     decoded: VecDeque<RecvOutcome>,
@@ -85,6 +94,9 @@ impl Socket for ShimSocket {
     }
 
     async fn send(&mut self, to: SocketAddr, envelope: ChitchatEnvelope) -> anyhow::Result<SendOutcome> {
+        if self.is_resting.load(Ordering::Relaxed) {
+            return Ok(SendOutcome { num_bytes_sent: 0 });
+        }
         // An error would end gossip for good, so a failure loses only this message.
         let sent = match self.codec.send(self.own_address, envelope).await {
             Ok(sent) => sent,

@@ -199,7 +199,10 @@ impl Member {
         let membership = Membership { root_pem: root.pem().to_owned(), certificate, granted, manager_key, lock };
         let own = self.control.own_status().address.unwrap_or_else(|| self.transport.advertise_address());
         let own = (self.control.me(), own);
-        let others = self.transport.peers().into_iter().map(|peer| (peer.node, peer.address));
+        // The node dials all of them until it has the replicated state.
+        let is_star = self.control.nodes().wiring().is_star();
+        let others = self.transport.peers().into_iter().filter(|peer| !is_star || peer.granted.role == Role::Manager);
+        let others = others.map(|peer| (peer.node, peer.address));
         let peers = std::iter::once(own).chain(others).take(JOIN_PEERS_MAX).collect();
         Ok(JoinReply { membership, peers })
     }

@@ -10,7 +10,7 @@ use shoal_control::drain::{Ask, End};
 use shoal_control::task::DriverReport;
 use shoal_identity::Membership;
 use shoal_protocol::message::PeerMessage;
-use shoal_protocol::spec::{PublishedPort, Transport};
+use shoal_protocol::spec::PublishedPort;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::{Write, WriteError, Written};
@@ -22,6 +22,7 @@ use super::draining::Draining;
 use super::files::FileAsk;
 use super::finding::Finder;
 use super::metrics::Notes;
+use super::port_errors::by_number;
 use super::renewing::{Outcome, Renewing};
 use super::reporting::Reporter;
 use super::shells::Shells;
@@ -34,9 +35,6 @@ use crate::transport::{JoinRefusal, JoinReply, JoinRequest, Priority, TransportE
 
 /// Timeout for a probe over a new connection.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
-
-/// Upper bound on port errors in the node's status. The log has all of them.
-const PORT_ERRORS_MAX: usize = 64;
 
 /// Upper bound on events that wait for the loop.
 pub(super) const EVENTS_MAX: usize = 1024;
@@ -185,6 +183,8 @@ impl Member {
             MemberEvent::Transport(event) => self.transport_event(event),
             MemberEvent::Driver(task, report) => self.handle(Event::Driver { task, report }),
             MemberEvent::Gossip(event) => self.gossip_event(event),
+            // Discovery knows only the members to which this node keeps links, and would take the others for strangers.
+            MemberEvent::Heard(node, _) if !self.control.nodes().wiring().are_near(self.control.me(), node) => {}
             MemberEvent::Heard(node, address) => self.find(discovery::Event::Heard { node, address }),
             MemberEvent::File(ask) => self.answer_file(ask),
             MemberEvent::Renewed(renewed) => {
@@ -231,7 +231,7 @@ impl Member {
             TransportEvent::Incompatible { node } => self.handle(Event::Incompatible { node }),
             TransportEvent::Unknown { from, number } => self.notes.skipped(from, number),
             TransportEvent::Message { from, message: PeerMessage::Gossip(bytes) } => {
-                if let Some(peer) = self.transport.peers().into_iter().find(|peer| peer.node == from) {
+                if let Some(peer) = self.transport.peer(from) {
                     self.gossip.received(peer.address, bytes);
                 }
             }
@@ -283,7 +283,7 @@ impl Member {
     /// Serves this node's API to another node over one connection.
     fn serve_peer(&self, from: NodeId, stream: crate::transport::PeerStream) {
         // The transport knows the role before the event about the new connection is handled.
-        let peer = self.transport.peers().into_iter().find(|peer| peer.node == from);
+        let peer = self.transport.peer(from);
         let is_manager = peer.is_some_and(|peer| self.control.roles().is_manager_by(from, peer.granted));
         let role = if is_manager { Role::Manager } else { Role::Worker };
         let router = self.router.clone();
@@ -346,6 +346,7 @@ impl Member {
                     self.notes.sending(to, &message);
                     self.transport.send(to, &message, priority);
                 }
+                Action::Spread { to, message } => self.transport.send_all(&to, &message),
                 Action::Persist { token, batch } => {
                     if self.persist.send((token, *batch)).await.is_err() {
                         self.handle(Event::PersistFailed { token, error: "the store is closed".to_owned() });
@@ -358,7 +359,10 @@ impl Member {
                 Action::Overlay(plan) => self.shells.overlay.apply(*plan),
                 Action::OpenNetworks(places) => standalone::open(self.shells.driver.clone(), places),
                 Action::Routes { ingress, host } => self.ingress.apply(ingress, host),
-                Action::Peers { known, banned } => self.keep_peers(known, banned),
+                Action::Peers { known, far, is_star, banned } => {
+                    self.gossip.set_resting(is_star);
+                    self.keep_peers(known, far, banned);
+                }
                 Action::Trust(trust) => self.trust(trust),
                 Action::Rotate => self.rotate_keys(),
                 Action::Reseal { secret } => self.reseal(secret),
@@ -415,7 +419,12 @@ impl Member {
         });
     }
 
-    fn keep_peers(&mut self, known: BTreeMap<NodeId, BTreeSet<SocketAddr>>, banned: BTreeSet<NodeId>) {
+    fn keep_peers(
+        &mut self,
+        known: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
+        far: BTreeSet<NodeId>,
+        banned: BTreeSet<NodeId>,
+    ) {
         let known: BTreeMap<NodeId, Vec<_>> =
             known.into_iter().map(|(node, addresses)| (node, addresses.into_iter().collect())).collect();
         if let Some(moves) = self.shells.moves.clone() {
@@ -423,9 +432,13 @@ impl Member {
             tokio::task::spawn_blocking(move || moves.part_from(&gone)); // writes to the disk
         }
         self.transport.set_banned(banned);
-        self.find(discovery::Event::Known(known.keys().copied().collect()));
-        let peers = known.iter().map(|(id, addresses)| KnownPeer { id: *id, addresses: addresses.clone() });
-        self.peers.send_replace(peers.collect());
+        let near = || known.iter().filter(|(node, _)| !far.contains(node));
+        self.find(discovery::Event::Known(near().map(|(node, _)| *node).collect()));
+        let book: Vec<_> = near().map(|(id, addresses)| KnownPeer { id: *id, addresses: addresses.clone() }).collect();
+        if *self.peers.borrow() != book {
+            self.peers.send_replace(book);
+        }
+        self.transport.set_far(far);
         self.transport.set_peers(known);
     }
 
@@ -469,41 +482,5 @@ impl Member {
             moves.close();
         }
         self.transport.shutdown().await;
-    }
-}
-
-/// Converts port errors for the node's status, which has port numbers only. Errors of UDP and SCTP ports name the
-/// protocol.
-fn by_number(errors: &BTreeMap<PublishedPort, String>) -> BTreeMap<u16, String> {
-    let mut numbers: BTreeMap<u16, String> = BTreeMap::new();
-    for (port, error) in errors.iter().take(PORT_ERRORS_MAX) {
-        let text = match port.transport {
-            Transport::Tcp => error.clone(),
-            Transport::Udp | Transport::Sctp => format!("{error} ({})", port.transport.name()),
-        };
-        let all = numbers.entry(port.number).or_default();
-        if !all.is_empty() {
-            all.push_str(", ");
-        }
-        all.push_str(&text);
-    }
-    numbers
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn faults_of_one_number_are_told_together() {
-        let errors = [
-            (PublishedPort::tcp(80), "taken"),
-            (PublishedPort::tcp(53), "taken"),
-            (PublishedPort::udp(53), "taken"),
-            (PublishedPort::udp(67), "denied"),
-        ];
-        let got = by_number(&errors.map(|(port, error)| (port, error.to_owned())).into());
-        let want = [(53, "taken, taken (udp)"), (67, "denied (udp)"), (80, "taken")];
-        assert_eq!(got, want.map(|(port, error)| (port, error.to_owned())).into());
     }
 }

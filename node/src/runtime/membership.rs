@@ -172,10 +172,9 @@ impl Daemon {
         let opened = self.open_transport(start.key.clone(), &start.membership, start.transport).await;
         let (transport, transport_events) = or_undo(opened, driver.as_ref(), is_new && !start.restarted).await?;
         let (gossip, gossip_events) = self.start_gossip(node, cluster, &start.addresses, &transport).await?;
-        let seed = self.incarnation ^ node.0 as u64 ^ clock::now().wall.0;
-        let finder =
-            Finder::start(&self.config, (node, cluster), transport.clone(), start.seeds, (seed, clock::now().time));
-        let renewing = Renewing::start(start.key, expires, self.disk.clone(), seed, clock::now());
+        let (now, seed) = (clock::now(), self.incarnation ^ node.0 as u64 ^ clock::now().wall.0);
+        let finder = Finder::start(&self.config, (node, cluster), transport.clone(), start.seeds, (seed, now.time));
+        let renewing = Renewing::start(start.key, expires, self.disk.clone(), seed, now);
         let ingress = self.start_ingress((node, seed), driver.returns_answers(), &transport);
         let (files, file_asks) = files::start(node, transport.clone(), self.config.socket());
         let ((reports, driver_reports), (sender, events)) = (mpsc::channel(EVENTS_MAX), mpsc::channel(EVENTS_MAX));
@@ -191,6 +190,7 @@ impl Daemon {
             left_behind: start.left_behind,
             restarted: start.restarted,
             voter_timeout: Duration::from_secs(self.config.voter_timeout),
+            mesh_limit: self.config.mesh_limit,
             status: status.clone(),
             serves_host_ports: !driver.publishes_host_ports(),
             addresses: start.addresses,

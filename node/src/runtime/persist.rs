@@ -50,12 +50,16 @@ pub fn spawn(disk: Disk, reports: mpsc::Sender<Event>) -> mpsc::Sender<(u64, Per
 /// Pause before the other nodes' addresses are stored again after a failure.
 const PEERS_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
+/// Pause after a write of those addresses, for each of them. They change all the time while a large cluster starts.
+const PEERS_PAUSE: Duration = Duration::from_millis(1);
+
 /// Starts the task that stores the other nodes' addresses. Only the latest ones are sure to be stored.
 pub fn spawn_peers(disk: Disk) -> watch::Sender<Vec<KnownPeer>> {
     let (sender, mut peers) = watch::channel(Vec::new());
     tokio::spawn(async move {
         while peers.changed().await.is_ok() {
             let newest = peers.borrow_and_update().clone();
+            let pause = PEERS_PAUSE.saturating_mul(u32::try_from(newest.len()).unwrap_or(u32::MAX));
             let batch = Batch { peers: Some(newest), ..Batch::default() };
             if let Err(error) = disk.write(batch).await {
                 tracing::warn!(%error, "failed to store the other nodes' addresses; retrying");
@@ -65,6 +69,7 @@ pub fn spawn_peers(disk: Disk) -> watch::Sender<Vec<KnownPeer>> {
                 }
                 peers.mark_changed();
             }
+            tokio::time::sleep(pause).await;
         }
     });
     sender

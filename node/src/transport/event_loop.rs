@@ -1,7 +1,7 @@
 //! The transport's event loop: owns libp2p's `Swarm` and the state of every connection. It never waits for the
 //! transport's owner.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -37,6 +37,7 @@ use super::{Refusal, TransportConfig, TransportError, TransportEvent};
 mod admission;
 mod attempts;
 mod link_streams;
+mod on_demand;
 
 pub(crate) use admission::outdated;
 use admission::{Connection, State};
@@ -82,6 +83,8 @@ const EXPIRY_CHECK: Duration = Duration::from_secs(60);
 pub(super) enum Command {
     /// Opens a stream on a connection, of the first of these protocols that the peer knows.
     Open { peer: PeerId, connection: ConnectionId, protocols: Vec<StreamProtocol>, reply: OpenReply },
+    /// Dials a far member. Drops `reply` once there is a link or the attempt has failed.
+    Link { node: NodeId, reply: oneshot::Sender<()> },
     /// Dials a new connection and replies true if the node completes a handshake.
     Probe { node: NodeId, address: SocketAddr, reply: oneshot::Sender<bool> },
     /// Dials a node in order to join.
@@ -126,6 +129,11 @@ struct Service {
     connections: BTreeMap<ConnectionId, Connection>,
     dialling: BTreeMap<ConnectionId, (SocketAddr, Dial)>,
     dialer: Dialer,
+    /// The callers that wait for a link to a far member.
+    awaited: BTreeMap<NodeId, Vec<oneshot::Sender<()>>>,
+    /// The far members whose links were unused at the last check, and the time of the next one.
+    unused: BTreeSet<NodeId>,
+    unused_check: Instant,
     /// The origin of the dialer's time.
     started: Instant,
     /// For each node, the reader of its newest link until that has delivered its last event.
@@ -172,6 +180,9 @@ pub(super) fn start(
         connections: BTreeMap::new(),
         dialling: BTreeMap::new(),
         dialer: Dialer::new(shared.node, rand::random()),
+        awaited: BTreeMap::new(),
+        unused: BTreeSet::new(),
+        unused_check: Instant::now(),
         started: Instant::now(),
         readers: BTreeMap::new(),
         limiter: Limiter::default(),
@@ -331,6 +342,7 @@ impl Service {
                     self.swarm.behaviour_mut().streams.open(peer, connection, protocols, reply);
                 }
             }
+            Command::Link { node, reply } => self.link_on_demand(node, reply),
             Command::Probe { node, address, reply } => self.probe(node, address, reply),
             Command::Join { address, reply } => self.dial(address, Dial::Join(reply)),
             Command::Close { connection } => self.close(connection),
@@ -339,6 +351,9 @@ impl Service {
 
     fn on_change(&mut self) {
         let wanted = self.shared.take_wanted();
+        if let Some(far) = wanted.far {
+            self.dialer.set_far(far);
+        }
         if let Some(peers) = wanted.peers {
             let addresses = peers.values().flatten().map(SocketAddr::ip);
             self.swarm.behaviour_mut().handshakes.set_members(addresses);
@@ -368,6 +383,7 @@ impl Service {
         for id in over {
             self.close(id);
         }
+        self.close_unused(now);
         if self.expiry_check <= now {
             self.expiry_check = now + EXPIRY_CHECK;
             self.check_admissions();
@@ -400,7 +416,7 @@ impl Service {
 
     fn next_timer(&self) -> Instant {
         let deadlines = self.connections.values().filter_map(|connection| connection.deadline);
-        deadlines.chain(self.next_dial()).fold(self.expiry_check, Instant::min)
+        deadlines.chain(self.next_dial()).fold(self.expiry_check.min(self.unused_check), Instant::min)
     }
 
     fn open(

@@ -88,6 +88,8 @@ pub(super) struct Link {
     queued: Arc<AtomicUsize>,
     closing: CancellationToken,
     replaced: AtomicBool,
+    /// The last time at which the link carried another stream; `None` if it never did.
+    carried: Mutex<Option<Instant>>,
     started: Instant,
     heard_ms: AtomicU64,
     /// Microseconds in which the last ping was answered; 0 if none was yet.
@@ -135,6 +137,7 @@ impl Link {
             queued: Arc::default(),
             closing: CancellationToken::new(),
             replaced: AtomicBool::new(false),
+            carried: Mutex::default(),
             started: Instant::now(),
             heard_ms: AtomicU64::new(0),
             round_trip_us: AtomicU64::new(0),
@@ -178,9 +181,15 @@ impl Link {
         self.closing.cancel();
     }
 
-    /// Returns a token that is cancelled when the link ends, for the other streams of its connection.
-    pub(super) fn ending(&self) -> CancellationToken {
+    /// Notes that the link carries another stream. Returns a token that is cancelled when the link ends.
+    pub(super) fn carry(&self) -> CancellationToken {
+        *self.carried.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
         self.closing.clone()
+    }
+
+    /// Returns whether the link has carried a new stream within this time.
+    pub(super) fn has_carried_within(&self, time: Duration) -> bool {
+        self.carried.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|at| at.elapsed() < time)
     }
 
     /// Ends the link because another one to the same process replaces it. The owner gets no event.

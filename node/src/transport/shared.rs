@@ -55,6 +55,7 @@ pub(super) struct Admission {
 #[derive(Debug, Default)]
 pub(super) struct Wanted {
     pub(super) peers: Option<BTreeMap<NodeId, Vec<SocketAddr>>>,
+    pub(super) far: Option<BTreeSet<NodeId>>,
     pub(super) dials: BTreeSet<SocketAddr>,
     pub(super) check: bool,
     /// True if nodes that refused this one, or were refused, may be admitted now.

@@ -37,6 +37,9 @@ enum Command {
         /// Start the daemons without a cluster
         #[arg(long)]
         bare: bool,
+        /// Number of nodes up to which all are linked to each other
+        #[arg(long, value_name = "NODES")]
+        mesh_limit: Option<usize>,
     },
     /// Kill all processes and remove everything
     Down,
@@ -111,10 +114,10 @@ fn main() -> ExitCode {
 
 fn run(args: Args) -> Result<ExitCode> {
     match args.command {
-        Command::Up { n, managers, driver, bare } => {
+        Command::Up { n, managers, driver, bare, mesh_limit } => {
             let mut config = LabConfig::new(&args.dir, n, driver)?;
             config.managers = managers.unwrap_or(config.managers);
-            config.bare = bare;
+            (config.bare, config.mesh_limit) = (bare, mesh_limit);
             up(Lab::create(config)?)?;
         }
         Command::Down => {

@@ -5,8 +5,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
+use shoal_control::wiring::MESH_LIMIT_DEFAULT;
 use shoal_tests::sim::rivals::{Mix, run};
-use shoal_tests::sim::{Counts, Options, clocks, cuts, trace, upgrades, workload};
+use shoal_tests::sim::{Counts, Options, clocks, cuts, outage, trace, upgrades, workload};
 
 /// Upper bound on the seeds that are printed for each kind of violation.
 const SEEDS_NAMED_MAX: usize = 12;
@@ -25,6 +26,12 @@ struct Args {
     /// Number of nodes; by default it depends on the seed
     #[arg(long)]
     nodes: Option<usize>,
+    /// Vary the number of nodes from --nodes up to this one, with more small clusters than large ones
+    #[arg(long, requires = "nodes", value_name = "NODES")]
+    up_to: Option<usize>,
+    /// Number of nodes up to which all are linked
+    #[arg(long, default_value_t = MESH_LIMIT_DEFAULT, value_name = "NODES")]
+    mesh_limit: usize,
     /// Duration of the faults in simulated seconds
     #[arg(long, default_value_t = 40)]
     storm: u64,
@@ -41,10 +48,24 @@ enum Scenario {
     Cuts,
     /// Clocks are wrong by up to 30 years while nodes restart and keys are replaced
     Clocks,
+    /// A tenth of the nodes lose their power at once
+    Outage,
     /// Services are created and removed while nodes and links fail
     Storm,
     /// Nodes are upgraded and set back in any order, without any other fault
     Upgrades,
+}
+
+impl Args {
+    /// Returns the options of a seed, whose cluster has `usual` nodes unless the command line says otherwise.
+    fn options(&self, seed: u64, usual: u64) -> Options {
+        let least = self.nodes.unwrap_or(usual as usize) as f64;
+        // The inverse of the size is spread evenly, because the time of a run grows with its square.
+        let most = self.up_to.map_or(least, |most| most as f64);
+        let part = (seed % 100) as f64 / 99.0;
+        let nodes = (1.0 / ((1.0 - part) / least + part / most)).round() as usize;
+        Options { mesh_limit: self.mesh_limit, ..Options::new(seed, nodes) }
+    }
 }
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -59,7 +80,8 @@ fn main() -> anyhow::Result<ExitCode> {
     for seed in args.seed..=last {
         let violations = match args.scenario {
             Scenario::Cuts => cuts::run(seed),
-            Scenario::Upgrades => upgrades::run(seed).violations,
+            Scenario::Upgrades => upgrades::run_with(args.options(seed, 3 + seed % 4)).violations,
+            Scenario::Outage => outage::run(args.options(seed, 40)),
             Scenario::Clocks => {
                 let outcome = clocks::run(seed);
                 counts += outcome.counts;
@@ -67,13 +89,12 @@ fn main() -> anyhow::Result<ExitCode> {
                 outcome.violations
             }
             Scenario::Storm => {
-                let report = workload::run(Options::new(seed, args.nodes.unwrap_or(3 + (seed % 7) as usize)));
+                let report = workload::run(args.options(seed, 3 + seed % 7));
                 counts += report.counts;
                 report.violations.into_iter().map(|text| ("storm", text)).collect()
             }
             Scenario::Rivals => {
-                let nodes = args.nodes.unwrap_or(3 + (seed % 5) as usize);
-                let outcome = run(Options::new(seed, nodes), mix);
+                let outcome = run(args.options(seed, 3 + seed % 5), mix);
                 counts += outcome.counts;
                 simulated += outcome.simulated;
                 answers.iter_mut().zip(outcome.answers).for_each(|(sum, count)| *sum += count);
@@ -85,6 +106,7 @@ fn main() -> anyhow::Result<ExitCode> {
     let seeds = last - args.seed + 1;
     match args.scenario {
         Scenario::Cuts => println!("{seeds} seeds, with a cut in each"),
+        Scenario::Outage => println!("{seeds} seeds, with an outage in each"),
         Scenario::Upgrades => println!("{seeds} seeds, with an upgrade in each"),
         Scenario::Clocks => println!("{seeds} seeds, whole after {simulated:?} at most, {counts:?}"),
         Scenario::Storm => println!("{seeds} seeds, {counts:?}"),

@@ -89,9 +89,26 @@ impl Network {
         (1..=hosts).try_for_each(|index| self.lay_cable(index))
     }
 
+    fn mac(self, index: usize) -> String {
+        format!("02:{}:00:00:00:{index:02x}", self.subnet)
+    }
+
+    /// Tells each host the hardware addresses of all others. All namespaces share the kernel's table of learned ones,
+    /// which has room for 1,024.
+    pub fn introduce(self, hosts: usize) -> Result<()> {
+        let entry = |other| format!("neigh replace {} lladdr {} dev eth0\n", self.address(other), self.mac(other));
+        let entries: String = (1..=hosts).map(entry).collect();
+        for index in 1..=hosts {
+            let mut command = Command::new("ip");
+            command.args(["-n", &self.namespace(index), "-batch", "-"]);
+            shoal::run_with(command, entries.clone(), IP_WAIT)?.success()?;
+        }
+        Ok(())
+    }
+
     fn lay_cable(self, index: usize) -> Result<()> {
         let (name, port) = (self.namespace(index), port(index));
-        let mac = format!("02:{}:00:00:00:{index:02x}", self.subnet);
+        let mac = self.mac(index);
         let (address, gateway) = (format!("{}/24", self.address(index)), self.address(CLIENTS).to_string());
         ip(&["netns", "add", &name])?;
         self.ip_at_switch(&[

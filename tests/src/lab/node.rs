@@ -221,6 +221,7 @@ impl Node<'_> {
         if let Some(host) = engine::docker_host(self) {
             arguments.extend(["--docker-host".to_owned(), host]);
         }
+        arguments.extend(config.mesh_limit.map(|nodes| format!("--mesh-limit={nodes}")));
         if !config.bare && self.index == 1 {
             arguments.push("--init".to_owned());
         } else if !config.bare {

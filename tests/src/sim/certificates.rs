@@ -106,9 +106,7 @@ impl Sim {
         let lifetime = cluster.map_or(CERTIFICATE_DEFAULT, |cluster| cluster.settings.certificate());
         let signs = roles.wanted() == self.hosts[index].granted.role && cluster.is_some_and(|it| self.opens(index, it));
         let is_outdated = roles.is_outdated();
-        let connected = control.nodes().connected().iter();
-        let managers: BTreeSet<NodeId> =
-            connected.filter(|(_, granted)| granted.role == Role::Manager).map(|(node, _)| *node).collect();
+        let managers: BTreeSet<NodeId> = control.nodes().managers().collect();
         let renewal = &mut self.hosts[index].papers.renewal;
         renewal.observe(is_outdated, lifetime, now);
         renewal.poll(&managers, signs, now)
@@ -204,12 +202,12 @@ impl Sim {
 
     /// Adopts what a node's replicated state says about members and roots, and ends the links that do not fit any more.
     pub(super) fn trust(&mut self, index: usize, trust: Trust) {
+        let members = Members(trust.listed.clone());
         self.hosts[index].papers.trust = trust;
         let now = self.hosts[index].clock(self.now()).wall;
         for peer in (0..self.hosts.len()).filter(|peer| *peer != index) {
             let (papers, other) = (&self.hosts[index].papers, &self.hosts[peer]);
             let is_newest = other.granted.key_generation == generation(papers.newest_root());
-            let members = Members(papers.trust.listed.clone());
             let stays = members.may_stay(other.id, is_newest, other.papers.expires, now);
             if !stays && self.is_connected(index, other.id) {
                 self.reset(index, peer);

@@ -22,6 +22,8 @@ const VIOLATIONS_MAX: usize = 16;
 #[derive(Debug, Default)]
 pub struct History {
     epochs: BTreeMap<(u64, LeaseId), (u64, NodeId)>,
+    /// The hosts that used a lease after their last event.
+    holders: BTreeSet<usize>,
     /// Nodes that are considered lost: the lost node and the node that considers it so.
     lost: BTreeSet<(NodeId, NodeId)>,
     /// Time at which a node was last considered lost by a node that no longer does so.
@@ -32,15 +34,21 @@ pub struct History {
 }
 
 impl History {
-    /// Checks all daemons after an event: at most one uses a lease, and epochs never decrease.
-    pub(super) fn observe(&mut self, hosts: &[Host], moment: Now, seed: u64) {
+    /// Checks the daemons after an event at one of them: at most one uses a lease, and epochs never decrease.
+    pub(super) fn observe(&mut self, hosts: &[Host], at: usize, moment: Now, seed: u64) {
         let now = moment.time;
-        // Leases belong to a lineage, so two lineages may use the same lease at once.
-        let mut users: BTreeMap<(u64, LeaseId), Vec<(u64, NodeId)>> = BTreeMap::new();
-        if hosts.iter().filter_map(Host::control).any(|control| control.unsettled_events() > 0) {
+        if hosts[at].control().is_some_and(|control| control.unsettled_events() > 0) {
             self.violation(format!("decisions do not settle at {now:?}; replay: SHOAL_SEED={seed}"));
         }
-        for (control, host) in hosts.iter().filter_map(|host| Some((host.control()?, host))) {
+        // A daemon begins to use a lease only with an event of its own.
+        if LeaseId::all().all(|lease| hosts[at].uses(lease, moment).is_none()) {
+            self.holders.remove(&at);
+            return;
+        }
+        self.holders.insert(at);
+        // Leases belong to a lineage, so two lineages may use the same lease at once.
+        let mut users: BTreeMap<(u64, LeaseId), Vec<(u64, NodeId)>> = BTreeMap::new();
+        for (control, host) in self.holders.iter().filter_map(|at| Some((hosts[*at].control()?, &hosts[*at]))) {
             for lease in LeaseId::all() {
                 if let Some(epoch) = host.uses(lease, moment) {
                     users.entry((control.store().lineage_id(), lease)).or_default().push((epoch, host.id));
@@ -71,6 +79,13 @@ impl History {
         } else if self.lost.remove(&(node, judge)) {
             self.lost_until.insert(node, now);
         }
+    }
+
+    /// Returns the nodes that any node has considered lost.
+    pub(super) fn ever_lost(&self) -> impl Iterator<Item = NodeId> {
+        let lost: BTreeSet<NodeId> =
+            self.lost.iter().map(|(node, _)| node).chain(self.lost_until.keys()).copied().collect();
+        lost.into_iter()
     }
 
     /// Discards the health that a crashed node had assigned to others.

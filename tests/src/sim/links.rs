@@ -1,5 +1,6 @@
 //! The simulated network: cut cables, broken connections, one-way loss and delay.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand::RngExt;
@@ -93,9 +94,36 @@ impl Sim {
         }
     }
 
-    /// Connects two hosts that are up, unless one of them runs a version that the other one's cluster has left behind,
-    /// or does not admit the other one.
+    /// Returns whether one of two hosts keeps a link to the other.
+    fn is_kept(&self, a: usize, b: usize) -> bool {
+        let keeps = |at: usize, peer: usize| {
+            self.hosts[at].kept.as_ref().is_none_or(|kept| kept.contains(&self.hosts[peer].id))
+        };
+        keeps(a, b) || keeps(b, a)
+    }
+
+    /// Opens and closes the links of a host whose members have changed. Real nodes close a link some seconds later.
+    pub(super) fn keep_links(&mut self, index: usize, known: BTreeSet<NodeId>, far: &BTreeSet<NodeId>) {
+        let kept: BTreeSet<NodeId> = known.difference(far).copied().collect();
+        let Some(before) = &self.hosts[index].kept else { return };
+        let changed = before.symmetric_difference(&kept).filter_map(|node| self.places.get(node).copied());
+        let changed: Vec<(usize, bool)> = changed.map(|peer| (peer, self.is_kept(index, peer))).collect();
+        self.hosts[index].kept = Some(kept);
+        for (peer, was_kept) in changed {
+            match (was_kept, self.is_kept(index, peer)) {
+                (false, true) if self.hosts[peer].is_running() => self.meet(index, peer),
+                (true, false) => self.reset(index, peer),
+                _ => {}
+            }
+        }
+    }
+
+    /// Connects two hosts that are up, unless neither wants that, one of them runs a version that the other one's
+    /// cluster has left behind, or does not admit the other one.
     pub(super) fn meet(&mut self, a: usize, b: usize) {
+        if !self.is_kept(a, b) {
+            return;
+        }
         let wanted = |at: usize| self.hosts[at].control().map_or(Level::FIRST, |control| control.store().level());
         if self.hosts[a].level.min(self.hosts[b].level) >= wanted(a).max(wanted(b)) {
             if self.admit_each_other(a, b) {
@@ -123,7 +151,7 @@ impl Sim {
             delayed.push((to, message));
             return;
         }
-        let Some(peer) = self.hosts.iter().position(|host| host.id == to) else { return };
+        let Some(peer) = self.places.get(&to).copied() else { return };
         if !self.hosts[peer].is_running() || !self.linked(from, peer) {
             return;
         }
@@ -149,7 +177,7 @@ impl Sim {
     }
 
     pub(super) fn probe(&mut self, from: usize, node: NodeId, request: u64) {
-        let peer = self.hosts.iter().position(|host| host.id == node);
+        let peer = self.places.get(&node).copied();
         let alive = peer
             .is_some_and(|peer| self.hosts[peer].is_running() && !self.hosts[peer].paused && self.linked(from, peer));
         let refused = peer.is_some_and(|peer| !self.hosts[peer].is_running() && self.linked(from, peer));

@@ -27,20 +27,28 @@ pub struct Outcome {
     pub upgraded: u32,
     /// Number of nodes that returned to the version before.
     pub back: u32,
+    /// Number of links that the last node has in the end.
+    pub links_of_last: usize,
     /// Kind and description of each failure.
     pub violations: Vec<(&'static str, String)>,
 }
 
 /// Runs one seed until all nodes have the new version and the upgrade is finished, or until something fails.
 pub fn run(seed: u64) -> Outcome {
-    let nodes = 3 + (seed % 4) as usize;
-    let mut sim = Sim::new(Options { level: Level::FIRST, ..Options::new(seed, nodes) });
-    let mut random = StdRng::seed_from_u64(seed ^ 0x17);
+    run_with(Options::new(seed, 3 + (seed % 4) as usize))
+}
+
+/// Runs one seed like [`run`], with a cluster of a given size.
+pub fn run_with(options: Options) -> Outcome {
+    let mut sim = Sim::new(Options { level: Level::FIRST, ..options });
+    let mut random = StdRng::seed_from_u64(options.seed ^ 0x17);
     let mut outcome = Outcome::default();
     if let Err(violation) = upgrade(&mut sim, &mut random, &mut outcome) {
         outcome.violations.push(violation);
     }
     outcome.violations.extend(sim.violations().iter().map(|text| ("safety", text.clone())));
+    let last = sim.hosts().last().and_then(|host| host.control());
+    outcome.links_of_last = last.map_or(0, |control| control.nodes().connected().len());
     outcome
 }
 

@@ -209,7 +209,9 @@ impl Users {
 
 /// Causes one random fault, or ends one.
 fn strike(sim: &mut Sim, random: &mut StdRng) {
-    let at = random.random_range(0..sim.len());
+    // In a large cluster, chance would hardly ever hit a manager.
+    let among = if sim.len() > 10 && random.random_range(0..3) == 0 { 3 } else { sim.len() };
+    let at = random.random_range(0..among);
     match random.random_range(0..8) {
         0 => {
             if sim.hosts()[at].is_running() {

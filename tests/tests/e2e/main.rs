@@ -55,6 +55,7 @@ mod roles;
 mod run;
 mod secrets;
 mod stack;
+mod star;
 mod starved;
 mod strangers;
 mod successors;

@@ -11,11 +11,12 @@ use shoal_protocol::token::Role;
 use shoal_protocol::value::{SlotTask, UpdateState};
 use shoal_protocol::write::{CredentialsChange, Write, WriteError};
 use shoal_protocol::{NodeId, ServiceId};
-use shoal_tests::sim::upgrades;
 use shoal_tests::sim::workload::{self, Report};
 use shoal_tests::sim::{BROKEN_IMAGE, CRASHING_IMAGE, Counts, JOB_IMAGE, Options, Sim};
+use shoal_tests::sim::{outage, upgrades};
 
 mod managers;
+mod stars;
 mod storms;
 mod updates;
 
@@ -59,10 +60,10 @@ fn tasks_of_a_crashed_node_run_elsewhere() {
     assert_eq!(sim.hosts()[4].running().count(), 0);
 }
 
-/// Above 16 nodes only three others watch a node closely, and the managers are seldom among them.
+/// Above 10 nodes only three others watch a node closely, and the managers are seldom among them.
 #[test]
 fn tasks_behind_a_pulled_cable_run_elsewhere_within_two_seconds_at_any_size() {
-    for (seed, nodes) in [(1, 5), (2, 17), (3, 17), (4, 30)] {
+    for (seed, nodes) in [(1, 5), (2, 11), (3, 17), (4, 30), (5, 40), (6, 60)] {
         let mut sim = Sim::new(Options::new(seed, nodes));
         let web = service(&mut sim, 0, 7, nodes as u64);
         settle(&mut sim, &BTreeMap::from([(web, nodes as u64)]));

@@ -2,9 +2,8 @@
 
 use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::message::PeerMessage;
-use shoal_protocol::token::Role;
-use shoal_protocol::value::{Claim, Value};
-use shoal_protocol::{Key, NodeId, Now, Stamp};
+use shoal_protocol::value::Value;
+use shoal_protocol::{Key, NodeId, Now};
 use tracing::debug;
 
 use super::Control;
@@ -35,8 +34,7 @@ impl Control {
                     self.outbox.send(via, PeerMessage::Probe { request, target: node });
                 }
                 view::Action::TellManagers { node } => {
-                    let managers = self.nodes.connected().iter().filter(|(_, granted)| granted.role == Role::Manager);
-                    managers.for_each(|(manager, _)| self.outbox.send(*manager, PeerMessage::Silent { node }));
+                    self.outbox.send_all(self.nodes.managers(), PeerMessage::Silent { node });
                 }
                 view::Action::Health { node, health } => {
                     has_changed = true;
@@ -53,6 +51,7 @@ impl Control {
         self.outbox.tell(Notice::Health { node, health });
         self.leadership.mark_candidates();
         self.traffic.mark();
+        self.relay.mark_health();
         // A suspected node keeps its tasks, and gets new ones only if no other node fits, so no service has to be
         // planned.
         if !matches!(health, Health::Suspect) {
@@ -60,6 +59,11 @@ impl Control {
         }
         if health.is_gone() {
             self.repair.forget(node);
+        }
+        let wiring = self.nodes.wiring();
+        if health == Health::Failed && wiring.is_hub(node) && wiring.is_hub(self.me) {
+            // The spokes that follow that manager would hear of it only when their own links time out.
+            self.outbox.send_all(self.nodes.connected().keys().copied(), PeerMessage::Silent { node });
         }
         self.requests.set_quorum(self.has_quorum(now.time), now.time);
     }
@@ -93,6 +97,7 @@ impl Control {
                 lease::Action::VotersChanged(voters) => {
                     debug!(version = voters.version, members = ?voters.members, "voters changed");
                     self.proposer.read_again();
+                    self.nodes.mark_members();
                     let members = voters.members.iter().copied().collect();
                     self.nodes.tell_view(view::Event::Voters(members), now.time);
                     self.publish_voters(voters);
@@ -119,9 +124,7 @@ impl Control {
         let ready = self.leadership.become_ready();
         for &(lease, epoch) in &ready {
             self.catch_up.set_synced();
-            let stamp = Stamp { lineage: self.replica.store().lineage_id(), epoch, seq: 0 };
-            let claim = Value::Claim(Claim { lease, holder: self.me });
-            self.replica.write(Key::Claim(lease), stamp, Some(&claim), &mut self.outbox);
+            self.claim_shard(lease, epoch);
             // A new holder plans all services, as it does not know which ones the last holder had finished.
             self.planner.mark_all();
         }

@@ -20,8 +20,7 @@ impl Control {
             self.repair.want(node);
         }
         let roles = self.roles();
-        let managers: BTreeSet<NodeId> =
-            self.nodes.connected().keys().copied().filter(|peer| roles.is_manager(*peer)).collect();
+        let managers: BTreeSet<NodeId> = self.nodes.managers().filter(|peer| roles.is_manager(*peer)).collect();
         let i_am_manager = roles.is_manager(self.me);
         for manager in managers.iter().filter(|manager| self.catch_up.lacks(**manager)) {
             self.repair.want(*manager);
@@ -30,7 +29,7 @@ impl Control {
         // Managers accept records of all nodes, workers only those of managers.
         let eligible = if i_am_manager { self.nodes.connected().keys().copied().collect() } else { managers };
         let random = rand::RngExt::random::<u32>(&mut self.random) as usize;
-        for node in self.repair.due(&eligible, now.time, |count| random % count.max(1)) {
+        for node in self.repair.due(&eligible, self.nodes.is_spoke(), now.time, |count| random % count.max(1)) {
             if self.nodes.is_connected(node) {
                 self.outbox.send_sync(node, SyncMessage::Digest(self.replica.store().buckets()));
             }
@@ -48,10 +47,15 @@ impl Control {
                 let role = self.roles().of(from);
                 self.replica.drop_collected((role, applied), &buckets, &mut records, &mut self.outbox);
                 if role == Role::Manager && self.role() == Role::Worker {
-                    self.replica.give_up_refused(&buckets, &records, now, &mut self.outbox);
+                    let is_gone = |node| self.nodes.health(node).is_gone();
+                    self.replica.give_up_refused(&buckets, &records, is_gone, now, &mut self.outbox);
                 }
                 let exchange = self.replica.answer_summary(&buckets, &records, (from, role));
-                let wants = matches!(&exchange, Some(SyncMessage::Exchange { wanted, .. }) if !wanted.is_empty());
+                // A spoke gets the statuses of others a moment later than managers, so it always lacks some.
+                let is_needed =
+                    |key: &Key| !self.nodes.is_spoke() || key.status_of().is_none_or(|node| node == self.me);
+                let wants =
+                    matches!(&exchange, Some(SyncMessage::Exchange { wanted, .. }) if wanted.iter().any(is_needed));
                 let is_complete = !more && !wants;
                 if is_complete && role == Role::Manager {
                     self.replica.caught_up(applied, &mut self.outbox);

@@ -37,6 +37,8 @@ pub struct Boot {
     pub restarted: bool,
     /// Time after which a voter that is down loses its vote to another manager.
     pub voter_timeout: Duration,
+    /// Number of nodes up to which all are linked to each other: see [`crate::wiring`].
+    pub mesh_limit: usize,
     /// The status that this node reports of itself.
     pub status: NodeStatus,
     /// True if shoal forwards the ports that tasks publish on this node only, false if the container engine does.

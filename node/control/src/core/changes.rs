@@ -1,6 +1,6 @@
 //! Tells the parts which records of the replicated state have changed.
 
-use shoal_protocol::{Key, Now};
+use shoal_protocol::{Key, Level, Now};
 
 use super::Control;
 
@@ -11,12 +11,16 @@ impl Control {
         for key in &changed {
             self.outbox.news.changes.note(*key, self.me);
             self.mark_dependents_on(*key);
+            if key.status_of().is_some_and(|node| node != self.me) {
+                self.relay.mark_status(*key);
+            }
         }
         if changed.contains(&Key::NodeStatus(self.me)) {
             self.hear_of_self(now);
         }
         if changed.contains(&Key::LEVEL) {
             self.report_status(); // earlier versions do not know all of its fields
+            self.nodes.mark_members();
         }
         !changed.is_empty()
     }
@@ -88,6 +92,10 @@ impl Control {
                 self.nodes.mark_links();
                 if node != self.me {
                     self.leadership.mark_candidates();
+                }
+                // The links depend on the versions of the nodes, and on whether former voters are still needed.
+                if self.replica.store().level() < Level::STAR || self.leadership.voters().contains(node) {
+                    self.nodes.mark_members();
                 }
             }
             Key::TaskStatus(node, task) => {

@@ -141,6 +141,13 @@ pub enum Action {
         /// True if the message may wait behind others.
         bulk: bool,
     },
+    /// Send a message to several nodes, encoded once. It may get lost.
+    Spread {
+        /// The nodes to send it to.
+        to: Vec<NodeId>,
+        /// The message itself.
+        message: PeerMessage,
+    },
     /// Write a batch to disk, then report [`Event::Persisted`] or [`Event::PersistFailed`]. Batches have to reach the
     /// disk in this order.
     Persist {
@@ -188,6 +195,10 @@ pub enum Action {
     Peers {
         /// All members except this node, with their last known addresses.
         known: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
+        /// Those of them that are connected only while there is traffic for them.
+        far: BTreeSet<NodeId>,
+        /// True if the cluster is too large for a mesh, and so for gossip.
+        is_star: bool,
         /// Removed nodes, which are refused for ever.
         banned: BTreeSet<NodeId>,
     },

@@ -129,7 +129,9 @@ impl Leadership {
                 && nodes.health(*node) == Health::Alive
                 && !(*node == self.me && self.is_leaving)
         };
-        let eligible: Vec<NodeId> = store.nodes().map(|(node, ..)| node).filter(is_fit).collect();
+        let known: BTreeSet<NodeId> = nodes.managers().chain([self.me]).collect();
+        let eligible: Vec<NodeId> =
+            known.into_iter().filter(|node| store.node_spec(*node).is_some()).filter(is_fit).collect();
         let is_stable = |node: &NodeId| now.since(nodes.alive_since(*node).unwrap_or(now)) >= STABLE_AFTER;
         let settled = eligible.iter().copied().filter(is_stable).collect();
         self.leases.handle_event(lease::Event::Candidates { eligible, settled }, now);

@@ -16,6 +16,8 @@ fn needs_manager(message: &PeerMessage) -> bool {
         | PeerMessage::Decided { .. }
         | PeerMessage::Write { .. }
         | PeerMessage::Tombstones { .. }
+        | PeerMessage::Absent { .. }
+        | PeerMessage::Inherited { .. }
         | PeerMessage::Removed => true,
         // A proposal of another node gets an answer that says why it was refused.
         PeerMessage::Append(_)
@@ -34,6 +36,7 @@ fn needs_manager(message: &PeerMessage) -> bool {
         | PeerMessage::Probe { .. }
         | PeerMessage::Probed { .. }
         | PeerMessage::Silent { .. }
+        | PeerMessage::Follow { .. }
         | PeerMessage::Farewell { .. } => false,
     }
 }
@@ -73,11 +76,8 @@ impl Control {
             PeerMessage::Sync(message) => self.handle_sync(from, message, now),
             PeerMessage::Append(append) => self.handle_append(from, append),
             PeerMessage::Appended(answer) => self.proposer.answered(from, answer),
-            PeerMessage::Decided { after, at, records } => {
-                if at.stamp.lineage == self.replica.store().lineage_id() {
-                    self.replica.apply(after, at, records, &mut self.outbox);
-                }
-            }
+            PeerMessage::Decided { at, .. } if at.stamp.lineage != self.replica.store().lineage_id() => {}
+            PeerMessage::Decided { after, at, records } => self.replica.apply(after, at, records, &mut self.outbox),
             PeerMessage::ReportWanted { round } => {
                 let report = self.replica.report().clone();
                 self.outbox.send(from, PeerMessage::Reported { round, report });
@@ -101,6 +101,10 @@ impl Control {
                 self.nodes.tell_view(event, now.time);
             }
             PeerMessage::Silent { node } => self.nodes.tell_view(view::Event::Silent { by: from, node }, now.time),
+            PeerMessage::Follow { .. } if !self.roles().is_manager(self.me) => {}
+            PeerMessage::Follow { seen } => self.relay.follows(from, seen, now.time),
+            PeerMessage::Absent { number, nodes } => self.handle_absent(from, number, nodes, now),
+            PeerMessage::Inherited { lease, stamp, digest } => self.handle_inherited(from, lease, stamp, digest),
             PeerMessage::Tombstones { asked } => self.replica.confirm_tombstones(from, &asked, &mut self.outbox),
             PeerMessage::TombstonesHeld { held } => self.sweeper.tombstones.confirmed(from, &held),
             PeerMessage::Farewell { restarting } => {
@@ -119,6 +123,9 @@ impl Control {
             return mine;
         }
         self.repair.heard(from, theirs, mine, now.time, &mut self.outbox.news.counts);
+        if self.nodes.is_spoke() || self.nodes.wiring().is_spoke(from) {
+            self.repair.wait_for_calm(from, (theirs, mine), now.time);
+        }
         mine
     }
 

@@ -4,14 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use shoal_protocol::lease::VoterSet;
-use shoal_protocol::token::RoleGrant;
-use shoal_protocol::{NodeId, Now, Time};
+use shoal_protocol::message::Absence;
+use shoal_protocol::token::{Role, RoleGrant};
+use shoal_protocol::{Level, NodeId, Now, Time};
 
 use super::event::{Action, Trust};
 use super::outbox::Outbox;
 use super::roles::Roles;
 use crate::store::Store;
 use crate::view::{self, Health, View};
+use crate::wiring::Wiring;
 
 /// Upper bound on simultaneous probes for other nodes. Further requests are ignored, which counts as no information.
 const PROBES_MAX: usize = 64;
@@ -24,6 +26,9 @@ pub struct Nodes {
     own_certificate: RoleGrant,
     /// The connected nodes, with the certificates that they showed.
     connected: BTreeMap<NodeId, RoleGrant>,
+    /// Those of them whose certificates are those of managers.
+    managers: BTreeSet<NodeId>,
+    mesh_limit: usize,
     /// The addresses at which nodes were last reached. Includes this node's own address.
     addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
     alive_since: BTreeMap<NodeId, Time>,
@@ -45,6 +50,7 @@ impl Nodes {
         me: NodeId,
         own_certificate: RoleGrant,
         addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
+        mesh_limit: usize,
         now: Time,
     ) -> Self {
         Self {
@@ -52,6 +58,8 @@ impl Nodes {
             view: View::new(me, now),
             own_certificate,
             connected: BTreeMap::new(),
+            managers: BTreeSet::new(),
+            mesh_limit,
             addresses,
             alive_since: BTreeMap::from([(me, now)]),
             failed_since: BTreeMap::new(),
@@ -87,6 +95,26 @@ impl Nodes {
     /// Returns the connected nodes, with the role and key generation in their certificates.
     pub fn connected(&self) -> &BTreeMap<NodeId, RoleGrant> {
         &self.connected
+    }
+
+    /// Returns the connected nodes whose certificates are those of managers.
+    pub fn managers(&self) -> impl Iterator<Item = NodeId> {
+        self.managers.iter().copied()
+    }
+
+    /// Returns the members and their links.
+    pub fn wiring(&self) -> &Wiring {
+        self.view.wiring()
+    }
+
+    /// Returns whether this node is a spoke of a star.
+    pub fn is_spoke(&self) -> bool {
+        self.view.is_spoke()
+    }
+
+    /// Returns the members that are not alive.
+    pub(super) fn absent(&self) -> BTreeMap<NodeId, Absence> {
+        self.view.absent()
     }
 
     pub(super) fn is_connected(&self, node: NodeId) -> bool {
@@ -129,11 +157,16 @@ impl Nodes {
 
     pub(super) fn connect(&mut self, node: NodeId, granted: RoleGrant, now: Time) {
         self.connected.insert(node, granted);
+        match granted.role {
+            Role::Manager => self.managers.insert(node),
+            Role::Worker => self.managers.remove(&node),
+        };
         self.view.handle_event(view::Event::Connected { node }, now);
     }
 
     pub(super) fn disconnect(&mut self, node: NodeId, now: Time) {
         self.connected.remove(&node);
+        self.managers.remove(&node);
         self.view.handle_event(view::Event::Disconnected { node }, now);
     }
 
@@ -235,13 +268,30 @@ impl Nodes {
         self.are_links_stale = true;
     }
 
-    /// Tells the view which nodes are members, if that may have changed. Returns whether it was told.
-    pub(super) fn update_members(&mut self, store: &Store, now: Time) -> bool {
-        let is_stale = std::mem::take(&mut self.are_members_stale);
-        if is_stale {
-            self.view.handle_event(view::Event::Members(store.listed().collect()), now);
+    /// Returns whether [`Nodes::update_links`] has something to do.
+    pub(super) fn are_links_stale(&self) -> bool {
+        self.are_links_stale
+    }
+
+    /// Tells the view which nodes are members and how they are linked, if that may have changed. Returns whether it may
+    /// have.
+    pub(super) fn update_members(&mut self, store: &Store, voters: &VoterSet, now: Time) -> bool {
+        if !std::mem::take(&mut self.are_members_stale) {
+            return false;
         }
-        is_stale
+        let (roles, level) = (Roles::new(store, self, voters), store.level());
+        let is_manager = |node| {
+            let is_named = store.node_spec(node).is_some_and(|spec| spec.role == Role::Manager);
+            is_named || roles.is_voter(node) || node == self.me && roles.is_manager(node)
+        };
+        let reads = |node| store.node_status(node).and_then(|status| Level::of(&status.version)).unwrap_or(level);
+        let is_older = |node| level < Level::STAR && reads(node) < Level::STAR;
+        let wiring = Wiring::new(store.listed().chain([self.me]).collect(), self.mesh_limit, is_manager, is_older);
+        if wiring != *self.wiring() {
+            self.are_links_stale = true;
+            self.view.handle_event(view::Event::Members(wiring), now);
+        }
+        true
     }
 
     /// Tells the shells which nodes to connect to and which ones to admit, if that may have changed.
@@ -265,11 +315,15 @@ impl Nodes {
             listed = self.addresses.keys().copied().collect();
         }
         listed.remove(&self.me);
+        let wiring = self.wiring();
+        let far: BTreeSet<NodeId> = listed.iter().copied().filter(|node| !wiring.are_near(self.me, *node)).collect();
         let known = listed.into_iter().map(|node| {
             let said = store.node_status(node).and_then(|status| status.address);
-            let addresses = self.addresses.get(&node).into_iter().flatten().copied().chain(said).collect();
-            (node, addresses)
+            // A far node is dialled only once, while a client waits, so an earlier address must not be in the way.
+            let reached = self.addresses.get(&node).filter(|_| said.is_none() || !far.contains(&node));
+            (node, reached.into_iter().flatten().copied().chain(said).collect())
         });
-        Action::Peers { known: known.collect(), banned: store.banned().collect() }
+        let known = known.collect();
+        Action::Peers { known, far, is_star: wiring.is_star(), banned: store.banned().collect() }
     }
 }

@@ -19,7 +19,7 @@ use super::news::{News, Notice};
 const DELTA_BYTES_MAX: usize = 256 * 1024;
 
 /// Longest time for which status records are collected before they are sent to workers.
-const STATUS_EVERY: Duration = Duration::from_millis(200);
+pub(super) const STATUS_EVERY: Duration = Duration::from_millis(200);
 
 /// Upper bound on the bytes of records that one batch may put into the disk's reserve. Slots may add a quarter of that.
 const RESERVE_BYTES_MAX: usize = 256 * 1024;
@@ -103,8 +103,11 @@ impl Outbox {
     }
 
     /// Sends a message to each of these nodes.
-    pub(super) fn send_all(&mut self, to: &BTreeMap<NodeId, RoleGrant>, message: &PeerMessage) {
-        to.keys().for_each(|node| self.send(*node, message.clone()));
+    pub(super) fn send_all(&mut self, to: impl IntoIterator<Item = NodeId>, message: PeerMessage) {
+        let to: Vec<NodeId> = to.into_iter().collect();
+        if !to.is_empty() {
+            self.push(Action::Spread { to, message });
+        }
     }
 
     pub(super) fn send_bulk(&mut self, to: NodeId, message: PeerMessage) {
@@ -141,6 +144,13 @@ impl Outbox {
     pub(super) fn say(&mut self, to: NodeId, records: Vec<Record>) {
         for chunk in chunks(records) {
             self.send(to, PeerMessage::Delta(chunk));
+        }
+    }
+
+    /// Sends records to each of these nodes at once.
+    pub(super) fn say_all(&mut self, to: &[NodeId], records: Vec<Record>) {
+        for chunk in chunks(records) {
+            self.send_all(to.iter().copied(), PeerMessage::Delta(chunk));
         }
     }
 
@@ -246,17 +256,14 @@ impl Outbox {
             (false, Some(due)) if !status_is_due => Some(due),
             (false, _) => Some(now + STATUS_EVERY),
         };
-        for (&peer, granted) in peers {
-            let records: Vec<Record> = match granted.role {
-                Role::Manager => deltas.clone(),
-                Role::Worker => deltas
-                    .iter()
-                    .filter(|record| record.key.status_of().is_none())
-                    .chain(status.values())
-                    .cloned()
-                    .collect(),
+        if !deltas.is_empty() || !status.is_empty() {
+            let with = |role| -> Vec<NodeId> {
+                peers.iter().filter(|(_, granted)| granted.role == role).map(|(node, _)| *node).collect()
             };
-            self.say(peer, records);
+            let desired = deltas.iter().filter(|record| record.key.status_of().is_none()).cloned();
+            let for_workers = desired.chain(status.into_values()).collect();
+            self.say_all(&with(Role::Manager), deltas);
+            self.say_all(&with(Role::Worker), for_workers);
         }
         let is_waiting = !self.unsaved.is_empty() || self.unsaved_report.is_some();
         if !self.background && is_waiting && self.retry_at.is_none_or(|at| at <= now) {

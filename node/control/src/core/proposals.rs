@@ -54,7 +54,8 @@ impl Control {
         let Proposal { after, at, records, .. } = proposal;
         let keys: Vec<_> = records.iter().map(|record| record.key).collect();
         debug!(index = at.index, epoch = at.stamp.epoch, ?keys, "write decided");
-        self.outbox.send_all(self.nodes.connected(), &PeerMessage::Decided { after, at, records: records.clone() });
+        let decided = PeerMessage::Decided { after, at, records: records.clone() };
+        self.outbox.send_all(self.nodes.connected().keys().copied(), decided);
         self.replica.apply(after, at, records, &mut self.outbox);
         if let Some((origin, answer)) = answer {
             self.requests.answer(origin, Some(answer), &mut self.outbox);

@@ -15,6 +15,10 @@ use super::news::Counts;
 /// moments.
 const DIFFERS_FOR: Duration = Duration::from_secs(2);
 
+/// Time for which the states of a spoke and a manager may differ while they keep changing. A busy star always has
+/// records on their way, and a manager could not compare its state with all workers every few seconds.
+const RESTLESS_MAX: Duration = Duration::from_secs(30);
+
 /// Interval of the comparisons that this node starts because of a difference.
 const REPAIR_EVERY: Duration = Duration::from_secs(1);
 
@@ -40,6 +44,12 @@ struct Peer {
     apart_since: Option<Time>,
     session: Option<Session>,
     wanted: bool,
+    /// Its last digest and this node's at that time, and since when both are the same.
+    calm: Option<((u128, u128), Time)>,
+    /// The time of the last comparison.
+    compared: Time,
+    /// True if the next difference counts at once.
+    is_doubted: bool,
 }
 
 /// A comparison that this node started.
@@ -66,6 +76,24 @@ impl Repair {
             peer.differs_since.get_or_insert(now);
             peer.apart_since.get_or_insert(now);
         }
+    }
+
+    /// Lets a difference that was just heard of count only if neither state is changing, or if it has lasted for long.
+    pub(super) fn wait_for_calm(&mut self, node: NodeId, digests: (u128, u128), now: Time) {
+        let peer = self.peers.entry(node).or_default();
+        let is_doubted = std::mem::take(&mut peer.is_doubted);
+        let (_, calm_since) =
+            *peer.calm.insert(peer.calm.filter(|(last, _)| *last == digests).unwrap_or((digests, now)));
+        let Some(since) = peer.apart_since.map(|since| since.max(peer.compared)) else { return };
+        peer.differs_since = match is_doubted || now.since(since) >= RESTLESS_MAX {
+            true => Some(now - DIFFERS_FOR),
+            false => (now.since(calm_since) >= DIFFERS_FOR / 2).then_some(calm_since.max(since)),
+        };
+    }
+
+    /// Has the next difference from a node's state count at once, because records may have been lost.
+    pub(super) fn doubt(&mut self, node: NodeId) {
+        self.peers.entry(node).or_default().is_doubted = true;
     }
 
     /// Returns the longest time for which the state of any node has differed from this node's.
@@ -103,12 +131,14 @@ impl Repair {
     }
 
     /// Returns the nodes to which to send this node's digests now. `eligible` are connected nodes whose records this
-    /// node accepts; `pick` chooses among them.
+    /// node accepts; `pick` chooses among them. With `is_serial`, one requested comparison waits for the other, so that
+    /// a node which lacks much gets it only once.
     pub(super) fn due(
         &mut self,
         eligible: &BTreeSet<NodeId>,
+        is_serial: bool,
         now: Time,
-        pick: impl FnOnce(usize) -> usize,
+        pick: impl Fn(usize) -> usize,
     ) -> Vec<NodeId> {
         let mut due: Vec<NodeId> = Vec::new();
         for (&node, peer) in &mut self.peers {
@@ -116,6 +146,10 @@ impl Repair {
             if peer.wanted && idle {
                 due.push(node);
             }
+        }
+        if is_serial {
+            let wanted = self.peers.values().filter(|peer| peer.wanted).count();
+            due = if due.len() == wanted && wanted > 0 { vec![due[pick(wanted) % wanted]] } else { Vec::new() };
         }
         if due.is_empty() && self.next <= now && !self.has_no_repair {
             self.next = now + REPAIR_EVERY;
@@ -136,7 +170,8 @@ impl Repair {
         for node in &due {
             self.sessions += 1;
             let session = Session { serial: self.sessions, since: now };
-            self.peers.entry(*node).or_default().session = Some(session);
+            let peer = self.peers.entry(*node).or_default();
+            (peer.session, peer.compared) = (Some(session), now);
         }
         due
     }
@@ -176,11 +211,11 @@ mod tests {
         let mut repair = Repair::default();
         let eligible = BTreeSet::from([PEER]);
         repair.heard(PEER, 1, 2, Time(0), &mut Counts::default());
-        assert!(repair.due(&eligible, Time(1_000), |_| 0).is_empty());
-        assert_eq!(repair.due(&eligible, Time(2_000), |_| 0), [PEER]);
-        assert!(repair.due(&eligible, Time(2_500), |_| 0).is_empty(), "one comparison at a time");
+        assert!(repair.due(&eligible, false, Time(1_000), |_| 0).is_empty());
+        assert_eq!(repair.due(&eligible, false, Time(2_000), |_| 0), [PEER]);
+        assert!(repair.due(&eligible, false, Time(2_500), |_| 0).is_empty(), "one comparison at a time");
         repair.heard(PEER, 2, 2, Time(2_600), &mut Counts::default());
-        assert!(repair.due(&eligible, Time(9_000), |_| 0).is_empty(), "they agree");
+        assert!(repair.due(&eligible, false, Time(9_000), |_| 0).is_empty(), "they agree");
     }
 
     #[test]
@@ -188,22 +223,50 @@ mod tests {
         let mut repair = Repair::default();
         repair.want(PEER);
         let serial = repair.next_serial();
-        assert_eq!(repair.due(&BTreeSet::new(), Time(0), |_| 0), [PEER]);
+        assert_eq!(repair.due(&BTreeSet::new(), false, Time(0), |_| 0), [PEER]);
         assert_eq!(repair.summary(PEER, true), None);
         repair.heard(PEER, 1, 2, Time(5), &mut Counts::default());
         repair.records(PEER);
         assert_eq!(repair.disagrees_for(Time(1_005)), Duration::from_secs(1), "until the digests are equal");
-        assert_eq!(repair.due(&BTreeSet::new(), Time(10), |_| 0), [PEER], "compared again at once");
+        assert_eq!(repair.due(&BTreeSet::new(), false, Time(10), |_| 0), [PEER], "compared again at once");
         assert!(repair.summary(PEER, false) >= Some(serial));
-        assert!(repair.due(&BTreeSet::new(), Time(20), |_| 0).is_empty());
+        assert!(repair.due(&BTreeSet::new(), false, Time(20), |_| 0).is_empty());
     }
 
     #[test]
     fn a_lost_answer_is_asked_for_again() {
         let mut repair = Repair::default();
         repair.want(PEER);
-        assert_eq!(repair.due(&BTreeSet::new(), Time(0), |_| 0), [PEER]);
-        assert!(repair.due(&BTreeSet::new(), Time(500), |_| 0).is_empty());
-        assert_eq!(repair.due(&BTreeSet::new(), Time(1_000), |_| 0), [PEER]);
+        assert_eq!(repair.due(&BTreeSet::new(), false, Time(0), |_| 0), [PEER]);
+        assert!(repair.due(&BTreeSet::new(), false, Time(500), |_| 0).is_empty());
+        assert_eq!(repair.due(&BTreeSet::new(), false, Time(1_000), |_| 0), [PEER]);
+    }
+
+    #[test]
+    fn a_spoke_compares_once_both_states_are_calm_or_after_long() {
+        // The manager's digest changes with each ping until the given time.
+        for (restless_until, is_doubted, want) in [(0, false, 2), (6, false, 8), (99, false, 30), (99, true, 0)] {
+            let mut repair = Repair::default();
+            if is_doubted {
+                repair.doubt(PEER);
+            }
+            let compared = (0..60).step_by(2).find(|second| {
+                let (theirs, now) = (u128::from(100 + second.min(&restless_until)), Time(10_000 + second * 1_000));
+                repair.heard(PEER, theirs, 1, now, &mut Counts::default());
+                repair.wait_for_calm(PEER, (theirs, 1), now);
+                !repair.due(&[PEER].into(), true, now, |_| 0).is_empty()
+            });
+            assert_eq!(compared, Some(want), "{restless_until} {is_doubted}");
+        }
+    }
+
+    #[test]
+    fn a_spoke_catches_up_with_one_manager_at_a_time() {
+        let (mut repair, other) = (Repair::default(), NodeId(8));
+        [PEER, other].into_iter().for_each(|node| repair.want(node));
+        assert_eq!(repair.due(&BTreeSet::new(), true, Time(0), |_| 0), [PEER]);
+        assert!(repair.due(&BTreeSet::new(), true, Time(100), |_| 0).is_empty());
+        repair.summary(PEER, false);
+        assert_eq!(repair.due(&BTreeSet::new(), true, Time(200), |_| 0), [other]);
     }
 }

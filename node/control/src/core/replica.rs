@@ -219,8 +219,15 @@ impl Replica {
     }
 
     /// Gives up records that a manager has refused for long: see `stale_records.rs`.
-    pub(super) fn give_up_refused(&mut self, buckets: &[u16], records: &[Summary], now: Now, outbox: &mut Outbox) {
-        let mut excess = self.store.excess(buckets, records);
+    pub(super) fn give_up_refused(
+        &mut self,
+        buckets: &[u16],
+        records: &[Summary],
+        is_gone: impl Fn(NodeId) -> bool,
+        now: Now,
+        outbox: &mut Outbox,
+    ) {
+        let mut excess = self.store.excess(buckets, records, is_gone);
         // What was decided is not refused. A manager that lacks it is behind.
         excess.retain(|key, _| !is_catalog(key));
         let removed = self.stale.note(buckets, &excess, now.time);

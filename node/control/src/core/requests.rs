@@ -338,7 +338,7 @@ mod tests {
     #[test]
     fn other_managers_pass_writes_on_while_the_holder_does_not_answer() {
         let (store, voters, manager) = (Store::new(), VoterSet::default(), RoleGrant::first(Role::Manager));
-        let mut nodes = Nodes::new(NodeId(9), manager, BTreeMap::new(), Time(0));
+        let mut nodes = Nodes::new(NodeId(9), manager, BTreeMap::new(), usize::MAX, Time(0));
         nodes.tell_view(view::Event::Members((1..=4).map(NodeId).collect()), Time(0));
         let next_hop = |requests: &Requests, nodes: &Nodes| {
             requests.next_hop(A.0, nodes, Roles::new(&store, nodes, &voters)).map(|node| node.0)

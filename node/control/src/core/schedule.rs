@@ -16,6 +16,7 @@ use shoal_protocol::{Key, Level, NodeId, Now, ServiceId, TaskId, Time};
 use tracing::debug;
 
 use super::nodes::Nodes;
+use super::pace::Pace;
 use super::{Control, Notice};
 use crate::orchestrator::{self, Desired, Input, Plan};
 use crate::scheduler::{Cluster, Node};
@@ -34,12 +35,19 @@ pub(super) struct Planner {
     /// The times at which services have to be planned even if no record changes.
     wakes: BTreeMap<ServiceId, Time>,
     memory: BTreeMap<ServiceId, orchestrator::Memory>,
+    pace: Pace,
 }
 
 impl Planner {
     /// Starts with all services marked.
     pub(super) fn new() -> Self {
-        Self { marked: BTreeSet::new(), is_all_marked: true, wakes: BTreeMap::new(), memory: BTreeMap::new() }
+        Self {
+            marked: BTreeSet::new(),
+            is_all_marked: true,
+            wakes: BTreeMap::new(),
+            memory: BTreeMap::new(),
+            pace: Pace::default(),
+        }
     }
 
     /// Notes that the plan of a service may be out of date.
@@ -59,7 +67,9 @@ impl Planner {
 
     /// Returns the time at which the next service is due.
     pub(super) fn poll_timeout(&self) -> Option<Time> {
-        self.wakes.values().min().copied()
+        let is_marked = self.is_all_marked || !self.marked.is_empty();
+        let due = if is_marked { Some(Time(0)) } else { self.wakes.values().min().copied() };
+        due.map(|due| due.max(self.pace.until()))
     }
 
     /// Forgets a service that is gone with all of its tasks.
@@ -73,7 +83,7 @@ impl Planner {
     fn take_due(&mut self, store: &Store, held: &BTreeMap<LeaseId, u64>, now: Time) -> Vec<(ServiceId, u64)> {
         let mut services = std::mem::take(&mut self.marked);
         services.extend(self.wakes.extract_if(.., |_, at| *at <= now).map(|(service, _)| service));
-        if std::mem::take(&mut self.is_all_marked) {
+        if std::mem::take(&mut self.is_all_marked) && !held.is_empty() {
             services.extend(store.services().map(|(service, _, _)| service));
             // Removed services are planned until their last task is gone.
             services.extend(store.all_slots().map(|(service, _, _)| service));
@@ -180,7 +190,7 @@ impl Control {
     pub(super) fn reconcile(&mut self, now: Now) -> bool {
         // Without a majority, this node may be cut off, and would treat nodes as dead that it merely cannot reach. The
         // services stay marked.
-        if !self.nodes.hears_majority() {
+        if !self.nodes.hears_majority() || now.time < self.planner.pace.until() {
             return false;
         }
         let held = LeaseId::all().filter_map(|lease| Some((lease, self.uses(lease, now.time)?))).collect();
@@ -188,6 +198,7 @@ impl Control {
         if services.is_empty() {
             return false;
         }
+        self.planner.pace.rest(self.replica.store().len(), now.time);
         let mut cluster = cluster(self.replica.store(), &self.nodes);
         let mut moved = false;
         for (service, epoch) in services {

@@ -33,6 +33,7 @@ pub(super) fn boot(status: NodeStatus) -> Boot {
         left_behind: None,
         restarted: false,
         voter_timeout: std::time::Duration::from_secs(30),
+        mesh_limit: crate::wiring::MESH_LIMIT_DEFAULT,
         status,
         serves_host_ports: false,
         addresses: BTreeMap::new(),

@@ -52,6 +52,11 @@ impl Traffic {
         (self.are_routes_stale, self.is_overlay_stale) = (true, true);
     }
 
+    /// Returns whether a table may be out of date.
+    pub(super) fn is_stale(&self) -> bool {
+        self.are_routes_stale || self.is_overlay_stale
+    }
+
     /// Updates the plan for this node's part of the overlay networks. Returns it if it changed.
     pub(super) fn update_overlay(&mut self, store: &Store, nodes: &Nodes, tasks: &Tasks, now: Now) -> Option<Action> {
         if !self.is_overlay_stale || self.waits_for_reports(store, nodes, tasks, now) {

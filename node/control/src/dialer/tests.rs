@@ -138,3 +138,22 @@ fn links_that_come_about_are_not_held_up() {
     }
     assert_eq!(linked, 1000);
 }
+
+#[test]
+fn a_far_member_is_dialled_once_for_each_time_that_it_is_needed() {
+    let (mut dialer, far) = (Dialer::new(NodeId(3), 1), NodeId(2));
+    dialer.set_far([far].into());
+    dialer.set(peers(2, &[10]), |_| false, Time(0));
+    assert_eq!(dialer.next_due(), None);
+    assert!(dialer.ask_for(far, Time(5)) && !dialer.ask_for(NodeId(9), Time(5)));
+    let [(_, address)] = dialer.take_due(Time(5), |_| false)[..] else { panic!("it is dialled at once") };
+    dialer.ended(far, address, Outcome::Failed, Time(6));
+    assert_eq!(dialer.next_due(), None);
+    dialer.ask_for(far, Time(7));
+    assert!(dialer.next_due() > Some(Time(7)), "after a pause");
+    dialer.linked(far);
+    dialer.unlinked(far, Time(8));
+    assert_eq!(dialer.next_due(), None);
+    dialer.set_far(BTreeSet::new());
+    assert!(dialer.next_due().is_some(), "it is a neighbour now");
+}

@@ -68,6 +68,11 @@ impl Store {
         self.entries.get(key)?.register.stamp()
     }
 
+    /// Returns the hash of a key's record; 0 if there is none.
+    pub fn hash(&self, key: &Key) -> u128 {
+        self.entries.get(key).map_or(0, |entry| entry.register.hash())
+    }
+
     /// Returns the record of a key as its author sent it, also if it is a tombstone.
     pub fn record(&self, key: &Key) -> Option<Record> {
         self.entries.get(key)?.register.record(*key)

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_protocol::NodeId;
 use shoal_protocol::message::Summary;
 use shoal_protocol::record::{Key, Record};
 
@@ -16,13 +17,19 @@ pub type Excess = (u64, Option<u64>);
 
 impl Store {
     /// Returns the records that the peer should have taken over from this node but has not, for the buckets that it
-    /// listed. Statuses are left out, as each node sends its own. But nobody sends those of nodes that were removed.
-    pub fn excess(&self, buckets: &[u16], summaries: &[Summary]) -> BTreeMap<Key, Excess> {
+    /// listed. Statuses are left out, as each node sends its own. But nobody sends those of nodes that were removed or
+    /// are gone.
+    pub fn excess(
+        &self,
+        buckets: &[u16],
+        summaries: &[Summary],
+        is_gone: impl Fn(NodeId) -> bool,
+    ) -> BTreeMap<Key, Excess> {
         let theirs: BTreeMap<Key, &Summary> = summaries.iter().map(|summary| (summary.key, summary)).collect();
         let buckets: BTreeSet<usize> = buckets.iter().map(|bucket| usize::from(*bucket)).collect();
         let members = buckets.iter().filter_map(|bucket| self.members.get(*bucket)).flatten();
         let mut excess = BTreeMap::new();
-        let comes_from_others = |key: &&Key| key.status_of().is_none_or(|node| !self.is_listed(node));
+        let comes_from_others = |key: &&Key| key.status_of().is_none_or(|node| !self.is_listed(node) || is_gone(node));
         for key in members.filter(comes_from_others).filter(|key| self.counts(key)) {
             let Some(register) = self.entries.get(key).map(|entry| &entry.register) else { continue };
             let mine = register.hash() as u64;

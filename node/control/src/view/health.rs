@@ -1,6 +1,7 @@
 //! What one node thinks of another.
 
 use shoal_protocol::Time;
+use shoal_protocol::message::Absence;
 
 /// The health of a node, as seen by one other node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,5 +29,18 @@ impl Health {
     /// Returns whether the node has failed or left, so that its tasks have to run elsewhere.
     pub fn is_gone(self) -> bool {
         matches!(self, Self::Failed | Self::Left)
+    }
+
+    /// Returns the health as managers tell it to workers; `None` if the node is alive.
+    pub(super) fn absence(self) -> Option<Absence> {
+        match self {
+            Self::Alive => None,
+            Self::Unknown => Some(Absence::Unknown),
+            Self::Suspect => Some(Absence::Suspect),
+            Self::Failed => Some(Absence::Failed),
+            Self::Restarting { .. } => Some(Absence::Restarting),
+            Self::Left => Some(Absence::Left),
+            Self::Incompatible => Some(Absence::Incompatible),
+        }
     }
 }

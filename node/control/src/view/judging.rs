@@ -17,8 +17,10 @@ impl View {
     }
 
     pub(super) fn on_silent(&mut self, by: NodeId, node: NodeId, now: Time) {
-        let Some(peer) = self.peers.get_mut(&node).filter(|_| self.watchers.watches(by, node)) else { return };
-        peer.hinted_until = now + HINT_LASTS;
+        let Some(peer) = self.peers.get_mut(&node).filter(|_| self.wiring.watches(by, node)) else { return };
+        if !self.is_spoke {
+            peer.hinted_until = now + HINT_LASTS;
+        }
         self.on_hint(node, false, now);
     }
 
@@ -30,10 +32,10 @@ impl View {
             peer.suspicion = Some(Suspicion::new(now));
         }
         self.set_health(node, Health::Suspect);
-        if !self.watchers.are_all() && self.watchers.watches(self.me, node) && self.judges(now) {
+        if !self.wiring.are_all_watched() && self.wiring.watches(self.me, node) && self.judges(now) {
             self.actions.push_back(Action::TellManagers { node });
         }
-        self.begin_round(node, now);
+        if self.is_spoke { self.believe(node, now) } else { self.begin_round(node, now) }
     }
 
     /// Starts a round: probes a suspect on a fresh connection, and asks other live nodes, in turn, to probe it too. A
@@ -68,6 +70,9 @@ impl View {
     }
 
     pub(super) fn judge(&mut self, node: NodeId, now: Time) {
+        if self.is_spoke {
+            return self.believe(node, now);
+        }
         let (judges, is_braked) = (self.judges(now) && self.hears_majority(), self.is_braked(now));
         let Some(suspicion) = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut()) else { return };
         if let Some(until) = suspicion.rests_until {

@@ -6,21 +6,31 @@ use std::time::Duration;
 use shoal_protocol::{NodeId, Time};
 
 use super::{BRAKE_WINDOW, Health, LATE_MAX, Peer, SHORTAGE, STEADY_MIN, TICK_EVERY, View};
+use crate::wiring::Wiring;
 
 impl View {
     /// Returns a node's health. This node itself is always alive, and an unlisted node is unknown.
     pub fn health(&self, node: NodeId) -> Health {
         match self.peers.get(&node) {
             _ if node == self.me => Health::Alive,
-            Some(peer) => peer.health,
-            None => Health::Unknown,
+            Some(peer) if peer.health != Health::Unknown => peer.health,
+            Some(_) | None => self.told_health(node),
         }
     }
 
     /// Returns the nodes that are alive, including this one.
     pub fn alive(&self) -> BTreeSet<NodeId> {
-        let alive = self.peers.iter().filter(|(_, peer)| peer.health == Health::Alive);
-        alive.map(|(&node, _)| node).chain([self.me]).collect()
+        self.wiring.members().filter(|node| self.health(*node) == Health::Alive).chain([self.me]).collect()
+    }
+
+    /// Returns the members and their links.
+    pub fn wiring(&self) -> &Wiring {
+        &self.wiring
+    }
+
+    /// Returns whether this node is a spoke of a star.
+    pub fn is_spoke(&self) -> bool {
+        self.is_spoke
     }
 
     /// Returns the number of suspects that turned out to be alive since the last call.
@@ -61,7 +71,7 @@ impl View {
 
     /// Returns whether this node watches a peer closely.
     pub(super) fn is_watched(&self, node: NodeId, now: Time) -> bool {
-        self.watchers.watches(self.me, node) || self.peers.get(&node).is_some_and(|peer| now < peer.hinted_until)
+        self.wiring.watches(self.me, node) || self.peers.get(&node).is_some_and(|peer| now < peer.hinted_until)
     }
 
     /// Returns whether most members that were alive fell silent at once. In that case this node itself is probably cut

@@ -1,6 +1,7 @@
 //! Tests of single views as tables, then of networks of views.
 
 mod network;
+mod spokes;
 
 use super::*;
 use network::Network;
@@ -272,7 +273,7 @@ fn one_that_left_is_not_judged() {
 #[test]
 fn a_listed_node_that_is_never_heard_is_suspected_in_the_end() {
     let mut view = View::new(id(1), Time(1000));
-    view.handle_event(Event::Members([1, 2].map(id).into()), Time(1000));
+    view.handle_event(Event::Members((1..=2).map(id).collect()), Time(1000));
     tick(&mut view, 1100, 6000, 2);
     assert_eq!(view.health(id(2)), Health::Unknown);
     tick(&mut view, 6100, 6100, 2);
@@ -362,7 +363,7 @@ fn a_peer_that_is_never_silent_is_pinged_all_the_same() {
 fn both_ends_of_a_new_connection_ping_at_once_and_again_now_and_then() {
     // The node with the greater ID leaves the other pings to its peer.
     let mut view = View::new(id(9), Time(0));
-    view.handle_event(Event::Members([id(1), id(9)].into()), Time(0));
+    view.handle_event(Event::Members([id(1), id(9)].into_iter().collect()), Time(0));
     let mut pinged = Vec::new();
     for now in (100..=62_000).step_by(100) {
         if [100, 40_000].contains(&now) {

@@ -140,10 +140,10 @@ impl Service {
         }
     }
 
-    /// Returns whether a node has no link yet and can have one.
+    /// Returns whether a node has no link yet, and should and can have one.
     fn may_link(&self, node: NodeId) -> bool {
         let is_linked = self.shared.link(node).is_some() || self.is_under_way(node, false);
-        !is_linked && !self.incompatible.contains_key(&node)
+        !is_linked && !self.dialer.is_far(node) && !self.incompatible.contains_key(&node)
     }
 
     /// Begins the handshake for a link on a connection that this node dialled. Answers `probes` once the other node has
@@ -352,6 +352,7 @@ impl Service {
         connection.deadline = None;
         self.shared.insert_link(link.clone());
         self.dialer.linked(node);
+        self.awaited.remove(&node);
         let (shared, notes) = (self.shared.clone(), self.notes.clone());
         let ended = move |link: Arc<Link>, violation| async move {
             shared.remove_link(&link);

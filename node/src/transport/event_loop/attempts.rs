@@ -106,6 +106,9 @@ impl Service {
     pub(super) fn attempt_ended(&mut self, member: Option<NodeId>, address: SocketAddr, outcome: Outcome) {
         if let Some(node) = member {
             self.dialer.ended(node, address, outcome, self.time());
+            if matches!(outcome, Outcome::Refused | Outcome::Failed) {
+                self.awaited.remove(&node);
+            }
         }
     }
 }

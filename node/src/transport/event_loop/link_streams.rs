@@ -24,7 +24,7 @@ impl Service {
     ) {
         let from = link.peer.certificate.node;
         let Some(place) = self.shared.accepted.try_take(from) else { return };
-        let mut stream = PeerStream::bound(stream, link.ending(), place);
+        let mut stream = PeerStream::bound(stream, link.carry(), place);
         match protocol {
             protocol if *protocol == TUNNEL => self.tell(from, TransportEvent::Tunnel { from, stream }),
             protocol if *protocol == DATAGRAMS => self.tell(from, TransportEvent::Datagrams { from, stream }),

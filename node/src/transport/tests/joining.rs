@@ -1,5 +1,7 @@
 //! Tests of joining with a token and of renewing certificates.
 
+use shoal_protocol::spec::Availability;
+
 use super::*;
 
 /// Answers join requests and renewals as a manager's runtime would, until `count` are answered.

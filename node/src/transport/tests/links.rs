@@ -257,3 +257,28 @@ async fn a_link_goes_on_with_a_new_certificate() {
         b.expect_message(a.id).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_far_member_is_dialled_for_its_first_stream() {
+    let cluster = TestCluster::new();
+    let (a, mut b, gone) =
+        (cluster.node(Role::Worker).await, cluster.node(Role::Worker).await, cluster.node(Role::Worker).await);
+    gone.handle.shutdown().await;
+    a.handle.set_far([b.id, gone.id].into());
+    a.knows(&[&b, &gone]);
+    let opened = async {
+        // The event loop may not have read the list of members yet.
+        loop {
+            if let Ok(stream) = a.handle.open_tunnel(b.id).await {
+                return stream;
+            }
+        }
+    };
+    let mut stream = tokio::time::timeout(DEADLINE, opened).await.expect("a link comes about");
+    stream.write_all(b"x").await.unwrap();
+    stream.flush().await.unwrap();
+    let is_tunnel = |event| matches!(event, TransportEvent::Tunnel { from, .. } if from == a.id).then_some(());
+    b.expect("the tunnel", is_tunnel).await;
+    let error = a.handle.open_tunnel(gone.id).await.err().map(|error| error.kind());
+    assert_eq!(error, Some(io::ErrorKind::NotConnected), "the caller does not wait for its timeout");
+}

@@ -16,6 +16,7 @@ use shoal_tests::wait::parse_duration;
 
 mod alarms;
 mod control;
+mod crowd;
 mod database;
 mod failover;
 mod growth;
@@ -25,6 +26,7 @@ mod load;
 mod networks;
 mod rollout;
 mod swarm;
+mod thousand;
 mod watch;
 mod ways;
 
@@ -77,6 +79,10 @@ enum Name {
     Memory,
     /// Clusters of 3, 5, 10 and 20 nodes: joining, idle cost, failover
     Growth,
+    /// Simulated clusters of 10 to 1,000 nodes: messages, processor time, failover
+    Thousand,
+    /// 100 real daemons: joining, links, idle cost, failover, names
+    Crowd,
     /// Time of a rolling update of ten replicas, one at a time
     Update,
     /// Failed requests during a rolling update under 500 requests per second
@@ -225,6 +231,8 @@ fn run(args: &Args) -> Result<()> {
             Name::Idle => idle::idle(&printer, &lab)?,
             Name::Memory => idle::memory(&printer, &lab)?,
             Name::Growth => growth::growth(&printer, &lab)?,
+            Name::Thousand => thousand::thousand(&printer)?,
+            Name::Crowd => crowd::crowd(&printer, &lab)?,
             Name::Update => rollout::update(&printer, &lab, args.swarm)?,
             Name::LoadUpdate => rollout::load_update(&printer, &lab)?,
             Name::Scale => rollout::scale(&printer, &lab, args.swarm)?,

@@ -46,7 +46,8 @@ impl Replica {
     ) {
         // A list that is this long may have been cut short.
         if role == Role::Manager && records.len() < SUMMARIES_MAX {
-            let only_here = self.store.excess(buckets, records).into_iter().filter(|(_, (_, theirs))| theirs.is_none());
+            let only_here =
+                self.store.excess(buckets, records, |_| false).into_iter().filter(|(_, (_, theirs))| theirs.is_none());
             let is_gone = |key: &Key| self.store.stamp(key).is_some_and(|stamp| is_covered(key, stamp, applied));
             let gone: Vec<Key> = only_here.map(|(key, _)| key).filter(is_gone).collect();
             gone.iter().for_each(|key| self.store.forget(key));

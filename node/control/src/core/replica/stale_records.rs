@@ -2,8 +2,8 @@
 //!
 //! All records of a worker except its own statuses come from managers, so in time every manager has them or newer ones.
 //! But a node that was a manager until recently may have written records that its peers refused, because they learned
-//! of the demotion first. If a manager lists something else for [`REFUSED_FOR`], and neither side changes, the
-//! manager's record counts.
+//! of the demotion first. And the last status of a failed node may have reached workers alone. If a manager lists
+//! something else for [`REFUSED_FOR`], and neither side changes, the manager's record counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,0 +1,101 @@
+//! What a spoke of a star knows of nodes that it does not judge itself: it takes a manager's word for their health.
+//!
+//! A spoke still suspects the nodes to which it keeps links, but probes none. Otherwise a thousand workers would dial
+//! a lost manager at once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use shoal_protocol::message::Absence;
+use shoal_protocol::{NodeId, Time};
+
+use super::{Action, Health, Peer, RESTART_MAX, ROUNDS, View};
+use crate::wiring::Wiring;
+
+/// Time after which a spoke complains about a suspect that its manager reaches.
+const UNREACHED_MAX: Duration = Duration::from_secs(10);
+
+impl View {
+    /// Returns the members that are not alive, for spokes.
+    pub fn absent(&self) -> BTreeMap<NodeId, Absence> {
+        self.wiring.members().filter_map(|node| Some((node, self.health(node).absence()?))).collect()
+    }
+
+    /// Returns the health of a node according to a manager.
+    pub(super) fn told_health(&self, node: NodeId) -> Health {
+        if !self.is_spoke || !self.wiring.is_member(node) {
+            return Health::Unknown;
+        }
+        match self.told.get(&node) {
+            None => Health::Alive,
+            Some(Absence::Unknown) => Health::Unknown,
+            Some(Absence::Suspect) => Health::Suspect,
+            Some(Absence::Failed) => Health::Failed,
+            Some(Absence::Restarting) => Health::Restarting { until: self.ticked + RESTART_MAX },
+            Some(Absence::Left) => Health::Left,
+            Some(Absence::Incompatible) => Health::Incompatible,
+        }
+    }
+
+    pub(super) fn on_members(&mut self, wiring: Wiring, now: Time) {
+        let before: Vec<_> = wiring.members().map(|node| (node, self.health(node).absence())).collect();
+        let (me, was_spoke) = (self.me, std::mem::replace(&mut self.is_spoke, wiring.is_spoke(self.me)));
+        if !was_spoke {
+            // Its own opinion counts until a manager has answered.
+            self.told = before.iter().filter_map(|(node, absence)| Some((*node, (*absence)?))).collect();
+        }
+        let near: BTreeSet<NodeId> =
+            wiring.members().filter(|node| *node != me && wiring.are_near(me, *node)).collect();
+        self.peers.retain(|node, _| near.contains(node));
+        self.fallen.retain(|node, _| near.contains(node));
+        self.suspects.retain(|node| near.contains(node));
+        for node in near {
+            self.peers.entry(node).or_insert_with(|| Peer::new(now));
+        }
+        self.rounds.set_burst(ROUNDS.0.max(u32::try_from(wiring.size() / 4).unwrap_or(u32::MAX)));
+        self.wiring = wiring;
+        self.note_changes(before);
+    }
+
+    pub(super) fn on_told(&mut self, mut absent: BTreeMap<NodeId, Absence>, now: Time) {
+        // A manager that has just started knows less than this node.
+        for (node, absence) in absent.iter_mut().filter(|(_, absence)| **absence == Absence::Unknown) {
+            *absence = self.told.get(node).copied().unwrap_or(*absence);
+        }
+        let named: BTreeSet<NodeId> = self.told.keys().chain(absent.keys()).copied().collect();
+        let changed: Vec<NodeId> = named.into_iter().filter(|node| self.told.get(node) != absent.get(node)).collect();
+        let before = changed.iter().map(|node| (*node, self.health(*node).absence())).collect();
+        self.told = absent;
+        self.note_changes(before);
+        for node in changed {
+            match self.peers.get(&node).map(|peer| peer.health) {
+                Some(Health::Alive) => self.on_hint(node, !self.told_health(node).is_gone(), now),
+                Some(Health::Suspect) => self.judge(node, now),
+                Some(Health::Failed) if !self.told_health(node).is_gone() => self.suspect(node, now),
+                Some(_) | None => {}
+            }
+        }
+    }
+
+    /// Lets a suspect fail once the manager says so.
+    pub(super) fn believe(&mut self, node: NodeId, now: Time) {
+        let told = self.told_health(node);
+        if told.is_gone() {
+            return self.set_health(node, told);
+        }
+        let is_reached = told == Health::Alive && self.hears_majority();
+        if let Some(suspicion) = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut()) {
+            suspicion.is_reached_by_others = is_reached && now.since(suspicion.since) >= UNREACHED_MAX;
+        }
+    }
+
+    /// Reports the nodes whose health is no longer what it was `before`.
+    fn note_changes(&mut self, before: Vec<(NodeId, Option<Absence>)>) {
+        for (node, absence) in before {
+            let health = self.health(node);
+            if health.absence() != absence {
+                self.actions.push_back(Action::Health { node, health });
+            }
+        }
+    }
+}

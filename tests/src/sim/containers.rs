@@ -1,0 +1,44 @@
+//! The simulated driver: answers a node's calls, and ends containers by themselves.
+
+use std::time::Duration;
+
+use rand::RngExt;
+use shoal_control::core::Event;
+use shoal_control::task::{DriverCall, DriverReport};
+use shoal_protocol::TaskId;
+
+use super::{MemberEvent, Sim};
+
+/// Upper bound on the time that a container takes to end after its stop signal.
+const STOP_MAX_MS: u64 = 1_500;
+
+impl Sim {
+    pub(super) fn drive(&mut self, index: usize, task: TaskId, call: DriverCall) {
+        let life = self.hosts[index].life;
+        let (starts, stops) = (matches!(call, DriverCall::Start(_)), matches!(call, DriverCall::Stop { .. }));
+        let mut reports = match &call {
+            DriverCall::Check { plan, .. } | DriverCall::Prepare(plan) if self.missing.contains(&*plan.spec.image) => {
+                let error = format!("No such image: {}", plan.spec.image);
+                vec![(Duration::from_millis(20), DriverReport::Rejected { error })]
+            }
+            _ => self.hosts[index].drive(task, call, &mut self.random),
+        };
+        if starts {
+            self.history.started(&self.hosts, index, task, self.now, self.options.seed);
+            if let Some((after, code)) = self.hosts[index].works_for(task, &mut self.random) {
+                let number = self.hosts[index].number(task);
+                self.queue(after, index, MemberEvent::Ends { task, number, code });
+            }
+        }
+        let number = self.hosts[index].number(task);
+        if stops {
+            let grace = Duration::from_millis(self.random.random_range(0..STOP_MAX_MS));
+            self.queue(grace, index, MemberEvent::Ends { task, number, code: 143 });
+            reports.iter_mut().for_each(|(after, _)| *after += grace);
+        }
+        for (after, report) in reports {
+            let event = Box::new(Event::Driver { task, report });
+            self.queue(after, index, MemberEvent::Event { life, event });
+        }
+    }
+}

@@ -6,7 +6,7 @@ use std::time::Duration;
 use shoal_tests::sim::clocks::{WHOLE_WITHIN, run};
 
 /// Number of clusters in each test run. `scripts/sim 0 1999 --scenario clocks` tries more.
-const SEEDS: u64 = 300;
+const SEEDS: u64 = 100;
 
 #[test]
 fn every_cluster_is_whole_soon_after_its_clocks_are_right() {

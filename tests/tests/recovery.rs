@@ -13,9 +13,11 @@ use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{Key, ServiceId, TaskId};
 use shoal_tests::sim::{self, Options, Sim};
 
-/// Returns the seeds of a test: `count` of them, or the one in SHOAL_SEED.
+/// Returns the seeds of a test: `count` of them, five times as many if SHOAL_NIGHTLY is set,
+/// or the one in SHOAL_SEED.
 fn seeds(count: u64) -> std::ops::Range<u64> {
     let one = std::env::var("SHOAL_SEED").ok().and_then(|seed| seed.parse::<u64>().ok());
+    let count = if std::env::var_os("SHOAL_NIGHTLY").is_some() { count * 5 } else { count };
     one.map_or(0..count, |seed| seed..seed + 1)
 }
 
@@ -331,7 +333,7 @@ fn a_majority_that_comes_back_from_the_dead_follows_the_recovered_manager() {
 #[test]
 fn no_recovery_takes_a_write_from_a_majority_that_lives() {
     let (mut recovered, mut succeeded) = (0, 0);
-    for seed in seeds(150) {
+    for seed in seeds(50) {
         let mut random = StdRng::seed_from_u64(seed);
         let count = [3, 3, 4, 5][random.random_range(0..4)];
         let mut sim = managers(seed, count, count + 1 + (seed % 3) as usize);
@@ -396,7 +398,7 @@ fn no_recovery_takes_a_write_from_a_majority_that_lives() {
         succeeded += sim.counts.successions;
     }
     println!("{recovered} managers were recovered, the cluster went on {succeeded} times");
-    assert!(seeds(150).count() == 1 || recovered > 50 && succeeded > 50);
+    assert!(seeds(50).count() == 1 || recovered > 15 && succeeded > 15);
 }
 
 /// A majority of the managers is lost, and random ones that are left recover the cluster, perhaps several at once. In

@@ -3,7 +3,11 @@
 use super::*;
 
 /// Number of seeds of the random workload. They are divided into `PARTS` tests, so that they use all cores.
-const SEEDS: u64 = 260;
+/// The nightly run has thousands.
+const SEEDS: u64 = 120;
+
+/// Number of seeds within which a missing safety rule has to show.
+const SEARCHED: u64 = 260;
 
 const PARTS: u64 = 4;
 
@@ -78,7 +82,7 @@ fn upgrades_in_any_order_restart_nothing() {
 
 /// Runs seeds until one has a violation, and returns that.
 fn first_violation(faults: Faults) -> Option<String> {
-    (0..SEEDS).find_map(|seed| {
+    (0..SEARCHED).find_map(|seed| {
         let options = Options { faults, ..Options::new(seed, 3 + (seed % 7) as usize) };
         workload::run(options).violations.into_iter().next()
     })

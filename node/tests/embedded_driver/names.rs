@@ -146,7 +146,10 @@ const CONDITIONS: &[Condition] = &[
 fn names_lead_to_the_same_whatever_the_machine_asks() {
     on_a_machine(async |machine| {
         for (address, habit) in SERVERS {
-            if !address.starts_with("127.") {
+            if address.contains(':') {
+                // Otherwise nothing can bind to the address until a worker of the kernel has looked for duplicates.
+                run(&format!("ip address add {address} dev lo nodad"))?;
+            } else if !address.starts_with("127.") {
                 run(&format!("ip address add {address} dev lo"))?;
             }
             serve(address.parse()?, habit)?;

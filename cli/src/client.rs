@@ -158,13 +158,20 @@ impl Client {
         Ok(response.into_body())
     }
 
-    /// Posts everything that `reader` yields, and returns the whole answer.
-    pub(crate) async fn upload<R>(&self, path: &str, reader: R) -> Result<Bytes, CliError>
+    /// Sends a HEAD request, and returns one header of the answer.
+    pub(crate) async fn header(&self, path: &str, name: &str) -> Result<Vec<u8>, CliError> {
+        let response = self.send(Method::HEAD, path, empty(), ANSWER_TIMEOUT).await?;
+        let value = response.headers().get(name).map(|value| value.as_bytes().to_vec());
+        value.ok_or_else(|| CliError::Failed(format!("the daemon's answer has no header {name}")))
+    }
+
+    /// Sends everything that `reader` yields, and returns the whole answer.
+    pub(crate) async fn upload<R>(&self, method: Method, path: &str, reader: R) -> Result<Bytes, CliError>
     where
         R: AsyncRead + Send + Sync + Unpin + 'static,
     {
         let body = ReaderBody { reader, buffer: vec![0; CHUNK_BYTES] }.boxed();
-        let response = self.send(Method::POST, path, body, UPLOAD_TIMEOUT).await?;
+        let response = self.send(method, path, body, UPLOAD_TIMEOUT).await?;
         collect(response).await
     }
 

@@ -3,6 +3,7 @@
 mod backup;
 mod ca;
 mod completion;
+mod cp;
 mod events;
 mod exec;
 mod image;
@@ -89,6 +90,8 @@ pub(crate) enum Command {
     Images(image::ls::LsArgs),
     /// Download an image from a registry
     Pull(image::pull::PullArgs),
+    /// Create a tag TARGET_IMAGE that refers to SOURCE_IMAGE on this node
+    Tag(image::tag::TagArgs),
     /// Run a program once on any node, and exit with its status
     Run(Box<run::RunArgs>),
     /// List the tasks of all nodes
@@ -99,6 +102,8 @@ pub(crate) enum Command {
     Restart(service::update::OneArgs),
     /// Execute a command in a running task on any node
     Exec(exec::ExecArgs),
+    /// Copy files between a task on any node and the local file system
+    Cp(cp::CpArgs),
     /// Display a live stream of resource usage statistics of running tasks
     Stats(stats::StatsArgs),
     /// Get real time events from the server
@@ -179,11 +184,13 @@ impl Command {
             Self::Logout(args) => logout::run(args).await,
             Self::Images(args) => image::ls::run(client, args).await,
             Self::Pull(args) => image::pull::run(client, args).await,
+            Self::Tag(args) => image::tag::run(client, args).await,
             Self::Run(args) => run::run(client, *args).await,
             Self::Ps(args) => ps::run(client, args).await,
             Self::Logs(args) => service::logs::run(client, args).await,
             Self::Restart(args) => service::update::run_restart(client, args).await,
             Self::Exec(args) => exec::run(client, args).await,
+            Self::Cp(args) => cp::run(client, args).await,
             Self::Stats(args) => stats::run(client, args).await,
             Self::Events(args) => events::run(client, args).await,
             Self::Status(args) => status::run(client, args).await,

@@ -40,10 +40,9 @@ pub(crate) fn instead_of(command: &str) -> Option<&'static str> {
     Some(match command {
         "inspect" => "use 'shoal service inspect SERVICE'; nodes, networks and volumes have it too",
         "rollback" => "use 'shoal service rollback SERVICE'",
-        "cp" => "use 'shoal exec TASK cat FILE', or 'shoal exec -i TASK tar -x' with an archive",
         "compose" => "use 'shoal stack deploy -c FILE NAME'",
         "system" => "use 'shoal image prune' or 'shoal volume ls'",
-        "build" | "push" | "tag" => "use Docker or another builder; 'shoal image load --all' takes its archive",
+        "build" | "push" => "use Docker or another builder; 'shoal image load --all' takes its archive",
         "info" | "version" => "use 'shoal status', or 'shoal upgrade' for the versions of all nodes",
         _ => return None,
     })

@@ -128,9 +128,9 @@ mod tests {
     #[test]
     fn commands_of_dockers_client_are_answered_with_what_to_type() {
         for (line, want, unwanted) in [
-            ("shoal cp web:a b", "use 'shoal exec TASK cat", "'completion'"),
+            ("shoal build .", "use Docker or another builder", "similar"),
             ("shoal -H unix:///s compose up", "use 'shoal stack deploy", "'completion'"),
-            ("shoal node cp", "unrecognized subcommand 'cp'", "shoal exec"),
+            ("shoal node build", "unrecognized subcommand 'build'", "builder"),
         ] {
             let words: Vec<_> = line.split(' ').map(Into::into).collect();
             let text = super::explain(super::Cli::try_parse_from(&words).unwrap_err(), &words).to_string();

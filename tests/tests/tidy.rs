@@ -19,7 +19,7 @@ const SHELLS: [&str; 6] = ["agent", "discovery", "disk", "gossip", "ingress", "t
 /// `node` does and `cli` shows.
 const SHARED_NAMES: &str = "
     connection error file files filter output plan queries rank read settings time tls
-    admission agent archive catalog cluster container discovery engine exec health image images inventory jobs lease level life
+    admission agent archive by_hand catalog cluster container discovery engine exec health image images inventory jobs lease level life
     lineage logs membership metrics mounts moves moving network networks node nodes object objects overlay placement ports reach
     recovery registry relay service spec standalone stats status subnet swarm task tasks traffic upgrade usage volumes
 ";

@@ -5,6 +5,7 @@ pub(super) mod ls;
 mod prune;
 pub(super) mod pull;
 mod rm;
+pub(super) mod tag;
 
 use clap::Subcommand;
 
@@ -26,6 +27,8 @@ pub(crate) enum ImageCommand {
     /// Remove one or more images
     #[command(visible_alias = "remove")]
     Rm(rm::RmArgs),
+    /// Create a tag TARGET_IMAGE that refers to SOURCE_IMAGE on this node
+    Tag(tag::TagArgs),
 }
 
 impl ImageCommand {
@@ -37,6 +40,7 @@ impl ImageCommand {
             Self::Prune(args) => prune::run(client, args).await,
             Self::Pull(args) => pull::run(client, args).await,
             Self::Rm(args) => rm::run(client, args).await,
+            Self::Tag(args) => tag::run(client, args).await,
         }
     }
 }

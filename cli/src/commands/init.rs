@@ -94,7 +94,7 @@ async fn restore(client: &Client, file: &Path, args: &InitArgs) -> Result<(), Cl
     let path = format!("/shoal/restore?availability={}{force}", args.availability);
     let answer = loop {
         let passphrase = Cursor::new(format!("{}\n", passphrases.next().expect("one is left")));
-        match client.upload(&path, passphrase.chain(backup)).await {
+        match client.upload(hyper::Method::POST, &path, passphrase.chain(backup)).await {
             Err(error) if passphrases.peek().is_some() && error.to_string().contains("passphrase is wrong") => {
                 backup = tokio::fs::File::open(file).await.map_err(failed)?;
             }

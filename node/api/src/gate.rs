@@ -25,7 +25,7 @@ use super::{Api, ApiError, FromPeer, read_only, standalone};
 
 /// Timeout until a response begins, the request's body included.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same timeout for uploads of images and volumes, whose bodies are large.
+/// The same timeout for uploads, whose bodies are large, and for containers that have a grace to end.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Upper bound on the bytes of a path in the log; a path that this would cut inside a character is logged whole.
@@ -161,8 +161,8 @@ async fn run(api: &Api, request: Request, next: Next) -> Result<Response, ApiErr
         return Err(ApiError::waiting(&missing));
     }
     let path = request.uri().path();
-    let is_upload = path == "/images/load" || path.starts_with("/shoal/volumes/") && path.ends_with("/archive");
-    let limit = if is_upload { LOAD_TIMEOUT } else { ANSWER_TIMEOUT };
+    let is_long = path == "/images/load" || path.ends_with("/archive") || path.ends_with("/stop");
+    let limit = if is_long { LOAD_TIMEOUT } else { ANSWER_TIMEOUT };
     within(limit, request, |request| next.run(request)).await
 }
 

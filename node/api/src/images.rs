@@ -66,6 +66,27 @@ pub(super) async fn inspect(State(api): State<Api>, Path(path): Path<String>) ->
     Ok(Json(render::image(&image)))
 }
 
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct TagQuery {
+    repo: String,
+    tag: String,
+}
+
+/// `POST /images/{name}/tag`.
+pub(super) async fn tag(
+    State(api): State<Api>,
+    Path(path): Path<String>,
+    Query(TagQuery { repo, tag }): Query<TagQuery>,
+) -> Result<StatusCode, ApiError> {
+    let Some(image) = path.strip_suffix("/tag") else {
+        return Err(ApiError::unsupported(&format!("this operation on images (POST /images/{path})")));
+    };
+    let name = if tag.is_empty() { repo } else { format!("{repo}:{tag}") };
+    api.backend.inventory().await?.tag(image, &name).await?;
+    Ok(StatusCode::CREATED)
+}
+
 #[derive(Debug, Deserialize)]
 pub(super) struct RemoveQuery {
     force: Option<String>,

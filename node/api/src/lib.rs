@@ -48,9 +48,12 @@ pub mod render;
 pub mod snapshot;
 pub mod status;
 
+mod at_task;
 mod caller;
+mod container_files;
 mod containers;
 mod disk_usage;
+mod ending;
 mod exec;
 mod frames;
 mod gate;
@@ -256,6 +259,9 @@ pub trait Backend: Send + Sync + 'static {
     /// Lists the processes in the container of a task of this node, as `ps` does with these arguments.
     async fn processes(&self, task: TaskId, ps_args: &str) -> Result<Processes, DriverError>;
 
+    /// Removes the container of a task of this node, which has ended.
+    async fn remove_container(&self, task: TaskId) -> Result<(), DriverError>;
+
     /// Stores the images of an archive on this node and returns their references.
     async fn load_image(&self, archive: Box<dyn AsyncRead + Send + Unpin>) -> Result<Vec<String>, DriverError>;
 
@@ -370,14 +376,28 @@ fn routes(api: &Api) -> Router<Api> {
         .route("/tasks/{id}/exec/{exec}/start", post(exec::of_task::start))
         .route("/tasks/{id}/exec/{exec}/resize", post(exec::of_task::resize))
         .route("/tasks/{id}/exec/{exec}/json", get(exec::of_task::inspect))
+        .route("/tasks/{id}/archive", get(container_files::of_task).put(container_files::of_task))
+        .merge(engine_routes())
+        .merge(volume_routes(api))
+        .route("/system/df", get(disk_usage::show))
+}
+
+/// Returns the routes of images and containers, which a Docker Engine answers where there is one.
+fn engine_routes() -> Router<Api> {
+    Router::new()
         .route("/images/json", get(images::list))
         .route("/images/load", post(images::load).layer(DefaultBodyLimit::disable()))
         .route("/images/create", post(pulling::create))
         .route("/images/prune", post(pruning::images))
         .route("/containers/prune", post(pruning::containers))
         .route("/build/prune", post(pruning::build_cache))
-        .route("/images/{*name}", delete(images::remove).get(images::inspect))
+        .route("/images/{*name}", delete(images::remove).get(images::inspect).post(images::tag))
         .route("/containers/json", get(containers::list))
+        .route("/containers/{id}", delete(ending::remove))
+        .route("/containers/{id}/kill", post(ending::kill))
+        .route("/containers/{id}/stop", post(ending::stop))
+        .route("/containers/{id}/wait", post(ending::wait))
+        .route("/containers/{id}/archive", get(container_files::of_container).put(container_files::of_container))
         .route("/containers/{id}/json", get(containers::inspect))
         .route("/containers/{id}/logs", get(containers::logs))
         .route("/containers/{id}/stats", get(stats::of_container))
@@ -386,8 +406,6 @@ fn routes(api: &Api) -> Router<Api> {
         .route("/exec/{id}/start", post(exec::start))
         .route("/exec/{id}/resize", post(exec::resize))
         .route("/exec/{id}/json", get(exec::inspect))
-        .merge(volume_routes(api))
-        .route("/system/df", get(disk_usage::show))
 }
 
 fn volume_routes(api: &Api) -> Router<Api> {

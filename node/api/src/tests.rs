@@ -57,6 +57,7 @@ use super::{
     Want, router,
 };
 
+mod by_hand;
 mod callers;
 mod containers;
 mod engine;
@@ -426,6 +427,10 @@ impl Backend for Fake {
 
     async fn stats(&self, task: TaskId) -> Result<ContainerStats, DriverError> {
         Ok(stats::of_task(task))
+    }
+
+    async fn remove_container(&self, _: TaskId) -> Result<(), DriverError> {
+        Ok(())
     }
 
     async fn processes(&self, _: TaskId, ps_args: &str) -> Result<Processes, DriverError> {

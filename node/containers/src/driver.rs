@@ -25,6 +25,7 @@ use tokio::io::AsyncRead;
 
 use self::exec::{Launched, Program};
 
+pub mod by_hand;
 pub mod data;
 pub mod exec;
 pub mod files;
@@ -233,7 +234,8 @@ pub struct Processes {
 ///
 /// Implementations keep no state that a restart of the daemon would lose: [`Driver::list`] finds existing containers
 /// again. Calls for one task never overlap, except that [`Driver::wait`], [`Driver::health`], [`Driver::execute`],
-/// [`Driver::stats`] and [`Driver::processes`] may run at the same time as any other.
+/// [`Driver::stats`] and [`Driver::processes`] may run at the same time as any other, and a user may remove a container
+/// that has ended at any time.
 #[async_trait]
 pub trait Driver: Send + Sync + 'static {
     /// Returns the name and version of the engine, such as `docker 20.10.24` or `embedded 0.1.0`.

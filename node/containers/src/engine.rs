@@ -9,7 +9,6 @@
 //!
 //! Differences from Docker Engine: 32-bit programs do not run, and an image's volumes are directories of the container.
 
-use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -47,9 +46,11 @@ use crate::engine::supervisor::{SuperviseError, trial};
 
 mod archive;
 pub mod bundle;
+mod by_hand;
 pub mod cgroup;
 pub mod compression;
 mod confinement;
+mod copy;
 mod counters;
 pub mod device;
 mod exec;
@@ -140,7 +141,7 @@ impl EmbeddedDriver {
         let remains = Remains::default();
         for directory in leftovers(&containers, &config).map_err(failed("failed to list containers"))? {
             let cleared = match end_unreadable(&directory, &node_group(config.node), &network).await {
-                Ok(()) => clear(&directory, &network, &remains).await,
+                Ok(()) => clear(&directory, &network, &remains).await.map(drop),
                 // The directory stays, because nothing else leads to processes that may still run.
                 Err(error) => Err(error),
             };
@@ -170,18 +171,8 @@ impl EmbeddedDriver {
         Ok(Self { config, storage, network, addresses, remains, confinement, obstacle, program: OnceCell::new() })
     }
 
-    fn directory(&self, task: TaskId) -> BundleDir {
-        BundleDir(self.storage.containers.join(task.to_string()))
-    }
-
-    /// Reads the bundle of a task's container.
     fn bundle(&self, task: TaskId) -> Result<(BundleDir, Bundle), DriverError> {
-        let directory = self.directory(task);
-        match directory.bundle() {
-            Ok(bundle) => Ok((directory, bundle)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(DriverError::NoSuchTask(task)),
-            Err(error) => Err(failed("failed to read container")(error)),
-        }
+        self.storage.bundle(task)
     }
 
     /// Returns the program from which processes enter containers.
@@ -342,14 +333,14 @@ impl Driver for EmbeddedDriver {
     }
 
     async fn remove(&self, task: TaskId) -> Result<(), DriverError> {
-        let directory = self.directory(task);
-        let address = match self.bundle(task) {
-            Ok((_, bundle)) => bundle.address,
+        let (directory, address) = match self.bundle(task) {
+            Ok((directory, bundle)) => (directory, bundle.address),
             Err(DriverError::NoSuchTask(_)) => return Ok(()),
             Err(error) => return Err(error),
         };
-        clear(&directory, &self.network, &self.remains).await?;
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner).give_back(address);
+        if clear(&directory, &self.network, &self.remains).await? {
+            self.addresses.lock().unwrap_or_else(PoisonError::into_inner).give_back(address);
+        }
         Ok(())
     }
 

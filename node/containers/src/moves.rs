@@ -22,8 +22,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use bytes::Bytes;
-use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 use shoal_protocol::NodeId;
 use shoal_protocol::engine::MoveProgress;
@@ -33,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::driver::DriverError;
 use crate::driver::volumes::{VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
+pub use crate::pieces::Files;
 
 use self::destination::{Coming, Taking};
 use self::source::Offer;
@@ -61,9 +60,6 @@ const NOBODY: NodeId = NodeId(0);
 
 /// Identifier of a move: 32 random hexadecimal digits, known only to the nodes that take part in it.
 pub type Ticket = String;
-
-/// Files of a volume as a tar archive, in the form that [`crate::engine::pack`] writes.
-pub type Files = BoxStream<'static, io::Result<Bytes>>;
 
 /// The reason why a step of a move failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

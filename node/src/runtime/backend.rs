@@ -326,6 +326,10 @@ impl Backend for NodeBackend {
         driver.processes(task, ps_args).await
     }
 
+    async fn remove_container(&self, task: TaskId) -> Result<(), DriverError> {
+        self.driver().await.ok_or(DriverError::NoSuchTask(task))?.remove(task).await
+    }
+
     async fn load_image(&self, mut archive: Box<dyn AsyncRead + Send + Unpin>) -> Result<Vec<String>, DriverError> {
         match self.driver().await {
             Some(driver) => driver.load_image(archive.as_mut()).await,
@@ -395,14 +399,15 @@ pub(super) async fn call_peer(
 /// Returns true if another node may send this request. All nodes may ask for the output of tasks here, of which a
 /// worker gets only that of its own services, for usage and network checks of tasks, for this node's volumes and for
 /// those that it offers to them. They may drain and resume themselves. Managers may also upload images, run programs in
-/// the containers of tasks and manage volumes. For everything else a node has the replicated state, or asks the holder
-/// of a lease.
+/// the containers of tasks, copy their files and manage volumes. For everything else a node has the replicated state,
+/// or asks the holder of a lease.
 fn is_open_to_peers(method: &Method, path: &str, is_manager: bool) -> bool {
     let of_task = path.strip_prefix("/tasks/").and_then(|rest| rest.split_once('/')).map(|(_, what)| what);
     let is_exec = of_task.is_some_and(|what| what == "exec" || what.starts_with("exec/"));
     let is_volume = path.starts_with("/shoal/volumes/") && !path.ends_with("/move");
     let move_step = path.strip_prefix("/shoal/moves/").and_then(|rest| rest.split_once('/')).map(|(_, step)| step);
     match *method {
+        Method::GET | Method::HEAD | Method::PUT if of_task == Some("archive") => is_manager,
         Method::GET if matches!(path, "/shoal/networks/check" | "/shoal/stats" | "/shoal/volumes") => true,
         Method::GET => of_task == Some("logs") || is_manager && (is_volume || is_exec),
         Method::POST => {
@@ -456,6 +461,10 @@ mod tests {
             (Method::POST, "/tasks/abc/exec/def/resize", true, true),
             (Method::GET, "/tasks/abc/exec/def/json", false, false),
             (Method::GET, "/tasks/abc/exec/def/json", true, true),
+            (Method::PUT, "/tasks/abc/archive", true, true),
+            (Method::PUT, "/tasks/abc/archive", false, false),
+            (Method::GET, "/tasks/abc/archive", false, false),
+            (Method::GET, "/containers/abc/archive", true, false),
             (Method::POST, "/containers/abc/exec", true, false),
             (Method::POST, "/exec/def/start", true, false),
             (Method::POST, "/services/create", true, false),

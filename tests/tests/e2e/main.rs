@@ -10,6 +10,7 @@ use shoal_tests::wait::wait_until;
 use shoal_tests::{evidence, walk};
 
 mod attachable;
+mod by_hand;
 mod clocks;
 mod clusters;
 mod connections;

@@ -31,7 +31,7 @@ pub(crate) async fn run(client: &Client, args: LoadArgs) -> Result<(), CliError>
         Some(file) => {
             let failed = |error: io::Error| CliError::Failed(format!("open {}: {error}", file.display()));
             let reader = tokio::fs::File::open(&file).await.map_err(failed)?;
-            client.upload(path, reader).await?
+            client.upload(hyper::Method::POST, path, reader).await?
         }
         None if io::stdin().is_terminal() => {
             return Err(CliError::Misused(
@@ -41,7 +41,7 @@ pub(crate) async fn run(client: &Client, args: LoadArgs) -> Result<(), CliError>
         None => {
             let failed = |error: io::Error| CliError::Failed(format!("failed to read standard input: {error}"));
             let stdin = std::fs::File::from(io::stdin().as_fd().try_clone_to_owned().map_err(failed)?);
-            client.upload(path, tokio::fs::File::from_std(stdin)).await?
+            client.upload(hyper::Method::POST, path, tokio::fs::File::from_std(stdin)).await?
         }
     };
     report(&answer, args.quiet)

@@ -78,7 +78,7 @@ pub(crate) async fn restore(client: &Client, args: RestoreArgs) -> Result<(), Cl
     let input = std::fs::File::from(stdin().as_fd().try_clone_to_owned().map_err(failed)?);
     let path = path(&args.volume, "/archive", &args.node.unwrap_or_default());
     let bar = progress(&args.volume);
-    client.upload(&path, bar.wrap_async_read(tokio::fs::File::from_std(input))).await?;
+    client.upload(hyper::Method::POST, &path, bar.wrap_async_read(tokio::fs::File::from_std(input))).await?;
     bar.finish_and_clear();
     Ok(())
 }

@@ -1,20 +1,16 @@
 //! `docker exec` in the container of a task on any node: `/tasks/{id}/exec` and the calls below it.
 //!
 //! These calls equal Docker's calls for containers (`/containers/{id}/exec`, `/exec/{id}/…`). The task's node answers
-//! them, or its Docker Engine. A manager forwards them to that node, which accepts forwarded calls from managers only.
-//! So a user of a worker's API reaches the tasks of that worker and no others.
+//! them, or its Docker Engine.
 
 use axum::Extension;
 use axum::extract::{FromRequest, Path, Query, Request, State};
-use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use hyper::upgrade::OnUpgrade;
-use shoal_protocol::token::Role;
-use shoal_protocol::{NodeId, TaskState};
+use shoal_protocol::TaskState;
 
-use crate::relay::{Client, outgoing, remove_hop_by_hop};
 use crate::snapshot::TaskView;
-use crate::{Api, ApiError, FromPeer, no_body};
+use crate::{Api, ApiError, at_task};
 
 /// The calls about a program in a container.
 enum Call {
@@ -65,49 +61,27 @@ pub(crate) async fn inspect(
 }
 
 async fn answer(api: Api, wanted: &str, call: Call, request: Request) -> Result<Response, ApiError> {
-    let (snapshot, task) = api.task(wanted).await?;
-    let name = snapshot.name_of(&task);
-    let Some(node) = task.task.node else { return Err(not_running(&name, &task)) };
-    if node == snapshot.me {
-        return answer_here(api, &name, &task, call, request).await;
-    }
-    if request.extensions().get::<FromPeer>().is_some() {
-        return Err(ApiError::not_found("task", wanted));
-    }
-    if snapshot.role != Role::Manager {
-        let hostname = &task.hostname;
-        let text = format!(
-            "task {name} is on node {hostname}, and this node is a worker, which reaches only its own tasks: run this on {hostname} or on a manager"
-        );
-        return Err(ApiError::new(StatusCode::FORBIDDEN, text));
-    }
-    pass_on(&api, node, request).await
-}
-
-fn not_running(name: &str, task: &TaskView) -> ApiError {
-    ApiError::new(StatusCode::CONFLICT, format!("task {name} is not running: it is {}", task.state().name()))
+    at_task::answer(&api, wanted, request, |name, task, request| answer_here(api.clone(), name, task, call, request))
+        .await
 }
 
 /// Answers for a task of this node, as for its container.
 async fn answer_here(
     api: Api,
-    name: &str,
-    task: &TaskView,
+    name: String,
+    task: TaskView,
     call: Call,
     mut request: Request,
 ) -> Result<Response, ApiError> {
     let container = task.report.as_ref().map(|report| report.container_id.clone());
     let container = match container {
         Some(container) if task.state() == TaskState::Running => container,
-        _ if matches!(call, Call::Create) => return Err(not_running(name, task)),
+        _ if matches!(call, Call::Create) => return Err(at_task::not_running(&name, &task)),
         // A program is remembered for a while after its container is gone.
         _ => String::new(),
     };
     if let Some(engine) = api.backend.engine() {
-        let query = request.uri().query().map_or_else(String::new, |query| format!("?{query}"));
-        let path = format!("{}{query}", call.path_at_engine(&container)?);
-        *request.uri_mut() = path.parse().map_err(|_| ApiError::invalid("the path is malformed"))?;
-        return engine.pass(request).await;
+        return engine.pass(at_task::redirect(request, &call.path_at_engine(&container)?)?).await;
     }
     let client = request.extensions_mut().remove::<OnUpgrade>().map(Extension);
     let uri = request.uri().clone();
@@ -141,22 +115,10 @@ impl Call {
     }
 }
 
-/// Forwards a request to the task's node and joins the two connections if they are upgraded.
-async fn pass_on(api: &Api, node: NodeId, mut request: Request) -> Result<Response, ApiError> {
-    let client = Client::of(&mut request);
-    let mut response = api.backend.forward(node, outgoing(request)?).await?;
-    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        remove_hop_by_hop(response.headers_mut());
-        return Ok(response);
-    }
-    let client = client
-        .ok_or_else(|| ApiError::new(StatusCode::BAD_GATEWAY, "the node switched protocols without being asked"))?;
-    client.join(&mut response, ());
-    Ok(response.map(|_| no_body()))
-}
-
 #[cfg(test)]
 mod tests {
+    use axum::http::StatusCode;
+
     use super::*;
 
     #[test]

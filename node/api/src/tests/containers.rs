@@ -183,6 +183,11 @@ impl Images for Shelf {
         Ok(Pull { state: receiver, end: work.boxed() })
     }
 
+    async fn tag(&self, image: &str, name: &str) -> Result<(), DriverError> {
+        self.image(image).await?;
+        Err(DriverError::Refused(format!("{image} as {name}")))
+    }
+
     async fn log_in(&self, auth: &RegistryAuth) -> Result<(), RegistryError> {
         if (&*auth.username, &*auth.password, auth.registry()) == ("u", "p", "reg:5000") {
             return Ok(());
@@ -231,7 +236,7 @@ impl Volumes for Shelf {
     }
 }
 
-fn server() -> Server {
+pub(super) fn server() -> Server {
     Server::start(Fake { inventory: Some(Arc::new(Shelf)), ..Fake::new() })
 }
 
@@ -411,7 +416,7 @@ async fn a_container_is_found_by_name_and_by_identifier() {
         (Method::POST, "/containers/create"),
         (Method::GET, "/containers/111/changes"),
         (Method::GET, "/containers/111/export"),
-        (Method::DELETE, "/containers/111"),
+        (Method::POST, "/containers/111/pause"),
     ] {
         let (status, message) = server.refused(method, path, "").await;
         assert!(

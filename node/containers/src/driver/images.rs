@@ -64,6 +64,9 @@ pub trait Images: Send + Sync {
     /// Begins to pull an image that a user asks for, with the user's credentials if there are any.
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError>;
 
+    /// Gives an image another name, which no other image has afterwards.
+    async fn tag(&self, image: &str, name: &str) -> Result<(), DriverError>;
+
     /// Asks a registry whether it accepts a user's credentials, which name it. Takes a bounded time.
     async fn log_in(&self, auth: &RegistryAuth) -> Result<(), RegistryError>;
 }

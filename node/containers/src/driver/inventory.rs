@@ -11,6 +11,7 @@ use shoal_control::task::health::HealthStatus;
 use shoal_protocol::WallTime;
 use shoal_protocol::registry_auth::RegistryAuth;
 
+use super::by_hand::ByHand;
 use super::images::Images;
 use super::volumes::Volumes;
 use super::{DriverError, ImageInfo};
@@ -18,7 +19,7 @@ use crate::engine::registry::{RegistryError, Resolved};
 
 /// Access to the containers and images of a node.
 #[async_trait]
-pub trait Inventory: Volumes + Images {
+pub trait Inventory: Volumes + Images + ByHand {
     /// Lists the containers, ordered by task. With `sizes` it adds up the sizes of their files, which takes longer the
     /// more there are.
     async fn containers(&self, sizes: bool) -> Result<Vec<ContainerInfo>, DriverError>;

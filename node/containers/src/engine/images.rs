@@ -29,6 +29,7 @@ use crate::trees::{discard, remove_tree};
 mod idle;
 mod image_config;
 mod removal;
+mod tags;
 
 pub use image_config::Config;
 pub use removal::{Aside, Changing, Uses};

@@ -81,8 +81,9 @@ pub async fn end_unreadable(directory: &BundleDir, node_group: &str, network: &N
     removed.await.map_err(failed(what))?.map_err(failed(what))
 }
 
-/// Kills a container and removes it with everything that belongs to it. Can be repeated after an error.
-pub async fn clear(directory: &BundleDir, network: &Network, remains: &Remains) -> Result<(), DriverError> {
+/// Kills a container and removes it with everything that belongs to it. Can be repeated after an error. Returns
+/// false if another call was faster.
+pub async fn clear(directory: &BundleDir, network: &Network, remains: &Remains) -> Result<bool, DriverError> {
     let what = "failed to remove container";
     if let Ok(bundle) = directory.bundle() {
         // An unreadable state does not matter, because every process is in the control group.
@@ -99,9 +100,9 @@ pub async fn clear(directory: &BundleDir, network: &Network, remains: &Remains) 
     // The directory is renamed first, so that half a container is not taken for a whole one.
     let doomed = path.with_file_name(format!("removed-{}", name.trim_start_matches("removed-")));
     match fs::rename(path, &doomed) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(failed(what)(error)),
-        Ok(()) => remains.remove(doomed).await.map_err(failed(what)),
+        Ok(()) => remains.remove(doomed).await.map(|()| true).map_err(failed(what)),
     }
 }
 

@@ -1,5 +1,5 @@
 //! Writes the files of a volume as a tar archive: all files, for users, or the changes since an earlier archive, for
-//! [`crate::engine::unpack`].
+//! [`crate::engine::unpack`]. Files of containers are written in the same way.
 //!
 //! Containers may write at the same time. Every path is opened strictly below the volume and through no symbolic link,
 //! so no other file of the node is ever read. A file that changes while it is read has a later change time, and is sent
@@ -11,17 +11,20 @@ use std::fs::File;
 use std::hash::{DefaultHasher, Hasher};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use rustix::fs::{
-    AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, Stat, fdatasync, fgetxattr, flistxattr, fstat, major,
-    minor, openat, openat2, readlinkat, statat,
+    AtFlags, CWD, Dir, FileType, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, Stat, fdatasync, fgetxattr, flistxattr,
+    fstat, fstatfs, major, minor, openat, openat2, readlinkat, statat,
 };
 use rustix::io::Errno;
 use tar::{EntryType, Header};
+
+use self::entries::Entries;
+
+mod entries;
 
 /// Type of an entry for a directory whose content is the names in it, separated by zero bytes. The receiver removes all
 /// others.
@@ -61,13 +64,29 @@ struct Version {
 
 /// Writes all files of a volume as an archive that any tar program can read.
 pub fn pack(volume: &Path, out: impl Write) -> io::Result<()> {
-    Packer::new(volume, None, out)?.run().map(drop)
+    pack_directory(open(volume)?, Vec::new(), out)
+}
+
+/// Writes all files of a directory, each with `prefix` before its name.
+pub fn pack_directory(directory: OwnedFd, prefix: Vec<u8>, out: impl Write) -> io::Result<()> {
+    Packer::new(directory, None, Entries::new(out, prefix)).run().map(drop)
+}
+
+/// Writes one entry of a directory, unless it is a directory itself.
+pub fn pack_entry(directory: OwnedFd, name: &[u8], out: impl Write) -> io::Result<()> {
+    let mut packer = Packer::new(directory.try_clone()?, None, Entries::new(out, Vec::new()));
+    packer.entry(&directory, name, name.to_owned(), &mut Vec::new())?;
+    packer.out.finish()
 }
 
 /// Writes the changes since the archives after which a receiver has `sent`. Returns what the receiver has after this
 /// one.
 pub fn pack_changes(volume: &Path, sent: &Sent, out: impl Write) -> io::Result<Sent> {
-    Packer::new(volume, Some(sent), out)?.run()
+    Packer::new(open(volume)?, Some(sent), Entries::new(out, Vec::new())).run()
+}
+
+fn open(volume: &Path) -> io::Result<OwnedFd> {
+    Ok(openat(CWD, volume, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
 }
 
 /// Reads a piece of a [`PATCH`]: its offset in the file and its bytes. Returns `None` at the end.
@@ -90,7 +109,7 @@ pub fn read_piece(from: &mut impl Read) -> io::Result<Option<(u64, Vec<u8>)>> {
 
 struct Packer<'a, W: Write> {
     root: OwnedFd,
-    out: tar::Builder<W>,
+    out: Entries<W>,
     /// The files that the receiver has; `None` for archives for users.
     earlier: Option<&'a Sent>,
     sent: Sent,
@@ -99,9 +118,8 @@ struct Packer<'a, W: Write> {
 }
 
 impl<'a, W: Write> Packer<'a, W> {
-    fn new(volume: &Path, earlier: Option<&'a Sent>, out: W) -> io::Result<Self> {
-        let root = openat(CWD, volume, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-        Ok(Self { root, out: tar::Builder::new(out), earlier, sent: Sent::default(), links: HashMap::new() })
+    fn new(root: OwnedFd, earlier: Option<&'a Sent>, out: Entries<W>) -> Self {
+        Self { root, out, earlier, sent: Sent::default(), links: HashMap::new() }
     }
 
     fn run(mut self) -> io::Result<Sent> {
@@ -113,7 +131,7 @@ impl<'a, W: Write> Packer<'a, W> {
                 other => other?,
             }
         }
-        self.out.into_inner()?.flush()?;
+        self.out.finish()?;
         Ok(self.sent)
     }
 
@@ -123,7 +141,9 @@ impl<'a, W: Write> Packer<'a, W> {
         let place = if path.is_empty() { b"." } else { path };
         let directory = openat2(&self.root, place, flags, Mode::empty(), resolve)?;
         let mut names = Vec::new();
-        for entry in Dir::read_from(&directory)? {
+        // Those of the kernel are no files, and reading some has effects.
+        let is_kernels = matches!(fstatfs(&directory)?.f_type, PROC_SUPER_MAGIC | libc::SYSFS_MAGIC);
+        for entry in Dir::read_from(&directory)?.take_while(|_| !is_kernels) {
             let name = entry?.file_name().to_bytes().to_vec();
             if !matches!(&*name, b"." | b"..") {
                 names.push(name);
@@ -137,9 +157,7 @@ impl<'a, W: Write> Packer<'a, W> {
             None => (EntryType::Directory, &[][..]),
         };
         self.attributes(&status, Some(&directory))?;
-        let mut header = header(&status, kind, content.len() as u64);
-        let shown = [if path.is_empty() { b"." } else { path }, b"/"].concat();
-        self.out.append_data(&mut header, as_path(&shown), content)?;
+        self.out.directory(header(&status, kind, content.len() as u64), path, content)?;
         for name in names {
             let inner = if path.is_empty() { name.clone() } else { [path, &name].join(&b'/') };
             match self.entry(&directory, &name, inner, left) {
@@ -160,8 +178,7 @@ impl<'a, W: Write> Packer<'a, W> {
             FileType::RegularFile => return self.file(directory, name, path),
             FileType::Symlink => {
                 let target = readlinkat(directory, name, Vec::new())?;
-                let mut header = header(&status, EntryType::Symlink, 0);
-                return self.out.append_link(&mut header, as_path(&path), as_path(target.to_bytes()));
+                return self.out.link(header(&status, EntryType::Symlink, 0), &path, target.to_bytes());
             }
             FileType::Fifo => EntryType::Fifo,
             FileType::CharacterDevice => EntryType::Char,
@@ -172,7 +189,7 @@ impl<'a, W: Write> Packer<'a, W> {
         let mut header = header(&status, kind, 0);
         header.set_device_major(major(status.st_rdev))?;
         header.set_device_minor(minor(status.st_rdev))?;
-        self.out.append_data(&mut header, as_path(&path), io::empty())
+        self.out.file(header, &path, io::empty())
     }
 
     fn file(&mut self, directory: &OwnedFd, name: &[u8], path: Vec<u8>) -> io::Result<()> {
@@ -190,8 +207,7 @@ impl<'a, W: Write> Packer<'a, W> {
         let has_links = status.st_nlink > 1;
         if has_links {
             if let Some(first) = self.links.get(&(status.st_dev, status.st_ino)) {
-                let mut header = header(&status, EntryType::Link, 0);
-                return self.out.append_link(&mut header, as_path(&path), as_path(first));
+                return self.out.link(header(&status, EntryType::Link, 0), &path, first);
             }
             self.links.insert((status.st_dev, status.st_ino), path.clone());
         }
@@ -199,7 +215,7 @@ impl<'a, W: Write> Packer<'a, W> {
             self.attributes(&status, Some(&file))?;
             let size = status.st_size.cast_unsigned();
             let content = Whole { file: File::from(file), offset: 0, size };
-            return self.out.append_data(&mut header(&status, EntryType::Regular, size), as_path(&path), content);
+            return self.out.file(header(&status, EntryType::Regular, size), &path, content);
         };
         // A file with several names is sent whole: it may have changed by another name, or this name may belong to
         // another file now.
@@ -241,7 +257,7 @@ impl<'a, W: Write> Packer<'a, W> {
             }
             if patch.len() > PATCH_BYTES || reader.offset - told >= SILENT_BYTES {
                 self.send_patch(status, &reader.file, path, &patch)?;
-                self.out.get_mut().flush()?;
+                self.out.flush()?;
                 (patch, told) = (head(false), reader.offset);
             }
         }
@@ -251,7 +267,7 @@ impl<'a, W: Write> Packer<'a, W> {
 
     fn send_patch(&mut self, status: &Stat, file: &File, path: &[u8], patch: &[u8]) -> io::Result<()> {
         self.attributes(status, Some(file))?;
-        self.out.append_data(&mut header(status, EntryType::new(PATCH), patch.len() as u64), as_path(path), patch)
+        self.out.file(header(status, EntryType::new(PATCH), patch.len() as u64), path, patch)
     }
 
     /// Writes what a header has no room for: fractions of a second, and extended attributes, which include access
@@ -270,7 +286,7 @@ impl<'a, W: Write> Packer<'a, W> {
                 extensions.push((format!("SCHILY.xattr.{name}"), value));
             }
         }
-        self.out.append_pax_extensions(extensions.iter().map(|(name, value)| (name.as_str(), value.as_slice())))
+        self.out.extensions(&extensions)
     }
 }
 
@@ -300,10 +316,6 @@ fn header(status: &Stat, kind: EntryType, size: u64) -> Header {
     header.set_mtime(u64::try_from(status.st_mtime).unwrap_or(0));
     header.set_size(size);
     header
-}
-
-fn as_path(bytes: &[u8]) -> &Path {
-    Path::new(std::ffi::OsStr::from_bytes(bytes))
 }
 
 fn hash(block: &[u8]) -> u64 {

@@ -140,7 +140,7 @@ fn image_volumes(declared: impl Iterator<Item = String>, mounts: &[Mount]) -> Ve
 }
 
 /// Returns a path as an absolute one, without `.`, `..` and doubled slashes.
-fn cleaned(path: &str) -> PathBuf {
+pub(super) fn cleaned(path: &str) -> PathBuf {
     let mut clean = PathBuf::from("/");
     for part in Path::new(path).components() {
         match part {

@@ -10,10 +10,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use shoal_protocol::TaskId;
 use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::OnceCell;
 
+use super::bundle::{Bundle, BundleDir};
 use super::images::{ARCHIVE_BYTES_MAX, ImageError, ImageStore, Uses};
 use super::life::{Life, look};
 use super::pull::{PullError, Puller};
@@ -92,6 +94,16 @@ impl Storage {
             asked: Mutex::default(),
             hostname: hostname.to_owned(),
         })
+    }
+
+    /// Reads the bundle of a task's container.
+    pub(super) fn bundle(&self, task: TaskId) -> Result<(BundleDir, Bundle), DriverError> {
+        let directory = BundleDir(self.containers.join(task.to_string()));
+        match directory.bundle() {
+            Ok(bundle) => Ok((directory, bundle)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(DriverError::NoSuchTask(task)),
+            Err(error) => Err(failed("failed to read container")(error)),
+        }
     }
 
     pub fn images(&self) -> Vec<ImageInfo> {

@@ -37,6 +37,7 @@ use crate::engine::program::{self, SealedProgram};
 use crate::engine::{cgroup, process};
 use crate::trees::remove_tree;
 
+pub mod access;
 pub mod capabilities;
 pub mod check;
 mod enter;

@@ -1,5 +1,5 @@
-//! Unpacks layers of images and the files of volumes. Archives are untrusted: whatever they contain, nothing outside of
-//! the target is touched.
+//! Unpacks layers of images, the files of volumes, and files for a container. Archives are untrusted: whatever they
+//! contain, nothing outside of the target is touched.
 //!
 //! A layer becomes the tree that Docker's engines make of it, oddities included, because images are tested with those.
 //! Its whiteouts become those of overlayfs. Archives of volumes have the format of [`crate::engine::pack`]. Sources:
@@ -12,7 +12,8 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use rustix::fs::{
-    AtFlags, CWD, Dir, Mode, OFlags, Timespec, XattrFlags, fchmod, fchown, fsetxattr, fsync, openat, utimensat,
+    AtFlags, CWD, Dir, Gid, Mode, OFlags, Timespec, Uid, XattrFlags, fchmod, fchown, fsetxattr, fsync, openat,
+    utimensat,
 };
 use rustix::io::Errno;
 use sha2::{Digest, Sha256};
@@ -30,7 +31,7 @@ mod whiteout;
 
 use file::COPIED_AT_ONCE;
 use header::{attributes, components, mode, mtime, owner, times};
-use parents::{DIRECTORY, remove};
+use parents::{DIRECTORY, check_kind, remove};
 
 /// Upper bound on the entries of one layer, with the directories that it has no entries for; archives with more are
 /// refused.
@@ -59,6 +60,19 @@ enum Content {
     Layer,
     /// The files of a volume, which may be anything that a container can create.
     Volume,
+    /// Files that a user copies into a container. They are read as a layer without whiteouts.
+    Copy,
+}
+
+/// Where in the target an archive is unpacked, and how.
+#[derive(Debug, Default)]
+pub struct Destination {
+    /// The directory that gets the entries.
+    pub below: Vec<u8>,
+    /// The owner of all entries; `None` leaves that to the archive.
+    pub owner: Option<(Uid, Gid)>,
+    /// True to refuse a directory in the place of something else, and the other way round.
+    pub keeps_kinds: bool,
 }
 
 impl Content {
@@ -66,6 +80,7 @@ impl Content {
         match self {
             Self::Layer => "layer",
             Self::Volume => "volume",
+            Self::Copy => "archive",
         }
     }
 
@@ -82,7 +97,7 @@ impl Content {
 /// that changed are replaced, files that are gone are removed. After an error, the directory has some of the files.
 /// With `durably`, all changes are on the disk when this returns.
 pub fn unpack_volume(archive: impl Read, target: &Path, durably: bool) -> Result<(), ImageError> {
-    let mut unpacker = Unpacker::new(Content::Volume, target, u64::MAX)?;
+    let mut unpacker = Unpacker::new(Content::Volume, open(target)?, u64::MAX);
     unpacker.durably = durably;
     let mut archive = io::BufReader::with_capacity(COPIED_AT_ONCE, archive);
     read_entries(Stream::new(&mut archive), ImageError::archive, |entry| unpacker.unpack(entry))?;
@@ -94,13 +109,27 @@ pub fn unpack_volume(archive: impl Read, target: &Path, durably: bool) -> Result
 /// Unpacks an uncompressed layer into an empty directory. After an error, the directory has some of the files.
 pub fn unpack(archive: impl Read, target: &Path, bytes_max: u64) -> Result<Unpacked, ImageError> {
     let mut reader = Measured { inner: archive, hash: Sha256::new(), bytes: 0, bytes_max };
-    let mut unpacker = Unpacker::new(Content::Layer, target, bytes_max)?;
+    let mut unpacker = Unpacker::new(Content::Layer, open(target)?, bytes_max);
     read_entries(Stream::new(&mut reader), ImageError::archive, |entry| unpacker.unpack(entry))?;
     unpacker.set_directory_times().map_err(|error| ImageError::io("failed to unpack layer", error))?;
     // The digest covers the padding after the last entry too.
     io::copy(&mut reader, &mut io::sink()).map_err(ImageError::archive)?;
     let diff_id = hex::encode(reader.hash.finalize());
     Ok(Unpacked { diff_id, bytes: reader.bytes })
+}
+
+/// Unpacks files below the root of a container, which may run. After an error, it has some of the files.
+pub fn unpack_copy(archive: impl Read, root: OwnedFd, destination: Destination) -> Result<(), ImageError> {
+    let mut unpacker = Unpacker { destination, ..Unpacker::new(Content::Copy, root, LAYER_BYTES_MAX) };
+    let mut archive = io::BufReader::with_capacity(COPIED_AT_ONCE, archive.take(LAYER_BYTES_MAX));
+    read_entries(Stream::new(&mut archive), ImageError::archive, |entry| unpacker.unpack(entry))?;
+    unpacker.set_directory_times().map_err(|error| ImageError::io("failed to unpack archive", error))?;
+    io::copy(&mut archive, &mut io::sink()).map(drop).map_err(ImageError::archive)
+}
+
+fn open(target: &Path) -> Result<OwnedFd, ImageError> {
+    let opened = openat(CWD, target, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+    opened.map_err(|error| ImageError::io(&format!("failed to open {}", target.display()), error))
 }
 
 /// Counts and hashes what it reads, and fails after `bytes_max` bytes, which ends an endless stream.
@@ -126,6 +155,7 @@ impl<R: Read> Read for Measured<R> {
 struct Unpacker {
     content: Content,
     root: OwnedFd,
+    destination: Destination,
     /// The directory of the last entry, kept open because archives list the entries of a directory one after another.
     parent: Option<(Vec<u8>, OwnedFd)>,
     directory_times: Vec<(Vec<u8>, Timespec)>,
@@ -140,13 +170,11 @@ struct Unpacker {
 }
 
 impl Unpacker {
-    fn new(content: Content, target: &Path, bytes_max: u64) -> Result<Self, ImageError> {
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let opened = openat(CWD, target, flags, Mode::empty());
-        let root = opened.map_err(|error| ImageError::io(&format!("failed to open {}", content.noun()), error))?;
-        Ok(Self {
+    fn new(content: Content, root: OwnedFd, bytes_max: u64) -> Self {
+        Self {
             content,
             root,
+            destination: Destination::default(),
             parent: None,
             directory_times: Vec::new(),
             path_bytes: 0,
@@ -154,7 +182,20 @@ impl Unpacker {
             written: 0,
             bytes_max,
             durably: false,
-        })
+        }
+    }
+
+    /// Returns the names on the way from the target to an entry; none if the entry is the archive's top.
+    fn way_to(&self, path: &[u8]) -> Result<Vec<Vec<u8>>, ImageError> {
+        let names = components(path, self.content)?;
+        if names.is_empty() {
+            return Ok(names);
+        }
+        Ok([components(&self.destination.below, self.content)?, names].concat())
+    }
+
+    fn owner<R>(&self, entry: &Entry<'_, R>) -> Result<(Uid, Gid), ImageError> {
+        self.destination.owner.map_or_else(|| owner(entry), Ok)
     }
 
     fn unpack<R: Read>(&mut self, entry: &mut Entry<'_, R>) -> Result<(), ImageError> {
@@ -162,7 +203,7 @@ impl Unpacker {
         let kind = entry.kind();
         let is_directory =
             kind == EntryType::Directory || (self.content == Content::Volume && kind.as_byte() == LISTING);
-        let path = components(entry.path(), self.content)?;
+        let path = self.way_to(entry.path())?;
         let Some((name, parents)) = path.split_last() else {
             // This is the target itself. A volume decides on its attributes; the root of an image always has the same
             // ones.
@@ -173,6 +214,9 @@ impl Unpacker {
         let parent = self.parent(&parents.join(&b'/'))?;
         if self.content == Content::Layer && whiteout::unpack(&parent, name).map_err(failed)? {
             return Ok(());
+        }
+        if self.destination.keeps_kinds {
+            check_kind(&parent, name, is_directory, &shown)?;
         }
         if is_directory {
             self.make_directory(&parent, name).map_err(failed)?;
@@ -195,8 +239,8 @@ impl Unpacker {
     /// Counts an entry of a layer, or a directory that is made without one.
     fn count_entry(&mut self) -> Result<(), ImageError> {
         self.entries += 1;
-        if self.content == Content::Layer && self.entries > ENTRIES_MAX {
-            return Err(ImageError::Invalid(format!("layer has more than {ENTRIES_MAX} entries")));
+        if self.content != Content::Volume && self.entries > ENTRIES_MAX {
+            return Err(ImageError::Invalid(format!("{} has more than {ENTRIES_MAX} entries", self.content.noun())));
         }
         Ok(())
     }
@@ -234,7 +278,7 @@ impl Unpacker {
     /// and the mode has the last word on what an ACL allows.
     fn finish<R: Read>(&self, entry: &Entry<'_, R>, file: &OwnedFd, shown: &str) -> Result<(), ImageError> {
         let failed = |error: Errno| ImageError::entry(shown, error);
-        let (uid, gid) = owner(entry)?;
+        let (uid, gid) = self.owner(entry)?;
         fchown(file, Some(uid), Some(gid)).map_err(failed)?;
         for (name, value) in attributes(entry, self.content) {
             fsetxattr(file, name, value, XattrFlags::empty()).map_err(failed)?;

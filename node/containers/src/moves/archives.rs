@@ -17,10 +17,10 @@ use tokio::sync::watch;
 
 use super::copying::{Copying, unpack};
 use super::destination::sync;
-use super::source::in_pieces;
 use super::{Files, MoveError, Moves, NOBODY, Record, Stage, Ticket, progress};
 use crate::driver::volumes::{VolumeSettings, Volumes, tree_bytes};
 use crate::engine::pack::pack;
+use crate::pieces::in_pieces;
 
 /// Beginning of the names of copies. The ticket of the offer follows.
 const COPY_PREFIX: &str = "backup-";

@@ -10,10 +10,10 @@ use futures::StreamExt;
 use shoal_protocol::NodeId;
 use shoal_protocol::engine::MoveProgress;
 use tokio::sync::watch;
-use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use super::{Files, MoveError, Moves, Ticket};
 use crate::engine::unpack::unpack_volume;
+use crate::pieces::reader;
 
 /// The volume is copied repeatedly while its containers run, until one copy took less than `COPY_SHORT` or there were
 /// `COPIES_MAX`. More copies would not shorten the last one, for which the containers have to stop.
@@ -25,9 +25,6 @@ const STILL_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// Pause between requests for the last copy while containers end.
 pub(super) const ASK_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Timeout for the next piece of files.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// A copy in progress. It fails once nobody receives its progress any more.
 pub(super) struct Copying {
@@ -95,10 +92,10 @@ impl Copying {
     }
 }
 
-/// Unpacks files as they arrive. Fails if nothing arrives for [`SILENCE_MAX`].
+/// Unpacks files as they arrive.
 pub(super) async fn unpack(files: Files, to: PathBuf, durably: bool) -> Result<(), MoveError> {
-    let files = with_limit(files);
-    let unpack = move || unpack_volume(SyncIoBridge::new(StreamReader::new(files)), &to, durably);
+    let files = reader(files);
+    let unpack = move || unpack_volume(files, &to, durably);
     let unpacked = tokio::task::spawn_blocking(unpack).await.map_err(io::Error::other)?;
     unpacked.map_err(|error| MoveError::Failed(describe(&error)))
 }
@@ -108,15 +105,4 @@ fn describe(error: &dyn std::error::Error) -> String {
         Some(source) => format!("{error}: {source}"),
         None => error.to_string(),
     }
-}
-
-/// Ends a stream with an error if nothing arrives for [`SILENCE_MAX`].
-fn with_limit(files: Files) -> Files {
-    let next = |mut files: Files| async move {
-        match tokio::time::timeout(SILENCE_MAX, files.next()).await {
-            Ok(piece) => piece.map(|piece| (piece, files)),
-            Err(_) => Some((Err(io::ErrorKind::TimedOut.into()), files)),
-        }
-    };
-    futures::stream::unfold(files, next).boxed()
 }

@@ -1,18 +1,15 @@
 //! The source of a move: offers a volume to another node, sends its files, and hands it over.
 
-use std::io::{self, Write};
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use futures::StreamExt;
-use futures::stream;
 use shoal_protocol::NodeId;
-use tokio::sync::mpsc;
 
 use super::{Files, MoveError, Moves, Record, Stage, Ticket};
 use crate::driver::volumes::{VolumeInfo, Volumes};
 use crate::engine::pack::{Sent, pack_changes};
+use crate::pieces::in_pieces;
 
 /// Upper bound on the volumes that a node offers at a time. A new offer beyond it takes the place of one that nobody
 /// asks for any more.
@@ -20,10 +17,6 @@ const OFFERS_MAX: usize = 16;
 
 /// Time for which a volume counts as leaving after the last request of the other node, which may have crashed.
 pub(super) const LEAVING_MAX: Duration = Duration::from_secs(10);
-
-/// Size of the pieces in which files are sent, and upper bound on the pieces that wait for a slow receiver.
-const PIECE_BYTES: usize = 256 * 1024;
-const PIECES_MAX: usize = 8;
 
 /// A volume that another node may copy.
 pub(super) struct Offer {
@@ -233,33 +226,6 @@ impl Moves {
 /// again.
 pub(super) fn unwritten(error: &io::Error) -> MoveError {
     MoveError::Unreachable(format!("failed to write to its disk: {error}"))
-}
-
-/// Runs `write` on a blocking thread and returns its output as a stream. `write` gets an error once the stream was
-/// dropped.
-pub(super) fn in_pieces(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Files {
-    let (pieces, receiver) = mpsc::channel(PIECES_MAX);
-    tokio::task::spawn_blocking(move || {
-        let mut out = io::BufWriter::with_capacity(PIECE_BYTES, Pieces(pieces.clone()));
-        if let Err(error) = write(&mut out).and_then(|()| out.flush()) {
-            let _ = pieces.blocking_send(Err(error));
-        }
-    });
-    let next = |mut receiver: mpsc::Receiver<_>| async move { receiver.recv().await.map(|piece| (piece, receiver)) };
-    stream::unfold(receiver, next).boxed()
-}
-
-struct Pieces(mpsc::Sender<io::Result<Bytes>>);
-
-impl Write for Pieces {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let sent = self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes)));
-        sent.map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 #[cfg(test)]

@@ -69,6 +69,9 @@ const NODES: &[&str] = &["<node>", "<node>", "self", "nosuch"];
 const OBJECTS: &[&str] = &["a", "b", "steady", "steady", "nosuch"];
 const NETWORKS: &[&str] = &["a", "b", "<network>", "ingress", "nosuch"];
 const CONTAINERS: &[&str] = &["<container>", "<container>", "nosuch", "a", "/steady"];
+/// Containers that the checks of the fuzzer can do without.
+const SPARE: &[&str] = &["nosuch", "a", "/"];
+const TAGGED: &[&str] = &["fuzz:1/tag", "nosuch:1/tag", "a/b/c@sha256:00/tag", "fuzz:1/push"];
 const IMAGES: &[&str] = &["fuzz:1", "fuzz", "nosuch:1", "<image>", "a/b/c@sha256:00", "sha256:0", "127.0.0.1:1/a/b:c"];
 const SHOWN_IMAGES: &[&str] =
     &["shoal/whoami:latest", "shoal/whoami", "fuzz:1", "nosuch:1", "<image>", "a/b/c@sha256:00"];
@@ -90,7 +93,7 @@ const fn engine(method: &'static str, path: &'static str, draw: fn(&mut StdRng) 
 }
 
 /// All endpoints. A test compares them with the daemon's routes.
-pub const ENDPOINTS: [Endpoint; 101] = [
+pub const ENDPOINTS: [Endpoint; 110] = [
     node("GET", "/", |_| plain(NO_NAMES)),
     node("GET", "/shoal/page", |_| plain(NO_NAMES)),
     node("GET", "/_ping", |_| plain(NO_NAMES)),
@@ -232,6 +235,7 @@ pub const ENDPOINTS: [Endpoint; 101] = [
     node("POST", "/containers/prune", |_| list(json!({"label": ["a=b"], "until": ["1h"]}))),
     node("POST", "/build/prune", |_| query(NO_NAMES, vec![("all", json!(1))])),
     node("GET", "/images/{*name}", |_| plain(SHOWN_IMAGES)),
+    node("POST", "/images/{*name}", |_| query(TAGGED, vec![("repo", json!("fuzz")), ("tag", json!("2"))])),
     node("DELETE", "/images/{*name}", |_| query(IMAGES, vec![("force", json!(true)), ("noprune", json!(false))])),
     node("GET", "/containers/json", |_| Content {
         query: vec![
@@ -258,6 +262,14 @@ pub const ENDPOINTS: [Endpoint; 101] = [
         query(CONTAINERS, vec![("stream", json!(false)), ("one-shot", json!(true))])
     }),
     node("GET", "/containers/{id}/top", |_| query(CONTAINERS, vec![("ps_args", json!("-o pid,comm"))])),
+    node("POST", "/containers/{id}/kill", |_| query(CONTAINERS, vec![("signal", json!("CONT"))])),
+    node("POST", "/containers/{id}/stop", |_| query(SPARE, vec![("t", json!(0)), ("signal", json!("TERM"))])),
+    node("POST", "/containers/{id}/wait", |_| query(CONTAINERS, vec![("condition", json!("removed"))])),
+    node("DELETE", "/containers/{id}", |_| query(SPARE, vec![("force", json!(true)), ("v", json!(true))])),
+    node("GET", "/containers/{id}/archive", |_| query(CONTAINERS, vec![("path", json!("/etc/."))])),
+    node("PUT", "/containers/{id}/archive", |random| copy_in(random, CONTAINERS)),
+    node("GET", "/tasks/{id}/archive", |_| query(TASKS, vec![("path", json!("/etc/hosts"))])),
+    node("PUT", "/tasks/{id}/archive", |random| copy_in(random, TASKS)),
     node("POST", "/containers/{id}/exec", |_| body(CONTAINERS, program())),
     node("POST", "/tasks/{id}/exec", |_| body(TASKS, program())),
     node("POST", "/tasks/{id}/exec/{exec}/start", |_| Content {
@@ -327,6 +339,11 @@ fn list(filters: Value) -> Content {
 fn with(mut content: Content, parameter: (&'static str, Value)) -> Content {
     content.query.push(parameter);
     content
+}
+
+fn copy_in(random: &mut StdRng, names: &'static [&'static str]) -> Content {
+    let parameters = vec![("path", json!("/etc")), ("copyUIDGID", json!(1)), ("noOverwriteDirNonDir", json!(1))];
+    Content { body: Body::Bytes(archive::any(random)), ..query(names, parameters) }
 }
 
 /// Returns the body of the first request of `docker exec`.
@@ -449,47 +466,4 @@ fn credentials(random: &mut StdRng) -> Vec<(&'static str, String)> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use regex::Regex;
-
-    /// Returns the routes in the daemon's source code.
-    fn routes() -> Vec<(String, String)> {
-        const API: &str = include_str!("../../../../node/api/src/lib.rs");
-        const OBJECTS: &str = include_str!("../../../../node/api/src/objects.rs");
-        let route = Regex::new(r#"(?s)\.route\(\s*(?:&path\()?"([^"]*)"\)?,(.*?)\)\s*(?:\n\s*(?:\.|\}))"#).unwrap();
-        let method = Regex::new(r"\b(get|post|put|delete)\(").unwrap();
-        let mut found = Vec::new();
-        for (source, prefixes) in [(API, &[""][..]), (OBJECTS, &["/secrets", "/configs"])] {
-            // Two routes may be on neighbouring lines, so each search starts at the end of the previous match.
-            let mut rest = source;
-            while let Some(captures) = route.captures(rest) {
-                for method in method.captures_iter(&captures[2]) {
-                    for prefix in prefixes {
-                        found.push((method[1].to_uppercase(), format!("{prefix}{}", &captures[1])));
-                    }
-                }
-                rest = &rest[captures.get(2).unwrap().end()..];
-            }
-        }
-        found
-    }
-
-    #[test]
-    fn every_route_of_the_daemon_is_tried() {
-        let routes = routes();
-        assert!(routes.len() > 50, "the routes were not found: {routes:?}");
-        let is_tried = |(method, path): &&(String, String)| {
-            ENDPOINTS.iter().any(|endpoint| endpoint.method == method && endpoint.path == path)
-        };
-        let missing: Vec<_> = routes.iter().filter(|route| !is_tried(route)).collect();
-        assert!(missing.is_empty(), "no shape for {missing:?}");
-        let is_there = |endpoint: &&Endpoint| {
-            endpoint.whose == Whose::Engine
-                || routes.iter().any(|(method, path)| endpoint.method == method && endpoint.path == path)
-        };
-        let gone: Vec<_> =
-            ENDPOINTS.iter().filter(|endpoint| !is_there(endpoint)).map(|endpoint| endpoint.path).collect();
-        assert!(gone.is_empty(), "no such route: {gone:?}");
-    }
-}
+mod tests;

@@ -62,6 +62,13 @@ impl Images for Storage {
         Ok(Pull { state, end: end.map(move |ended| ended.map_err(explain)).boxed() })
     }
 
+    async fn tag(&self, image: &str, name: &str) -> Result<(), DriverError> {
+        let changing = self.images.changing().await;
+        let (images, image, name) = (Arc::clone(&self.images), image.to_owned(), name.to_owned());
+        let tagged = tokio::task::spawn_blocking(move || images.tag(&image, &name, &changing)).await;
+        tagged.map_err(failed("failed to tag the image"))?.map_err(|error| self.image_error(error))
+    }
+
     async fn log_in(&self, auth: &RegistryAuth) -> Result<(), RegistryError> {
         self.puller.log_in(auth).await
     }

@@ -81,12 +81,11 @@ pub fn mount_present(directory: &BundleDir, bundle: &Bundle, root: &Root) -> Res
         };
         let tree = match mount.kind {
             MountKind::Bind => bind(mount)?,
-            MountKind::Volume if mount.source.is_empty() => continue, // gets the image's files
             MountKind::Volume => match volume_of(bundle, mount)?.content().map_err(refused)? {
                 Content::Files(data) => part_of_volume(&data, mount).map_err(refused)?,
                 Content::Nothing => continue,
                 Content::Unknown => {
-                    is_all = false;
+                    is_all &= mount.source.is_empty(); // an unnamed one gets the image's files
                     continue;
                 }
             },

@@ -9,10 +9,12 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
+use std::thread;
 
 use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, fstat, makedev, mkdirat, openat, openat2, readlinkat};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
+use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 pub use self::users::User;
 use super::SuperviseError;
@@ -30,6 +32,21 @@ const DATABASE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// Hides mounts that are made from now on from the host. Unmounts by the host still take effect here.
 pub fn detach_mounts() -> io::Result<()> {
     Ok(mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?)
+}
+
+/// Calls `work` on a thread with a mount namespace of its own, which ends with it.
+pub fn in_own_mounts<T: Send>(work: impl FnOnce() -> Result<T, SuperviseError> + Send) -> Result<T, SuperviseError> {
+    let apart = || {
+        let failed = |error| SuperviseError::io("failed to create a namespace for mounts", error);
+        // SAFETY: only mounts are separated; file descriptor tables stay shared.
+        unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.map_err(|error| failed(error.into()))?;
+        detach_mounts().map_err(failed)?;
+        work()
+    };
+    let done = thread::scope(|scope| scope.spawn(apart).join());
+    done.unwrap_or_else(|_| {
+        Err(SuperviseError::Failed("the thread that had the container's files panicked".to_owned()))
+    })
 }
 
 /// Mounts the layers of a container, lowest first, and its writable directory on `<directory>/rootfs`. Makes the files
@@ -107,7 +124,8 @@ impl Root {
         File::options().read(true).write(true).open(format!("/proc/self/fd/{}", handle.as_raw_fd()))
     }
 
-    fn resolve(&self, path: &str, flags: OFlags) -> rustix::io::Result<OwnedFd> {
+    /// Opens a path as the container would.
+    pub fn resolve(&self, path: impl rustix::path::Arg, flags: OFlags) -> rustix::io::Result<OwnedFd> {
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
         openat2(&self.0, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve)
     }

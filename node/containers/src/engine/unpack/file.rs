@@ -30,7 +30,7 @@ impl Unpacker {
         let room = self.bytes_max - self.written;
         let copied = copy_with_holes(&mut entry.by_ref().take(room.saturating_add(1)), &file, shown)?;
         if copied > room {
-            return Err(ImageError::Invalid(format!("layer exceeds {} bytes", self.bytes_max)));
+            return Err(ImageError::Invalid(format!("{} exceeds {} bytes", self.content.noun(), self.bytes_max)));
         }
         self.written += copied;
         self.finish(entry, &file.into(), shown)

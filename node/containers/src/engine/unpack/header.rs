@@ -81,7 +81,7 @@ pub(super) fn mtime<R>(entry: &Entry<'_, R>, content: Content) -> Timespec {
     });
     // Docker counts in nanoseconds from 1970 on, and replaces what does not fit.
     let fits = (0..=i64::MAX / 1_000_000_000).contains(&time.tv_sec);
-    if content == Content::Layer && !fits { Timespec { tv_sec: 0, tv_nsec: 0 } } else { time }
+    if content != Content::Volume && !fits { Timespec { tv_sec: 0, tv_nsec: 0 } } else { time }
 }
 
 /// Parses seconds with a fraction. Source: POSIX, `pax`, "Extended header file times".

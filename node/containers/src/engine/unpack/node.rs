@@ -11,7 +11,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 use tar::EntryType;
 
-use super::header::{attributes, components, mode, mtime, number, owner, times};
+use super::header::{attributes, mode, mtime, number, times};
 use super::{Content, Unpacker};
 use crate::engine::images::ImageError;
 use crate::engine::tarball::Entry;
@@ -63,7 +63,7 @@ impl Unpacker {
             let target = String::from_utf8_lossy(entry.link());
             ImageError::Invalid(format!("{noun} holds a hard link, {shown}, to {target}, {what}"))
         };
-        let target = components(entry.link(), self.content)?;
+        let target = self.way_to(entry.link())?;
         let (target_name, target_parents) = target.split_last().ok_or_else(|| refused("which is the root"))?;
         let failed = |error: Errno| match error {
             Errno::NOENT | Errno::NOTDIR | Errno::LOOP => refused("which is not in it before the link"),
@@ -74,7 +74,7 @@ impl Unpacker {
         self.make_room(parent, name).map_err(failed)?;
         linkat(&target_parent, target_name, parent, name, AtFlags::empty()).map_err(failed)?;
         // With Docker, the last entry of a file decides on its attributes. Volumes have them with the first one.
-        if self.content == Content::Layer { self.finish_node(entry, parent, name, shown) } else { Ok(()) }
+        if self.content != Content::Volume { self.finish_node(entry, parent, name, shown) } else { Ok(()) }
     }
 
     /// Sets what [`Unpacker::finish`] sets, without opening the entry: opening a device may do something.
@@ -86,7 +86,7 @@ impl Unpacker {
         shown: &str,
     ) -> Result<(), ImageError> {
         let failed = |error: Errno| ImageError::entry(shown, error);
-        let (uid, gid) = owner(entry)?;
+        let (uid, gid) = self.owner(entry)?;
         chownat(parent, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW).map_err(failed)?;
         let status = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).map_err(failed)?;
         if FileType::from_raw_mode(status.st_mode) != FileType::Symlink {

@@ -9,7 +9,9 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, chmodat, mkdirat, openat, openat2, readlinkat, unlinkat};
+use rustix::fs::{
+    AtFlags, FileType, Mode, OFlags, ResolveFlags, fchmod, mkdirat, openat, openat2, readlinkat, statat, unlinkat,
+};
 use rustix::io::Errno;
 
 use super::{Content, Unpacker};
@@ -29,7 +31,7 @@ impl Unpacker {
     /// Opens a directory of the target.
     pub(super) fn open(&self, path: &[u8]) -> rustix::io::Result<OwnedFd> {
         let within = match self.content {
-            Content::Layer => ResolveFlags::IN_ROOT,
+            Content::Layer | Content::Copy => ResolveFlags::IN_ROOT,
             Content::Volume => ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS,
         };
         let place = if path.is_empty() { b"." } else { path };
@@ -87,7 +89,7 @@ impl Unpacker {
                     made += 1;
                     openat(&place, &*name, PLACE | OFlags::NOFOLLOW, Mode::empty())?
                 }
-                Err(Errno::NOTDIR) if self.content == Content::Layer => {
+                Err(Errno::NOTDIR) if self.content != Content::Volume => {
                     let target = readlinkat(&place, &*name, Vec::new()).map_err(|_| Errno::NOTDIR)?;
                     links += 1;
                     if links > LINKS_MAX {
@@ -124,7 +126,8 @@ impl Unpacker {
     fn make_new_directory(&self, parent: impl AsFd, name: &[u8]) -> rustix::io::Result<()> {
         let mode = Mode::from_raw_mode(if self.content == Content::Volume { 0o700 } else { 0o755 });
         mkdirat(&parent, name, mode)?;
-        chmodat(&parent, name, mode, AtFlags::empty())
+        // Not by name: a running container may have put a link there by now.
+        fchmod(openat(&parent, name, DIRECTORY, Mode::empty())?, mode)
     }
 
     /// Removes what a later entry replaces.
@@ -138,6 +141,17 @@ impl Unpacker {
         self.parent = None;
         removed
     }
+}
+
+/// Refuses to put a directory in the place of something else, and the other way round.
+pub(super) fn check_kind(parent: &OwnedFd, name: &[u8], is_directory: bool, shown: &str) -> Result<(), ImageError> {
+    let Ok(status) = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) else { return Ok(()) };
+    let (old, new) = match (FileType::from_raw_mode(status.st_mode) == FileType::Directory, is_directory) {
+        (true, false) => ("directory", "non-directory"),
+        (false, true) => ("non-directory", "directory"),
+        (true, true) | (false, false) => return Ok(()),
+    };
+    Err(ImageError::Invalid(format!("cannot overwrite {old} \"/{shown}\" with a {new}")))
 }
 
 /// Removes an entry of a directory with everything in it.

@@ -193,7 +193,7 @@ fn a_layer_cannot_be_endless() {
 #[test]
 fn directories_without_entries_are_counted_too() {
     let target = tempfile::tempdir().unwrap();
-    let mut unpacker = Unpacker::new(Content::Layer, target.path(), BYTES_MAX).unwrap();
+    let mut unpacker = Unpacker::new(Content::Layer, open(target.path()).unwrap(), BYTES_MAX);
     unpacker.entries = ENTRIES_MAX - 3;
     unpacker.parent(b"a/b").unwrap();
     let got = unpacker.parent(b"a/c/d").unwrap_err();

@@ -1,0 +1,215 @@
+//! `shoal cp`: `docker cp` for the tasks of all nodes. Source: Docker's reference of `docker container cp`.
+
+use std::fs::{self, File};
+use std::io::{self, IsTerminal};
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::PathBuf;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hyper::Method;
+use serde::Deserialize;
+use shoal_protocol::engine::Task;
+use shoal_protocol::units::human_size;
+
+use self::landing::{Kind, Landing, last_name};
+use crate::client::{Client, escape};
+use crate::error::CliError;
+
+mod landing;
+mod local;
+
+/// The header that describes a path of a container.
+const STATUS_HEADER: &str = "x-docker-container-path-stat";
+
+/// The bit of a mode in that header that marks a directory. Source: Go, `io/fs.ModeDir`.
+const DIRECTORY: u32 = 1 << 31;
+
+/// Flags of `cp`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_long_help = "TASK is a task's name (SERVICE.SLOT) or ID, or the name of a service with one task. Use '-' as the \
+                             source to unpack a tar archive from STDIN in a directory of the task, or as the destination to \
+                             write one to STDOUT. A source that ends with '/.' stands for the content of that directory."
+)]
+pub(crate) struct CpArgs {
+    /// Archive mode: files keep their owners here, and belong to the container's user there
+    #[arg(short, long)]
+    archive: bool,
+    /// Always follow symbol link in SOURCE
+    #[arg(short = 'L', long)]
+    follow_link: bool,
+    /// Suppress the summary after the copy
+    #[arg(short, long)]
+    quiet: bool,
+    /// TASK:PATH, or a local path
+    source: String,
+    /// A local path, or TASK:PATH
+    destination: String,
+}
+
+/// Copies files out of a task's container or into it.
+pub(crate) async fn run(client: &Client, args: CpArgs) -> Result<(), CliError> {
+    let misused = |text: &str| Err(CliError::Misused(text.to_owned()));
+    let summary = match (in_task(&args.source), in_task(&args.destination)) {
+        (Some((task, path)), None) => {
+            let bytes = Files::of(client, task).await?.fetch(path, &args).await?;
+            format!("Successfully copied {} to {}", human_size(bytes), args.destination)
+        }
+        (None, Some((task, path))) => {
+            Files::of(client, task).await?.send(path, &args).await?;
+            format!("Successfully copied to {}", args.destination)
+        }
+        (Some(_), Some(_)) => {
+            return misused("copying between tasks is not supported: pipe 'cp A:PATH -' to 'cp - B:DIR'");
+        }
+        (None, None) => return misused("either the source or the destination must be TASK:PATH"),
+    };
+    if !args.quiet && io::stderr().is_terminal() {
+        eprintln!("{summary}");
+    }
+    Ok(())
+}
+
+/// Splits `TASK:PATH`. A local path with a colon has to begin with `/` or `.`.
+fn in_task(argument: &str) -> Option<(&str, &str)> {
+    argument.split_once(':').filter(|_| !argument.starts_with(['/', '.', ':']))
+}
+
+/// A path of a container, as the daemon describes it.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Status {
+    mode: u32,
+    link_target: String,
+}
+
+impl Status {
+    fn kind(&self) -> Kind {
+        if self.mode & DIRECTORY == 0 { Kind::Other } else { Kind::Directory }
+    }
+}
+
+/// The files of a task's container.
+struct Files<'a> {
+    client: &'a Client,
+    task: String,
+}
+
+impl<'a> Files<'a> {
+    async fn of(client: &'a Client, task: &str) -> Result<Self, CliError> {
+        let task: Task = client.get(&format!("/tasks/{}", escape(task))).await?;
+        Ok(Self { client, task: task.id })
+    }
+
+    fn route(&self, path: &str) -> String {
+        format!("/tasks/{}/archive?path={}", escape(&self.task), escape(path))
+    }
+
+    async fn status(&self, path: &str) -> Result<Status, CliError> {
+        let header = match self.client.header(&self.route(path), STATUS_HEADER).await {
+            // An answer to HEAD has no message, so the same is asked for in full.
+            Err(bare @ CliError::Daemon { .. }) => {
+                Err(self.client.stream(&self.route(path)).await.err().unwrap_or(bare))
+            }
+            header => header,
+        };
+        let status = STANDARD.decode(header?).ok().and_then(|status| serde_json::from_slice(&status).ok());
+        status.ok_or_else(|| CliError::Failed(format!("failed to decode what the daemon says about {path}")))
+    }
+
+    /// Returns the path to which a link leads, or the path itself, and what is there.
+    async fn followed(&self, path: &str) -> Result<(String, Option<Kind>), CliError> {
+        let found = async |path: &str| match self.status(path).await {
+            Err(CliError::Daemon { status: 404, .. }) => Ok(None),
+            status => status.map(Some),
+        };
+        let (path, status) = match found(path).await? {
+            Some(Status { link_target, .. }) if !link_target.is_empty() => {
+                (link_target.clone(), found(&link_target).await?)
+            }
+            status => (path.to_owned(), status),
+        };
+        Ok((path, status.as_ref().map(Status::kind)))
+    }
+
+    /// Copies a path out of the container. Returns the size of its archive.
+    async fn fetch(&self, given: &str, args: &CpArgs) -> Result<u64, CliError> {
+        let (mut path, mut status) = (given.to_owned(), self.status(given).await?);
+        if args.follow_link && !status.link_target.is_empty() {
+            let target = status.link_target;
+            status = self.status(&target).await?;
+            path = if status.kind() == Kind::Directory { format!("{given}/") } else { target };
+        }
+        if args.destination == "-" {
+            return self.client.get_to(&self.route(&path), &mut io::stdout()).await;
+        }
+        let (destination, there) = local::followed(&args.destination)?;
+        let landing = Landing::of((given, status.kind()), (&destination, there))?;
+        let (archive, mut arriving) = io::pipe().map_err(failed("make a pipe"))?;
+        let (name, keeps_owners) = (last_name(&path).to_owned(), args.archive);
+        let unpacking = tokio::task::spawn_blocking(move || local::unpack(archive, &name, &landing, keeps_owners));
+        let fetched = self.client.get_to(&self.route(&path), &mut arriving).await;
+        drop(arriving);
+        let unpacked = unpacking.await.map_err(io::Error::other).flatten();
+        match unpacked {
+            // Otherwise the archive has ended early, and the transfer knows why.
+            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof || fetched.is_ok() => {
+                Err(failed(&format!("write {}", args.destination))(error))
+            }
+            Ok(()) | Err(_) => fetched,
+        }
+    }
+
+    /// Copies a local path into the container, or the archive on standard input.
+    async fn send(&self, given: &str, args: &CpArgs) -> Result<(), CliError> {
+        let (destination, there) = self.followed(given).await?;
+        if args.source == "-" {
+            let input = io::stdin().as_fd().try_clone_to_owned().map_err(failed("read standard input"))?;
+            return self.put(&destination, input, args).await;
+        }
+        let unread = format!("read {}", args.source);
+        let source = if args.follow_link { fs::canonicalize(&args.source) } else { Ok(PathBuf::from(&args.source)) };
+        let source = source.map_err(failed(&unread))?;
+        let is_directory = source.symlink_metadata().map_err(failed(&unread))?.is_dir();
+        let kind = if is_directory { Kind::Directory } else { Kind::Other };
+        let Landing { directory, name } = Landing::of((&args.source, kind), (&destination, there))?;
+        let (archive, leaving) = io::pipe().map_err(failed("make a pipe"))?;
+        let packing = tokio::task::spawn_blocking(move || local::pack(&source, &name, leaving));
+        let sent = self.put(&directory, archive.into(), args).await;
+        match packing.await.map_err(io::Error::other).flatten() {
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(failed(&unread)(error)),
+            Ok(()) | Err(_) => sent,
+        }
+    }
+
+    async fn put(&self, directory: &str, archive: OwnedFd, args: &CpArgs) -> Result<(), CliError> {
+        // A daemon that refuses at once closes the connection while the archive is sent, and its reason would be lost.
+        self.status(directory).await?;
+        let route = format!("{}&noOverwriteDirNonDir=1&copyUIDGID={}", self.route(directory), u8::from(args.archive));
+        self.client.upload(Method::PUT, &route, tokio::fs::File::from_std(File::from(archive))).await.map(drop)
+    }
+}
+
+fn failed(what: &str) -> impl FnOnce(io::Error) -> CliError {
+    move |error| {
+        let causes = std::iter::successors(Some::<&dyn std::error::Error>(&error), |error| error.source());
+        CliError::Failed(format!(
+            "failed to {what}: {}",
+            causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_with_a_colon_is_local_if_it_begins_like_a_path() {
+        assert_eq!(in_task("web.1:/etc/a:b"), Some(("web.1", "/etc/a:b")));
+        for local in ["a", "./a:b", "/a:b", "-", ":a"] {
+            assert_eq!(in_task(local), None, "{local}");
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Decides where a copy arrives, by the rules of `cp -a`. Pure.
+
+use std::path::Path;
+
+use crate::error::CliError;
+
+/// What is at a path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Directory,
+    Other,
+}
+
+/// The place of a copy.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Landing {
+    /// The directory that gets it, which has to exist.
+    pub(super) directory: String,
+    /// Its name there; `.` if the directory gets the content of the source.
+    pub(super) name: String,
+}
+
+impl Landing {
+    /// Returns the place for a source, given what is at the destination.
+    pub(super) fn of((source, kind): (&str, Kind), (to, there): (&str, Option<Kind>)) -> Result<Self, CliError> {
+        match (kind, there) {
+            (_, Some(Kind::Directory)) => Ok(Self { directory: to.to_owned(), name: last_name(source).to_owned() }),
+            (Kind::Directory, Some(Kind::Other)) => {
+                Err(CliError::Failed(format!("cannot copy the directory {source} to the file {to}")))
+            }
+            (Kind::Other, None) if to.ends_with('/') || last_name(to) == "." => {
+                Err(CliError::Failed(format!("no such directory: {to}")))
+            }
+            (Kind::Other, Some(Kind::Other)) | (_, None) => {
+                let to = Path::new(to);
+                let directory = to.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
+                let name =
+                    to.file_name().ok_or_else(|| CliError::Failed(format!("no such directory: {}", to.display())))?;
+                Ok(Self { directory: directory.display().to_string(), name: name.display().to_string() })
+            }
+        }
+    }
+}
+
+/// Returns the last name of a path; `.` if it stands for the content of a directory.
+pub(super) fn last_name(path: &str) -> &str {
+    match path.trim_end_matches('/').rsplit('/').next() {
+        None | Some("" | "..") => ".",
+        Some(name) => name,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Kind::{Directory, Other};
+    use super::*;
+
+    #[test]
+    fn a_copy_arrives_where_dockers_client_puts_it() {
+        for (source, destination, want) in [
+            (("/a/file", Other), ("/b/new", None), Some(("/b", "new"))),
+            (("/a/file", Other), ("new", None), Some((".", "new"))),
+            (("/a/file", Other), ("/b/new/", None), None),
+            (("/a/file", Other), ("/b/old", Some(Other)), Some(("/b", "old"))),
+            (("/a/file", Other), ("/b", Some(Directory)), Some(("/b", "file"))),
+            (("/a/dir", Directory), ("/b/new/", None), Some(("/b", "new"))),
+            (("/a/dir/.", Directory), ("/b/new/.", None), Some(("/b", "new"))),
+            (("/a/dir", Directory), ("/b/old", Some(Other)), None),
+            (("/a/dir/", Directory), ("/b", Some(Directory)), Some(("/b", "dir"))),
+            (("/a/dir/.", Directory), ("/b", Some(Directory)), Some(("/b", "."))),
+            (("/", Directory), ("/b", Some(Directory)), Some(("/b", "."))),
+        ] {
+            let want = want.map(|(directory, name)| Landing { directory: directory.to_owned(), name: name.to_owned() });
+            assert_eq!(Landing::of(source, destination).ok(), want, "{source:?} {destination:?}");
+        }
+    }
+}

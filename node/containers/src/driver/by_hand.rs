@@ -1,0 +1,57 @@
+//! What users do to a task's container by hand, where the driver has no engine: copy files, send signals, and wait. An
+//! engine has an API of its own for that.
+//!
+//! The task's agent learns of a container that was ended so as of any other end.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use shoal_protocol::{TaskId, WallTime};
+
+use super::{DriverError, Exit};
+use crate::pieces::Files;
+
+/// A file of a container, or a directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PathStatus {
+    /// The last name of the path as it was given.
+    pub name: String,
+    pub bytes: u64,
+    /// Type and permissions, as stat(2) has them.
+    pub mode: u32,
+    pub modified: WallTime,
+    /// The path to which a symbolic link leads in the end; empty for everything else.
+    pub link_target: String,
+}
+
+/// How files are put into a container.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Placing {
+    /// True to refuse a directory in the place of something else, and the other way round.
+    pub keeps_kinds: bool,
+    /// True to give the files to the container's user. Otherwise the archive names their owners.
+    pub is_for_user: bool,
+}
+
+/// Access to single containers. Paths are looked up as the container does, whatever its symbolic links point to.
+#[async_trait]
+pub trait ByHand: Send + Sync {
+    /// Describes a path; `None` if there is nothing.
+    async fn status(&self, task: TaskId, path: &str) -> Result<Option<PathStatus>, DriverError>;
+
+    /// Returns a file, or a directory with everything in it, as a tar archive whose entries begin with the path's last
+    /// name.
+    async fn copy_out(&self, task: TaskId, path: &str) -> Result<Files, DriverError>;
+
+    /// Unpacks a tar archive, compressed or not, in a directory of a running container.
+    async fn copy_in(&self, task: TaskId, directory: &str, archive: Files, how: Placing) -> Result<(), DriverError>;
+
+    /// Sends a signal to a running container. For SIGKILL it returns when the container has ended.
+    async fn signal(&self, task: TaskId, signal: &str) -> Result<(), DriverError>;
+
+    /// Ends a container: by a signal, and by SIGKILL after a grace. `None` stands for what its service says.
+    async fn end(&self, task: TaskId, signal: Option<&str>, grace: Option<Duration>) -> Result<(), DriverError>;
+
+    /// Waits until a container has ended, also if it has yet to start. With `is_removed`, until it is gone.
+    async fn wait(&self, task: TaskId, is_removed: bool) -> Result<Exit, DriverError>;
+}

@@ -1,0 +1,109 @@
+//! Carries out what users do to a container by hand.
+
+use std::io;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use shoal_protocol::TaskId;
+
+use super::bundle::{Bundle, BundleDir, State};
+use super::life::{self, KILLED_CODE, Life, look};
+use super::process::{self, parse_signal};
+use super::supervisor::access::{Root, with_root};
+use super::{Storage, copy, failed};
+use crate::driver::by_hand::{ByHand, PathStatus, Placing};
+use crate::driver::{DriverError, Exit};
+use crate::pieces::{Files, in_pieces, reader};
+
+/// Time between two looks at a container that has yet to start, or to be removed.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+#[async_trait]
+impl ByHand for Storage {
+    async fn status(&self, task: TaskId, path: &str) -> Result<Option<PathStatus>, DriverError> {
+        let path = path.to_owned();
+        in_root(self.bundle(task)?, move |root, _| copy::status(root, &path)).await
+    }
+
+    async fn copy_out(&self, task: TaskId, path: &str) -> Result<Files, DriverError> {
+        let ((directory, bundle), path) = (self.bundle(task)?, path.to_owned());
+        Ok(in_pieces(move |out| {
+            with_root(&directory, &bundle, |root| copy::write(root, &path, out)).map_err(io::Error::other)?
+        }))
+    }
+
+    async fn copy_in(&self, task: TaskId, directory: &str, archive: Files, how: Placing) -> Result<(), DriverError> {
+        let (container, path, archive) = (self.bundle(task)?, directory.to_owned(), reader(archive));
+        // A task's container starts once, so nothing would read the files of one that does not run.
+        running(&container)?;
+        in_root(container, move |root, bundle| copy::read(root, bundle, &path, archive, how)).await
+    }
+
+    async fn signal(&self, task: TaskId, signal: &str) -> Result<(), DriverError> {
+        let (signal, container) = (number_of(signal)?, self.bundle(task)?);
+        let state = running(&container)?;
+        if signal == libc::SIGKILL {
+            return life::kill(&container.1, &state).await;
+        }
+        state.container.signal(process::signal(signal)).map(drop).map_err(failed("failed to signal container"))
+    }
+
+    async fn end(&self, task: TaskId, signal: Option<&str>, grace: Option<Duration>) -> Result<(), DriverError> {
+        let (directory, mut bundle) = self.bundle(task)?;
+        bundle.stop_signal = signal.map_or(Ok(bundle.stop_signal), number_of)?;
+        bundle.plan.stop_grace = grace.unwrap_or(bundle.plan.stop_grace);
+        let Life::Running(state) = look(&directory).map_err(failed("failed to look at container"))? else {
+            return Ok(());
+        };
+        // The container is killed after its grace, even if the client no longer waits.
+        tokio::spawn(async move { life::stop(&bundle, &state).await })
+            .await
+            .map_err(failed("failed to stop container"))?
+    }
+
+    async fn wait(&self, task: TaskId, is_removed: bool) -> Result<Exit, DriverError> {
+        let (directory, _) = self.bundle(task)?;
+        let mut exit = Exit { code: KILLED_CODE, error: String::new() };
+        while directory.0.exists() {
+            match look(&directory) {
+                Ok(Life::Running(state)) => {
+                    state.supervisor.ended().await.map_err(failed("failed to wait for container"))?;
+                    continue;
+                }
+                Ok(Life::Ended(record)) => {
+                    exit = Exit { code: record.code, error: record.error };
+                    if !is_removed {
+                        break;
+                    }
+                }
+                Ok(Life::Created) => {}
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(failed("failed to look at container")(error)),
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+        Ok(exit)
+    }
+}
+
+async fn in_root<T: Send + 'static>(
+    (directory, bundle): (BundleDir, Bundle),
+    work: impl FnOnce(&Root, &Bundle) -> Result<T, DriverError> + Send + 'static,
+) -> Result<T, DriverError> {
+    let what = "failed to open the container's files";
+    let work = move || with_root(&directory, &bundle, |root| work(root, &bundle));
+    tokio::task::spawn_blocking(work).await.map_err(failed(what))?.map_err(failed(what))?
+}
+
+fn running((directory, bundle): &(BundleDir, Bundle)) -> Result<State, DriverError> {
+    match look(directory).map_err(failed("failed to look at container"))? {
+        Life::Running(state) => Ok(state),
+        Life::Created | Life::Ended(_) => {
+            Err(DriverError::Refused(format!("container {} is not running", bundle.container_id)))
+        }
+    }
+}
+
+fn number_of(signal: &str) -> Result<i32, DriverError> {
+    parse_signal(signal).ok_or_else(|| DriverError::Invalid(format!("invalid signal: {signal}")))
+}

@@ -1,0 +1,77 @@
+//! Writes the entries of an archive with their names and targets as they are.
+//!
+//! The library would tidy both. But a link's target has to stay as it is, and Docker's client relies on names that
+//! begin with `./` or `/`. Source for long names: GNU tar, "Basic Tar Format".
+
+use std::io::{self, Read, Write};
+
+use tar::{Builder, EntryType, Header};
+
+/// The name of an entry that holds a long name or target for the next one.
+const LONG: &[u8] = b"././@LongLink";
+
+/// An archive that is being written.
+pub(super) struct Entries<W: Write> {
+    out: Builder<W>,
+    /// The beginning of all names.
+    prefix: Vec<u8>,
+}
+
+impl<W: Write> Entries<W> {
+    pub(super) fn new(out: W, prefix: Vec<u8>) -> Self {
+        Self { out: Builder::new(out), prefix }
+    }
+
+    /// Writes a directory. The top one has an empty path.
+    pub(super) fn directory(&mut self, header: Header, path: &[u8], content: &[u8]) -> io::Result<()> {
+        match path {
+            [] if self.prefix.is_empty() => self.file(header, b"./", content),
+            [] => self.file(header, path, content),
+            _ => self.file(header, &[path, b"/"].concat(), content),
+        }
+    }
+
+    /// Writes a symbolic link, or a further name of an earlier entry.
+    pub(super) fn link(&mut self, mut header: Header, path: &[u8], target: &[u8]) -> io::Result<()> {
+        let prefix = if header.entry_type() == EntryType::Link { &self.prefix[..] } else { &[] };
+        self.name(&mut header.as_old_mut().linkname, &[prefix, target].concat(), EntryType::GNULongLink)?;
+        self.file(header, path, io::empty())
+    }
+
+    pub(super) fn file(&mut self, mut header: Header, path: &[u8], content: impl Read) -> io::Result<()> {
+        self.name(&mut header.as_old_mut().name, &[&self.prefix, path].concat(), EntryType::GNULongName)?;
+        header.set_cksum();
+        self.out.append(&header, content)
+    }
+
+    /// Writes what the header of the next entry has no room for.
+    pub(super) fn extensions(&mut self, extensions: &[(String, Vec<u8>)]) -> io::Result<()> {
+        self.out.append_pax_extensions(extensions.iter().map(|(name, value)| (name.as_str(), value.as_slice())))
+    }
+
+    pub(super) fn flush(&mut self) -> io::Result<()> {
+        self.out.get_mut().flush()
+    }
+
+    pub(super) fn finish(self) -> io::Result<()> {
+        self.out.into_inner()?.flush()
+    }
+
+    /// Fills a field of a header. A name that does not fit gets an entry of its own.
+    fn name(&mut self, field: &mut [u8], name: &[u8], long: EntryType) -> io::Result<()> {
+        let fitting = name.len().min(field.len());
+        field[..fitting].copy_from_slice(&name[..fitting]);
+        if fitting == name.len() {
+            return Ok(());
+        }
+        let mut header = Header::new_gnu();
+        header.as_old_mut().name[..LONG.len()].copy_from_slice(LONG);
+        header.set_entry_type(long);
+        header.set_mode(0o644);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_size(name.len() as u64 + 1);
+        header.set_cksum();
+        self.out.append(&header, name.chain(&[0][..]))
+    }
+}

@@ -472,6 +472,15 @@ fn limits_are_kept() {
         plan.limits.pids = 4;
         let lines = output(&driver, &plan).await?;
         ensure!(lines.iter().any(|line| line.contains("can't fork")), "{lines:?}");
+
+        drop(driver);
+        let driver = EmbeddedDriver::open_alone(EmbeddedConfig { processes: 7, ..node.config() }).await?;
+        for (number, own, want) in [(4, 0, "7"), (5, 9, "9")] {
+            let mut plan = node.plan(number, "cat /sys/fs/cgroup/pids/pids.max || cat /sys/fs/cgroup/pids.max");
+            plan.limits.pids = own;
+            let lines = output(&driver, &plan).await?;
+            ensure!(lines.iter().any(|line| line == want), "the node's limit counts without the service's: {lines:?}");
+        }
         node.close(driver).await
     });
 }

@@ -2,7 +2,11 @@
 //!
 //! All modules except [`watch`] and [`screen`] are pure: the time is an argument, and tests need no terminal.
 
+pub(crate) mod details;
+pub(crate) mod keyboard;
+pub(crate) mod log;
 pub(crate) mod look;
+pub(crate) mod pane;
 pub(crate) mod picture;
 pub(crate) mod rows;
 pub(crate) mod screen;

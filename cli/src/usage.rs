@@ -25,12 +25,7 @@ impl Usages {
     /// Returns a new reading, with the processor load since this one.
     pub(crate) fn next(&self, nodes: Vec<NodeUsage>) -> Self {
         let before: BTreeMap<&str, &TaskUsage> = self.tasks().map(|(_, task)| (task.id.as_str(), task)).collect();
-        let busy = |task: &TaskUsage| {
-            let before = before.get(task.id.as_str()).filter(|before| before.container_id == task.container_id)?;
-            let passed = task.time_ns.checked_sub(before.time_ns).filter(|passed| *passed > 0)?;
-            let worked = task.processor_ns.checked_sub(before.processor_ns)?;
-            Some((task.id.clone(), worked as f64 / passed as f64))
-        };
+        let busy = |task: &TaskUsage| Some((task.id.clone(), task.busy_since(before.get(task.id.as_str())?)?));
         let busy = nodes.iter().flat_map(|node| &node.tasks).filter_map(busy).collect();
         Self { nodes, busy }
     }
@@ -43,6 +38,17 @@ impl Usages {
     /// Returns a task's processor load, such as `12.34%` of one processor; `None` before the second reading.
     pub(crate) fn processor_text(&self, task: &str) -> Option<String> {
         self.busy.get(task).map(|busy| percent(*busy))
+    }
+
+    /// Returns the processor load and the bytes of memory of each service, by its name.
+    pub(crate) fn of_services(&self) -> BTreeMap<&str, (Option<f64>, u64)> {
+        let mut sums: BTreeMap<&str, (Option<f64>, u64)> = BTreeMap::new();
+        for (_, task) in self.tasks() {
+            let (busy, memory) = sums.entry(&task.service).or_default();
+            *busy = self.busy.get(&task.id).map(|more| busy.unwrap_or(0.0) + more).or(*busy);
+            *memory = memory.saturating_add(task.memory_bytes.unwrap_or(0));
+        }
+        sums
     }
 }
 

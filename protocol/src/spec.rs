@@ -48,6 +48,9 @@ pub use update::{FailureAction, UpdateConfig, UpdateOrder};
 pub(crate) use validate::validate_name;
 pub use validate::{SpecError, validate};
 
+/// Label with the name of the stack that an object belongs to. Source: Docker, `docker stack deploy`.
+pub const LABEL_STACK: &str = "com.docker.stack.namespace";
+
 /// Upper bound on the JSON of a spec in bytes.
 pub const SPEC_BYTES_MAX: usize = 256 * 1024;
 

@@ -25,10 +25,9 @@ const PACKAGES: [&str; 9] = [
 ];
 
 /// The circles that there are. Most are a type and its neighbour. One that is gone has to be removed here.
-const KNOWN: [&str; 17] = [
+const KNOWN: [&str; 16] = [
     "cli/src: client registry",
     "cli/src: commands::swarm_update commands::unlock_key",
-    "cli/src: top::rows top::state",
     "node/api/src: engine gate standalone",
     "node/containers/src: engine::archive engine::images engine::unpack",
     "node/containers/src: engine::bundle engine::inventory engine::life engine::network engine::supervisor engine::volumes",

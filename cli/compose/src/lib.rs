@@ -35,7 +35,7 @@ pub use error::{ComposeError, Fault};
 pub use order::{Condition, Dependency};
 
 /// The label of everything that belongs to a stack. Source: docker/cli, `convert.LabelNamespace`.
-pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
+pub const NAMESPACE_LABEL: &str = shoal_protocol::spec::LABEL_STACK;
 /// The label of a service with its image as the file names it. Source: docker/cli, `convert.LabelImage`.
 pub const IMAGE_LABEL: &str = "com.docker.stack.image";
 /// Upper bound on the files that Compose files may refer to.

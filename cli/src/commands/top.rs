@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{self, Receiver};
+use tokio::sync::watch::Sender;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::client::Client;
@@ -44,16 +45,18 @@ pub(crate) async fn run(client: &Client, args: TopArgs) -> Result<(), CliError> 
     let look = watch::look(client).await?;
     let (sender, news) = mpsc::channel(NEWS_MAX);
     let state = State::new(look, now_nanos());
+    let (logged, wanted) = tokio::sync::watch::channel(None);
     tokio::select! {
-        result = show(state, news) => result,
+        result = show(state, news, &logged) => result,
+        () = watch::logs(client, args.interval, wanted, &sender) => Ok(()),
         () = watch::looks(client, args.interval, &sender) => Ok(()),
         () = watch::usages(client, args.interval, &sender) => Ok(()),
         () = watch::events(client, &sender) => Ok(()),
     }
 }
 
-/// Draws the state after each change.
-async fn show(mut state: State, mut news: Receiver<News>) -> Result<(), CliError> {
+/// Draws the state after each change, and tells `logged` whose output it shows.
+async fn show(mut state: State, mut news: Receiver<News>, logged: &Sender<Option<String>>) -> Result<(), CliError> {
     let failed = |error| CliError::Failed(format!("failed to listen for signals: {error}"));
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
     let mut hangup = signal(SignalKind::hangup()).map_err(failed)?;
@@ -64,6 +67,9 @@ async fn show(mut state: State, mut news: Receiver<News>) -> Result<(), CliError
     let mut inputs = inputs();
     loop {
         screen.show(&mut state)?;
+        if logged.borrow().as_deref() != state.logged_task() {
+            logged.send_replace(state.logged_task().map(str::to_owned));
+        }
         tokio::select! {
             input = inputs.recv() => match input {
                 Some(Input::Key(key)) => {
@@ -96,6 +102,7 @@ fn take(state: &mut State, told: News) {
         News::Failed(failure) => state.take_failure(&failure, now_nanos()),
         News::Usages(usages) => state.take_usages(usages, now_nanos()),
         News::Happened(event) => state.take_event(event, now_nanos()),
+        News::Log(task, text) => state.take_log(&task, &text),
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use shoal_protocol::engine::{Node, Service, Task};
 use shoal_protocol::natural::sort_by_name;
+use shoal_protocol::spec::LABEL_STACK;
 
 use crate::commands::tasks::place;
 use crate::status::Status;
@@ -19,7 +20,7 @@ pub(crate) struct Look {
     pub(crate) status: Status,
     /// Nodes, sorted by host name.
     pub(crate) nodes: Vec<Node>,
-    /// Services, sorted by name.
+    /// Services, sorted by stack and name.
     pub(crate) services: Vec<Service>,
     /// Tasks, sorted by service and slot, the newest first.
     pub(crate) tasks: Vec<Task>,
@@ -32,6 +33,7 @@ impl Look {
     pub(crate) fn sorted(mut self) -> Self {
         sort_by_name(&mut self.nodes, |node| &node.description.hostname);
         sort_by_name(&mut self.services, |service| &service.spec.name);
+        self.services.sort_by(|one, other| one.spec.labels.get(LABEL_STACK).cmp(&other.spec.labels.get(LABEL_STACK)));
         let names: BTreeMap<&str, &str> =
             self.services.iter().map(|service| (service.id.as_str(), service.spec.name.as_str())).collect();
         let name = |task: &Task| names.get(task.service_id.as_str()).copied().unwrap_or_default();

@@ -7,20 +7,22 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Clear, Paragraph, Wrap};
 use shoal_protocol::engine::Service;
 
+use crate::top::pane::Pane;
 use crate::top::rows::{Cell, Column, Row, Tone, clean, columns, layout};
-use crate::top::state::{Overlay, Pane, State};
+use crate::top::state::{Overlay, State};
 
 /// Screen height from which the latest events are shown below the list.
 const TALL: u16 = 24;
 /// Number of these events.
 const EVENTS_SHOWN: u16 = 5;
 
-const HELP: [(&str, &str); 10] = [
+const HELP: [(&str, &str); 11] = [
     ("↑ ↓ k j", "select a row; also PgUp PgDn, Home g, End G"),
     ("Tab, 1-6", "change pane; also ← →, h l"),
     ("Enter", "show the tasks or details of the selected row"),
     ("Esc", "go back and clear the filter"),
     ("/", "filter rows by text; Enter applies, Esc clears the filter"),
+    ("o", "show the output of the selected task"),
     ("a", "show or hide past tasks"),
     ("?", "this help"),
     ("q, Ctrl-C", "quit"),
@@ -113,6 +115,13 @@ pub(crate) fn draw(frame: &mut Frame<'_>, state: &State, theme: Theme) {
             overlay(frame, theme, " Keys ", &lines);
         }
         Some(Overlay::Details(lines)) => overlay(frame, theme, " Details ", lines),
+        Some(Overlay::Log(log)) => {
+            let block = Block::bordered().title(Span::styled(log.title(), theme.accent())).title_bottom(" Esc back ");
+            let inside = block.inner(area);
+            let rows = log.rows(usize::from(inside.width), usize::from(inside.height));
+            frame.render_widget(Clear, area);
+            frame.render_widget(Paragraph::new(rows.into_iter().map(Line::raw).collect::<Vec<_>>()).block(block), area);
+        }
     }
 }
 
@@ -248,7 +257,8 @@ fn foot(state: &State, theme: Theme) -> Line<'static> {
     let key = |(key, what): (&'static str, &'static str)| {
         [Span::styled(format!(" {key} "), theme.accent()), Span::styled(format!("{what} "), theme.style(Tone::Quiet))]
     };
-    Line::from_iter(keys.into_iter().flat_map(key))
+    let log = (state.pane() == Pane::Tasks).then_some(("o", "log"));
+    Line::from_iter(keys.into_iter().chain(log).flat_map(key))
 }
 
 fn overlay(frame: &mut Frame<'_>, theme: Theme, title: &'static str, lines: &[(String, String)]) {

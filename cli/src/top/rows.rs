@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use shoal_protocol::engine::{Node, Service, Task};
-use shoal_protocol::spec::PublishMode;
+use shoal_protocol::spec::{LABEL_STACK, PublishMode};
 
 use shoal_protocol::TaskState;
 use shoal_protocol::json::word;
@@ -14,9 +14,9 @@ use shoal_protocol::value::UpdateState;
 use crate::commands::tasks::{image_name, slot_name};
 use crate::output::{capital, short_id};
 use crate::top::look::{Happened, Look};
-use crate::top::state::{Pane, Scope};
+use crate::top::pane::{Pane, Scope};
 use crate::top::traffic::{Port, Rate};
-use crate::usage::Usages;
+use crate::usage::{Usages, percent};
 use crate::{ports, time};
 
 /// Upper bound on the length of a cell's text; longer texts never fit on a screen.
@@ -98,10 +98,13 @@ const NODES: [Column; 10] = [
     column("ADDRESS", 40, 7),
 ];
 
-const SERVICES: [Column; 6] = [
+const SERVICES: [Column; 9] = [
     column("NAME", 30, 0),
     column("REPLICAS", 9, 0),
-    column("MODE", 14, 4),
+    column("STACK", 20, 5),
+    column("MODE", 14, 6),
+    number("CPU %", 8, 4),
+    number("MEMORY", 9, 4),
     column("UPDATE", 18, 2),
     column("IMAGE", 40, 3),
     column("PORTS", 60, 1),
@@ -165,7 +168,7 @@ impl Source<'_> {
     pub(crate) fn rows(&self, pane: Pane) -> Vec<Row> {
         match pane {
             Pane::Nodes => self.nodes(),
-            Pane::Services => self.look.services.iter().map(|service| self.service(service)).collect(),
+            Pane::Services => self.services(),
             Pane::Tasks => self.tasks(),
             Pane::Leases => self.leases(),
             Pane::Ports => self.ports(),
@@ -209,7 +212,12 @@ impl Source<'_> {
         )
     }
 
-    fn service(&self, service: &Service) -> Row {
+    fn services(&self) -> Vec<Row> {
+        let used = self.usages.of_services();
+        self.look.services.iter().map(|service| self.service(service, used.get(&*service.spec.name).copied())).collect()
+    }
+
+    fn service(&self, service: &Service, used: Option<(Option<f64>, u64)>) -> Row {
         let counts = service.counts();
         let tone = if counts.0 >= counts.1 { Tone::Well } else { Tone::Busy };
         let update = service.update_status.as_ref().map(|update| update.state);
@@ -223,7 +231,10 @@ impl Source<'_> {
             [
                 plain(&service.spec.name),
                 toned(format!("{}/{}", counts.0, counts.1), tone),
+                quiet(service.spec.labels.get(LABEL_STACK).map_or("", String::as_str)),
                 quiet(service.spec.mode.kind().name()),
+                plain(used.and_then(|(busy, _)| busy).map_or_else(String::new, percent)),
+                plain(used.map_or_else(String::new, |(_, memory)| bytes_size(memory))),
                 toned(update.map_or("", UpdateState::name), update_tone),
                 plain(image_name(&service.spec.task_template.container_spec.image, false)),
                 plain(ports::show(&service.endpoint.ports, PublishMode::Ingress)),

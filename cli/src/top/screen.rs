@@ -8,8 +8,9 @@ use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, Ke
 use tokio::sync::mpsc;
 
 use crate::error::CliError;
+use crate::top::keyboard::Key;
 use crate::top::picture::{Theme, draw, height_of_list};
-use crate::top::state::{Key, State};
+use crate::top::state::State;
 
 /// Upper bound on the keys that wait to be processed. While the queue is full, no input is read.
 const WAITING_MAX: usize = 64;

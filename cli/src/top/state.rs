@@ -1,11 +1,14 @@
 //! The state of `shoal top` and its reaction to keys. Pure: keys, readings and events are the input, the visible rows
 //! the output.
 
-use shoal_protocol::engine::Task;
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::time;
+use crate::top::details;
+use crate::top::keyboard::Key;
+use crate::top::log::Log;
 use crate::top::look::{Happened, Look};
+use crate::top::pane::{Pane, Scope};
 use crate::top::rows::{Row, Source, clean, columns, layout, publisher};
 use crate::top::traffic::{Port, Rate};
 use crate::usage::Usages;
@@ -14,83 +17,6 @@ use crate::usage::Usages;
 const EVENTS_MAX: usize = 500;
 /// Upper bound on the length of a filter.
 const FILTER_CHARS_MAX: usize = 60;
-
-/// One of the lists on the screen.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Pane {
-    Nodes,
-    Services,
-    Tasks,
-    Leases,
-    Ports,
-    Events,
-}
-
-impl Pane {
-    /// All panes, in the order of their numbers.
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Nodes, Self::Services, Self::Tasks, Self::Leases, Self::Ports, Self::Events];
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Nodes => "Nodes",
-            Self::Services => "Services",
-            Self::Tasks => "Tasks",
-            Self::Leases => "Leases",
-            Self::Ports => "Ports",
-            Self::Events => "Events",
-        }
-    }
-
-    fn index(self) -> usize {
-        Self::ALL.iter().position(|pane| *pane == self).unwrap_or(0)
-    }
-
-    fn step(self, steps: usize) -> Self {
-        Self::ALL[(self.index() + steps) % Self::ALL.len()]
-    }
-}
-
-/// The service or node whose tasks are shown.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Scope {
-    /// The tasks of this service.
-    Service(String),
-    /// The tasks on this node.
-    Node(String),
-}
-
-impl Scope {
-    /// Returns true if the task belongs to the service or node.
-    pub(crate) fn holds(&self, task: &Task) -> bool {
-        match self {
-            Self::Service(id) => task.service_id == *id,
-            Self::Node(id) => task.node_id == *id,
-        }
-    }
-}
-
-/// A key with a meaning in this program.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Key {
-    Up,
-    Down,
-    Left,
-    Right,
-    PageUp,
-    PageDown,
-    Home,
-    End,
-    Enter,
-    Escape,
-    Tab,
-    BackTab,
-    Backspace,
-    Help,
-    /// Ctrl-C, which always quits.
-    Interrupt,
-    Char(char),
-}
 
 /// The next step after a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,6 +34,8 @@ pub(crate) enum Overlay {
     Help,
     /// All fields of a row, by name and text.
     Details(Vec<(String, String)>),
+    /// The output of a task.
+    Log(Log),
 }
 
 /// The position of the user in a pane.
@@ -226,10 +154,11 @@ impl State {
         }
         if self.typing {
             self.type_filter(key);
-        } else if self.overlay.is_some() {
-            match key {
-                Key::Char('q') => return Next::Quit,
-                Key::Escape | Key::Enter | Key::Backspace | Key::Help | Key::Char('?') => self.overlay = None,
+        } else if let Some(overlay) = &mut self.overlay {
+            match (key, overlay) {
+                (Key::Char('q'), _) => return Next::Quit,
+                (Key::Escape | Key::Enter | Key::Backspace | Key::Help | Key::Char('?'), _) => self.overlay = None,
+                (_, Overlay::Log(log)) => log.press(key, self.height),
                 _ => {}
             }
         } else {
@@ -237,6 +166,7 @@ impl State {
                 Key::Char('q') => return Next::Quit,
                 Key::Char('?') | Key::Help => self.overlay = Some(Overlay::Help),
                 Key::Char('/') => self.typing = true,
+                Key::Char('o') => self.open_log(),
                 Key::Char('a') => self.ended = !self.ended,
                 Key::Char(digit @ '1'..='6') => {
                     self.go(Pane::ALL[(digit as usize - '1' as usize) % Pane::ALL.len()], None);
@@ -332,34 +262,32 @@ impl State {
     }
 
     fn details(&self, id: &str) -> Option<Vec<(String, String)>> {
-        let named = |pairs: Vec<(&str, String)>| {
-            let kept = pairs.into_iter().filter(|(_, text)| !text.is_empty());
-            kept.map(|(name, text)| (clean(name), clean(&text))).collect()
-        };
-        if self.pane == Pane::Events {
-            let event = self.events.iter().find(|event| event.number.to_string() == id)?;
-            let mut pairs = vec![
-                ("When", shoal_protocol::WallTime(event.nanos).to_string()),
-                ("Type", event.kind.clone()),
-                ("Action", event.action.clone()),
-                ("ID", event.id.clone()),
-            ];
-            pairs.extend(event.attributes.iter().map(|(key, value)| (key.as_str(), value.clone())));
-            return Some(named(pairs));
+        match self.pane {
+            Pane::Events => self.events.iter().find(|event| event.number.to_string() == id).map(details::of_event),
+            _ => self.look.tasks.iter().find(|task| task.id == id).map(|task| details::of_task(&self.look, task)),
         }
-        let task = self.look.tasks.iter().find(|task| task.id == id)?;
-        Some(named(vec![
-            ("Task", task.id.clone()),
-            ("Service", self.look.service_name(&task.service_id).to_owned()),
-            ("Node", task.node_name().to_owned()),
-            ("Image", task.spec.container_spec.image.clone()),
-            ("State", task.status.state.name().to_owned()),
-            ("Desired", task.desired_state.name().to_owned()),
-            ("Since", task.status.timestamp.clone()),
-            ("Created", task.created_at.clone()),
-            ("Message", task.status.message.clone()),
-            ("Error", task.status.err.clone()),
-        ]))
+    }
+
+    fn open_log(&mut self) {
+        let Some(row) = self.chosen().filter(|_| self.pane == Pane::Tasks) else { return };
+        self.overlay = Some(Overlay::Log(Log::new(&row.id, &row.cells[0].text)));
+    }
+
+    /// Returns the task whose log is shown.
+    pub(crate) fn logged_task(&self) -> Option<&str> {
+        match &self.overlay {
+            Some(Overlay::Log(log)) => Some(&log.task),
+            Some(Overlay::Help | Overlay::Details(_)) | None => None,
+        }
+    }
+
+    /// Applies a reading of a task's output, if its log is still shown.
+    pub(crate) fn take_log(&mut self, task: &str, text: &str) {
+        if let Some(Overlay::Log(log)) = &mut self.overlay
+            && log.task == task
+        {
+            log.take(text);
+        }
     }
 
     /// Builds the rows again and finds the selected one among them.

@@ -3,11 +3,13 @@
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::Sender;
+use tokio::sync::watch::Receiver;
 use tokio::time::{sleep, timeout};
 
-use crate::client::Client;
+use crate::client::{Client, escape};
 use crate::error::CliError;
 use crate::lines::Lines;
+use crate::multiplex::Pieces;
 use crate::time::{SECOND_NANOS, now_nanos};
 use crate::top::look::{Happened, Look};
 use crate::top::traffic::Traffic;
@@ -21,6 +23,8 @@ const PAUSE_TIMES: u32 = 4;
 const EVENTS_PAUSE: Duration = Duration::from_secs(1);
 /// Age in seconds up to which earlier events are shown.
 const PAST_SECONDS: i128 = 15 * 60;
+/// Number of lines that are read of a task's output.
+const LOG_LINES: usize = 500;
 
 /// An update for the screen.
 pub(crate) enum News {
@@ -32,6 +36,8 @@ pub(crate) enum News {
     Usages(Usages),
     /// A new event.
     Happened(Happened),
+    /// A task, and the end of its output or why there is none.
+    Log(String, String),
 }
 
 /// Reads the state of the cluster once.
@@ -83,6 +89,37 @@ pub(crate) async fn usages(client: &Client, interval: Duration, news: &Sender<Ne
         }
         sleep(interval.max(started.elapsed() * PAUSE_TIMES)).await;
     }
+}
+
+/// Reads the output of the task that is `wanted` at once and every `interval`, until the receiver is closed.
+pub(crate) async fn logs(
+    client: &Client,
+    interval: Duration,
+    mut wanted: Receiver<Option<String>>,
+    news: &Sender<News>,
+) {
+    loop {
+        let task = wanted.borrow_and_update().clone();
+        if let Some(task) = task {
+            let text = output(client, &task).await.unwrap_or_else(|error| error.to_string());
+            if news.send(News::Log(task, text)).await.is_err() {
+                return;
+            }
+        }
+        if let Ok(Err(_)) = timeout(interval, wanted.changed()).await {
+            return;
+        }
+    }
+}
+
+async fn output(client: &Client, task: &str) -> Result<String, CliError> {
+    let (mut framed, mut pieces, mut text) = (Vec::new(), Pieces::default(), Vec::new());
+    client.get_to(&format!("/tasks/{}/logs?stdout=1&stderr=1&tail={LOG_LINES}", escape(task)), &mut framed).await?;
+    pieces.feed(&framed);
+    while let Some((_, piece)) = pieces.next()? {
+        text.extend(piece);
+    }
+    Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
 /// Sends events until the receiver is closed, starting with recent ones.

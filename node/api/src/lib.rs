@@ -331,6 +331,7 @@ fn routes(api: &Api) -> Router<Api> {
     Router::new()
         .route("/", get(page::show))
         .route("/shoal/page", get(page::show_contents))
+        .route("/shoal/page/log/{id}", get(page::show_log))
         .route("/_ping", get(system::ping))
         .route("/version", get(system::version))
         .route("/info", get(system::info))

@@ -164,6 +164,14 @@ pub(super) async fn of_task(
     Ok(answer(frames.boxed()))
 }
 
+/// Returns the last lines of a task on any node, from both of its streams.
+pub(super) async fn last_lines(api: Api, task: &str, lines: usize) -> Result<Frames, ApiError> {
+    let query = LogQuery { tail: Some(lines), since: None, follow: false };
+    let wanted = Wanted { stdout: true, stderr: true, timestamps: false, details: false, query, until: None };
+    let (Snapshot { me, .. }, task) = api.task(task).await?;
+    Ok(Output::new(api, me, task, wanted, Arc::new(Semaphore::new(1))).begun().await?.frames())
+}
+
 impl Api {
     /// Checks that another node may read the output of a service's tasks: a worker may if it has or had one of them.
     async fn may_read(&self, FromPeer(node, role): FromPeer, service: ServiceId) -> Result<(), ApiError> {

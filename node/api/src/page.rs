@@ -7,25 +7,31 @@ use std::fmt::Display;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use axum::extract::State;
+use axum::body::Body;
+use axum::extract::{Path, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use futures::TryStreamExt;
 use sha2::{Digest, Sha256};
 use tokio::sync::Mutex;
 
 use super::snapshot::{Pick, PickTasks, Want};
-use super::{Api, ApiError};
+use super::{Api, ApiError, frames, logs};
 
 mod contents;
 mod html;
+mod loads;
 
 use contents::{Contents, TASKS_MAX};
 use html::Html;
 
 /// Age up to which contents are reused. So the node renders them at most once in this time, however many browsers ask.
 const FRESH: Duration = Duration::from_secs(1);
+
+/// Number of lines that the page shows of a task's output.
+const LOG_LINES: usize = 500;
 
 const STYLE: &str = include_str!("page/page.css");
 const SCRIPT: &str = include_str!("page/page.js");
@@ -42,9 +48,13 @@ static POLICY: LazyLock<HeaderValue> = LazyLock::new(|| {
     HeaderValue::from_str(&policy).expect("hashes in base64 can stand in a header")
 });
 
-/// The last rendered contents, which all requests within [`FRESH`] get.
+/// What the requests of all browsers share.
 #[derive(Debug, Default)]
-pub(super) struct Latest(Mutex<Option<(Instant, Shown)>>);
+pub(super) struct Latest {
+    /// The last rendered contents, which all requests within [`FRESH`] get.
+    shown: Mutex<Option<(Instant, Shown)>>,
+    readings: loads::Readings,
+}
 
 /// The rendered contents, with the HTTP status and the page's title.
 #[derive(Debug, Clone)]
@@ -82,20 +92,31 @@ pub(super) async fn show_contents(State(api): State<Api>) -> Response {
     answer(shown.status, shown.contents)
 }
 
+/// `GET /shoal/page/log/{id}`: the end of a task's output, as text in which a browser runs nothing.
+pub(super) async fn show_log(State(api): State<Api>, Path(task): Path<String>) -> Result<Response, ApiError> {
+    let lines = logs::last_lines(api, &task, LOG_LINES).await?;
+    let text = lines.map_ok(|line| frames::unframe(&line).map(|(_, text)| text).unwrap_or_default());
+    Ok((headers("text/plain; charset=utf-8"), Body::from_stream(text)).into_response())
+}
+
 fn answer(status: StatusCode, html: String) -> Response {
+    (status, headers("text/html; charset=utf-8"), html).into_response()
+}
+
+fn headers(content: &'static str) -> HeaderMap {
     let mut headers = HeaderMap::new();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content));
     headers.insert(header::CONTENT_SECURITY_POLICY, POLICY.clone());
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(header::X_FRAME_OPTIONS, HeaderValue::from_static("DENY"));
     headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-    (status, headers, html).into_response()
+    headers
 }
 
 /// Returns the contents, rendered again if they are too old. Concurrent requests wait for the same rendering.
 async fn latest(api: &Api) -> Shown {
-    let mut latest = api.page.0.lock().await;
+    let mut latest = api.page.shown.lock().await;
     if let Some((made, shown)) = &*latest
         && made.elapsed() < FRESH
     {
@@ -129,6 +150,7 @@ async fn look(api: &Api) -> Result<Contents, ApiError> {
         snapshot: api.backend.snapshot(want).await?,
         status: api.backend.status().await?,
         events: api.backend.events().listen().before,
+        loads: loads::latest(api),
         now: api.backend.now(),
     })
 }

@@ -11,9 +11,10 @@ use crate::ApiError;
 /// which has any number.
 ///
 /// Secrets have names and labels here, and never data, as in the whole API. The tokens in `/swarm` are left out.
-const OPEN: [&str; 38] = [
+const OPEN: [&str; 39] = [
     "/",
     "/shoal/page",
+    "/shoal/page/log/*",
     "/shoal/stats",
     "/shoal/status",
     "/shoal/upgrade",

@@ -121,21 +121,26 @@ pub(super) async fn of_tasks(
     State(api): State<Api>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<Json<Vec<NodeUsage>>, ApiError> {
-    let nodes = nodes_to_ask(&api, peer.is_some()).await?;
+    of_nodes(&api, peer.is_some()).await.map(Json)
+}
+
+/// Returns the usage of the tasks of all nodes, or of this node alone.
+pub(super) async fn of_nodes(api: &Api, is_alone: bool) -> Result<Vec<NodeUsage>, ApiError> {
+    let nodes = nodes_to_ask(api, is_alone).await?;
     let found = stream::iter(nodes).map(async |(node, is_me)| {
         let answer = async {
             if is_me {
-                let tasks = of_own_tasks(&api, node.id).await?;
+                let tasks = of_own_tasks(api, node.id).await?;
                 return Ok(NodeUsage { tasks, ..NodeUsage::default() });
             }
-            ask::<NodeUsage>(&api, &node, "/shoal/stats").await
+            ask::<NodeUsage>(api, &node, "/shoal/stats").await
         };
         let late = |_| Err(ApiError::unavailable("no answer in time"));
         let usage = timeout(ANSWER_MAX, answer).await.unwrap_or_else(late);
         let usage = usage.unwrap_or_else(|error| NodeUsage { error: error.message, ..NodeUsage::default() });
         NodeUsage { id: node.id.to_string(), hostname: hostname(&node), ..usage }
     });
-    Ok(Json(found.buffered(NODES_AT_ONCE).collect().await))
+    Ok(found.buffered(NODES_AT_ONCE).collect().await)
 }
 
 /// Returns the usage of the running tasks of this node, sorted by service and slot.

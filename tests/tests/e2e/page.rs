@@ -28,15 +28,24 @@ fn look(lab: &Lab) -> Result<()> {
     let browser = Browser::start(node.namespace().as_deref(), directory.path())?;
     browser.open(URL)?;
     browser.wait("the service runs", WAIT, |text| text.contains("http") && text.contains("2 of 2"))?;
+    browser.wait("processor and memory are shown", WAIT, |text| text.contains('%') && text.contains("iB"))?;
+    let log = browser.run("return document.querySelector('main a').href")?;
+    browser.open(log.as_str().context("no task has a link")?)?;
+    browser.wait("a task's log is shown", WAIT, |text| text.contains("listening"))?;
+    browser.open(URL)?;
     browser.run("window.first = true")?;
 
     let shoal = lab.node(2).shoal();
     let markup = "<img src=x onerror=document.title=1>";
     shoal.ok(&["node", "update", "--label-add", &format!("zone={markup}"), "n2"])?;
     shoal.ok(&["service", "create", "--detach", "--name", "unplaced", "--constraint", "node.labels.a==b", IMAGE])?;
+    shoal.ok(&["service", "update", "--detach", "--label-add", "com.docker.stack.namespace=shop", "unplaced"])?;
     shoal.ok(&["service", "scale", "http=3"])?;
     browser.wait("the change is shown", WAIT, |text| {
-        text.contains("3 of 3") && text.contains(markup) && text.contains("no suitable node")
+        text.contains("3 of 3")
+            && text.contains(markup)
+            && text.contains("no suitable node")
+            && text.contains("Stack shop")
     })?;
     ensure!(browser.run("return window.first")? == true, "the page was loaded again to show a change");
     ensure!(browser.run("return document.images.length")? == 0, "a label became markup");

@@ -48,6 +48,10 @@ fn follow(lab: &Lab) -> Result<()> {
     top.wait("all about it", WAIT, |text| text.contains("Details") && text.contains("Desired"))?;
     top.press("\u{1b}")?;
     top.wait("the details are gone", WAIT, |text| !text.contains("Details"))?;
+    top.press("o")?;
+    top.wait("its log is shown", WAIT, |text| text.contains("Log of http.2") && text.contains("listening"))?;
+    top.press("\u{1b}")?;
+    top.wait("the log is gone", WAIT, |text| !text.contains("Log of"))?;
     top.press("1")?;
     let both = |text: &str| text.matches("Ready").count() == 2 && text.contains("n1 *") && text.contains("catalog");
     top.wait("both nodes are shown", WAIT, both)?;

@@ -4,8 +4,9 @@ use shoal_protocol::engine::{NodeUsage, TaskUsage};
 
 use super::*;
 use crate::snapshot;
+use crate::top::keyboard::Key;
 use crate::top::look::Look;
-use crate::top::state::Key;
+use crate::top::state::Next;
 use crate::top::state::tests::{NOW, happened, look, state};
 use crate::usage::Usages;
 
@@ -36,7 +37,8 @@ fn every_pane_is_drawn() {
     state.take_event(happened(NOW - 2_000_000_000, "db"), NOW);
     let used = |time_ns, processor_ns| {
         let (id, memory_bytes) = ("task-1".to_owned(), Some(5 << 20));
-        let task = TaskUsage { id, time_ns, processor_ns, memory_bytes, ..TaskUsage::default() };
+        let task =
+            TaskUsage { id, service: "web".to_owned(), time_ns, processor_ns, memory_bytes, ..TaskUsage::default() };
         vec![NodeUsage { tasks: vec![task], ..NodeUsage::default() }]
     };
     state.take_usages(Usages::default().next(used(1_000, 0)).next(used(2_000, 250)), NOW);
@@ -45,6 +47,12 @@ fn every_pane_is_drawn() {
         let name = pane.name().to_lowercase();
         snapshot::check(&format!("top/{name}.txt"), &text(&picture(&mut state, 110, 26, true)));
     }
+    "3o".chars().for_each(|key| assert_eq!(state.press(Key::Char(key)), Next::Show));
+    state.take_log("another", "not shown");
+    state.take_log("task-4", "ready to accept connections\n");
+    snapshot::check("top/log.txt", &text(&picture(&mut state, 40, 5, true)));
+    state.press(Key::Escape);
+    state.press(Key::Char('6'));
     state.press(Key::Char('?'));
     snapshot::check("top/help.txt", &text(&picture(&mut state, 80, 24, true)));
 }

@@ -1,4 +1,5 @@
 use serde_json::{Value, json};
+use shoal_protocol::spec::LABEL_STACK;
 
 use super::*;
 use crate::top::rows::Tone;
@@ -15,7 +16,7 @@ pub(crate) fn look() -> Look {
             "ManagerStatus": {"Leader": leader, "Reachability": "reachable"}})
     };
     let service = |id: &str, name: &str, running: u64, port: u64| {
-        json!({"ID": id, "Spec": {"Name": name, "TaskTemplate": {"ContainerSpec": {"Image": "lab/web:1"}},
+        json!({"ID": id, "Spec": {"Name": name, "Labels": {LABEL_STACK: "shop"}, "TaskTemplate": {"ContainerSpec": {"Image": "lab/web:1"}},
             "Mode": {"Replicated": {"Replicas": 2}}}, "ServiceStatus": {"RunningTasks": running, "DesiredTasks": 2},
             "Endpoint": {"Ports": [{"Protocol": "tcp", "TargetPort": 80, "PublishedPort": port, "PublishMode": "ingress"}]}})
     };

@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_protocol::natural::sort_by_name;
-use shoal_protocol::spec::{Availability, PortConfig, PublishMode};
+use shoal_protocol::spec::{Availability, LABEL_STACK, PortConfig, PublishMode};
 use shoal_protocol::time::human_duration;
 use shoal_protocol::token::Role;
+use shoal_protocol::units::bytes_size;
 use shoal_protocol::{NodeId, ServiceId, TaskState, WallTime};
 
 use super::counted;
 use super::html::Html;
+use super::loads::{Load, Loads};
 use crate::events::Event;
 use crate::render;
 use crate::snapshot::{NodeState, NodeView, ServiceView, Snapshot, StatusReport, TaskView};
@@ -28,6 +30,8 @@ const LABELS_MAX: usize = 6;
 /// Upper bound on displayed warnings.
 const WARNINGS_MAX: usize = 20;
 
+const LOAD_HEADINGS: &str = "<th class=\"wide number\">CPU</th><th class=\"wide number\">Memory</th>";
+
 /// The data from which the page is rendered.
 #[derive(Debug)]
 pub(super) struct Contents {
@@ -37,6 +41,7 @@ pub(super) struct Contents {
     pub(super) status: StatusReport,
     /// Past events, oldest first.
     pub(super) events: Vec<Arc<Event>>,
+    pub(super) loads: Arc<Loads>,
     /// The current time, from which ages are computed.
     pub(super) now: WallTime,
 }
@@ -47,9 +52,9 @@ impl Contents {
         let mut html = Html::default();
         self.warnings(&mut html);
         self.sums(&mut html);
-        html.markup("<div class=\"pair\">").part(&self.leases());
-        html.part(&self.nodes()).markup("</div>");
-        html.part(&self.services()).part(&self.tasks()).part(&self.happened());
+        html.part(&self.services()).part(&self.tasks());
+        html.markup("<div class=\"pair\">").part(&self.nodes()).part(&self.leases()).markup("</div>");
+        html.part(&self.happened());
         html
     }
 
@@ -194,6 +199,7 @@ impl Contents {
     fn services(&self) -> Html {
         let mut services: Vec<&ServiceView> = self.snapshot.services.iter().collect();
         sort_by_name(&mut services, |service| &service.spec.name);
+        services.sort_by_key(|service| stack_of(service));
         let mut html = Html::default();
         html.markup("<section><h2>Services<small>").text(services.len()).markup("</small></h2>");
         if services.is_empty() {
@@ -201,9 +207,13 @@ impl Contents {
             return html;
         }
         html.markup("<table><thead><tr><th>Name</th><th>Running</th><th class=\"wide\">Mode</th>");
-        html.markup("<th>Image</th><th>Ports</th></tr></thead><tbody>");
-        for service in services.iter().take(SERVICES_MAX) {
-            self.service(&mut html, service);
+        html.markup(LOAD_HEADINGS).markup("<th>Image</th><th>Ports</th></tr></thead><tbody>");
+        let shown = &services[..services.len().min(SERVICES_MAX)];
+        for group in shown.chunk_by(|one, next| stack_of(one) == stack_of(next)) {
+            if let Some(stack) = stack_of(group[0]) {
+                html.markup("<tr class=\"stack\"><th colspan=\"7\">Stack ").text(stack).markup("</th></tr>");
+            }
+            group.iter().for_each(|service| self.service(&mut html, service));
         }
         html.markup("</tbody></table>");
         more(&mut html, services.len().saturating_sub(SERVICES_MAX), "shoal service ls");
@@ -224,7 +234,9 @@ impl Contents {
             html.markup("<small>").text(update.state.name()).markup("</small>");
         }
         let mode = spec.mode.kind().name();
-        html.markup("</td><td class=\"wide\">").text(mode).markup("</td><td>");
+        html.markup("</td><td class=\"wide\">").text(mode).markup("</td>");
+        load(html, self.loads.services.get(&spec.name));
+        html.markup("<td>");
         let image = spec.task_template.container_spec.image.as_str();
         html.text(image.split('@').next().unwrap_or(image)).markup("</td><td>");
         ports(html, &service.object.ports);
@@ -243,7 +255,7 @@ impl Contents {
             return html;
         }
         html.markup("<table><thead><tr><th>Name</th><th>State</th><th class=\"wide\">Since</th><th>Node</th>");
-        html.markup("<th class=\"wide\">ID</th></tr></thead><tbody>");
+        html.markup(LOAD_HEADINGS).markup("<th class=\"wide\">ID</th></tr></thead><tbody>");
         for task in tasks {
             self.task(&mut html, task, names.get(&task.service).copied().unwrap_or_default());
         }
@@ -267,7 +279,8 @@ impl Contents {
             | TaskState::Ready
             | TaskState::Starting => "dot busy",
         };
-        html.markup("<tr><td>").text(service).markup(".").text(view.slot);
+        html.markup("<tr><td><a title=\"Show its log\" href=\"/shoal/page/log/").text(view.task.id).markup("\">");
+        html.text(service).markup(".").text(view.slot).markup("</a>");
         let (_, error) = render::words(view, state);
         if !error.is_empty() {
             html.markup("<small class=\"bad\">").text(error).markup("</small>");
@@ -288,7 +301,9 @@ impl Contents {
                 hostname => html.text(hostname),
             };
         }
-        html.markup("</td><td class=\"wide short quiet\">").text(view.task.id).markup("</td></tr>");
+        html.markup("</td>");
+        load(html, self.loads.tasks.get(&view.task.id.to_string()).filter(|_| state == TaskState::Running));
+        html.markup("<td class=\"wide short quiet\">").text(view.task.id).markup("</td></tr>");
     }
 
     fn happened(&self) -> Html {
@@ -317,7 +332,21 @@ impl Contents {
     }
 }
 
+fn stack_of(service: &ServiceView) -> Option<&String> {
+    service.spec.labels.get(LABEL_STACK)
+}
+
+/// Renders the cells below [`LOAD_HEADINGS`].
+fn load(html: &mut Html, load: Option<&Load>) {
+    let busy = load.and_then(|load| load.busy).map(|busy| format!("{:.1}%", busy * 100.0));
+    for text in [busy, load.map(|load| bytes_size(load.memory_bytes))] {
+        html.markup("<td class=\"wide short number\">").text(text.unwrap_or_default()).markup("</td>");
+    }
+}
+
+/// Renders labels, except those of a stack, which say what the page shows anyway.
 fn labels(html: &mut Html, labels: &BTreeMap<String, String>) {
+    let labels: Vec<_> = labels.iter().filter(|(key, _)| !key.starts_with("com.docker.stack.")).collect();
     if labels.is_empty() {
         return;
     }

@@ -55,8 +55,9 @@ async fn the_page_shows_the_cluster() {
         assert!(text.contains(want), "{want}: {text}");
     }
     // Tasks that do not run are listed first.
-    let place = |name: &str| text.find(&format!("<td>{name}")).unwrap();
+    let place = |name: &str| text.find(&format!(">{name}<")).unwrap();
     assert!(place("web.2") < place("web.1") && place("web.3") < place("web.1"), "{text}");
+    assert!(place("web") < place("Leases"), "{text}");
     let (_, contents) = page(&server, "/v1.41/shoal/page").await;
     assert!(contents.starts_with("<ul class=\"warnings\">") && text.contains(&contents), "{contents}");
     let (status, body) = server.send(Method::HEAD, "/", "").await;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use shoal_protocol::object::network::{NetworkRequest, NetworkState};
 use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::LABEL_STACK;
 use shoal_protocol::spec::templates::{self, TaskContext};
 use shoal_protocol::spec::{ContainerSpec, EndpointMode, NetworkAttachment, PublishMode, ServiceSpec, TaskTemplate};
 use shoal_protocol::value::{ServiceObject, SlotTask, Value};
@@ -17,9 +18,6 @@ use super::{MTU_DEFAULT, Plan, PlannedNetwork, TASKS};
 use crate::routes::reachable;
 use crate::store::Store;
 use crate::view::Health;
-
-/// Label with the name of the stack that an object belongs to. Source: Docker, `docker stack deploy`.
-const LABEL_STACK: &str = "com.docker.stack.namespace";
 
 /// The templates of a node's tasks, or the reason why one cannot be read.
 pub type Templates = BTreeMap<TaskId, Result<Arc<TaskTemplate>, String>>;

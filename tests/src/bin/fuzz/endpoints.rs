@@ -93,7 +93,7 @@ const fn engine(method: &'static str, path: &'static str, draw: fn(&mut StdRng) 
 }
 
 /// All endpoints. A test compares them with the daemon's routes.
-pub const ENDPOINTS: [Endpoint; 110] = [
+pub const ENDPOINTS: [Endpoint; 111] = [
     node("GET", "/", |_| plain(NO_NAMES)),
     node("GET", "/shoal/page", |_| plain(NO_NAMES)),
     node("GET", "/_ping", |_| plain(NO_NAMES)),
@@ -270,6 +270,7 @@ pub const ENDPOINTS: [Endpoint; 110] = [
     node("PUT", "/containers/{id}/archive", |random| copy_in(random, CONTAINERS)),
     node("GET", "/tasks/{id}/archive", |_| query(TASKS, vec![("path", json!("/etc/hosts"))])),
     node("PUT", "/tasks/{id}/archive", |random| copy_in(random, TASKS)),
+    node("GET", "/shoal/page/log/{id}", |_| plain(TASKS)),
     node("POST", "/containers/{id}/exec", |_| body(CONTAINERS, program())),
     node("POST", "/tasks/{id}/exec", |_| body(TASKS, program())),
     node("POST", "/tasks/{id}/exec/{exec}/start", |_| Content {

@@ -1,0 +1,38 @@
+//! All fields of a task or an event, by name and text.
+
+use shoal_protocol::WallTime;
+use shoal_protocol::engine::Task;
+
+use crate::top::look::{Happened, Look};
+use crate::top::rows::clean;
+
+pub(crate) fn of_event(event: &Happened) -> Vec<(String, String)> {
+    let mut pairs = vec![
+        ("When", WallTime(event.nanos).to_string()),
+        ("Type", event.kind.clone()),
+        ("Action", event.action.clone()),
+        ("ID", event.id.clone()),
+    ];
+    pairs.extend(event.attributes.iter().map(|(key, value)| (key.as_str(), value.clone())));
+    shown(pairs)
+}
+
+pub(crate) fn of_task(look: &Look, task: &Task) -> Vec<(String, String)> {
+    shown(vec![
+        ("Task", task.id.clone()),
+        ("Service", look.service_name(&task.service_id).to_owned()),
+        ("Node", task.node_name().to_owned()),
+        ("Image", task.spec.container_spec.image.clone()),
+        ("State", task.status.state.name().to_owned()),
+        ("Desired", task.desired_state.name().to_owned()),
+        ("Since", task.status.timestamp.clone()),
+        ("Created", task.created_at.clone()),
+        ("Message", task.status.message.clone()),
+        ("Error", task.status.err.clone()),
+    ])
+}
+
+fn shown(pairs: Vec<(&str, String)>) -> Vec<(String, String)> {
+    let kept = pairs.into_iter().filter(|(_, text)| !text.is_empty());
+    kept.map(|(name, text)| (clean(name), clean(&text))).collect()
+}

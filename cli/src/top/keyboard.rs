@@ -1,0 +1,23 @@
+//! The keys that `shoal top` knows.
+
+/// A key with a meaning in this program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Key {
+    Up,
+    Down,
+    Left,
+    Right,
+    PageUp,
+    PageDown,
+    Home,
+    End,
+    Enter,
+    Escape,
+    Tab,
+    BackTab,
+    Backspace,
+    Help,
+    /// Ctrl-C, which always quits.
+    Interrupt,
+    Char(char),
+}

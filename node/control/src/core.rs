@@ -149,6 +149,8 @@ pub struct Control {
 
     next_tick: Time,
     is_removed: bool,
+    /// What this node has told the others since it began to go away.
+    farewell: Option<PeerMessage>,
     /// Number of events after which some decisions were left for the next event.
     unsettled: u64,
 }
@@ -184,6 +186,7 @@ impl Control {
             outbox: Outbox::default(),
             next_tick: now.time,
             is_removed: false,
+            farewell: None,
             unsettled: 0,
         };
         let voters = control.leadership.voters().members.iter().copied().collect();
@@ -245,7 +248,8 @@ impl Control {
             Event::Banned => self.end(),
             Event::Leave { restarting } => {
                 self.leadership.leave(now.time);
-                self.outbox.send_all(self.nodes.connected().keys().copied(), PeerMessage::Farewell { restarting });
+                let farewell = self.farewell.insert(PeerMessage::Farewell { restarting });
+                self.outbox.send_all(self.nodes.connected().keys().copied(), farewell.clone());
             }
         }
         if self.next_tick <= now.time {
@@ -365,6 +369,10 @@ impl Control {
 
     fn peer_up(&mut self, node: NodeId, granted: RoleGrant, now: Now) {
         self.nodes.connect(node, granted, now.time);
+        // Otherwise that node would take the end of this connection for a failure.
+        if let Some(farewell) = &self.farewell {
+            self.outbox.send(node, farewell.clone());
+        }
         if granted.role == Role::Manager {
             self.repair.manager_connected(node);
         }
@@ -412,5 +420,26 @@ impl Control {
         if let Some(address) = address {
             self.nodes.set_own_address(address);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_protocol::value::NodeStatus;
+
+    use super::testing::{Disk, alone, at, watch};
+    use super::*;
+
+    #[test]
+    fn a_node_that_connects_during_the_farewell_hears_it_too() {
+        let (mut control, mut disk) = (alone(NodeStatus::default()), Disk::default());
+        let mut connect = |control: &mut Control, node, time| {
+            control.handle_event(Event::PeerUp { node, granted: RoleGrant::first(Role::Worker) }, at(time));
+            let is_farewell = |action: &Action| matches!(action, Action::Send { to, message: PeerMessage::Farewell { restarting: true }, .. } if *to == node);
+            watch(control, &mut disk, time, 10).1.iter().any(is_farewell)
+        };
+        assert!(!connect(&mut control, NodeId(2), 0));
+        control.handle_event(Event::Leave { restarting: true }, at(100));
+        assert!(connect(&mut control, NodeId(3), 150));
     }
 }

@@ -52,9 +52,9 @@ impl Contents {
         let mut html = Html::default();
         self.warnings(&mut html);
         self.sums(&mut html);
-        html.part(&self.services()).part(&self.tasks());
+        html.part(&self.services());
         html.markup("<div class=\"pair\">").part(&self.nodes()).part(&self.leases()).markup("</div>");
-        html.part(&self.happened());
+        html.part(&self.tasks()).part(&self.happened());
         html
     }
 

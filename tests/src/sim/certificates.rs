@@ -94,8 +94,10 @@ impl Sim {
         for (a, b) in due {
             self.refused.remove(&(a, b));
             let (is_up, is_linked) = (|at: usize| self.hosts[at].is_running(), self.linked(a, b) && self.linked(b, a));
-            if is_up(a) && is_up(b) && is_linked {
-                self.meet(a, b);
+            match is_up(a) && is_up(b) {
+                true if is_linked => self.meet(a, b),
+                true => drop(self.refused.insert((a, b), self.now + DIAL_AGAIN_AFTER)),
+                false => {} // a daemon that starts meets all others
             }
         }
     }

@@ -1,5 +1,6 @@
 //! Measures scheduling and the API without the time that containers take to start.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
 use std::process::Command;
@@ -53,19 +54,22 @@ pub(crate) fn placement(printer: &Printer) -> Result<()> {
 }
 
 /// Measures the time from sending `POST /services/create` until the same node lists ten assigned tasks. Also measures
-/// an fsync, for comparison.
+/// an fsync, for comparison. The nodes reject the tasks, as ten containers that start on the same processors would
+/// delay the answers by ten times as long.
 pub(crate) fn assign(printer: &Printer, args: &LabArgs) -> Result<()> {
     let lab = five_nodes(args)?;
     let mut took_ms = Vec::new();
     for round in 0..ASSIGN_ROUNDS {
         let name = format!("assign-{round}");
         let start = Instant::now();
-        create(&lab, &name, 10, &[])?;
+        let mount = json!({"Type": "bind", "Source": "/nowhere", "Target": "/data"});
+        create_with(&lab, &name, 10, json!({"ContainerSpec": {"Image": IMAGE, "Mounts": [mount]}}))?;
         let path = format!("/tasks?filters={}", http::encoded(&json!({"service": {&name: true}}).to_string()));
         loop {
             let tasks = get(&lab, &path)?;
             let tasks = tasks.as_array().context("tasks are not a list")?;
-            let assigned = tasks.iter().filter(|task| !shoal::text(task, "NodeID").is_empty()).count();
+            let assigned = tasks.iter().filter(|task| !shoal::text(task, "NodeID").is_empty());
+            let assigned = assigned.filter_map(|task| task["Slot"].as_u64()).collect::<BTreeSet<_>>().len();
             if assigned == 10 {
                 break;
             }
@@ -113,11 +117,12 @@ pub(crate) fn ls(printer: &Printer, args: &LabArgs) -> Result<()> {
 
 /// Creates a service with placement constraints through node 1.
 pub(crate) fn create(lab: &Lab, name: &str, replicas: usize, constraints: &[&str]) -> Result<()> {
-    let spec = json!({
-        "Name": name,
-        "TaskTemplate": {"ContainerSpec": {"Image": IMAGE}, "Placement": {"Constraints": constraints}},
-        "Mode": {"Replicated": {"Replicas": replicas}},
-    });
+    let template = json!({"ContainerSpec": {"Image": IMAGE}, "Placement": {"Constraints": constraints}});
+    create_with(lab, name, replicas, template)
+}
+
+fn create_with(lab: &Lab, name: &str, replicas: usize, template: Value) -> Result<()> {
+    let spec = json!({"Name": name, "TaskTemplate": template, "Mode": {"Replicated": {"Replicas": replicas}}});
     let answer = http::unix(&lab.node(1).socket(), "POST", "/services/create", &spec.to_string(), API_WAIT)?;
     ensure!(answer.status == 201, "create: {} {}", answer.status, String::from_utf8_lossy(&answer.body));
     Ok(())

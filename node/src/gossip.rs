@@ -1,8 +1,9 @@
-//! Membership hints by chitchat: which nodes seem to be alive, and at which addresses. The caller carries the messages.
+//! Gossip by chitchat: tells the addresses of nodes, also of those to which this one has no link. The caller carries
+//! the messages.
 //!
-//! Any member could write any node's keys here, so gossip decides only which addresses to dial and which nodes to
-//! probe. Messages come from admitted nodes only. Each of them lists all nodes, so gossip rests in a cluster that is
-//! too large for a mesh. There, managers have links to all nodes and pass their addresses on.
+//! Any member could write any node's keys here, so gossip decides only which addresses to dial. Messages come from
+//! admitted nodes only. Each of them lists all nodes, so gossip rests in a cluster that is too large for a mesh. There,
+//! managers have links to all nodes and pass their addresses on.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,16 +13,16 @@ use std::time::Duration;
 
 use chitchat::{ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ProtocolVersion};
 use shoal_protocol::{ClusterId, NodeId};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 mod shim;
 
 use shim::Shim;
 
-/// Interval at which each node gossips with three others and looks for changes. Gossip is most of the traffic of an
-/// idle cluster, and failure detection does not depend on it: that uses pings.
-pub const INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which each node gossips with three others. News does not wait for it: nodes gossip whenever they meet,
+/// and failures are found by pings.
+const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Number of heartbeat intervals that the failure detector keeps for each node.
 const PHI_WINDOW: usize = 100;
@@ -55,23 +56,10 @@ pub struct GossipError {
     pub reason: String,
 }
 
-/// The state of another node as gossip reports it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Heard {
-    /// Address that the node advertises.
-    pub address: SocketAddr,
-    /// Incarnation of the node's process.
-    pub incarnation: u64,
-}
+/// The addresses that the other nodes advertise, each in its newest incarnation.
+pub type Advertised = BTreeMap<NodeId, SocketAddr>;
 
-/// A change that gossip reports.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum GossipEvent {
-    /// All nodes that seem to be alive, without this one. Sent whenever they change.
-    Live(BTreeMap<NodeId, Heard>),
-}
-
-/// Spreads which nodes are alive. Dropping the last handle stops it.
+/// Spreads the addresses of nodes. Dropping the last handle stops it.
 #[derive(Debug, Clone)]
 pub struct Gossip {
     to_meet: mpsc::Sender<SocketAddr>,
@@ -82,26 +70,27 @@ pub struct Gossip {
 
 impl Gossip {
     /// Starts gossiping. Messages to send go to `outbound`, with the advertised address of the receiver. They are
-    /// dropped while that channel is full.
+    /// dropped while that channel is full. `known` gets the addresses whenever they change.
     pub async fn spawn(
         config: GossipConfig,
         outbound: mpsc::Sender<(SocketAddr, Vec<u8>)>,
-        events: mpsc::Sender<GossipEvent>,
+        known: watch::Sender<Advertised>,
     ) -> Result<Self, GossipError> {
         let (inbound, receiver) = mpsc::channel(INBOUND_MAX);
         let (to_meet, met) = mpsc::channel(INBOUND_MAX);
         let is_resting = Arc::new(AtomicBool::new(false));
-        let shim = Shim::new(config.advertise, receiver, outbound, is_resting.clone());
+        let taken_in = Arc::new(Notify::new());
+        let shim = Shim::new(config.advertise, (receiver, outbound), is_resting.clone(), taken_in.clone());
         let own = config.node;
         let chitchat = chitchat::spawn_chitchat(chitchat_config(config), Vec::new(), &shim)
             .await
             .map_err(|error| GossipError { reason: format!("{error:#}") })?;
         let stop = CancellationToken::new();
-        tokio::spawn(watch(own, chitchat, met, (events, is_resting.clone()), stop.clone()));
+        tokio::spawn(attend(own, chitchat, (met, taken_in), known, stop.clone()));
         Ok(Self { to_meet, inbound, is_resting, _stop: Arc::new(stop.drop_guard()) })
     }
 
-    /// Stops or resumes gossip. While it rests, it sends, takes and reports nothing.
+    /// Stops or resumes gossip. While it rests, it sends and takes nothing.
     pub fn set_resting(&self, is_resting: bool) {
         self.is_resting.store(is_resting, Ordering::Relaxed);
     }
@@ -142,16 +131,13 @@ fn chitchat_config(config: GossipConfig) -> ChitchatConfig {
 }
 
 /// Meets others and reports changes until it is stopped.
-async fn watch(
+async fn attend(
     own: NodeId,
     chitchat: ChitchatHandle,
-    mut to_meet: mpsc::Receiver<SocketAddr>,
-    (events, is_resting): (mpsc::Sender<GossipEvent>, Arc<AtomicBool>),
+    (mut to_meet, taken_in): (mpsc::Receiver<SocketAddr>, Arc<Notify>),
+    known: watch::Sender<Advertised>,
     stop: CancellationToken,
 ) {
-    let mut interval = tokio::time::interval(INTERVAL);
-    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut reported = BTreeMap::new();
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
@@ -160,14 +146,10 @@ async fn watch(
                     break;
                 }
             }
-            _ = interval.tick() => {
-                if is_resting.load(Ordering::Relaxed) {
-                    continue;
-                }
-                let live = live(own, &chitchat).await;
-                // If the channel is full, the next tick tries again with the state at that time.
-                if live != reported && events.try_send(GossipEvent::Live(live.clone())).is_ok() {
-                    reported = live;
+            () = taken_in.notified() => {
+                let now = chitchat.with_chitchat(|chitchat| advertised(own, chitchat.node_states().keys())).await;
+                if *known.borrow() != now {
+                    known.send_replace(now);
                 }
             }
         }
@@ -175,22 +157,12 @@ async fn watch(
     let _ = chitchat.initiate_shutdown();
 }
 
-/// Returns the address of each live node, that of its newest incarnation.
-async fn live(own: NodeId, chitchat: &ChitchatHandle) -> BTreeMap<NodeId, Heard> {
-    chitchat
-        .with_chitchat(|chitchat| {
-            let mut live: BTreeMap<NodeId, Heard> = BTreeMap::new();
-            let ids: Vec<_> = chitchat.live_nodes().cloned().collect();
-            for id in ids {
-                let Ok(node) = id.node_id.parse::<NodeId>() else { continue };
-                let newer = live.get(&node).is_none_or(|known| known.incarnation < id.generation_id);
-                if newer && node != own {
-                    live.insert(node, Heard { address: id.gossip_advertise_addr, incarnation: id.generation_id });
-                }
-            }
-            live
-        })
-        .await
+/// Returns the addresses in the identifiers of all incarnations that chitchat knows.
+fn advertised<'a>(own: NodeId, ids: impl Iterator<Item = &'a ChitchatId>) -> Advertised {
+    let mut ids: Vec<_> = ids.collect();
+    ids.sort_by_key(|id| id.generation_id);
+    let nodes = ids.into_iter().filter_map(|id| Some((id.node_id.parse().ok()?, id.gossip_advertise_addr)));
+    nodes.filter(|(node, _)| *node != own).collect()
 }
 
 #[cfg(test)]

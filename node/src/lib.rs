@@ -12,6 +12,7 @@ pub mod gossip;
 mod handshakes;
 pub mod ingress;
 pub mod log_targets;
+pub mod main_thread;
 pub mod own_thread;
 pub mod runtime;
 pub mod transport;

@@ -1,6 +1,7 @@
 //! `shoald`, the daemon: reads the command line and starts the event loop or a subcommand.
 
 use std::ffi::OsString;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 
 use clap::CommandFactory;
@@ -8,7 +9,7 @@ use shoal_api::listen::Tls;
 use shoal_containers::engine::shutdown::end_all;
 use shoal_node::config::file::{LoadError, Loaded, load};
 use shoal_node::config::{Config, LogFormat, ShowConfig};
-use shoal_node::log_targets;
+use shoal_node::{log_targets, main_thread};
 use tracing_subscriber::EnvFilter;
 
 /// Worker threads of the runtime. The daemon waits more than it computes, and each thread costs memory.
@@ -156,11 +157,9 @@ fn run(Loaded { config, unknown, .. }: Loaded) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(THREADS).enable_all().build();
     let result = match runtime {
         Ok(runtime) => {
-            // On a worker thread: the main thread would have to be woken for every event, which is the main cost of an
-            // idle daemon.
-            let ended = runtime.block_on(runtime.spawn(shoal_node::runtime::run(config)));
-            let result =
-                ended.unwrap_or_else(|error| Err(anyhow::Error::new(error).context("the daemon's main task failed")));
+            let daemon = shoal_node::runtime::run(config);
+            let ended = catch_unwind(AssertUnwindSafe(|| main_thread::run(runtime.handle(), daemon)));
+            let result = ended.unwrap_or_else(|_| Err(anyhow::anyhow!("the daemon's main task failed")));
             // Only reads and transfers for clients still run in the background, and nothing depends on their end.
             runtime.shutdown_background();
             result

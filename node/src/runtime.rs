@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use prometheus_client::registry::Registry;
@@ -27,6 +27,7 @@ use crate::addresses::{Addresses, Machine};
 use crate::config::Config;
 use crate::disk::{self, Disk, Loaded};
 use crate::ingress::Forwarders;
+use crate::main_thread;
 use crate::own_thread::OwnThread;
 
 pub mod backend;
@@ -126,7 +127,7 @@ enum Input {
     Terminate,
 }
 
-/// Runs the daemon until it is told to end.
+/// Runs the daemon until it is told to end. Needs [`main_thread::run`].
 pub async fn run(config: Config) -> anyhow::Result<()> {
     let (disk, loaded) = disk::open(&config.data_dir)?;
     let addresses = locating::for_now(&config, &loaded.settings);
@@ -456,7 +457,7 @@ async fn next_happening(member: &mut Option<Member>) -> MemberEvent {
 
 async fn sleep_until(deadline: Option<Time>) {
     match deadline {
-        Some(deadline) => tokio::time::sleep(deadline.since(clock::now().time)).await,
+        Some(deadline) => main_thread::alarm(Instant::now() + deadline.since(clock::now().time)).await,
         None => std::future::pending().await,
     }
 }

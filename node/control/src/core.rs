@@ -99,9 +99,6 @@ use sweep::Sweeper;
 use tasks::Tasks;
 use traffic::Traffic;
 
-/// Longest time between two looks at decisions that depend on time.
-pub const TICK: std::time::Duration = std::time::Duration::from_millis(100);
-
 /// Upper bound on the rounds in which the consequences of one event are passed on. The next event continues what is
 /// left.
 const ROUNDS_MAX: usize = 8;
@@ -206,6 +203,10 @@ impl Control {
             return;
         }
         self.nodes.run_overdue(now.time);
+        if !event.is_routine() {
+            self.nodes.tell_view(view::Event::Stir, now.time);
+            self.next_tick = self.next_tick.min(now.time + view::TICK_EVERY);
+        }
         match event {
             Event::Tick => self.tick(now),
             Event::PeerUp { node, granted } => self.peer_up(node, granted, now),
@@ -234,9 +235,6 @@ impl Control {
                 }
             }
             Event::Incompatible { node } => self.nodes.tell_view(view::Event::Incompatible { node }, now.time),
-            Event::GossipHint { node, alive } => {
-                self.nodes.tell_view(view::Event::GossipHint { node, alive }, now.time)
-            }
             Event::Address { node, address } => self.nodes.learn_address(node, address),
             Event::Status(status) => {
                 if self.own.set(*status) {
@@ -274,7 +272,9 @@ impl Control {
             self.is_look_due.then_some(self.pace.until()),
             self.outbox.timeout(),
         ];
-        parts.into_iter().flatten().fold(self.next_tick, Time::min)
+        // A calm node does not wake for `next_tick`: that can wait for the tick of the view.
+        let is_calm = self.nodes.tick_period(self.next_tick) > view::TICK_EVERY;
+        parts.into_iter().flatten().chain((!is_calm).then_some(self.next_tick)).min().unwrap_or(self.next_tick)
     }
 
     /// Passes on what follows from an event, from part to part, until nothing changes any more.
@@ -341,7 +341,7 @@ impl Control {
 
     /// Does everything that depends on time alone.
     fn tick(&mut self, now: Now) {
-        self.next_tick = now.time + TICK;
+        self.next_tick = now.time + self.nodes.tick_period(now.time);
         self.leadership.tell_leases(lease::Event::Tick, now.time);
         self.tasks.handle_timeout(now);
         self.leadership.mark_candidates();

@@ -15,6 +15,7 @@ mod hearsay;
 mod judging;
 mod queries;
 mod suspicion;
+mod ticks;
 
 #[cfg(test)]
 mod tests;
@@ -27,30 +28,29 @@ use shoal_protocol::{NodeId, Time};
 
 pub use health::Health;
 pub use suspicion::PROBE_WAIT;
+pub use ticks::TICK_EVERY;
 
 use crate::dialer::Allowance;
 use crate::wiring::Wiring;
 use suspicion::Suspicion;
+use ticks::Ticks;
 
-/// Time between two [`Event::Tick`].
-pub const TICK_EVERY: Duration = Duration::from_millis(100);
+/// Time between two pings on a connection between nodes of which one watches the other closely.
+pub const PING_EVERY: Duration = Duration::from_millis(500);
 
-/// Time between two pings to a peer from which nothing else is heard.
-pub const PING_EVERY: Duration = Duration::from_millis(250);
+/// Silence after which a peer that is watched closely becomes suspect. An answer then is 600 ms late, in which TCP has
+/// sent a lost segment again twice.
+const SILENCE_MAX: Duration = Duration::from_millis(1100);
 
-/// Silence after which a peer that is pinged at this rate becomes suspect: four missed pings.
-const SILENCE_MAX: Duration = Duration::from_millis(1000);
-
-/// Factor by which nodes that are not watched closely are watched more slowly. A worker of the largest mesh then
-/// sends 30 messages a second.
-const REST_SLOWDOWN: u32 = 11;
+/// Factor by which nodes that are not watched closely are watched more slowly.
+const REST_SLOWDOWN: u32 = 10;
 
 /// Time for which a node is watched closely after one of its watchers called it silent. It is heard often meanwhile, so
 /// a watcher that lies causes one round of probes in this time.
 const HINT_LASTS: Duration = Duration::from_secs(30);
 
-/// Longest time between two pings to a peer that is heard anyway. Pings carry the digest by which replicated states are
-/// compared.
+/// Longest time between two pings to a peer that is watched slowly. Pings carry the digest by which replicated states
+/// are compared.
 const PING_AT_LEAST: Duration = Duration::from_secs(3);
 
 /// Longest time between two pings from the end of a connection that leaves them to the other end. By the answers, both
@@ -76,23 +76,6 @@ const BRAKED_VERDICT_MIN: Duration = Duration::from_millis(2500);
 
 /// Time within which silent members count as having fallen silent at once.
 const BRAKE_WINDOW: Duration = Duration::from_secs(3);
-
-/// Delay of a tick above which this node stops trusting its own observations.
-const LATE_MAX: Duration = Duration::from_millis(150);
-
-/// Time that is added to the delay to get the time of mistrust, since answers that wait in queues have to be read
-/// first.
-const MISTRUST_EXTRA: Duration = Duration::from_millis(300);
-
-/// Delay of many ticks together above which this node stops trusting its own observations, although no single one was
-/// very late: it is short of processor time, and so may be the others.
-const SHORTAGE: Duration = Duration::from_millis(500);
-
-/// Upper bound on the remembered delay, so that a shortage is forgotten within five seconds.
-const SHORTAGE_MAX: Duration = Duration::from_secs(1);
-
-/// Part of the time for which ticks may be late: the remembered delay shrinks so much more slowly than time passes.
-const SHORTAGE_PART: u32 = 10;
 
 /// Time without a new or refuted suspicion after which a node judges in spite of a shortage. Its links hold then, so it
 /// is busy and not starved, and may stay busy for ever.
@@ -130,13 +113,6 @@ pub enum Event {
     Incompatible {
         /// Node that answered.
         node: NodeId,
-    },
-    /// Opinion of chitchat's failure detector. It is only a hint to probe a node, and proves nothing.
-    GossipHint {
-        /// Node that the opinion is about.
-        node: NodeId,
-        /// True if chitchat considers the node alive.
-        alive: bool,
     },
     /// Another node suspects a node that it watches closely. That proves nothing, but is a reason to look at once.
     Silent {
@@ -178,6 +154,8 @@ pub enum Event {
     Told(BTreeMap<NodeId, Absence>),
     /// The list of voters, the nodes whose majority grants leases, changed.
     Voters(BTreeSet<NodeId>),
+    /// Something happened at this node that is not part of an idle cluster's routine.
+    Stir,
     /// Time has passed; due at [`View::poll_timeout`]. Its lateness is this node's scheduling delay.
     Tick,
 }
@@ -266,10 +244,7 @@ pub struct View {
     is_spoke: bool,
     /// The members that are not alive according to a manager. It counts on a spoke only.
     told: BTreeMap<NodeId, Absence>,
-    ticked: Time,
-    mistrust_until: Time,
-    /// Delay of the last ticks together, of which a [`SHORTAGE_PART`] of the time since has been taken away.
-    late: Duration,
+    ticks: Ticks,
     /// Time at which a node last became suspect, or was heard again.
     wavered: Time,
     rounds: Allowance,
@@ -293,9 +268,7 @@ impl View {
             wiring: Wiring::default(),
             is_spoke: false,
             told: BTreeMap::new(),
-            ticked: now,
-            mistrust_until: Time(0),
-            late: Duration::ZERO,
+            ticks: Ticks::new(now),
             wavered: now,
             rounds: Allowance::new(ROUNDS.0, ROUNDS.1),
             fallen: BTreeMap::new(),
@@ -312,7 +285,6 @@ impl View {
             Event::Connected { node } => self.on_connected(node, now),
             Event::Disconnected { node } => self.on_disconnected(node, now),
             Event::Incompatible { node } => self.on_incompatible(node, now),
-            Event::GossipHint { node, alive } => self.on_hint(node, alive, now),
             Event::Silent { by, node } => self.on_silent(by, node, now),
             Event::Probe { node, request, alive } => self.on_probe(node, request, alive, now),
             Event::Probed { by, node, request, alive } => self.on_probed(by, node, request, alive, now),
@@ -320,7 +292,11 @@ impl View {
             Event::Members(wiring) => self.on_members(wiring, now),
             Event::Told(absent) => self.on_told(absent, now),
             Event::Voters(voters) => self.voters = voters,
+            Event::Stir => self.ticks.stir(now),
             Event::Tick => self.on_tick(now),
+        }
+        if !self.suspects.is_empty() {
+            self.ticks.stir(now);
         }
     }
 
@@ -332,8 +308,8 @@ impl View {
     /// Returns when the next [`Event::Tick`] is due.
     pub fn poll_timeout(&self) -> Option<Time> {
         let suspicions = self.suspects.iter().filter_map(|node| self.peers.get(node)?.suspicion.as_ref());
-        let next_steps = suspicions.map(|suspicion| suspicion.next_step(VERDICT_MIN)).filter(|&at| at > self.ticked);
-        next_steps.chain([self.ticked + TICK_EVERY]).min()
+        let next_steps = suspicions.map(|suspicion| suspicion.next_step(VERDICT_MIN));
+        next_steps.filter(|&at| at > self.ticks.last()).chain([self.ticks.due()]).min()
     }
 
     fn on_heard(&mut self, node: NodeId, now: Time) {
@@ -412,13 +388,7 @@ impl View {
     }
 
     fn on_tick(&mut self, now: Time) {
-        let delay = self.scheduling_delay(now);
-        let remembered = self.late.saturating_sub(now.since(self.ticked) / SHORTAGE_PART);
-        self.late = (remembered + delay.min(LATE_MAX)).min(SHORTAGE_MAX);
-        self.ticked = now;
-        if delay > LATE_MAX {
-            self.mistrust_until = self.mistrust_until.max(now + delay + MISTRUST_EXTRA);
-        }
+        let delay = self.ticks.tick(now);
         // While this node was not listening, silence of others means nothing, and running probes had no chance to be
         // answered.
         for peer in self.peers.values_mut().filter(|_| !delay.is_zero()) {
@@ -431,6 +401,7 @@ impl View {
         for node in nodes {
             let slowdown = if self.is_watched(node, now) { 1 } else { REST_SLOWDOWN };
             self.tick_peer(node, slowdown, now);
+            self.ping_if_due(node, slowdown, now);
         }
     }
 
@@ -439,6 +410,7 @@ impl View {
         let silence = now.since(peer.heard);
         match peer.health {
             Health::Alive if silence > SILENCE_MAX * slowdown => self.suspect(node, now),
+            Health::Alive if slowdown == 1 && silence > PING_EVERY + TICK_EVERY => self.ticks.stir(now),
             Health::Unknown if silence > UNHEARD_MAX => self.suspect(node, now),
             Health::Restarting { until } if until <= now => self.suspect(node, now),
             // It cannot announce a restart, and is about to be upgraded.
@@ -451,14 +423,19 @@ impl View {
             | Health::Left
             | Health::Incompatible => {}
         }
+    }
+
+    /// Both ends hear a ping, so one of them leads: the one that watches the other more closely, else the one with the
+    /// lower ID. The other end pings only if the leader does not.
+    fn ping_if_due(&mut self, node: NodeId, slowdown: u32, now: Time) {
+        let leads = self.me < node || slowdown == 1 && !self.wiring.watches(node, self.me);
         let Some(peer) = self.peers.get_mut(&node).filter(|_| self.connected.contains(&node)) else { return };
-        // Both ends hear a ping, so the one with the greater ID pings only if the other does not.
-        let patience = if self.me < node { PING_EVERY } else { PING_EVERY * 3 / 2 } * slowdown;
-        let slack = TICK_EVERY / 2;
-        let is_silent = now.since(peer.heard) + slack >= patience;
-        let at_least = if self.me < node { PING_AT_LEAST } else { PING_BACK_AT_LEAST };
-        let pause = if is_silent { PING_EVERY * slowdown - slack } else { at_least };
-        if peer.pinged.is_none_or(|at| now.since(at) >= pause) {
+        let pause = match leads || now.since(peer.heard) >= PING_EVERY * slowdown * 3 / 2 {
+            true => (PING_EVERY * slowdown).min(PING_AT_LEAST),
+            false => PING_BACK_AT_LEAST,
+        };
+        // A ping is due if the next tick would be too late for it.
+        if peer.pinged.is_none_or(|at| now.since(at) + self.ticks.period(now) > pause + TICK_EVERY / 2) {
             peer.pinged = Some(now);
             self.actions.push_back(Action::Ping { node });
         }

@@ -15,7 +15,7 @@ use anyhow::Context;
 use async_trait::async_trait;
 use chitchat::ChitchatEnvelope;
 use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport, UdpSocket};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
 /// Timeout for a datagram between the two loopback sockets. Without a datagram by then, the message could not be
@@ -34,16 +34,18 @@ pub(super) struct Shim {
     advertise: SocketAddr,
     channels: Mutex<Option<(mpsc::Receiver<Frame>, mpsc::Sender<Frame>)>>,
     is_resting: Arc<AtomicBool>,
+    /// Notified when chitchat may have learned something.
+    taken_in: Arc<Notify>,
 }
 
 impl Shim {
     pub(super) fn new(
         advertise: SocketAddr,
-        inbound: mpsc::Receiver<Frame>,
-        outbound: mpsc::Sender<Frame>,
+        channels: (mpsc::Receiver<Frame>, mpsc::Sender<Frame>),
         is_resting: Arc<AtomicBool>,
+        taken_in: Arc<Notify>,
     ) -> Self {
-        Self { advertise, channels: Mutex::new(Some((inbound, outbound))), is_resting }
+        Self { advertise, channels: Mutex::new(Some(channels)), is_resting, taken_in }
     }
 }
 
@@ -66,6 +68,7 @@ impl Transport for Shim {
             inbound,
             outbound,
             is_resting: self.is_resting.clone(),
+            taken_in: self.taken_in.clone(),
             decoding: None,
             decoded: VecDeque::new(),
             buffer: vec![0; DATAGRAM_BYTES_MAX],
@@ -81,6 +84,7 @@ struct ShimSocket {
     inbound: mpsc::Receiver<Frame>,
     outbound: mpsc::Sender<Frame>,
     is_resting: Arc<AtomicBool>,
+    taken_in: Arc<Notify>,
     /// The sender of the frame that is being decoded. A field, as a call of `recv` may be cancelled half way.
     decoding: Option<SocketAddr>,
     decoded: VecDeque<RecvOutcome>,
@@ -112,6 +116,8 @@ impl Socket for ShimSocket {
     }
 
     async fn recv(&mut self) -> anyhow::Result<RecvOutcome> {
+        // chitchat asks for a message once it has dealt with the last one.
+        self.taken_in.notify_one();
         loop {
             if let Some(outcome) = self.decoded.pop_front() {
                 return Ok(outcome);

@@ -14,7 +14,7 @@ impl Net {
     async fn node(&self, node: u128, incarnation: u64, port: u16, seeds: &[u16]) -> TestGossip {
         let address = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
         let (outbound, mut frames) = mpsc::channel::<(SocketAddr, Vec<u8>)>(64);
-        let (sender, events) = mpsc::channel(16);
+        let (sender, known) = watch::channel(Advertised::new());
         let config = GossipConfig {
             node: NodeId(node),
             incarnation,
@@ -32,7 +32,8 @@ impl Net {
                 }
             }
         });
-        TestGossip { gossip, events }
+        seeds.iter().for_each(|seed| gossip.meet(address(*seed)));
+        TestGossip { gossip, known }
     }
 
     fn unplug(&self, port: u16) {
@@ -42,20 +43,12 @@ impl Net {
 
 struct TestGossip {
     gossip: Gossip,
-    events: mpsc::Receiver<GossipEvent>,
+    known: watch::Receiver<Advertised>,
 }
 
 impl TestGossip {
-    async fn wait(&mut self, what: &str, fits: impl Fn(&BTreeMap<NodeId, Heard>) -> bool) {
-        let found = async {
-            while let Some(GossipEvent::Live(live)) = self.events.recv().await {
-                if fits(&live) {
-                    return;
-                }
-            }
-            panic!("stopped before: {what}");
-        };
-        timeout(DEADLINE, found).await.unwrap_or_else(|_| panic!("not in time: {what}"));
+    async fn wait(&mut self, what: &str, fits: impl Fn(&Advertised) -> bool) {
+        timeout(DEADLINE, self.known.wait_for(fits)).await.unwrap_or_else(|_| panic!("not in time: {what}")).unwrap();
     }
 }
 
@@ -67,9 +60,9 @@ async fn nodes_hear_of_each_other() {
     for node in 2..=5 {
         others.push(net.node(node, 1, 7000 + node as u16, &[7001]).await);
     }
-    first.wait("all four", |live| live.len() == 4).await;
+    first.wait("all four", |known| known.len() == 4).await;
     for other in &mut others {
-        other.wait("all four", |live| live.len() == 4).await;
+        other.wait("all four", |known| known.len() == 4).await;
     }
 }
 
@@ -77,27 +70,15 @@ async fn nodes_hear_of_each_other() {
 async fn a_node_back_elsewhere_is_heard_of_with_its_new_address() {
     let net = Net::default();
     let mut first = net.node(1, 1, 7011, &[]).await;
-    let second = net.node(2, 1, 7012, &[7011]).await;
-    first.wait("the second node", |live| live.contains_key(&NodeId(2))).await;
-    net.unplug(7012);
+    let second = net.node(2, 1, 7013, &[7011]).await;
+    first.wait("the second node", |known| known.contains_key(&NodeId(2))).await;
+    net.unplug(7013);
     drop(second);
-    let _again = net.node(2, 2, 7013, &[7011]).await;
-    first
-        .wait("its new address", |live| {
-            live.get(&NodeId(2)).is_some_and(|heard| heard.address.port() == 7013 && heard.incarnation == 2)
-        })
-        .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_stops_is_not_live_for_long() {
-    let net = Net::default();
-    let mut first = net.node(1, 1, 7021, &[]).await;
-    let second = net.node(2, 1, 7022, &[7021]).await;
-    first.wait("the second node", |live| live.contains_key(&NodeId(2))).await;
-    net.unplug(7022);
-    drop(second);
-    first.wait("its end", |live| live.is_empty()).await;
+    let _again = net.node(2, 2, 7012, &[7011]).await;
+    let is_new = |known: &Advertised| known.get(&NodeId(2)).is_some_and(|address| address.port() == 7012);
+    first.wait("its new address", is_new).await;
+    // The third node meets only the first, which has both addresses.
+    net.node(3, 1, 7014, &[7011]).await.wait("the new address at second hand", is_new).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -110,5 +91,5 @@ async fn garbage_does_not_stop_gossip() {
     // There is no seed, so they find each other only because of `meet`.
     let second = net.node(2, 1, 7032, &[]).await;
     second.gossip.meet(([127, 0, 0, 1], 7031).into());
-    first.wait("the second node", |live| live.contains_key(&NodeId(2))).await;
+    first.wait("the second node", |known| known.contains_key(&NodeId(2))).await;
 }

@@ -29,7 +29,7 @@ use super::shells::Shells;
 use super::standalone;
 use crate::agent::AgentHandle;
 use crate::disk::KnownPeer;
-use crate::gossip::{Gossip, GossipEvent};
+use crate::gossip::{Advertised, Gossip};
 use crate::ingress::IngressHandle;
 use crate::transport::{JoinRefusal, JoinReply, JoinRequest, Priority, TransportEvent, TransportHandle};
 
@@ -44,7 +44,8 @@ pub(super) enum MemberEvent {
     Event(Event),
     Transport(TransportEvent),
     Driver(TaskId, DriverReport),
-    Gossip(GossipEvent),
+    /// Gossip has brought other addresses.
+    Gossip,
     /// A node announced itself on the local link. The announcement is not authenticated.
     Heard(NodeId, SocketAddr),
     /// A task of this node needs a secret, a config or registry credentials.
@@ -97,8 +98,6 @@ pub(super) struct Member {
     pub(super) finder: Finder,
     pub(super) renewing: Renewing,
     pub(super) departing: Draining,
-    /// The nodes that were alive in the last report of gossip.
-    pub(super) gossiped: BTreeSet<NodeId>,
     /// The API, for requests of other nodes.
     pub(super) router: axum::Router,
     pub(super) agent: AgentHandle,
@@ -114,7 +113,7 @@ pub(super) struct Member {
     pub(super) transport_events: mpsc::Receiver<TransportEvent>,
     pub(super) driver_reports: mpsc::Receiver<(TaskId, DriverReport)>,
     pub(super) file_asks: mpsc::Receiver<FileAsk>,
-    pub(super) gossip_events: mpsc::Receiver<GossipEvent>,
+    pub(super) gossiped: watch::Receiver<Advertised>,
     pub(super) port_errors: watch::Receiver<BTreeMap<PublishedPort, String>>,
     pub(super) volumes: watch::Receiver<BTreeMap<String, Option<NodeId>>>,
     pub(super) waiting: BTreeMap<RequestId, Waiting>,
@@ -147,7 +146,7 @@ impl Member {
                 report.map_or(MemberEvent::Ended("agent"), |(task, report)| MemberEvent::Driver(task, report))
             }
             Some(ask) = self.file_asks.recv() => MemberEvent::File(ask),
-            event = self.gossip_events.recv() => event.map_or(MemberEvent::Ended("gossip"), MemberEvent::Gossip),
+            news = self.gossiped.changed() => news.map_or(MemberEvent::Ended("gossip"), |()| MemberEvent::Gossip),
             (node, address) = self.finder.next() => MemberEvent::Heard(node, address),
             renewed = self.renewing.next() => MemberEvent::Renewed(Box::new(renewed)),
             answer = self.departing.next() => MemberEvent::Draining(answer),
@@ -182,7 +181,7 @@ impl Member {
             MemberEvent::Event(event) => self.handle(event),
             MemberEvent::Transport(event) => self.transport_event(event),
             MemberEvent::Driver(task, report) => self.handle(Event::Driver { task, report }),
-            MemberEvent::Gossip(event) => self.gossip_event(event),
+            MemberEvent::Gossip => self.take_gossip(),
             // Discovery knows only the members to which this node keeps links, and would take the others for strangers.
             MemberEvent::Heard(node, _) if !self.control.nodes().wiring().are_near(self.control.me(), node) => {}
             MemberEvent::Heard(node, address) => self.find(discovery::Event::Heard { node, address }),
@@ -303,17 +302,11 @@ impl Member {
         }
     }
 
-    fn gossip_event(&mut self, event: GossipEvent) {
-        let GossipEvent::Live(live) = event;
-        let silent: Vec<NodeId> = self.gossiped.iter().filter(|node| !live.contains_key(node)).copied().collect();
-        for node in silent {
-            self.handle(Event::GossipHint { node, alive: false });
-        }
-        self.gossiped = live.keys().copied().collect();
-        for (node, heard) in live {
-            self.handle(Event::Address { node, address: heard.address });
-            self.handle(Event::GossipHint { node, alive: true });
-        }
+    /// Takes the addresses of the nodes that are not connected. A link knows better than gossip.
+    fn take_gossip(&mut self) {
+        let mut advertised = self.gossiped.borrow_and_update().clone();
+        advertised.retain(|node, _| !self.control.nodes().connected().contains_key(node));
+        advertised.into_iter().for_each(|(node, address)| self.handle(Event::Address { node, address }));
     }
 
     /// Starts a write for a client of the API.

@@ -24,7 +24,7 @@ use shoal_protocol::record::{Key, Record};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::value::{ClusterObject, NodeStatus, Value};
 use shoal_protocol::{ClusterId, NodeId, TaskId, WallTime};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use super::command::MembershipError;
 use super::draining::Draining;
@@ -39,11 +39,11 @@ use crate::agent::{Agent, AgentHandle};
 use crate::config::DriverChoice;
 use crate::connection_tracker::ConnectionTracker;
 use crate::disk::{Batch, DiskError, KnownPeer, Loaded};
-use crate::gossip::{Gossip, GossipConfig, GossipEvent};
+use crate::gossip::{Advertised, Gossip, GossipConfig};
 use crate::ingress::{self, CONNECTIONS_MAX, Ingress, IngressConfig, IngressHandle};
 use crate::transport::{self, Priority, TransportConfig, TransportEvent, TransportHandle};
 
-/// Upper bound on queued frames and events of gossip. Further ones are dropped, which is safe as gossip repeats itself.
+/// Upper bound on queued frames of gossip. Further ones are dropped, which is safe as gossip repeats itself.
 const GOSSIP_MAX: usize = 64;
 
 /// The setting with the addresses of members by which this node joined, for later lookups.
@@ -171,7 +171,7 @@ impl Daemon {
         let expires = expiry(&start.membership, &start.key.public_key())?;
         let opened = self.open_transport(start.key.clone(), &start.membership, start.transport).await;
         let (transport, transport_events) = or_undo(opened, driver.as_ref(), is_new && !start.restarted).await?;
-        let (gossip, gossip_events) = self.start_gossip(node, cluster, &start.addresses, &transport).await?;
+        let (gossip, gossiped) = self.start_gossip(node, cluster, &start.addresses, &transport).await?;
         let (now, seed) = (clock::now(), self.incarnation ^ node.0 as u64 ^ clock::now().wall.0);
         let finder = Finder::start(&self.config, (node, cluster), transport.clone(), start.seeds, (seed, now.time));
         let renewing = Renewing::start(start.key, expires, self.disk.clone(), seed, now);
@@ -211,7 +211,6 @@ impl Daemon {
             transport,
             gossip,
             finder,
-            gossiped: BTreeSet::new(),
             router: self.router.clone(),
             agent,
             ingress,
@@ -223,7 +222,7 @@ impl Daemon {
             transport_events,
             driver_reports,
             file_asks,
-            gossip_events,
+            gossiped,
             waiting: BTreeMap::new(),
             last_request: 0,
         };
@@ -313,8 +312,8 @@ impl Daemon {
         cluster: ClusterId,
         addresses: &BTreeMap<NodeId, BTreeSet<SocketAddr>>,
         transport: &TransportHandle,
-    ) -> anyhow::Result<(Gossip, mpsc::Receiver<GossipEvent>)> {
-        let (events, receiver) = mpsc::channel(GOSSIP_MAX);
+    ) -> anyhow::Result<(Gossip, watch::Receiver<Advertised>)> {
+        let (known, receiver) = watch::channel(Advertised::new());
         let (outbound, frames) = mpsc::channel(GOSSIP_MAX);
         let config = GossipConfig {
             node,
@@ -323,7 +322,7 @@ impl Daemon {
             cluster,
             seeds: addresses.values().flatten().copied().collect(),
         };
-        let gossip = Gossip::spawn(config, outbound, events).await?;
+        let gossip = Gossip::spawn(config, outbound, known).await?;
         tokio::spawn(carry_gossip(frames, transport.clone()));
         Ok((gossip, receiver))
     }

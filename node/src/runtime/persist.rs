@@ -19,8 +19,8 @@ pub const QUEUE_MAX: usize = 256;
 /// Upper bound on batches that share one transaction.
 const TOGETHER_MAX: usize = 64;
 
-/// Interval at which the disk's free space is checked.
-const ROOM_CHECK: Duration = Duration::from_secs(1);
+/// Interval at which the disk's free space is checked, besides before each write of a user.
+const ROOM_CHECK: Duration = Duration::from_secs(5);
 
 /// Starts the task that writes batches. It reports [`Event::Persisted`] or [`Event::PersistFailed`] for each batch, in
 /// order, and [`Event::Storage`] when the disk becomes full or has room again.

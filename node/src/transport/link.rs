@@ -46,9 +46,12 @@ const SIGN_OF_LIFE_EVERY: Duration = Duration::from_secs(1);
 /// Time without received data after which a link is closed and dialled again.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(4);
 
-/// The parts in which that time is measured. A part that ends much later than this does not count: this node was not
-/// listening, and what has arrived since is yet to be read.
-const SILENCE_PART: Duration = Duration::from_millis(500);
+/// The parts in which that time is measured. Each is longer than [`SIGN_OF_LIFE_EVERY`], so none ends on a sound link.
+const SILENCE_PART: Duration = Duration::from_millis(1334);
+
+/// A part that ends later than this does not count: this node was not listening, and what has arrived since is yet to
+/// be read.
+const PART_LATE_MAX: Duration = Duration::from_millis(500);
 
 /// A link that received data within this time is considered to work.
 const FRESH: Duration = Duration::from_millis(2500);
@@ -330,7 +333,7 @@ impl Link {
 
 /// Returns how much of a wait in vain for [`SILENCE_PART`] was silence of the peer.
 fn silence_in(waited: Duration) -> Duration {
-    if waited < SILENCE_PART * 2 { SILENCE_PART } else { Duration::ZERO }
+    if waited < SILENCE_PART + PART_LATE_MAX { SILENCE_PART } else { Duration::ZERO }
 }
 
 /// A message that has arrived whole.
@@ -373,7 +376,7 @@ mod tests {
 
     #[test]
     fn time_in_which_this_node_did_not_listen_is_no_silence() {
-        for (waited_ms, want_ms) in [(500, 500), (700, 500), (999, 500), (1000, 0), (4000, 0), (60_000, 0)] {
+        for (waited_ms, want_ms) in [(1334, 1334), (1833, 1334), (1834, 0), (4000, 0), (60_000, 0)] {
             assert_eq!(silence_in(Duration::from_millis(waited_ms)), Duration::from_millis(want_ms), "{waited_ms}");
         }
     }

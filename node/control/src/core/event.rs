@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use shoal_protocol::catalog::Report;
+use shoal_protocol::lease::LeaseMessage;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::record::Record;
 use shoal_protocol::spec::PublishedPort;
@@ -101,13 +102,6 @@ pub enum Event {
         /// True if the node answered on a new connection.
         alive: bool,
     },
-    /// The gossip layer changed its opinion of a node. This is a hint, not a verdict.
-    GossipHint {
-        /// The node that the opinion is about.
-        node: NodeId,
-        /// True if its heartbeats arrive as expected.
-        alive: bool,
-    },
     /// The gossip layer learned the address of a node.
     Address {
         /// The node that has the address.
@@ -127,6 +121,22 @@ pub enum Event {
         /// True if it will come back and keeps its tasks.
         restarting: bool,
     },
+}
+
+impl Event {
+    /// Returns whether the event happens in an idle cluster, too. Any other one makes a node tick more often.
+    pub(super) fn is_routine(&self) -> bool {
+        let Self::Message { message, .. } = self else {
+            return matches!(self, Self::Tick | Self::Found(_) | Self::Standalone(_));
+        };
+        matches!(
+            message,
+            PeerMessage::Ping { .. }
+                | PeerMessage::Pong { .. }
+                | PeerMessage::Follow { .. }
+                | PeerMessage::Lease(LeaseMessage::Ask { .. } | LeaseMessage::Answers { .. })
+        )
+    }
 }
 
 /// A command for the shells. What they may log or count is in [`super::News`] instead.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use shoal_protocol::lease::VoterSet;
 use shoal_protocol::message::Absence;
@@ -186,6 +187,11 @@ impl Nodes {
     /// Returns the time at which [`Nodes::run_overdue`] is due.
     pub(super) fn poll_timeout(&self) -> Option<Time> {
         self.view.poll_timeout()
+    }
+
+    /// Returns the present time between two ticks, which is longer while nothing happens.
+    pub(super) fn tick_period(&self, now: Time) -> Duration {
+        self.view.tick_period(now)
     }
 
     /// Returns the next action of the view.

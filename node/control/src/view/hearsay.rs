@@ -31,7 +31,7 @@ impl View {
             Some(Absence::Unknown) => Health::Unknown,
             Some(Absence::Suspect) => Health::Suspect,
             Some(Absence::Failed) => Health::Failed,
-            Some(Absence::Restarting) => Health::Restarting { until: self.ticked + RESTART_MAX },
+            Some(Absence::Restarting) => Health::Restarting { until: self.ticks.last() + RESTART_MAX },
             Some(Absence::Left) => Health::Left,
             Some(Absence::Incompatible) => Health::Incompatible,
         }
@@ -69,7 +69,7 @@ impl View {
         self.note_changes(before);
         for node in changed {
             match self.peers.get(&node).map(|peer| peer.health) {
-                Some(Health::Alive) => self.on_hint(node, !self.told_health(node).is_gone(), now),
+                Some(Health::Alive) if self.told_health(node).is_gone() => self.doubt(node, now),
                 Some(Health::Suspect) => self.judge(node, now),
                 Some(Health::Failed) if !self.told_health(node).is_gone() => self.suspect(node, now),
                 Some(_) | None => {}

@@ -9,9 +9,10 @@ use super::{
 };
 
 impl View {
-    pub(super) fn on_hint(&mut self, node: NodeId, alive: bool, now: Time) {
+    /// Suspects a node that another one misses, unless it was just heard.
+    pub(super) fn doubt(&mut self, node: NodeId, now: Time) {
         let Some(peer) = self.peers.get(&node) else { return };
-        if !alive && peer.health == Health::Alive && now.since(peer.heard) > 2 * PING_EVERY {
+        if peer.health == Health::Alive && now.since(peer.heard) > PING_EVERY {
             self.suspect(node, now);
         }
     }
@@ -21,7 +22,7 @@ impl View {
         if !self.is_spoke {
             peer.hinted_until = now + HINT_LASTS;
         }
-        self.on_hint(node, false, now);
+        self.doubt(node, now);
     }
 
     pub(super) fn suspect(&mut self, node: NodeId, now: Time) {

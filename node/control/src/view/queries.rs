@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use shoal_protocol::{NodeId, Time};
 
-use super::{BRAKE_WINDOW, Health, LATE_MAX, Peer, SHORTAGE, STEADY_MIN, TICK_EVERY, View};
+use super::{BRAKE_WINDOW, Health, Peer, STEADY_MIN, View};
 use crate::wiring::Wiring;
 
 impl View {
@@ -38,16 +38,15 @@ impl View {
         std::mem::take(&mut self.refuted)
     }
 
-    /// Returns by how much this node's next tick is already late.
-    pub fn scheduling_delay(&self, now: Time) -> Duration {
-        now.since(self.ticked).saturating_sub(TICK_EVERY)
+    /// Returns the present time between two ticks, which is longer while nothing happens.
+    pub fn tick_period(&self, now: Time) -> Duration {
+        self.ticks.period(now)
     }
 
     /// Returns whether this node trusts its own observations: its ticks are on time, and nearly all have been for a
     /// while, or its links hold all the same.
     pub fn judges(&self, now: Time) -> bool {
-        let is_on_time = self.scheduling_delay(now) <= LATE_MAX && self.mistrust_until <= now;
-        is_on_time && (self.late <= SHORTAGE || self.is_steady(now))
+        self.ticks.are_on_time(now) && (!self.ticks.show_shortage() || self.is_steady(now))
     }
 
     /// Returns whether this node has heard most members without a break, and the others not at all, for a while.

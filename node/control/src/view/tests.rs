@@ -281,18 +281,19 @@ fn a_listed_node_that_is_never_heard_is_suspected_in_the_end() {
 }
 
 #[test]
-fn chitchat_is_believed_only_as_far_as_to_probe() {
-    let mut view = view(1000);
-    tick(&mut view, 1100, 2000, 0);
-    view.handle_event(Event::GossipHint { node: id(3), alive: false }, Time(2050));
-    assert_eq!(view.health(id(3)), Health::Alive, "it was just heard");
-    tick(&mut view, 2100, 2600, 3);
-    view.handle_event(Event::GossipHint { node: id(3), alive: false }, Time(2650));
-    assert_eq!(view.health(id(3)), Health::Suspect);
-    view.handle_event(Event::GossipHint { node: id(3), alive: true }, Time(2660));
-    assert_eq!(view.health(id(3)), Health::Suspect);
-    view.handle_event(Event::Heard { node: id(3) }, Time(2670));
-    assert_eq!(view.health(id(3)), Health::Alive);
+fn pings_keep_their_pace_when_a_node_becomes_calm() {
+    for stirred in (5000..5500).step_by(50).map(Time) {
+        let (mut view, mut pinged) = (view(0), Vec::new());
+        for until in [stirred, Time(12_000)] {
+            while let Some(now) = view.poll_timeout().filter(|now| *now < until) {
+                tick(&mut view, now.0, now.0, 0);
+                pinged.extend(drain(&mut view).contains(&Action::Ping { node: id(2) }).then_some(now));
+            }
+            view.handle_event(Event::Stir, until);
+        }
+        let longest = pinged.windows(2).map(|pair| pair[1].since(pair[0])).max().unwrap();
+        assert!(longest <= PING_EVERY + TICK_EVERY / 2, "{stirred:?}: {pinged:?}");
+    }
 }
 
 #[test]
@@ -300,7 +301,7 @@ fn an_idle_connection_is_pinged_from_one_end() {
     let mut network = Network::new(1, 2);
     network.run_until(11_000);
     let per_second = network.frames / 10;
-    assert!((6..=9).contains(&per_second), "{per_second} frames a second");
+    assert!((4..=5).contains(&per_second), "{per_second} frames a second");
 }
 
 #[test]
@@ -375,7 +376,7 @@ fn both_ends_of_a_new_connection_ping_at_once_and_again_now_and_then() {
             pinged.extend(matches!(action, Action::Ping { .. }).then_some(now));
         }
     }
-    assert_eq!(pinged, [100, 30_100, 40_000]);
+    assert_eq!(pinged, [100, 29_700, 40_000]);
 }
 
 #[test]

@@ -38,6 +38,8 @@ struct Daemon {
     is_dead: bool,
     is_cut: bool,
     paused_until: u64,
+    /// The time for which the last tick was queued.
+    wake_at: Time,
 }
 
 pub(super) struct Network {
@@ -70,14 +72,15 @@ impl Network {
         };
         for &id in &ids {
             let view = View::new(id, Time(network.now));
-            network.daemons.insert(id, Daemon { view, is_dead: false, is_cut: false, paused_until: 0 });
+            network
+                .daemons
+                .insert(id, Daemon { view, is_dead: false, is_cut: false, paused_until: 0, wake_at: Time(0) });
         }
         for &id in &ids {
             network.handle(id, Event::Members(ids.iter().copied().collect()));
             for &other in ids.iter().filter(|&&other| other != id) {
                 network.handle(id, Event::Connected { node: other });
             }
-            network.push(50, id, MemberEvent::Tick);
         }
         network
     }
@@ -137,6 +140,11 @@ impl Network {
                 Action::Health { node, health } => self.log.push((self.now, id, node, health)),
             }
         }
+        let daemon = self.daemons.get_mut(&id).unwrap();
+        let due = daemon.view.poll_timeout().unwrap();
+        if std::mem::replace(&mut daemon.wake_at, due) != due {
+            self.push(due.0.saturating_sub(self.now), id, MemberEvent::Tick);
+        }
     }
 
     pub fn run_until(&mut self, end: u64) {
@@ -157,12 +165,12 @@ impl Network {
     }
 
     fn happen(&mut self, id: NodeId, event: MemberEvent) {
+        // As in a daemon, an overdue tick comes before any other event.
+        if self.daemons[&id].wake_at <= Time(self.now) {
+            self.handle(id, Event::Tick);
+        }
         match event {
-            MemberEvent::Tick => {
-                self.handle(id, Event::Tick);
-                let due = self.daemons[&id].view.poll_timeout().unwrap();
-                self.push(due.0.saturating_sub(self.now), id, MemberEvent::Tick);
-            }
+            MemberEvent::Tick => {}
             MemberEvent::Event(event) => self.handle(id, event),
             MemberEvent::Answer { to, frame } => self.send(id, to, frame),
             MemberEvent::Frame { from, frame } if self.connects(from, id) => {

@@ -1,0 +1,132 @@
+//! The ticks of a view: when the next one is due, and what their lateness says about this node.
+//!
+//! Waking up is most of what an idle daemon costs, so a node ticks slowly while it is *calm*: nothing has happened for
+//! a while, and its ticks are on time.
+
+use std::time::Duration;
+
+use shoal_protocol::Time;
+
+use super::PING_EVERY;
+
+/// Time between two ticks of a node that is not calm. A calm one ticks only as often as it pings.
+pub const TICK_EVERY: Duration = Duration::from_millis(100);
+
+/// Time without a stir after which a node is calm.
+const CALM_AFTER: Duration = Duration::from_secs(3);
+
+/// Delay of a tick above which this node stops trusting its own observations.
+const LATE_MAX: Duration = Duration::from_millis(150);
+
+/// Time that is added to the delay to get the time of mistrust, since answers that wait in queues have to be read
+/// first.
+const MISTRUST_EXTRA: Duration = Duration::from_millis(300);
+
+/// Delay of many ticks together above which this node stops trusting its own observations, although no single one was
+/// very late: it is short of processor time, and so may be the others.
+const SHORTAGE: Duration = Duration::from_millis(500);
+
+/// Upper bound on the remembered delay, so that a shortage is forgotten within five seconds.
+const SHORTAGE_MAX: Duration = Duration::from_secs(1);
+
+/// Part of the time for which ticks may be late: the remembered delay shrinks so much more slowly than time passes.
+const SHORTAGE_PART: u32 = 10;
+
+/// The past ticks and the next one.
+#[derive(Debug)]
+pub(super) struct Ticks {
+    last: Time,
+    due: Time,
+    calm_from: Time,
+    mistrust_until: Time,
+    /// Delay of the last ticks together, of which a [`SHORTAGE_PART`] of the time since has been taken away.
+    late: Duration,
+}
+
+impl Ticks {
+    pub(super) fn new(now: Time) -> Self {
+        let (due, calm_from) = (now + TICK_EVERY, now + CALM_AFTER);
+        Self { last: now, due, calm_from, mistrust_until: Time(0), late: Duration::ZERO }
+    }
+
+    /// Returns the time of the last tick.
+    pub(super) fn last(&self) -> Time {
+        self.last
+    }
+
+    /// Returns the time of the next tick.
+    pub(super) fn due(&self) -> Time {
+        self.due
+    }
+
+    /// Returns the time from a tick at `now` to the next one.
+    pub(super) fn period(&self, now: Time) -> Duration {
+        if now < self.calm_from { TICK_EVERY } else { PING_EVERY }
+    }
+
+    /// Ends the calm, or puts it off.
+    pub(super) fn stir(&mut self, now: Time) {
+        self.calm_from = now + CALM_AFTER;
+        self.due = self.due.min(now + TICK_EVERY);
+    }
+
+    /// Notes a tick, and returns by how much it was late.
+    pub(super) fn tick(&mut self, now: Time) -> Duration {
+        let delay = now.since(self.due);
+        let remembered = self.late.saturating_sub(now.since(self.last) / SHORTAGE_PART);
+        self.late = (remembered + delay.min(LATE_MAX)).min(SHORTAGE_MAX);
+        (self.last, self.due) = (now, now + self.period(now));
+        if delay > LATE_MAX {
+            self.mistrust_until = self.mistrust_until.max(now + delay + MISTRUST_EXTRA);
+        }
+        // Only frequent ticks show a shortage.
+        if delay > TICK_EVERY / SHORTAGE_PART {
+            self.stir(now);
+        }
+        delay
+    }
+
+    /// Returns whether no tick has been very late for a while, and the next one is not either.
+    pub(super) fn are_on_time(&self, now: Time) -> bool {
+        now.since(self.due) <= LATE_MAX && self.mistrust_until <= now
+    }
+
+    /// Returns whether so many ticks were a little late that this node is short of processor time.
+    pub(super) fn show_shortage(&self) -> bool {
+        self.late > SHORTAGE
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Ticks on time until `until`, and returns the time to the next tick in milliseconds.
+    fn run(ticks: &mut Ticks, until: u64) -> u64 {
+        while ticks.due() <= Time(until) {
+            ticks.tick(ticks.due());
+        }
+        ticks.due().0 - ticks.last().0
+    }
+
+    #[test]
+    fn a_node_ticks_slowly_until_something_happens() {
+        let mut ticks = Ticks::new(Time(0));
+        assert_eq!((run(&mut ticks, 2900), run(&mut ticks, 5000)), (100, 500));
+        ticks.stir(Time(5020));
+        assert_eq!(ticks.due(), Time(5120));
+        assert_eq!(ticks.tick(Time(5120)), Duration::ZERO, "the shortened wait is no delay");
+        assert_eq!((run(&mut ticks, 8000), run(&mut ticks, 9000)), (100, 500));
+    }
+
+    #[test]
+    fn a_late_tick_ends_the_calm() {
+        for (late_ms, period_ms, is_on_time) in [(2, 500, true), (40, 100, true), (200, 100, false)] {
+            let mut ticks = Ticks::new(Time(0));
+            run(&mut ticks, 5000);
+            let now = Time(5500 + late_ms);
+            ticks.tick(now);
+            assert_eq!((run(&mut ticks, now.0), ticks.are_on_time(now)), (period_ms, is_on_time), "{late_ms}");
+        }
+    }
+}

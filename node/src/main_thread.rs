@@ -1,0 +1,78 @@
+//! Runs the event loop on the thread that calls it, with an alarm of its own.
+//!
+//! As a task of the runtime, each message for the loop would wake two workers, and each tick would wake one of them
+//! twice before. That was half of what an idle daemon costs. The loop's ticks also stay on time while all workers are
+//! blocked.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::Instant;
+
+use tokio::runtime::Handle;
+
+thread_local! {
+    /// The earliest time for which the future of [`run`] waits.
+    static ALARM: Cell<Option<Instant>> = const { Cell::new(None) };
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+/// Runs a future to its end. The tasks that it spawns, and its I/O and timers of tokio, belong to `runtime`.
+pub fn run<T>(runtime: &Handle, future: impl Future<Output = T>) -> T {
+    let (_entered, mut future) = (runtime.enter(), pin!(future));
+    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    loop {
+        if let Poll::Ready(result) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            return result;
+        }
+        match ALARM.take() {
+            Some(at) => thread::park_timeout(at.saturating_duration_since(Instant::now())),
+            None => thread::park(),
+        }
+    }
+}
+
+/// Waits until a time. Only the future of [`run`] may await this, not a task that it spawns.
+pub(crate) async fn alarm(at: Instant) {
+    poll_fn(|_| {
+        if at <= Instant::now() {
+            return Poll::Ready(());
+        }
+        ALARM.set(Some(ALARM.get().map_or(at, |other| other.min(at))));
+        Poll::Pending
+    })
+    .await;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn the_earliest_alarm_rings_while_the_only_worker_is_blocked() {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let (release, blocked) = std::sync::mpsc::channel();
+        let after = |ms| alarm(Instant::now() + Duration::from_millis(ms));
+        let answer = run(runtime.handle(), async {
+            let task = tokio::spawn(async move { blocked.recv().unwrap() });
+            tokio::select! {
+                () = after(3_600_000) => unreachable!("this is the later alarm"),
+                () = after(10) => release.send(7).unwrap(),
+            }
+            task.await.unwrap()
+        });
+        assert_eq!(answer, 7);
+    }
+}

@@ -133,7 +133,7 @@ impl EmbeddedDriver {
     pub async fn open(mut config: EmbeddedConfig, storage: Arc<Storage>) -> Result<Self, DriverError> {
         config.data_dir.clone_from(&storage.data_dir);
         let containers = storage.containers.clone();
-        let network = Network::open(&config.data_dir, config.node, config.container_pool)
+        let network = Network::open(&config.data_dir, config.node, config.container_pool, true)
             .await
             .map_err(failed("failed to create the containers' network"))?;
         let network = Arc::new(network);

@@ -21,7 +21,7 @@ use shoal_protocol::{NodeId, TaskId};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::{self, Handle};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, MissedTickBehavior, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 pub mod bridge;
 mod conntrack;
@@ -56,9 +56,6 @@ const SETTLE: Duration = Duration::from_millis(10);
 
 /// Interval at which everything is set up again, in case another program changed it.
 const LOOK_EVERY: Duration = Duration::from_secs(30);
-
-/// Interval at which this looks whether other programs have changed the machine's packet rules.
-const GLANCE_EVERY: Duration = Duration::from_millis(300);
 
 /// Time that a container waits until this node has a plan for its networks, which takes at most two seconds after a
 /// start.
@@ -288,10 +285,15 @@ struct Open {
     names: Names,
 }
 
+/// Waits until the machine's packet rules have changed. Cancel safe.
+async fn rules_changed(open: &mut Option<Open>) -> &Machine {
+    let Some(Open { machine, .. }) = open else { return std::future::pending().await };
+    machine.changes.changed().await;
+    machine
+}
+
 impl Worker {
     async fn run(mut self) {
-        let mut glances = tokio::time::interval(GLANCE_EVERY);
-        glances.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 request = self.requests.recv() => match request {
@@ -306,10 +308,8 @@ impl Worker {
                     self.look().await;
                 }
                 () = sleep_until(self.due.unwrap_or_else(Instant::now)), if self.due.is_some() => self.look().await,
-                _ = glances.tick(), if self.open.is_some() => {
-                    if let Some(open) = &self.open
-                        && let Err(error) = open.machine.keep_rules(self.node).await
-                    {
+                machine = rules_changed(&mut self.open) => {
+                    if let Err(error) = machine.keep_rules(self.node).await {
                         tracing::warn!(%error, "failed to set the packet rules for bridges again");
                     }
                 }

@@ -1,39 +1,70 @@
-//! Tells whether any program has changed the machine's packet rules, such as a restart of its firewall. Rules of
-//! iptables-legacy are not among them.
+//! Tells when any program has changed how the machine passes packets on, for example by a restart of its firewall.
+//! Rules of iptables-legacy are not among the changes.
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
-use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, bind, recv, socket_with};
+use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketFlags, SocketType, bind, recv, socket_with};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::time::{Instant, sleep_until};
 
 /// Bit of the group that gets all changes of nftables. Source: `linux/netfilter/nfnetlink.h`, `NFNLGRP_NFTABLES`.
 const NFTABLES: u32 = 1 << 6;
 
+/// Bits of the groups that get changes of IPv4's routes, routing rules and settings. Source: `linux/rtnetlink.h`,
+/// `RTNLGRP_IPV4_ROUTE`, `RTNLGRP_IPV4_RULE` and `RTNLGRP_IPV4_NETCONF`.
+const ROUTING: u32 = 1 << 6 | 1 << 7 | 1 << 23;
+
+/// Time for which changes are gathered. Programs make many in a row, and some never stop.
+const GATHER_FOR: Duration = Duration::from_millis(200);
+
 /// Size of the buffer in bytes. What a message says does not matter, so longer ones are cut.
 const MESSAGE_BYTES: usize = 64;
 
-/// A watch on the packet rules of the network namespace in which it was opened.
-pub struct RuleChanges(OwnedFd);
+/// A watch on the network namespace in which it was opened.
+pub struct RuleChanges {
+    /// `None` if the kernel does not tell of changes.
+    socket: Option<AsyncFd<OwnedFd>>,
+    /// The time at which the changes that have begun are reported.
+    due: Option<Instant>,
+}
 
 impl RuleChanges {
-    pub fn open() -> io::Result<Self> {
-        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, Some(NETFILTER))?;
-        bind(&socket, &SocketAddrNetlink::new(0, NFTABLES))?;
-        Ok(Self(socket))
+    /// Watches the packet rules.
+    pub fn of_packet_rules() -> Self {
+        Self::open(Some(NETFILTER), NFTABLES)
     }
 
-    /// Returns whether rules have changed since the last call. Does not wait.
-    pub fn take(&self) -> bool {
-        let (mut message, mut has_any) = ([0; MESSAGE_BYTES], false);
-        loop {
-            match recv(&self.0, &mut message, RecvFlags::empty()) {
-                // The kernel may have dropped further messages.
-                Ok(_) | Err(Errno::NOBUFS | Errno::INTR) => has_any = true,
-                Err(_) => return has_any,
-            }
-        }
+    /// Watches the routes, the routing rules and the setting for forwarding.
+    pub fn of_routing() -> Self {
+        Self::open(None, ROUTING)
+    }
+
+    fn open(protocol: Option<Protocol>, groups: u32) -> Self {
+        let open = || {
+            let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+            let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol)?;
+            bind(&socket, &SocketAddrNetlink::new(0, groups))?;
+            // SAFETY: the descriptor is owned, so it stays open and the same for as long as it is registered.
+            unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }.map_err(io::Error::from)
+        };
+        let late = |error: &io::Error| tracing::warn!(%error, "changes of packet rules are noticed only every 30 s");
+        Self { socket: open().inspect_err(late).ok(), due: None }
+    }
+
+    /// Waits until something has changed since the last call. Cancel safe.
+    pub async fn changed(&mut self) {
+        let Some(socket) = &self.socket else { return std::future::pending().await };
+        let Ok(mut ready) = socket.readable().await else { return std::future::pending().await };
+        sleep_until(*self.due.get_or_insert_with(|| Instant::now() + GATHER_FOR)).await;
+        self.due = None;
+        // The kernel says `NOBUFS` once if it has dropped messages.
+        let mut message = [0; MESSAGE_BYTES];
+        while matches!(recv(socket, &mut message, RecvFlags::empty()), Ok(_) | Err(Errno::NOBUFS | Errno::INTR)) {}
+        ready.clear_ready();
     }
 }

@@ -60,7 +60,7 @@ impl DockerDriver {
 
     async fn open_outside(&self) -> Result<Outside, DriverError> {
         let config = &self.config;
-        let network = Network::open(&config.data_dir, config.node, config.container_pool).await;
+        let network = Network::open(&config.data_dir, config.node, config.container_pool, false).await;
         let network =
             Arc::new(network.map_err(|error| failed_here("failed to create the containers' network", error))?);
         Network::keep_rules(&network);

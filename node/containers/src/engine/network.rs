@@ -56,6 +56,8 @@ pub struct Network {
     cut_off: std::sync::Mutex<Option<String>>,
     /// Whose packets the machine forwards; `None` if the node has no packet rules. Locked while they are changed.
     forwarding: Mutex<Option<world::Forwarding>>,
+    /// True if the ingress opens the ports in host mode.
+    has_host_ports: bool,
     /// True if what containers answer to any address returns to this machine.
     returns_answers: AtomicBool,
 }
@@ -68,7 +70,8 @@ impl Drop for Network {
 
 impl Network {
     /// Creates the bridge, or takes over the one of an earlier daemon of this node.
-    pub async fn open(data_dir: &Path, node: NodeId, pool: Subnet) -> io::Result<Self> {
+    /// `has_host_ports` is true if the ingress opens the ports in host mode, and so needs the answers of containers.
+    pub async fn open(data_dir: &Path, node: NodeId, pool: Subnet, has_host_ports: bool) -> io::Result<Self> {
         let (connection, handle, _) = rtnetlink::new_connection()?;
         let connection = tokio::spawn(connection);
         let mut network = Self {
@@ -79,6 +82,7 @@ impl Network {
             subnet: pool,
             cut_off: Default::default(),
             forwarding: Mutex::default(),
+            has_host_ports,
             returns_answers: AtomicBool::new(false),
         };
         let place = data_dir.join("network.json");

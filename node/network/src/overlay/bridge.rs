@@ -50,8 +50,7 @@ pub(super) struct Machine {
     /// Runtime whose threads are in the machine's own network namespace.
     pub(super) runtime: runtime::Handle,
     rules: String,
-    /// `None` if the kernel does not tell; then the rules are only set again with everything else.
-    changes: Option<RuleChanges>,
+    pub(super) changes: RuleChanges,
 }
 
 impl Drop for Machine {
@@ -75,16 +74,15 @@ impl Machine {
         let opened = runtime.spawn(async {
             let namespace = File::open("/proc/thread-self/ns/net")?;
             let (connection, handle, _) = rtnetlink::new_connection()?;
-            Ok::<_, io::Error>((namespace, handle, tokio::spawn(connection), RuleChanges::open()))
+            Ok::<_, io::Error>((namespace, handle, tokio::spawn(connection), RuleChanges::of_packet_rules()))
         });
         let (namespace, handle, connection, changes) = opened.await.map_err(io::Error::other)??;
-        let changes = changes.inspect_err(|error| tracing::warn!(%error, "changes of packet rules are noticed late"));
-        Ok(Self { namespace, handle, connection, runtime, rules: String::new(), changes: changes.ok() })
+        Ok(Self { namespace, handle, connection, runtime, rules: String::new(), changes })
     }
 
     /// Sets the rules for bridges again if another program has removed them.
     pub(super) async fn keep_rules(&self, node: NodeId) -> io::Result<()> {
-        if self.rules.is_empty() || !self.changes.as_ref().is_some_and(RuleChanges::take) {
+        if self.rules.is_empty() {
             return Ok(());
         }
         let listed = self.run(super::rules::listing_bridges(node)).await.unwrap_or_default();

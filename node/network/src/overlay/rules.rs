@@ -162,9 +162,10 @@ impl Table {
         }
         self.draws.iter().for_each(|count| text.push_str(&format!("chain draw{count} {{ {}; }}\n", draw(*count))));
         let (machine, tunnel) = (outside::INTERFACE, tun::NAME);
+        // Each packet passes the first rules of `leave` and `forward`. Comparisons there cost less than sets in braces.
         let _ = write!(
             text,
-            "chain leave {{ type filter hook prerouting priority -150; iifname {{ \"{machine}\", \"{tunnel}\" }} accept;\n\
+            "chain leave {{ type filter hook prerouting priority -150; iifname \"{tunnel}\" accept; iifname \"{machine}\" accept;\n\
              ip saddr . ip daddr @same accept; meta mark set ip saddr map @leaving; }}\n\
              chain prerouting {{ type nat hook prerouting priority -100; iifname \"{machine}\" dnat to ip daddr map @inside;\n\
              meta mark {LEAVING} accept; ip daddr vmap @services; }}\n\
@@ -172,7 +173,7 @@ impl Table {
              snat to ip saddr . ip daddr map @own;\n\
              oifname \"{tunnel}\" snat to ip saddr map @gateways; }}\n\
              chain forward {{ type filter hook forward priority 0; policy drop; ip daddr @gone meta l4proto tcp reject with tcp reset;\n\
-             ct state {{ established, related }} accept;\n\
+             ct state established,related accept;\n\
              ct state new ct mark set ip daddr map @marks;\n\
              ip saddr . ip daddr @same accept;\n\
              iifname \"{machine}\" ct status dnat accept; oifname \"{machine}\" meta mark {LEAVING} accept; }}\n\

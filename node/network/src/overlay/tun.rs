@@ -4,12 +4,14 @@
 //! once, with a header that tells how to split them. They travel between nodes in this form, and the other node's
 //! kernel splits them. Source: Linux, `Documentation/networking/tuntap.rst`; virtio 1.2, section 5.1.6.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 
 use libc::{c_char, c_int, c_short, c_uint};
+
+use crate::interfaces::enable_ipv6;
 
 /// Name of the interface in the router.
 pub(super) const NAME: &str = "tunnel";
@@ -30,6 +32,14 @@ struct Request {
     name: [c_char; libc::IFNAMSIZ],
     flags: c_short,
     rest: [u8; 22],
+}
+
+/// Sets what the kernel does with packets from the interface, which must exist in this thread's network namespace.
+pub(super) fn configure() -> io::Result<()> {
+    enable_ipv6(NAME)?;
+    // The daemon has checked the source of these packets. The kernel would look up a route for that once more.
+    let set = |setting, value| fs::write(format!("/proc/sys/net/ipv4/conf/{NAME}/{setting}"), value);
+    set("rp_filter", "0").and(set("accept_local", "1"))
 }
 
 /// Opens the interface in this thread's network namespace. It is created if it does not exist, and stays after the

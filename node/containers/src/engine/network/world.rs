@@ -30,7 +30,7 @@ use rtnetlink::{IpVersion, RouteMessageBuilder};
 use shoal_network::kernel::{EEXIST, ESRCH, has_ipv6, name_of_link, nft, unless};
 use shoal_network::rule_changes::RuleChanges;
 use shoal_protocol::subnet::Subnet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
 use super::{Addresses, NODE_PREFIX, Network, bridge_name, firewall, table_name};
 
@@ -39,10 +39,6 @@ const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 
 /// Interval at which the packet rules are checked even if nobody has told of a change.
 const LOOK_EVERY: Duration = Duration::from_secs(30);
-
-/// Interval at which the kernel's setting for forwarding is checked, which is cheap. Also the shortest time between two
-/// checks of the rules, as some programs change theirs all the time.
-const GLANCE_EVERY: Duration = Duration::from_millis(300);
 
 /// Number of the routing table for all packets.
 const MAIN_ROUTES: u32 = 254;
@@ -102,21 +98,22 @@ impl Network {
     /// loading the machine's firewall. Ends with the network.
     pub(crate) fn keep_rules(network: &Arc<Self>) {
         let network = Arc::downgrade(network);
-        let changes = RuleChanges::open()
-            .inspect_err(|error| tracing::warn!(%error, "changes of packet rules are noticed only every 30 s"))
-            .ok();
+        let (mut rules, mut routing) = (RuleChanges::of_packet_rules(), RuleChanges::of_routing());
         tokio::spawn(async move {
-            let (mut looked, mut is_well) = (Instant::now(), true);
+            let mut due = Instant::now() + LOOK_EVERY;
             loop {
-                sleep(if is_well { GLANCE_EVERY } else { RETRY_AFTER }).await;
-                let has_changed = changes.as_ref().is_some_and(RuleChanges::take) || !is_forwarding().unwrap_or(true);
+                let needs_look = tokio::select! {
+                    () = sleep_until(due) => true,
+                    () = rules.changed() => true,
+                    () = routing.changed() => !is_forwarding().unwrap_or(true),
+                };
                 let Some(network) = network.upgrade() else { return };
-                if has_changed || !is_well || looked.elapsed() >= LOOK_EVERY {
-                    looked = Instant::now();
-                    is_well = network.restore_rules().await;
-                } else if network.returns_answers.load(Ordering::Relaxed) {
-                    // Nobody tells of removed routing rules, and setting them again costs less than a look.
-                    is_well = network.keep_way_back().await.is_ok();
+                if needs_look {
+                    due = Instant::now() + if network.restore_rules().await { LOOK_EVERY } else { RETRY_AFTER };
+                }
+                // Setting the routing rule again costs less than a look at it.
+                if network.returns_answers.load(Ordering::Relaxed) && network.keep_way_back().await.is_err() {
+                    due = due.min(Instant::now() + RETRY_AFTER);
                 }
             }
         });
@@ -176,6 +173,7 @@ impl Network {
     /// Removes the node's packet rules.
     pub(super) async fn remove_rules(&self) -> io::Result<()> {
         *self.forwarding.lock().await = None;
+        self.returns_answers.store(false, Ordering::Relaxed);
         nft(&without_table(&table_name(self.node))).await.map(|_| ())
     }
 
@@ -207,12 +205,16 @@ impl Network {
             nft(&rules(&returned_answers(&bridge_name(self.node)))).await?;
             self.keep_way_back().await
         };
-        let returned = returned.await;
-        if let Err(error) = &returned {
-            nft(&rules("")).await?;
+        // The routing rule slows down every packet of the machine, so it is set only where it is of use.
+        let returned = if self.has_host_ports { Some(returned.await) } else { None };
+        if let Some(Err(error)) = &returned {
             tracing::warn!(%error, "tasks do not see the clients of their ports in host mode: the kernel lacks something for it");
         }
-        self.returns_answers.store(returned.is_ok(), Ordering::Relaxed);
+        let returns_answers = matches!(returned, Some(Ok(())));
+        if !returns_answers {
+            nft(&rules("")).await?;
+        }
+        self.returns_answers.store(returns_answers, Ordering::Relaxed);
         if !machine.is_forwarding {
             fs::write(FORWARDING, "1")
                 .map_err(|error| io::Error::new(error.kind(), format!("failed to turn on {FORWARDING}: {error}")))?;

@@ -1,5 +1,6 @@
 //! The commands. Each module has the flags of one command and the function that executes it.
 
+mod attach;
 mod backup;
 mod ca;
 mod completion;
@@ -102,6 +103,8 @@ pub(crate) enum Command {
     Restart(service::update::OneArgs),
     /// Execute a command in a running task on any node
     Exec(exec::ExecArgs),
+    /// Connect to the input and output of a running task on any node
+    Attach(attach::AttachArgs),
     /// Copy files between a task on any node and the local file system
     Cp(cp::CpArgs),
     /// Display a live stream of resource usage statistics of running tasks
@@ -190,6 +193,7 @@ impl Command {
             Self::Logs(args) => service::logs::run(client, args).await,
             Self::Restart(args) => service::update::run_restart(client, args).await,
             Self::Exec(args) => exec::run(client, args).await,
+            Self::Attach(args) => attach::run(client, args).await,
             Self::Cp(args) => cp::run(client, args).await,
             Self::Stats(args) => stats::run(client, args).await,
             Self::Events(args) => events::run(client, args).await,

@@ -32,6 +32,9 @@ pub(crate) enum CliError {
     /// The executed program ended with this status. It has printed its own errors.
     #[error("")]
     Ended(u8),
+    /// The user has left a program by the detach keys. The words are those of Docker's client.
+    #[error("read escape sequence")]
+    Detached,
     /// Any other error; empty if everything was printed already.
     #[error("{0}")]
     Failed(String),
@@ -49,7 +52,7 @@ impl CliError {
     /// Returns the exit status of the process.
     pub(crate) fn exit_status(&self) -> u8 {
         match self {
-            Self::Daemon { .. } | Self::Unreachable { .. } | Self::Template(_) | Self::Failed(_) => 1,
+            Self::Daemon { .. } | Self::Unreachable { .. } | Self::Template(_) | Self::Detached | Self::Failed(_) => 1,
             Self::Misused(_) => 2,
             Self::Ended(status) => *status,
         }
@@ -60,7 +63,7 @@ impl CliError {
         match self {
             Self::Daemon { status, message } => Self::Daemon { status, message: format!("{message}\n{hint}") },
             Self::Failed(text) => Self::Failed(format!("{text}\n{hint}")),
-            Self::Unreachable { .. } | Self::Template(_) | Self::Misused(_) | Self::Ended(_) => self,
+            Self::Unreachable { .. } | Self::Template(_) | Self::Misused(_) | Self::Ended(_) | Self::Detached => self,
         }
     }
 

@@ -3,6 +3,7 @@
 //! Data go to standard output, everything else to standard error. Exit status: 0 for success, 1 for a failure, 2 for an
 //! invalid command line; `exec` and `run` return the status of their program.
 
+mod attending;
 mod client;
 mod commands;
 mod detach_keys;
@@ -23,6 +24,7 @@ mod ports;
 mod progress;
 mod registry;
 mod security;
+mod session;
 mod settings;
 #[cfg(test)]
 mod snapshot;

@@ -39,6 +39,9 @@ impl Level {
     /// ([`crate::message::PeerMessage::Inherited`]).
     pub const STAR: Level = Level(3);
 
+    /// Nodes of this level give containers terminals without Docker Engine, too.
+    pub const TERMINALS: Level = Level(3);
+
     /// Returns the level of a version such as `0.2.0`; `None` if this version does not know it.
     pub fn of(version: &str) -> Option<Level> {
         let mut numbers = version.split('.').map(str::parse::<u16>);

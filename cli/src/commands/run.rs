@@ -1,32 +1,27 @@
 //! The command `shoal run`: runs a program once, as a job with one task, on whichever node fits.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use shoal_protocol::engine::{Created, Task};
+use shoal_protocol::spec::container::STDIN_ONCE;
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 use shoal_protocol::spec::{Mode, ReplicatedJob, RestartCondition, ServiceSpec};
 use shoal_protocol::{Kind, TaskState};
 
+use crate::attending::{self, Attended, LOOK_EVERY, Outcome};
 use crate::client::{Client, escape};
 use crate::commands::service::warn;
+use crate::detach_keys::DetachKeys;
 use crate::error::CliError;
 use crate::files::{self, FileFlag};
 use crate::filter::{Filter, query};
 use crate::mounts::{self, MountFlag};
-use crate::multiplex;
 use crate::networks::{self, NetworkFlag};
 use crate::output::print;
 use crate::registry::{self, RegistryArgs};
-use crate::spec;
 use crate::table::printable;
 use crate::terminal::signalled;
-
-/// Pause between two looks at the task.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-
-/// Exit status if the program did not run. Source: `docker run`.
-const NOT_RUN: u8 = 125;
+use crate::{session, spec};
 
 /// Flags of `run`.
 #[derive(Debug, clap::Args)]
@@ -40,6 +35,15 @@ pub(crate) struct RunArgs {
     /// Print the job's ID and do not wait
     #[arg(short, long)]
     detach: bool,
+    /// Override the key sequence for detaching from the program [default: ctrl-p,ctrl-q]
+    #[arg(long, value_name = "KEYS")]
+    detach_keys: Option<DetachKeys>,
+    /// Give the program this command's input
+    #[arg(short, long)]
+    interactive: bool,
+    /// Allocate a pseudo-TTY
+    #[arg(short, long)]
+    tty: bool,
     /// Set environment variables
     #[arg(short, long, value_name = "NAME=VALUE")]
     env: Vec<String>,
@@ -82,6 +86,7 @@ pub(crate) struct RunArgs {
 
 /// Runs a program, shows its output and ends with its exit status. A signal stops the program and removes the job.
 pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> {
+    session::check_input(args.interactive && !args.detach, args.tty)?;
     let job = create(client, &args).await?;
     if args.detach {
         return print(&format!("{job}\n"));
@@ -89,14 +94,16 @@ pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> 
     let (result, is_kept) = tokio::select! {
         biased;
         interrupted = signalled() => (interrupted, false),
-        // If the daemon cannot be asked, the program may still run, and is not stopped for that.
-        outcome = attend(client, &job) => match outcome? {
-            Outcome::Exited(0) => (Ok(()), !args.rm),
-            Outcome::Exited(code) => (Err(CliError::Ended(code)), !args.rm),
-            Outcome::NotRun(reason) => {
-                eprintln!("{}", printable(&reason));
-                (Err(CliError::Ended(NOT_RUN)), false) // nodes would go on trying
+        outcome = attend(client, &job, &args) => match outcome {
+            // Nodes would go on trying to start a program that did not run.
+            Ok(outcome) => (outcome.report(), !args.rm && matches!(outcome, Outcome::Exited(_))),
+            Err(CliError::Detached) => {
+                eprintln!("\nthe program goes on: 'shoal attach {job}' returns to it, 'shoal service rm {job}' ends it");
+                (Ok(()), true)
             }
+            Err(interrupted @ CliError::Ended(_)) => (Err(interrupted), false),
+            // If the daemon cannot be asked, the program may still run, and is not stopped for that.
+            Err(error) => return Err(error),
         },
     };
     if !is_kept {
@@ -130,6 +137,11 @@ fn build(args: &RunArgs) -> Result<ServiceSpec, CliError> {
     let container = &mut template.container_spec;
     (container.image, container.args) = (args.image.clone(), args.args.clone());
     (container.user, container.dir) = (args.user.clone(), args.workdir.clone());
+    (container.tty, container.open_stdin) = (args.tty, args.interactive);
+    // As with `docker run`, the program's input ends with this command's. Docker Engine would end a terminal, too.
+    if args.interactive && !args.tty && !args.detach {
+        container.labels.insert(STDIN_ONCE.to_owned(), true.to_string());
+    }
     container.command.extend(args.entrypoint.clone());
     for file in &args.env_file {
         spec::change_env(&mut container.env, &[], &spec::env_from_file(file)?);
@@ -139,32 +151,25 @@ fn build(args: &RunArgs) -> Result<ServiceSpec, CliError> {
     Ok(spec)
 }
 
-/// The end of a job's task.
-#[derive(Debug, PartialEq, Eq)]
-enum Outcome {
-    Exited(u8),
-    /// The program did not start, or its end is not known.
-    NotRun(String),
-}
-
-/// Shows the output of a job's task, and waits for its end.
-async fn attend(client: &Client, job: &str) -> Result<Outcome, CliError> {
-    let task = wait(client, job, |state| state >= TaskState::Running).await?;
-    if !matches!(outcome(&task), Some(Outcome::NotRun(_))) {
-        let output = client.stream(&format!("/tasks/{}/logs?follow=1&stdout=1&stderr=1", escape(&task.id))).await?;
-        multiplex::show(output, async |bytes| Ok(bytes)).await?;
+/// Connects the user with a job's task, and waits for its end.
+async fn attend(client: &Client, job: &str, args: &RunArgs) -> Result<Outcome, CliError> {
+    let task = started(client, job).await?;
+    if let Some(outcome @ Outcome::NotRun(_)) = attending::outcome(&task) {
+        return Ok(outcome);
     }
-    let task = wait(client, job, TaskState::is_terminal).await?;
-    Ok(outcome(&task).unwrap_or(Outcome::NotRun(task.status.err)))
+    let keys = args.interactive.then(|| args.detach_keys.clone().unwrap_or_default());
+    let task = Attended::new(client, &task, args.tty, keys);
+    task.join_from_start().await?;
+    task.end(LOOK_EVERY).await
 }
 
-/// Waits until the first task of a job has reached a state. Says why, if it waits for a node.
-async fn wait(client: &Client, job: &str, is_reached: impl Fn(TaskState) -> bool) -> Result<Task, CliError> {
+/// Waits until the first task of a job runs or has ended. Says why, if it waits for a node.
+async fn started(client: &Client, job: &str) -> Result<Task, CliError> {
     let (path, mut said) = (format!("/tasks?{}", query(&[Filter::new("service", job)])), String::new());
     loop {
         let tasks: Vec<Task> = client.get(&path).await?;
         match tasks.into_iter().min_by_key(|task| shoal_protocol::WallTime::parse(&task.created_at)) {
-            Some(task) if is_reached(task.status.state) => return Ok(task),
+            Some(task) if task.status.state >= TaskState::Running => return Ok(task),
             Some(task) if !task.status.err.is_empty() && task.status.err != said => {
                 said = task.status.err;
                 eprintln!("waiting: {}", printable(&said));
@@ -172,46 +177,5 @@ async fn wait(client: &Client, job: &str, is_reached: impl Fn(TaskState) -> bool
             Some(_) | None => {}
         }
         tokio::time::sleep(LOOK_EVERY).await;
-    }
-}
-
-/// Returns how a task has ended; `None` if it has not.
-fn outcome(task: &Task) -> Option<Outcome> {
-    let code = task.status.container_status.as_ref().map_or(0, |container| container.exit_code);
-    match task.status.state {
-        TaskState::Complete => Some(Outcome::Exited(0)),
-        // An exit status has only eight bits.
-        TaskState::Failed if code > 0 => Some(Outcome::Exited((code & 0xff) as u8)),
-        state if state.is_terminal() && task.status.err.is_empty() => {
-            Some(Outcome::NotRun(format!("the task on node {} was stopped", task.node_name())))
-        }
-        state if state.is_terminal() => {
-            Some(Outcome::NotRun(format!("node {}: {}", task.node_name(), task.status.err)))
-        }
-        _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn only_a_program_that_ran_has_an_exit_status() {
-        let not_run = |text: &str| Some(Outcome::NotRun(text.to_owned()));
-        for (state, code, error, want) in [
-            ("running", 0, "", None),
-            ("complete", 0, "", Some(Outcome::Exited(0))),
-            ("failed", 3, "task: non-zero exit (3)", Some(Outcome::Exited(3))),
-            ("failed", 0, "no such program", not_run("node n1: no such program")),
-            ("rejected", 0, "No such image: x", not_run("node n1: No such image: x")),
-            ("shutdown", 143, "", not_run("the task on node n1 was stopped")),
-        ] {
-            let status = json!({"State": state, "Err": error, "ContainerStatus": {"ExitCode": code}});
-            let task = shoal_protocol::json::read_value(json!({"NodeHostname": "n1", "Status": status})).unwrap();
-            assert_eq!(outcome(&task), want, "{state}");
-        }
     }
 }

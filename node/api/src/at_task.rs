@@ -42,6 +42,12 @@ where
     pass_on(api, node, request).await
 }
 
+/// Returns the ID of a task's container, if it has one that can be part of a path.
+pub(crate) fn container(task: &TaskView) -> Option<String> {
+    let container = task.report.as_ref().map(|report| report.container_id.clone());
+    container.filter(|id| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+}
+
 pub(crate) fn not_running(name: &str, task: &TaskView) -> ApiError {
     ApiError::new(StatusCode::CONFLICT, format!("task {name} is not running: it is {}", task.state().name()))
 }

@@ -42,9 +42,7 @@ pub(super) async fn of_task(
 }
 
 async fn of_own_task(api: Api, name: String, task: TaskView, request: Request) -> Result<Response, ApiError> {
-    let container = task.report.as_ref().map(|report| report.container_id.clone());
-    let container = container.filter(|id| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric()));
-    let container = container.ok_or_else(|| at_task::not_running(&name, &task))?;
+    let container = at_task::container(&task).ok_or_else(|| at_task::not_running(&name, &task))?;
     match api.backend.engine() {
         Some(engine) => engine.pass(at_task::redirect(request, &format!("/containers/{container}/archive"))?).await,
         None => of_container(State(api), Path(container), request).await,

@@ -121,7 +121,7 @@ pub(super) async fn logs(
 ) -> Result<Response, ApiError> {
     let inventory = api.backend.inventory().await?;
     let container = find(inventory.containers(false).await?, &name)?;
-    logs::of_container(&api, container.plan.task, &query).await
+    logs::of_container(&api, container.plan.task, container.plan.spec.tty, &query).await
 }
 
 /// Finds a container by its full ID, its full name, its task's short ID or an unambiguous prefix of its ID, in this

@@ -3,16 +3,15 @@
 //!
 //! As with Docker, a program keeps running when its client disconnects, and its later output is lost.
 
+use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use axum::body::Body;
 use axum::extract::{Path, Query, State};
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use hyper::upgrade::OnUpgrade;
-use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_containers::driver::exec::{Program, Size};
@@ -20,14 +19,12 @@ use shoal_containers::driver::inventory::ContainerState;
 use shoal_protocol::TaskId;
 use shoal_protocol::spec::container::{CAPABILITY_ALL, capability};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_util::io::ReaderStream;
 use tokio_util::sync::CancellationToken;
 
-use self::carry::{BUFFER_BYTES, Ends, carry};
 use self::instances::{Instance, Instances, Stage};
+use super::carry::{Ends, Until, carry, hijack};
 use super::{Api, ApiError, containers, query};
 
-mod carry;
 mod instances;
 pub(super) mod of_task;
 
@@ -135,26 +132,8 @@ pub(super) async fn start(
         tokio::spawn(carry(ends, tokio::io::empty(), true));
         return Ok(StatusCode::OK.into_response());
     }
-    let content = if wanted.tty { "raw" } else { "multiplexed" };
-    let content = HeaderValue::from_str(&format!("application/vnd.docker.{content}-stream"));
-    let mut response = Response::new(Body::empty());
-    response.headers_mut().extend(content.ok().map(|content| (header::CONTENT_TYPE, content)));
-    let Some(Extension(client)) = client else {
-        let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
-        tokio::spawn(attend(launched, ours, wanted.tty));
-        return Ok(response.map(|_| Body::from_stream(ReaderStream::new(theirs))));
-    };
-    // The program starts after the response's head was sent, as with Docker: docker-py drops output that comes with it.
-    tokio::spawn(async move {
-        match client.await {
-            Ok(client) => attend(launched, TokioIo::new(client), wanted.tty).await,
-            Err(_) => attend(launched, tokio::io::empty(), wanted.tty).await,
-        }
-    });
-    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
-    response.headers_mut().insert(header::UPGRADE, HeaderValue::from_static("tcp"));
-    Ok(response)
+    let client = client.map(|Extension(client)| client);
+    Ok(hijack(client, wanted.tty, move |client| attend(launched, client, wanted.tty)))
 }
 
 /// Starts a program and connects a client with it. Clients expect the reason for a failure in the output.
@@ -180,7 +159,8 @@ async fn launch(api: Api, id: String, task: TaskId, program: Program) -> Result<
     };
     api.execs.lock().runs(&id, launched.pid, launched.terminal.map(Arc::new));
     let ended = CancellationToken::new();
-    let ends = Ends { stdin: launched.stdin, stdout: launched.stdout, stderr: launched.stderr, ended: ended.clone() };
+    let (stdin, stdout, stderr) = (launched.stdin, launched.stdout, launched.stderr);
+    let ends = Ends { stdin, stdout, stderr, ended: ended.clone(), until: Until::Ended };
     tokio::spawn(async move {
         // The exit code is recorded before the client sees the end of the stream, because it asks for the code then.
         let code = launched.ended.await;
@@ -202,6 +182,14 @@ pub(super) struct ResizeQuery {
     w: u16,
 }
 
+impl ResizeQuery {
+    /// Gives a terminal this size.
+    pub(super) fn give(&self, terminal: &impl AsFd) -> Result<StatusCode, ApiError> {
+        let given = size((self.h, self.w)).give(terminal).map(|()| StatusCode::OK);
+        given.map_err(|error| ApiError::internal(format!("failed to resize the terminal: {error}")))
+    }
+}
+
 /// `POST /exec/{id}/resize`.
 pub(super) async fn resize(
     State(api): State<Api>,
@@ -215,10 +203,7 @@ pub(super) async fn resize(
     let Stage::Running { terminal, .. } = stage else {
         return Err(ApiError::new(StatusCode::CONFLICT, format!("exec {id} is not running")));
     };
-    let terminal = terminal.ok_or_else(|| ApiError::invalid(format!("exec {id} has no terminal")))?;
-    let given = size((query.h, query.w)).give(&terminal);
-    given.map_err(|error| ApiError::internal(format!("failed to resize the terminal: {error}")))?;
-    Ok(StatusCode::OK)
+    query.give(&terminal.ok_or_else(|| ApiError::invalid(format!("exec {id} has no terminal")))?)
 }
 
 /// `GET /exec/{id}/json`.

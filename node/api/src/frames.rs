@@ -10,12 +10,17 @@ use futures::stream::{self, BoxStream};
 use shoal_containers::driver::LogStream;
 
 /// Length of a header: one byte for the stream, three zeros, and the piece's length in big-endian order.
-const HEADER_BYTES: usize = 8;
+pub(super) const HEADER_BYTES: usize = 8;
 /// Upper bound on the bytes of one piece; a larger one means a different format and ends the stream with an error.
 const PIECE_BYTES_MAX: usize = 4 << 20;
 
 /// A stream of complete pieces, each with its header.
 pub(super) type Frames = BoxStream<'static, io::Result<Bytes>>;
+
+/// Returns the media type of output with headers, or of `raw` output without them.
+pub(super) fn content_type(raw: bool) -> &'static str {
+    if raw { "application/vnd.docker.raw-stream" } else { "application/vnd.docker.multiplexed-stream" }
+}
 
 /// Puts a header before the parts of one piece.
 pub(super) fn frame(stream: LogStream, parts: &[&[u8]]) -> Bytes {

@@ -49,7 +49,9 @@ pub mod snapshot;
 pub mod status;
 
 mod at_task;
+mod attach;
 mod caller;
+mod carry;
 mod container_files;
 mod containers;
 mod disk_usage;
@@ -377,6 +379,8 @@ fn routes(api: &Api) -> Router<Api> {
         .route("/tasks/{id}/exec/{exec}/start", post(exec::of_task::start))
         .route("/tasks/{id}/exec/{exec}/resize", post(exec::of_task::resize))
         .route("/tasks/{id}/exec/{exec}/json", get(exec::of_task::inspect))
+        .route("/tasks/{id}/attach", post(attach::of_task))
+        .route("/tasks/{id}/resize", post(attach::of_task))
         .route("/tasks/{id}/archive", get(container_files::of_task).put(container_files::of_task))
         .merge(engine_routes())
         .merge(volume_routes(api))
@@ -395,6 +399,8 @@ fn engine_routes() -> Router<Api> {
         .route("/images/{*name}", delete(images::remove).get(images::inspect).post(images::tag))
         .route("/containers/json", get(containers::list))
         .route("/containers/{id}", delete(ending::remove))
+        .route("/containers/{id}/attach", post(attach::attach))
+        .route("/containers/{id}/resize", post(attach::resize))
         .route("/containers/{id}/kill", post(ending::kill))
         .route("/containers/{id}/stop", post(ending::stop))
         .route("/containers/{id}/wait", post(ending::wait))

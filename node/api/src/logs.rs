@@ -216,8 +216,9 @@ pub(super) async fn of_service(
     Ok(answer(first.chain(later.flat_map(stream::iter)).flatten_unordered(TASKS_MAX).boxed()))
 }
 
-/// Answers `GET /containers/{id}/logs` for a container of this node.
-pub(super) async fn of_container(api: &Api, task: TaskId, query: &LogsQuery) -> Result<Response, ApiError> {
+/// Answers `GET /containers/{id}/logs` for a container of this node. The output of a terminal is `raw`: it has no
+/// headers.
+pub(super) async fn of_container(api: &Api, task: TaskId, raw: bool, query: &LogsQuery) -> Result<Response, ApiError> {
     let wanted = Wanted::parse(query)?;
     let lines = api.backend.logs(task, wanted.query).await?;
     let is_in_time = move |line: &LogLine| wanted.until.is_none_or(|until| line.time <= until);
@@ -235,13 +236,15 @@ pub(super) async fn of_container(api: &Api, task: TaskId, query: &LogsQuery) -> 
                 Some(LogLine { stream: LogStream::Stderr, time: now, bytes: with_details(text.into()) })
             }
         };
-        std::future::ready(line.map(|line| Ok(output::render(&line, wanted))))
+        let skipped = if raw { crate::frames::HEADER_BYTES } else { 0 };
+        std::future::ready(line.map(|line| Ok(output::render(&line, wanted).slice(skipped..))))
     });
     let left = wanted.until.map(|until| Duration::from_nanos(until.0.saturating_sub(api.backend.now().0)));
-    Ok(answer(match left.filter(|_| wanted.query.follow) {
+    let output: Frames = match left.filter(|_| wanted.query.follow) {
         Some(left) => frames.take_until(tokio::time::sleep(left)).boxed(),
         None => frames.boxed(),
-    }))
+    };
+    Ok(([(header::CONTENT_TYPE, crate::frames::content_type(raw))], Body::from_stream(output)).into_response())
 }
 
 /// Finds the tasks of a service whose output is not part of the response yet.
@@ -272,7 +275,7 @@ impl Search {
 }
 
 fn answer(output: Frames) -> Response {
-    let headers = [(header::CONTENT_TYPE, "application/vnd.docker.multiplexed-stream")];
+    let headers = [(header::CONTENT_TYPE, crate::frames::content_type(false))];
     (headers, Body::from_stream(output)).into_response()
 }
 

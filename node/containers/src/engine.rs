@@ -45,6 +45,7 @@ use crate::engine::supervisor::rehearsal::rehearse;
 use crate::engine::supervisor::{SuperviseError, trial};
 
 mod archive;
+mod attaching;
 pub mod bundle;
 mod by_hand;
 pub mod cgroup;
@@ -52,6 +53,7 @@ pub mod compression;
 mod confinement;
 mod copy;
 mod counters;
+mod descriptors;
 pub mod device;
 mod exec;
 mod health;

@@ -15,7 +15,7 @@ use shoal_protocol::spec::{
 };
 use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
-use shoal_protocol::{NodeId, ServiceId, Time, WallTime};
+use shoal_protocol::{Level, NodeId, ServiceId, Time, WallTime};
 
 mod account;
 mod filter;
@@ -74,8 +74,10 @@ pub struct Node {
     pub memory_bytes: u64,
     /// Generic resources that the node offers.
     pub generic: GenericResources,
-    /// True if a Docker Engine runs the node's containers; only an engine has terminals and all log drivers.
+    /// True if a Docker Engine runs the node's containers; only an engine has all drivers of logs and volumes.
     pub has_engine: bool,
+    /// True if the node's containers can have terminals.
+    pub has_terminals: bool,
     /// Named volumes on the node, each with the node for which it is being copied, if any: another one to which it
     /// moves, or this one for a backup. The copy waits for the volume's tasks to end.
     pub volumes: BTreeMap<String, Option<NodeId>>,
@@ -105,6 +107,7 @@ impl Node {
             memory_bytes: status.memory_bytes,
             generic: status.generic.clone(),
             has_engine: status.has_engine(),
+            has_terminals: status.has_engine() || Level::of(&status.version) >= Some(Level::TERMINALS),
             volumes: status.volumes.clone(),
             ..node
         }
@@ -131,6 +134,7 @@ impl Default for Node {
             memory_bytes: 0,
             generic: GenericResources::default(),
             has_engine: true,
+            has_terminals: true,
             volumes: BTreeMap::new(),
             usage: Usage::default(),
         }
@@ -283,6 +287,8 @@ pub struct Request<'a> {
     pub leaving: BTreeMap<NodeId, u64>,
     /// True if the task needs a feature that only Docker Engine has.
     pub needs_engine: bool,
+    /// True if the task has a terminal.
+    pub needs_terminal: bool,
     /// Nodes that are taken only if no other fits, because they recently rejected or failed tasks of the service.
     pub avoid: BTreeSet<NodeId>,
 }
@@ -304,6 +310,7 @@ impl<'a> Request<'a> {
             staying: BTreeMap::new(),
             leaving: BTreeMap::new(),
             needs_engine: needs_engine(template),
+            needs_terminal: template.container_spec.tty,
             avoid: BTreeSet::new(),
         }
     }
@@ -330,7 +337,7 @@ impl<'a> Request<'a> {
 fn needs_engine(template: &TaskTemplate) -> bool {
     let has_own_log =
         template.log_driver.as_ref().is_some_and(|driver| !["", "json-file", "none"].contains(&driver.name.as_str()));
-    template.container_spec.tty || has_own_log || template.container_spec.mounts.iter().any(Mount::needs_engine)
+    has_own_log || template.container_spec.mounts.iter().any(Mount::needs_engine)
 }
 
 /// Chooses the node for one task, or returns how many nodes each filter refused. The task is not counted yet. This

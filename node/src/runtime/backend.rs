@@ -399,11 +399,11 @@ pub(super) async fn call_peer(
 /// Returns true if another node may send this request. All nodes may ask for the output of tasks here, of which a
 /// worker gets only that of its own services, for usage and network checks of tasks, for this node's volumes and for
 /// those that it offers to them. They may drain and resume themselves. Managers may also upload images, run programs in
-/// the containers of tasks, copy their files and manage volumes. For everything else a node has the replicated state,
-/// or asks the holder of a lease.
+/// the containers of tasks, attach to them, copy their files and manage volumes. For everything else a node has the
+/// replicated state, or asks the holder of a lease.
 fn is_open_to_peers(method: &Method, path: &str, is_manager: bool) -> bool {
     let of_task = path.strip_prefix("/tasks/").and_then(|rest| rest.split_once('/')).map(|(_, what)| what);
-    let is_exec = of_task.is_some_and(|what| what == "exec" || what.starts_with("exec/"));
+    let is_exec = of_task.is_some_and(|what| matches!(what, "exec" | "attach" | "resize") || what.starts_with("exec/"));
     let is_volume = path.starts_with("/shoal/volumes/") && !path.ends_with("/move");
     let move_step = path.strip_prefix("/shoal/moves/").and_then(|rest| rest.split_once('/')).map(|(_, step)| step);
     match *method {
@@ -461,6 +461,8 @@ mod tests {
             (Method::POST, "/tasks/abc/exec/def/resize", true, true),
             (Method::GET, "/tasks/abc/exec/def/json", false, false),
             (Method::GET, "/tasks/abc/exec/def/json", true, true),
+            (Method::POST, "/tasks/abc/attach", true, true),
+            (Method::POST, "/tasks/abc/attach", false, false),
             (Method::PUT, "/tasks/abc/archive", true, true),
             (Method::PUT, "/tasks/abc/archive", false, false),
             (Method::GET, "/tasks/abc/archive", false, false),

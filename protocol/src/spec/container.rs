@@ -82,6 +82,10 @@ pub const ULIMITS: [&str; 15] = [
 /// Stands for the node's own address in entries for `/etc/hosts`.
 pub const HOST_GATEWAY: &str = "host-gateway";
 
+/// Label of a container whose open input ends with that of the first client that attaches to it. It stands for Docker's
+/// `StdinOnce`, which specs of services lack.
+pub const STDIN_ONCE: &str = "shoal.stdin-once";
+
 /// The settings of a container. Empty texts and lists mean the image's own setting.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -398,6 +402,13 @@ pub(super) fn validate(settings: &ContainerSpec) -> Result<(), SpecError> {
     match settings.sysctls.keys().find(|name| !is_name(name)) {
         Some(name) => invalid(format!("invalid sysctl: {name:?}")),
         None => Ok(()),
+    }
+}
+
+impl ContainerSpec {
+    /// Returns true if the container's input ends with that of the first client that attaches: see [`STDIN_ONCE`].
+    pub fn is_stdin_once(&self) -> bool {
+        self.labels.get(STDIN_ONCE).is_some_and(|value| value == "true")
     }
 }
 

@@ -9,6 +9,7 @@ use shoal_tests::lab::{Driver, Guard, IMAGE, Lab, LabConfig, repository};
 use shoal_tests::wait::wait_until;
 use shoal_tests::{evidence, walk};
 
+mod attach;
 mod attachable;
 mod by_hand;
 mod clocks;

@@ -1,12 +1,11 @@
 //! The settings of a container that only show inside it: groups, names, kernel parameters, capabilities, limits, init
 //! process, terminal, log driver.
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use shoal_protocol::spec::LogDriver;
 use shoal_protocol::spec::container::{Dns, Ulimit};
 
 use super::{LogQuery, LogStream, Suite, text, within};
-use crate::driver::DriverError;
 
 const LOOK: &str = "id -G; cat /etc/hosts /etc/resolv.conf /proc/sys/net/core/somaxconn /proc/sys/kernel/msgmax \
                     /proc/self/oom_score_adj; grep Cap /proc/self/status; ulimit -Sn; ulimit -Hn";
@@ -66,19 +65,13 @@ impl Suite<'_> {
         self.remove(&plan).await
     }
 
-    /// Checks that a driver either gives a container a terminal or names it as the reason for its refusal.
     async fn terminal(&self) -> anyhow::Result<()> {
-        let mut plan = self.plan("[ -t 1 ] && echo a terminal");
+        let mut plan = self.plan("[ -t 0 ] && [ -t 1 ] && echo a terminal, $TERM >/dev/tty");
         plan.spec.tty = true;
-        match within(self.driver.prepare(&plan)).await {
-            Ok(_) => {
-                let lines = self.run_to_end(&plan).await?;
-                ensure!(lines == ["a terminal"], "{lines:?}");
-                Ok(())
-            }
-            Err(DriverError::Refused(error)) if error.contains("a terminal (TTY)") => Ok(()),
-            Err(other) => bail!("{other:?}"),
-        }
+        within(self.driver.prepare(&plan)).await?;
+        let lines = self.run_to_end(&plan).await?;
+        ensure!(lines == ["a terminal, xterm"], "{lines:?}");
+        Ok(())
     }
 
     async fn log_drivers(&self) -> anyhow::Result<()> {

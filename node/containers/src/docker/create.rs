@@ -38,6 +38,7 @@ pub(super) fn body(plan: &ContainerPlan, leaves_bridge: bool) -> ContainerCreate
             NodeNetwork::Bridge | NodeNetwork::None => text(&plan.spec.hostname).or_else(|| Some(plan.task.short())),
         },
         open_stdin: Some(plan.spec.open_stdin),
+        stdin_once: Some(plan.spec.is_stdin_once()),
         user: text(&plan.spec.user),
         env: Some(plan.spec.env.clone()),
         cmd: list(&plan.spec.args),
@@ -76,7 +77,8 @@ fn host_config(plan: &ContainerPlan, ports: &[(String, String)], leaves_bridge: 
         init: settings.init,
         group_add: list(&settings.groups),
         extra_hosts: list(
-            &own_hosts(plan, leaves_bridge)
+            &own_host(plan, leaves_bridge)
+                .into_iter()
                 .chain(settings.hosts.iter().flat_map(|entry| extra_hosts(entry)))
                 .collect::<Vec<_>>(),
         ),
@@ -130,12 +132,12 @@ fn log_config(driver: Option<&LogDriver>) -> HostConfigLogConfig {
 }
 
 /// Returns `NAME:ADDRESS` for the container itself, because databases announce the first address that they find for
-/// their own name. The engine adds a line for each interface after these. With a single one that is enough, and
-/// `hostname -i` would print the address twice.
-fn own_hosts(plan: &ContainerPlan, leaves_bridge: bool) -> impl Iterator<Item = String> {
+/// their own name. The engine adds a line for each interface after this one, in any order. With a single one that is
+/// enough, and `hostname -i` would print the address twice.
+fn own_host(plan: &ContainerPlan, leaves_bridge: bool) -> Option<String> {
     let name = text(&plan.spec.hostname).unwrap_or_else(|| plan.task.short());
-    let places = if leaves_bridge && plan.attachments.len() == 1 { &[] } else { &plan.attachments[..] };
-    places.iter().map(move |place| format!("{name}:{}", place.address))
+    let first = plan.attachments.first().filter(|_| !leaves_bridge || plan.attachments.len() > 1)?;
+    Some(format!("{name}:{}", first.address))
 }
 
 /// Returns `NAME:ADDRESS` for each name in an entry in the format of hosts(5).

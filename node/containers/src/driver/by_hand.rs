@@ -1,13 +1,16 @@
-//! What users do to a task's container by hand, where the driver has no engine: copy files, send signals, and wait. An
-//! engine has an API of its own for that.
+//! What users do to a task's container by hand, where the driver has no engine: copy files, attach, send signals, and
+//! wait. An engine has an API of its own for that.
 //!
 //! The task's agent learns of a container that was ended so as of any other end.
 
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
 use shoal_protocol::{TaskId, WallTime};
 
+use super::exec::End;
 use super::{DriverError, Exit};
 use crate::pieces::Files;
 
@@ -33,6 +36,28 @@ pub struct Placing {
     pub is_for_user: bool,
 }
 
+/// The streams of a container to which a client wants to be attached.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wish {
+    pub stdin: bool,
+    pub stdout: bool,
+    pub stderr: bool,
+    /// True if the client reads the stored lines first, so that the output has to go on where they end.
+    pub from_start: bool,
+}
+
+/// The daemon's ends of the wished streams, as far as the container has them.
+pub struct Attached {
+    pub stdin: Option<End>,
+    /// A terminal has all output here.
+    pub stdout: Option<End>,
+    pub stderr: Option<End>,
+    /// The controlling end of the container's terminal.
+    pub terminal: Option<OwnedFd>,
+    /// The time of the last stored line that is not in these streams.
+    pub since: WallTime,
+}
+
 /// Access to single containers. Paths are looked up as the container does, whatever its symbolic links point to.
 #[async_trait]
 pub trait ByHand: Send + Sync {
@@ -45,6 +70,9 @@ pub trait ByHand: Send + Sync {
 
     /// Unpacks a tar archive, compressed or not, in a directory of a running container.
     async fn copy_in(&self, task: TaskId, directory: &str, archive: Files, how: Placing) -> Result<(), DriverError>;
+
+    /// Connects to the streams of a running container's own program.
+    async fn attach(&self, task: TaskId, wish: Wish) -> Result<Attached, DriverError>;
 
     /// Sends a signal to a running container. For SIGKILL it returns when the container has ended.
     async fn signal(&self, task: TaskId, signal: &str) -> Result<(), DriverError>;

@@ -70,8 +70,6 @@ pub enum Answer {
 
 /// Upper bound on the size of an encoded [`Answer`] in bytes.
 pub const ANSWER_BYTES_MAX: usize = 64 * 1024;
-/// Upper bound on the number of streams that come with an answer.
-pub const ENDS_MAX: usize = 3;
 
 /// A program that was started in a container.
 pub struct Launched {

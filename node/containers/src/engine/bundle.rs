@@ -5,6 +5,7 @@
 //! - `state.json`: the processes. The supervisor writes it before the container's program starts.
 //! - `health.json`: results of the health checks, if there are any. The supervisor writes it after each check.
 //! - `exit.json`: how the container ended. The supervisor writes it, or the driver if the supervisor died.
+//! - `console`: the socket at which the supervisor attaches clients.
 //! - the logs and the file systems.
 //!
 //! Each file is replaced as a whole, so a reader sees either the old content or the new one. A directory with another

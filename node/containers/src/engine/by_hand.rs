@@ -10,8 +10,8 @@ use super::bundle::{Bundle, BundleDir, State};
 use super::life::{self, KILLED_CODE, Life, look};
 use super::process::{self, parse_signal};
 use super::supervisor::access::{Root, with_root};
-use super::{Storage, copy, failed};
-use crate::driver::by_hand::{ByHand, PathStatus, Placing};
+use super::{Storage, attaching, copy, failed};
+use crate::driver::by_hand::{Attached, ByHand, PathStatus, Placing, Wish};
 use crate::driver::{DriverError, Exit};
 use crate::pieces::{Files, in_pieces, reader};
 
@@ -37,6 +37,20 @@ impl ByHand for Storage {
         // A task's container starts once, so nothing would read the files of one that does not run.
         running(&container)?;
         in_root(container, move |root, bundle| copy::read(root, bundle, &path, archive, how)).await
+    }
+
+    async fn attach(&self, task: TaskId, wish: Wish) -> Result<Attached, DriverError> {
+        let container = self.bundle(task)?;
+        running(&container)?;
+        attaching::ask(&container.0, wish).await.or_else(|error| {
+            running(&container)?; // it may have ended meanwhile
+            Err(match error.kind() {
+                io::ErrorKind::NotFound => DriverError::Refused(
+                    "an earlier version of shoal has started this container: restart its service".to_owned(),
+                ),
+                _ => failed("failed to attach to the container")(error),
+            })
+        })
     }
 
     async fn signal(&self, task: TaskId, signal: &str) -> Result<(), DriverError> {

@@ -1,13 +1,11 @@
 //! Runs additional programs in containers. For each one a process enters the container (see
 //! [`crate::engine::supervisor::exec`]). It lives as long as the program does, and ends with the same exit code.
 
-use std::io::{self, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::fd::OwnedFd;
 use std::process::Stdio;
 
 use futures::FutureExt;
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use shoal_protocol::TaskId;
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
@@ -16,10 +14,9 @@ use tokio::time::timeout;
 
 use super::launch::START_MAX;
 use super::life::{Life, look};
-use super::program;
-use super::{EmbeddedDriver, failed};
+use super::{EmbeddedDriver, descriptors, failed, program};
 use crate::driver::DriverError;
-use crate::driver::exec::{ANSWER_BYTES_MAX, Answer, ENDS_MAX, End, Launched, Program};
+use crate::driver::exec::{ANSWER_BYTES_MAX, Answer, End, Launched, Program};
 
 /// Exit code of a program whose own one is unknown: that of a killed process.
 const UNKNOWN_CODE: i32 = 137;
@@ -65,22 +62,11 @@ async fn converse(socket: std::os::unix::net::UnixStream, wanted: &Program) -> i
     socket.write_all(&serde_json::to_vec(wanted)?).await?;
     socket.shutdown().await?;
     let mut text = vec![0; ANSWER_BYTES_MAX];
-    let (count, ends) = socket.async_io(Interest::READABLE, || receive(&socket, &mut text)).await?;
+    let (count, ends) = socket.async_io(Interest::READABLE, || descriptors::receive(&socket, &mut text)).await?;
     if count == 0 {
         return Err(io::Error::other("the process that enters the container has ended"));
     }
     Ok((serde_json::from_slice(&text[..count])?, ends))
-}
-
-fn receive(socket: &UnixStream, text: &mut [u8]) -> io::Result<(usize, Vec<OwnedFd>)> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(ENDS_MAX))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let received = recvmsg(socket, &mut [IoSliceMut::new(text)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
-    let rights = control.drain().filter_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(ends) => Some(ends),
-        _ => None,
-    });
-    Ok((received.bytes, rights.flatten().collect()))
 }
 
 fn launched(pid: u32, ends: Vec<OwnedFd>, wanted: &Program, mut child: Child) -> io::Result<Launched> {

@@ -56,7 +56,9 @@ pub fn resolve(
         return Err(DriverError::Invalid(format!("host name '{hostname}' exceeds {HOSTNAME_BYTES_MAX} bytes")));
     }
     let dir = directory(&chosen(&plan.spec.dir, defaults.working_dir, "/"))?;
-    let env = environment(&hostname, &defaults.env.unwrap_or_default(), &plan.spec.env);
+    let of_terminal = plan.spec.tty.then(|| "TERM=xterm".to_owned());
+    let of_image: Vec<String> = of_terminal.into_iter().chain(defaults.env.unwrap_or_default()).collect();
+    let env = environment(&hostname, &of_image, &plan.spec.env);
     let image_check: Option<Healthcheck> = match defaults.healthcheck {
         Some(check) => serde_json::from_value(check)
             .map_err(|error| DriverError::Invalid(format!("cannot read the health check of the image: {error}")))?,

@@ -50,9 +50,6 @@ impl Default for LogLimits {
 /// Refuses settings that this driver or this node does not support.
 pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
     let settings = &plan.spec;
-    if settings.tty {
-        return Err(DriverError::Refused("a terminal (TTY) is not supported by the embedded driver".to_owned()));
-    }
     let of_network = settings.sysctls.keys().find(|name| name.starts_with("net."));
     if let Some(name) = of_network.filter(|_| plan.network == NodeNetwork::Host) {
         return Err(DriverError::Invalid(format!("sysctl \"{name}\" is not allowed in the network of the host")));

@@ -1,9 +1,9 @@
 //! `shoald supervise <directory>`: the supervisor of one container of the embedded driver, as conmon is for Podman.
 //!
-//! It creates the container, stores its output, waits for its end and records how it ended, across restarts of the
-//! daemon. It is a process of its own with one thread, because libcontainer forks, which is dangerous with several
-//! threads, and because a container has to outlive the daemon. It decides nothing: `bundle.json` says what to run, and
-//! the driver sends signals directly to the container's process.
+//! It creates the container, stores its output, attaches clients, waits for its end and records how it ended, across
+//! restarts of the daemon. It is a process of its own with one thread, because libcontainer forks, which is dangerous
+//! with several threads, and because a container has to outlive the daemon. It decides nothing: `bundle.json` says what
+//! to run, and the driver sends signals directly to the container's process.
 //!
 //! It has mount and network namespaces of its own. So if it and the container are killed, only files and an empty
 //! control group are left. When it is asked to end, the container is asked first, and has its grace. If it is killed,
@@ -13,7 +13,7 @@
 use std::error::Error;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, PipeReader, Read, Write, pipe};
-use std::os::fd::{AsFd, AsRawFd, IntoRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -38,14 +38,18 @@ use crate::engine::{cgroup, process};
 use crate::trees::remove_tree;
 
 pub mod access;
+mod audience;
 pub mod capabilities;
 pub mod check;
+pub mod console;
 mod enter;
 pub mod exec;
 mod executor;
 mod health;
 mod mounts;
 mod network;
+mod plumbing;
+mod pty;
 pub mod rehearsal;
 mod resolver;
 mod rootfs;
@@ -285,21 +289,20 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
     let failed = |error: io::Error| SuperviseError::io("failed to open the container's streams", error);
     let filters = filters(&prepared.bundle)
         .map_err(|error| SuperviseError::Failed(format!("failed to compile the system call filter: {error}")))?;
-    let (stdout, stdout_of_container) = streams::pipe_for(prepared.uid).map_err(failed)?;
-    let (stderr, stderr_of_container) = streams::pipe_for(prepared.uid).map_err(failed)?;
     let (report, report_of_container) = pipe().map_err(failed)?;
-    let stdin = stdin(prepared.bundle.plan.spec.open_stdin, prepared.uid).map_err(failed)?;
-    let streams = streams::Streams::new(&directory.0, stdout, stderr, prepared.bundle.log).map_err(failed)?;
-    let cgroup = prepared.bundle.cgroup;
+    let bundle = prepared.bundle;
+    let (inside, outside) = plumbing::open(&bundle, prepared.uid).map_err(failed)?;
+    let [stdin, stdout, stderr] = inside.streams;
     let (spec, capabilities) = runtime_spec::without_capabilities(prepared.spec)
         .ok_or_else(|| SuperviseError::Failed("the specification has no capabilities".to_owned()))?;
     let executor = executor::FilteringExecutor {
         program: prepared.program,
-        args: prepared.bundle.args,
-        env: prepared.bundle.env,
+        args: bundle.args.clone(),
+        env: bundle.env.clone(),
         filters,
         capabilities,
         report: Arc::new(File::from(OwnedFd::from(report_of_container))),
+        terminal: inside.terminal.map(Arc::new),
     };
     // An earlier attempt may have left files.
     let runtime = directory.path("runtime");
@@ -310,8 +313,8 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
             .with_executor(executor)
             .with_root_path(&runtime)?
             .with_stdin(stdin)
-            .with_stdout(stdout_of_container)
-            .with_stderr(stderr_of_container)
+            .with_stdout(stdout)
+            .with_stderr(stderr)
             .validate_id()?
             .as_init(&runtime)
             .with_systemd(false)
@@ -319,7 +322,7 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
             .build()
     };
     let own = fs::read_to_string(OOM_SCORE);
-    let visit = cgroup::Visit::begin(&cgroup)
+    let visit = cgroup::Visit::begin(&bundle.cgroup)
         .map_err(|error| SuperviseError::io("failed to enter the container's control group", error))?;
     let container = build().map_err(|error| SuperviseError::Failed(chain(&error)))?;
     drop(visit);
@@ -332,18 +335,8 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
         .pid()
         .and_then(|pid| Pid::from_raw(pid.as_raw()))
         .ok_or_else(|| SuperviseError::Failed("the runtime did not say which process it created".to_owned()))?;
+    let streams = outside.serve(&directory.0, &bundle).map_err(failed)?;
     Ok(Created { container, pid, streams, report })
-}
-
-/// Returns the container's standard input, which is empty or a pipe to which nothing is ever written.
-fn stdin(is_open: bool, uid: u32) -> io::Result<OwnedFd> {
-    if !is_open {
-        return Ok(File::open("/dev/null")?.into());
-    }
-    let (stdin, never_written) = streams::pipe_for(uid)?;
-    // The other end of the pipe stays open as long as this process lives.
-    let _ = never_written.into_raw_fd();
-    Ok(stdin)
 }
 
 /// Waits for the driver's message that the container's interface exists.

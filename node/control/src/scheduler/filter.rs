@@ -93,7 +93,7 @@ pub(super) fn refusal(request: &Request<'_>, id: NodeId, node: &Node, service_ta
     if let Some(filter) = suits(request, id, node) {
         return Some(filter);
     }
-    if request.needs_engine && !node.has_engine {
+    if request.needs_engine && !node.has_engine || request.needs_terminal && !node.has_terminals {
         return Some(Filter::Driver);
     }
     has_no_room(request, node, service_tasks)

@@ -118,8 +118,8 @@ fn refusals_explain_themselves() {
             "no suitable node (unsupported platform on 1 node)",
         ),
         (
-            "what only an engine has",
-            vec![Node { has_engine: false, ..node("a") }],
+            "a terminal on a node of version 0.1 without an engine",
+            vec![Node { has_engine: false, has_terminals: false, ..node("a") }],
             "no suitable node (missing plugin on 1 node)",
         ),
         (

@@ -93,7 +93,7 @@ const fn engine(method: &'static str, path: &'static str, draw: fn(&mut StdRng) 
 }
 
 /// All endpoints. A test compares them with the daemon's routes.
-pub const ENDPOINTS: [Endpoint; 111] = [
+pub const ENDPOINTS: [Endpoint; 114] = [
     node("GET", "/", |_| plain(NO_NAMES)),
     node("GET", "/shoal/page", |_| plain(NO_NAMES)),
     node("GET", "/_ping", |_| plain(NO_NAMES)),
@@ -270,6 +270,10 @@ pub const ENDPOINTS: [Endpoint; 111] = [
     node("PUT", "/containers/{id}/archive", |random| copy_in(random, CONTAINERS)),
     node("GET", "/tasks/{id}/archive", |_| query(TASKS, vec![("path", json!("/etc/hosts"))])),
     node("PUT", "/tasks/{id}/archive", |random| copy_in(random, TASKS)),
+    node("POST", "/containers/{id}/attach", |_| attachment(CONTAINERS)),
+    node("POST", "/containers/{id}/resize", |_| query(CONTAINERS, vec![("h", json!(24)), ("w", json!(80))])),
+    node("POST", "/tasks/{id}/attach", |_| attachment(TASKS)),
+    node("POST", "/tasks/{id}/resize", |_| query(TASKS, vec![("h", json!(24)), ("w", json!(80))])),
     node("GET", "/shoal/page/log/{id}", |_| plain(TASKS)),
     node("POST", "/containers/{id}/exec", |_| body(CONTAINERS, program())),
     node("POST", "/tasks/{id}/exec", |_| body(TASKS, program())),
@@ -305,9 +309,6 @@ pub const ENDPOINTS: [Endpoint; 111] = [
             ),
             ("name", json!("a")),
         )
-    }),
-    engine("POST", "/containers/{id}/attach", |_| {
-        hijacked(CONTAINERS, vec![("stream", json!(1)), ("stdout", json!(1)), ("stdin", json!(1))])
     }),
     engine("POST", "/session", |_| hijacked(NO_NAMES, Vec::new())),
     engine("POST", "/build", |random| Content {
@@ -350,6 +351,10 @@ fn copy_in(random: &mut StdRng, names: &'static [&'static str]) -> Content {
 /// Returns the body of the first request of `docker exec`.
 fn program() -> Value {
     json!({"AttachStdout": true, "Tty": false, "Cmd": ["/whoami", "x"], "Env": ["A=1"]})
+}
+
+fn attachment(names: &'static [&'static str]) -> Content {
+    hijacked(names, ["stream", "logs", "stdout", "stdin"].map(|name| (name, json!(1))).into())
 }
 
 /// Returns a request that upgrades its connection, as `docker exec` and `docker attach` do.

@@ -8,24 +8,22 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::io::{self, IoSlice, Read};
-use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, OwnedFd};
+use std::io::{self, Read};
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use rustix::fs::{fchown, makedev};
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use rustix::process::{Pid, Uid};
-use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, unlockpt};
 use shoal_control::task::life::shorten;
 
 use super::enter::{Entry, enter};
 use super::rootfs::{Root, User};
 use super::streams::pipe_for;
-use super::{ERROR_BYTES_MAX, SuperviseError, reap, runtime_spec, stand_alone};
-use crate::driver::exec::{Answer, ENDS_MAX, Program};
+use super::{ERROR_BYTES_MAX, SuperviseError, pty, reap, runtime_spec, stand_alone};
+use crate::driver::exec::{Answer, Program};
 use crate::engine::bundle::{Bundle, BundleDir};
+use crate::engine::descriptors;
 
 /// The hidden subcommand of `shoald`.
 pub const SUBCOMMAND: &str = "exec";
@@ -52,15 +50,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 }
 
 fn answer(answer: &Answer, ends: &[OwnedFd]) -> io::Result<()> {
-    let text = serde_json::to_vec(answer)?;
-    let handles: Vec<_> = ends.iter().map(AsFd::as_fd).collect();
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(ENDS_MAX))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    if !handles.is_empty() {
-        control.push(SendAncillaryMessage::ScmRights(&handles));
-    }
-    sendmsg(io::stdin(), &[IoSlice::new(&text)], &mut control, SendFlags::NOSIGNAL)?;
-    Ok(())
+    descriptors::send(io::stdin(), &serde_json::to_vec(answer)?, ends)
 }
 
 /// Starts the program. Returns its process ID and the daemon's ends of its streams.
@@ -132,10 +122,8 @@ struct Streams {
 impl Streams {
     fn open(root: &Root, wanted: &Program, user: &User) -> io::Result<Self> {
         if let Some(size) = wanted.terminal {
-            let controller = OwnedFd::from(root.device("/dev/pts/ptmx", makedev(5, 2))?);
-            unlockpt(&controller)?;
-            let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
-            let terminal = ioctl_tiocgptpeer(&controller, flags)?;
+            let controller = OwnedFd::from(root.device(pty::SOURCE, makedev(5, 2))?);
+            let terminal = pty::terminal_of(&controller)?;
             fchown(&terminal, Some(Uid::from_raw(user.uid)), None)?; // programs also open it by name
             size.give(&controller)?;
             let inside = [terminal.try_clone()?, terminal.try_clone()?, terminal];

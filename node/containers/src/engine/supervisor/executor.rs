@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::Write;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use libcontainer::oci_spec::runtime::{LinuxCapabilities, Spec};
 use libcontainer::workload::{Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError};
 
 use super::enter::{give_up_rights, reset_signals};
+use super::pty::take_terminal;
 use super::seccomp::Filters;
 
 /// The runtime's last steps: gives up rights, and executes the program when the container is started. Errors in that
@@ -27,6 +29,8 @@ pub struct FilteringExecutor {
     pub capabilities: LinuxCapabilities,
     /// Receives the error if there is one; close-on-exec.
     pub report: Arc<File>,
+    /// Receives the controlling end of the terminal, if the program is to have one.
+    pub terminal: Option<Arc<UnixStream>>,
 }
 
 impl FilteringExecutor {
@@ -46,13 +50,15 @@ impl Executor for FilteringExecutor {
         Err(self.fail(&format!("exec {}: {error}", self.program)))
     }
 
-    /// Gives up rights. This is called after the change of user and before the container counts as created.
+    /// Opens the terminal and gives up rights. This is called after the change of user and before the container
+    /// counts as created.
     fn validate(&self, _spec: &Spec) -> Result<(), ExecutorValidationError> {
         // The runtime gives the link to the kernel's memory another name than runc does. Some kernels have no such
         // file.
         let _ = fs::rename("/dev/kcore", "/dev/core");
-        give_up_rights(&self.capabilities, &self.filters)
-            .map_err(|error| ExecutorValidationError::ArgValidationError(format!("failed to give up rights: {error}")))
+        let failed = |what, error| ExecutorValidationError::ArgValidationError(format!("failed to {what}: {error}"));
+        self.terminal.as_deref().map_or(Ok(()), take_terminal).map_err(|error| failed("open a terminal", error))?;
+        give_up_rights(&self.capabilities, &self.filters).map_err(|error| failed("give up rights", error))
     }
 
     /// Does nothing, because `exec` passes the whole environment.

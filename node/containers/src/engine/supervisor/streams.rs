@@ -2,17 +2,19 @@
 //!
 //! A line of a file is `<seconds>.<nanoseconds> <F or P> <bytes>`. F means that a line feed ended the line. P means
 //! that this is only a part of a line, because the line was too long or was never ended. Output that cannot be written,
-//! because the disk is full, is lost, and the container continues: it must never block on its own output.
+//! because the disk is full, is lost, and the container continues: it waits only for attached clients.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write, pipe};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::fchown;
 use rustix::process::Uid;
 
+use super::audience::Audience;
+use super::console::Console;
 use super::health::Monitor;
 use super::termination::Termination;
 use crate::engine::bundle::wall_now;
@@ -46,19 +48,21 @@ struct Recorder {
     file: Option<File>,
     bytes: u64,
     line: Vec<u8>,
+    audience: Audience,
 }
 
 impl Recorder {
-    fn new(directory: &Path, stream: &'static str, pipe: OwnedFd, limits: LogLimits) -> io::Result<Self> {
-        rustix::io::ioctl_fionbio(&pipe, true)?;
+    fn new(directory: &Path, stream: &'static str, pipe: Option<OwnedFd>, limits: LogLimits) -> io::Result<Self> {
+        pipe.iter().try_for_each(|pipe| rustix::io::ioctl_fionbio(pipe, true))?;
         let mut recorder = Self {
-            pipe: Some(File::from(pipe)),
+            pipe: pipe.map(File::from),
             directory: directory.to_owned(),
             stream,
             limits,
             file: None,
             bytes: 0,
             line: Vec::new(),
+            audience: Audience::default(),
         };
         if limits.files > 0 {
             recorder.open()?;
@@ -74,15 +78,30 @@ impl Recorder {
         Ok(())
     }
 
+    /// Returns what to wait for: room for the output that clients have yet to get, or else more output.
+    fn waits_for(&self) -> Vec<PollFd<'_>> {
+        let full: Vec<_> = self.audience.full().map(|pipe| PollFd::from_borrowed_fd(pipe, PollFlags::OUT)).collect();
+        if full.is_empty() { self.pipe.iter().map(|pipe| PollFd::new(pipe, PollFlags::IN)).collect() } else { full }
+    }
+
     /// Reads the output so far, but only a limited amount: the other stream and the end of the container must not be
-    /// delayed. Drops the pipe at its end.
-    fn read(&mut self, buffer: &mut [u8]) {
+    /// delayed. Drops the pipe at its end. Slow clients are waited for unless this is the last time.
+    fn read(&mut self, buffer: &mut [u8], is_last: bool) {
+        if is_last {
+            self.audience.widen();
+        }
+        self.audience.tell(&[]);
         for _ in 0..READS_PER_TURN {
-            let Some(pipe) = &mut self.pipe else { return };
+            let is_held_up = !is_last && self.audience.full().next().is_some();
+            let Some(pipe) = self.pipe.as_mut().filter(|_| !is_held_up) else { return };
             match pipe.read(buffer) {
                 Ok(0) => self.pipe = None,
-                Ok(count) if self.limits.files > 0 => self.record(&buffer[..count]),
-                Ok(_) => {}
+                Ok(count) => {
+                    self.audience.tell(&buffer[..count]);
+                    if self.limits.files > 0 {
+                        self.record(&buffer[..count]);
+                    }
+                }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
                 Err(_) => self.pipe = None,
@@ -158,14 +177,32 @@ impl Recorder {
     }
 }
 
-/// The standard output and standard error of a container.
-pub struct Streams([Recorder; 2]);
+/// The standard streams of a container.
+pub struct Streams {
+    outputs: [Recorder; 2],
+    console: Console,
+}
 
 impl Streams {
-    /// Starts to store what arrives at these pipes in the directory of the container.
-    pub fn new(directory: &Path, stdout: OwnedFd, stderr: OwnedFd, limits: LogLimits) -> io::Result<Self> {
+    /// Starts to store what arrives at these pipes in the directory of the container. A terminal has all output, as
+    /// `stdout`.
+    pub fn new(
+        directory: &Path,
+        (stdout, stderr): (OwnedFd, Option<OwnedFd>),
+        limits: LogLimits,
+        console: Console,
+    ) -> io::Result<Self> {
         let recorder = |stream, pipe| Recorder::new(directory, stream, pipe, limits);
-        Ok(Self([recorder("stdout", stdout)?, recorder("stderr", stderr)?]))
+        Ok(Self { outputs: [recorder("stdout", Some(stdout))?, recorder("stderr", stderr)?], console })
+    }
+
+    /// Attaches a client. If that fails, the daemon sees its connection end.
+    fn attach(&mut self) {
+        let _ = self.console.answer(|stream, wish| {
+            let Recorder { pipe: Some(_), line, audience, .. } = &mut self.outputs[stream] else { return Ok(None) };
+            // The begun line, such as a prompt, is not stored yet.
+            audience.add(if wish.from_start { line } else { &[] }).map(Some)
+        });
     }
 
     /// Stores output until `ended`, a handle of the container's first process, becomes readable, including everything
@@ -179,12 +216,9 @@ impl Streams {
     ) -> io::Result<()> {
         let mut buffer = vec![0; 64 * 1024];
         loop {
-            let mut waiting =
-                [ended, termination.requested()].map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).to_vec();
-            for recorder in &self.0 {
-                waiting
-                    .extend(recorder.pipe.as_ref().map(|pipe| PollFd::from_borrowed_fd(pipe.as_fd(), PollFlags::IN)));
-            }
+            let watched = [ended, termination.requested(), self.console.asked()];
+            let mut waiting = watched.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).to_vec();
+            waiting.extend(self.outputs.iter().flat_map(Recorder::waits_for));
             waiting.extend(
                 health.as_ref().and_then(Monitor::waits_for).map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)),
             );
@@ -194,10 +228,13 @@ impl Streams {
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
             }
-            let [over, is_asked] = [0, 1].map(|index: usize| !waiting[index].revents().is_empty());
+            let [over, is_asked, has_client] = [0, 1, 2].map(|index: usize| !waiting[index].revents().is_empty());
             drop(waiting);
-            for recorder in &mut self.0 {
-                recorder.read(&mut buffer);
+            if has_client {
+                self.attach();
+            }
+            for recorder in &mut self.outputs {
+                recorder.read(&mut buffer, over);
             }
             if is_asked {
                 // If the signal cannot be sent, the container is killed after its grace.
@@ -205,7 +242,7 @@ impl Streams {
                 health = None; // a container that is about to end fails its checks
             }
             if over {
-                self.0.iter_mut().for_each(Recorder::close);
+                self.outputs.iter_mut().for_each(Recorder::close);
                 return Ok(());
             }
             termination.enforce();
@@ -222,7 +259,7 @@ mod tests {
 
     fn record(directory: &Path, limits: LogLimits, chunks: &[&[u8]]) {
         let (reader, _writer) = pipe().unwrap();
-        let mut recorder = Recorder::new(directory, "stdout", reader.into(), limits).unwrap();
+        let mut recorder = Recorder::new(directory, "stdout", Some(reader.into()), limits).unwrap();
         for chunk in chunks {
             recorder.record(chunk);
         }

@@ -1,19 +1,36 @@
-//! Copies bytes between a program and its client after the connection was upgraded.
+//! Copies bytes between a program and its client, for `exec` and `attach`.
 
 use std::io::{self, Write};
 
+use axum::body::Body;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::Response;
 use bytes::Bytes;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
 use shoal_containers::driver::LogStream;
 use shoal_containers::driver::exec::End;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, WriteHalf};
 use tokio::sync::Mutex;
+use tokio_util::io::ReaderStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::frames::frame;
+use crate::frames::{content_type, frame};
 use crate::relay::drain;
 
 /// Bytes that are read at once, and the most that wait here for the slower side.
-pub(super) const BUFFER_BYTES: usize = 32 * 1024;
+const BUFFER_BYTES: usize = 32 * 1024;
+
+/// What ends the copying, besides the end of the program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Until {
+    /// Nothing does: output for a client that has gone is dropped, as nobody else reads it.
+    Ended,
+    /// The client has gone.
+    Gone,
+    /// The client has gone, or its input has ended.
+    InputEnded,
+}
 
 /// This node's ends of a program's standard streams.
 pub(super) struct Ends {
@@ -22,6 +39,7 @@ pub(super) struct Ends {
     pub(super) stderr: Option<End>,
     /// Cancelled when the program has ended and its exit code is available.
     pub(super) ended: CancellationToken,
+    pub(super) until: Until,
 }
 
 impl Ends {
@@ -31,26 +49,65 @@ impl Ends {
         writer.write_all(text.as_bytes())?; // an error is short enough to fit into the pipe
         let ended = CancellationToken::new();
         ended.cancel();
-        Ok(Self { stdin: None, stdout: Some(End::new(stdout.into())?), stderr: None, ended })
+        Ok(Self { stdin: None, stdout: Some(End::new(stdout.into())?), stderr: None, ended, until: Until::Ended })
     }
+}
+
+/// The connection to a client.
+pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
+
+/// Returns the response after which a client's connection carries a program's streams, and lets `attend` serve it. A
+/// client that has not asked for an upgrade gets the output as the body.
+pub(super) fn hijack<F>(
+    client: Option<OnUpgrade>,
+    raw: bool,
+    attend: impl FnOnce(Box<dyn Duplex>) -> F + Send + 'static,
+) -> Response
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let mut response = Response::new(Body::empty());
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type(raw)));
+    let Some(client) = client else {
+        let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
+        tokio::spawn(attend(Box::new(ours)));
+        return response.map(|_| Body::from_stream(ReaderStream::new(theirs)));
+    };
+    // Output begins after the response's head was sent, as with Docker: docker-py drops what comes with it.
+    tokio::spawn(async move {
+        let client: Box<dyn Duplex> = match client.await {
+            Ok(client) => Box::new(TokioIo::new(client)),
+            Err(_) => Box::new(tokio::io::empty()),
+        };
+        attend(client).await;
+    });
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+    response.headers_mut().insert(header::UPGRADE, HeaderValue::from_static("tcp"));
+    response
 }
 
 /// Copies bytes in both directions until the program has ended and the client has received all output. The program
 /// keeps running if the client disconnects. `raw` omits Docker's headers before the pieces of output.
 pub(super) async fn carry(ends: Ends, client: impl AsyncRead + AsyncWrite, raw: bool) {
-    let Ends { stdin, stdout, stderr, ended } = ends;
+    let Ends { stdin, stdout, stderr, ended, until } = ends;
     let (mut from_client, to_client) = tokio::io::split(client);
     let to_client = Mutex::new(Some(to_client));
     let inbound = async {
         if let Some(stdin) = stdin {
             pass_input(&mut from_client, stdin).await;
+            if until == Until::InputEnded {
+                ended.cancel();
+            }
         }
         std::future::pending().await
     };
     let outbound = async {
         tokio::join!(
-            pass_on(stdout, LogStream::Stdout, &to_client, &ended, raw),
-            pass_on(stderr, LogStream::Stderr, &to_client, &ended, raw)
+            pass_on(stdout, LogStream::Stdout, &to_client, (&ended, until), raw),
+            pass_on(stderr, LogStream::Stderr, &to_client, (&ended, until), raw)
         );
         ended.cancelled().await;
         if let Some(client) = to_client.lock().await.as_mut() {
@@ -75,13 +132,12 @@ async fn pass_input(client: &mut (impl AsyncRead + Unpin), stdin: End) {
     }
 }
 
-/// Copies the program's output to the client, as fast as the client reads it. Output after the client has disconnected
-/// is dropped.
+/// Copies the program's output to the client, as fast as the client reads it.
 async fn pass_on<C: AsyncRead + AsyncWrite>(
     end: Option<End>,
     stream: LogStream,
     client: &Mutex<Option<WriteHalf<C>>>,
-    ended: &CancellationToken,
+    (ended, until): (&CancellationToken, Until),
     raw: bool,
 ) {
     let Some(end) = end else { return };
@@ -92,10 +148,13 @@ async fn pass_on<C: AsyncRead + AsyncWrite>(
         let mut client = client.lock().await;
         let written = match client.as_mut() {
             Some(writer) => async { writer.write_all(&bytes).await.and(writer.flush().await) }.await,
-            None => Ok(()),
+            None => Err(io::ErrorKind::BrokenPipe.into()),
         };
         if written.is_err() {
             *client = None;
+            if until != Until::Ended {
+                return ended.cancel();
+            }
         }
     }
 }
@@ -116,7 +175,13 @@ mod tests {
         let (stdout, mut output) = pipe().unwrap();
         let (stderr, mut errors) = pipe().unwrap();
         let ended = CancellationToken::new();
-        let ends = Ends { stdin: end(stdin), stdout: end(stdout), stderr: end(stderr), ended: ended.clone() };
+        let ends = Ends {
+            stdin: end(stdin),
+            stdout: end(stdout),
+            stderr: end(stderr),
+            ended: ended.clone(),
+            until: Until::Ended,
+        };
         let (client, mut user) = tokio::io::duplex(64);
         let carried = tokio::spawn(carry(ends, client, false));
         user.write_all(b"typed").await.unwrap();
@@ -140,10 +205,21 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn an_attached_client_that_has_gone_is_sent_nothing_more() {
+        let (stdout, mut output) = pipe().unwrap();
+        let ends = Ends { stdin: None, stdout: end(stdout), stderr: None, ended: <_>::default(), until: Until::Gone };
+        let (client, user) = tokio::io::duplex(64);
+        drop(user);
+        output.write_all(b"x").unwrap();
+        carry(ends, client, true).await;
+        assert_eq!(output.write_all(b"x").unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+    }
+
+    #[tokio::test]
     async fn a_program_goes_on_without_its_client() {
         let (stdout, mut output) = pipe().unwrap();
         let ended = CancellationToken::new();
-        let ends = Ends { stdin: None, stdout: end(stdout), stderr: None, ended: ended.clone() };
+        let ends = Ends { stdin: None, stdout: end(stdout), stderr: None, ended: ended.clone(), until: Until::Ended };
         let (client, user) = tokio::io::duplex(64);
         let carried = tokio::spawn(carry(ends, client, true));
         drop(user);

@@ -1,0 +1,149 @@
+//! Stays with the program of one task until it ends, for `run` and `attach`.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use shoal_protocol::TaskState;
+use shoal_protocol::engine::Task;
+use tokio::time::sleep;
+
+use crate::client::{Client, escape};
+use crate::detach_keys::DetachKeys;
+use crate::error::CliError;
+use crate::multiplex;
+use crate::session::Session;
+use crate::table::printable;
+
+/// Pause between two looks at the task.
+pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// Pause between two looks at a task whose program is attached, and time for its last output. Docker Engine never ends
+/// the output of a container that ended just before it was attached.
+const LINGER: Duration = Duration::from_secs(3);
+
+/// Exit status if the program did not run. Source: `docker run`.
+const NOT_RUN: u8 = 125;
+
+/// The end of a task.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Exited(u8),
+    /// The program did not start, or its end is not known.
+    NotRun(String),
+}
+
+impl Outcome {
+    /// Returns the result of a command that ends as the program did. Says why if that did not run.
+    pub(crate) fn report(&self) -> Result<(), CliError> {
+        match self {
+            Self::Exited(0) => Ok(()),
+            Self::Exited(code) => Err(CliError::Ended(*code)),
+            Self::NotRun(reason) => {
+                eprintln!("{}", printable(reason));
+                Err(CliError::Ended(NOT_RUN))
+            }
+        }
+    }
+}
+
+/// A task that has started.
+pub(crate) struct Attended<'a>(Session<'a>);
+
+impl<'a> Attended<'a> {
+    /// `keys` are those of [`Session`].
+    pub(crate) fn new(client: &'a Client, task: &Task, tty: bool, keys: Option<DetachKeys>) -> Self {
+        Self(Session { client, path: format!("/tasks/{}", escape(&task.id)), tty, keys })
+    }
+
+    /// Shows all output of the program, from its start on, and gives it the user's input if that is wanted.
+    pub(crate) async fn join_from_start(&self) -> Result<(), CliError> {
+        let is_over = |error: &CliError| matches!(error, CliError::Daemon { status: 409, .. });
+        if self.0.tty {
+            return match self.join("&logs=1&stdout=1&stderr=1").await {
+                Err(error) if is_over(&error) => self.show_log().await,
+                result => result,
+            };
+        }
+        // Docker Engine may repeat a line where the stored output meets the new one, so the log alone is read.
+        let input = async { if self.0.keys.is_some() { self.join("").await } else { Ok(()) } };
+        tokio::select! {
+            shown = self.show_log() => shown,
+            Err(error) = async { input.await.or_else(|error| if is_over(&error) { Ok(()) } else { Err(error) }) } => {
+                Err(error)
+            }
+        }
+    }
+
+    /// Connects the user with the program until its output ends. `outputs` are further parameters of the request.
+    pub(crate) async fn join(&self, outputs: &str) -> Result<(), CliError> {
+        let Session { client, path, keys, .. } = &self.0;
+        let path = format!("{path}/attach?stream=1&stdin={}{outputs}", u8::from(keys.is_some()));
+        let connection = client.upgrade(&path, &Value::Null).await?;
+        let lingered = async {
+            self.end(LINGER).await?;
+            sleep(LINGER).await;
+            Ok::<_, CliError>(())
+        };
+        tokio::select! {
+            biased;
+            held = self.0.hold(connection) => held,
+            Ok(()) = lingered => Ok(()),
+        }
+    }
+
+    async fn show_log(&self) -> Result<(), CliError> {
+        let output = self.0.client.stream(&format!("{}/logs?follow=1&stdout=1&stderr=1", self.0.path)).await?;
+        multiplex::show(output, async |bytes| Ok(bytes)).await
+    }
+
+    /// Waits for the end of the task, with this pause between two looks.
+    pub(crate) async fn end(&self, pause: Duration) -> Result<Outcome, CliError> {
+        loop {
+            match outcome(&self.0.client.get(&self.0.path).await?) {
+                Some(outcome) => return Ok(outcome),
+                None => sleep(pause).await,
+            }
+        }
+    }
+}
+
+/// Returns how a task has ended; `None` if it has not.
+pub(crate) fn outcome(task: &Task) -> Option<Outcome> {
+    let code = task.status.container_status.as_ref().map_or(0, |container| container.exit_code);
+    match task.status.state {
+        TaskState::Complete => Some(Outcome::Exited(0)),
+        // An exit status has only eight bits.
+        TaskState::Failed if code > 0 => Some(Outcome::Exited((code & 0xff) as u8)),
+        state if state.is_terminal() && task.status.err.is_empty() => {
+            Some(Outcome::NotRun(format!("the task on node {} was stopped", task.node_name())))
+        }
+        state if state.is_terminal() => {
+            Some(Outcome::NotRun(format!("node {}: {}", task.node_name(), task.status.err)))
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_program_that_ran_has_an_exit_status() {
+        let not_run = |text: &str| Some(Outcome::NotRun(text.to_owned()));
+        for (state, code, error, want) in [
+            ("running", 0, "", None),
+            ("complete", 0, "", Some(Outcome::Exited(0))),
+            ("failed", 3, "task: non-zero exit (3)", Some(Outcome::Exited(3))),
+            ("failed", 0, "no such program", not_run("node n1: no such program")),
+            ("rejected", 0, "No such image: x", not_run("node n1: No such image: x")),
+            ("shutdown", 143, "", not_run("the task on node n1 was stopped")),
+        ] {
+            let status = json!({"State": state, "Err": error, "ContainerStatus": {"ExitCode": code}});
+            let task = shoal_protocol::json::read_value(json!({"NodeHostname": "n1", "Status": status})).unwrap();
+            assert_eq!(outcome(&task), want, "{state}");
+        }
+    }
+}

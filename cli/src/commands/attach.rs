@@ -1,0 +1,39 @@
+//! `shoal attach`: `docker attach` for the tasks of all nodes.
+
+use shoal_protocol::engine::Task;
+use tokio::time::{Duration, timeout};
+
+use crate::attending::{Attended, LOOK_EVERY};
+use crate::client::{Client, escape};
+use crate::detach_keys::DetachKeys;
+use crate::error::CliError;
+use crate::session;
+
+/// Time limit for the cluster to learn of a program's end, once its output has ended. That also happens when the user's
+/// input does, and then the program goes on.
+const END_WAIT: Duration = Duration::from_secs(2);
+
+/// Flags of `attach`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct AttachArgs {
+    /// Override the key sequence for detaching from the program [default: ctrl-p,ctrl-q]
+    #[arg(long, value_name = "KEYS")]
+    detach_keys: Option<DetachKeys>,
+    /// Do not attach STDIN
+    #[arg(long)]
+    no_stdin: bool,
+    /// Task name (SERVICE.SLOT) or ID, container ID, or name of a service with one task
+    #[arg(value_name = "TASK")]
+    task: String,
+}
+
+/// Connects the user with a task's own program, and ends with its exit status if it ends.
+pub(crate) async fn run(client: &Client, args: AttachArgs) -> Result<(), CliError> {
+    let task: Task = client.get(&format!("/tasks/{}", escape(&args.task))).await?;
+    let container = &task.spec.container_spec;
+    let is_typed = container.open_stdin && !args.no_stdin;
+    session::check_input(is_typed, container.tty)?;
+    let task = Attended::new(client, &task, container.tty, is_typed.then(|| args.detach_keys.unwrap_or_default()));
+    task.join("&stdout=1&stderr=1").await?;
+    timeout(END_WAIT, task.end(LOOK_EVERY)).await.map_or(Ok(()), |outcome| outcome?.report())
+}

@@ -1,0 +1,127 @@
+//! Connects the user's streams and terminal with those of a program on any node, for `exec`, `attach` and `run`.
+
+use std::io::{self, IsTerminal};
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::fs::File;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+
+use crate::client::Client;
+use crate::detach_keys::{DetachKeys, Watch};
+use crate::error::CliError;
+use crate::multiplex::{Pieces, Stream};
+use crate::terminal::{self, RawTerminal, signalled};
+
+/// Number of bytes that are read at once.
+const BUFFER_BYTES: usize = 32 * 1024;
+/// Number of attempts to set the size of a new terminal, because an engine may answer before the program has started.
+const RESIZE_ATTEMPTS: u32 = 10;
+/// Time between two attempts.
+const RESIZE_PAUSE: Duration = Duration::from_millis(20);
+
+/// The user's connection with a program.
+pub(crate) struct Session<'a> {
+    pub(crate) client: &'a Client,
+    /// Path of the program in the daemon's API, below which its terminal is resized.
+    pub(crate) path: String,
+    /// True if the program has a terminal.
+    pub(crate) tty: bool,
+    /// The keys by which the user leaves the program; `None` if the program gets no input.
+    pub(crate) keys: Option<DetachKeys>,
+}
+
+/// Fails if a program with a terminal is to get input that does not come from one.
+pub(crate) fn check_input(is_typed: bool, tty: bool) -> Result<(), CliError> {
+    match is_typed && tty && !io::stdin().is_terminal() {
+        true => Err(CliError::Failed("the input device is not a TTY".to_owned())),
+        false => Ok(()),
+    }
+}
+
+impl Session<'_> {
+    /// Forwards the program's output from an upgraded connection until it ends, and the user's input to it.
+    pub(crate) async fn hold(&self, connection: impl AsyncRead + AsyncWrite) -> Result<(), CliError> {
+        let ((from, to), is_typed) = (tokio::io::split(connection), self.keys.is_some());
+        if !self.tty {
+            return tokio::select! {
+                output = show(from, false) => output,
+                never = pass_on(to, is_typed, None) => never,
+            };
+        }
+        let failed = |error| CliError::Failed(format!("failed to switch the terminal to raw mode: {error}"));
+        // Restores the terminal when it is dropped, however this function ends.
+        let _raw = if is_typed { Some(RawTerminal::open().map_err(failed)?) } else { None };
+        tokio::select! {
+            output = show(from, true) => output,
+            left = pass_on(to, is_typed, self.keys.clone().map(Watch::new)) => left,
+            ended = signalled() => ended,
+            never = self.follow_size() => never,
+        }
+    }
+
+    /// Sets the size of the program's terminal to that of the user's, now and after each change.
+    async fn follow_size(&self) -> Result<(), CliError> {
+        let mut changes = signal(SignalKind::window_change()).map_err(no_signals)?;
+        let mut attempts = RESIZE_ATTEMPTS;
+        loop {
+            if let Some((rows, columns)) = terminal::size() {
+                let path = format!("{}/resize?h={rows}&w={columns}", self.path);
+                while attempts > 0 && self.client.post::<_, Value>(&path, &Value::Null).await.is_err() {
+                    attempts -= 1;
+                    sleep(RESIZE_PAUSE).await;
+                }
+            }
+            changes.recv().await;
+            attempts = 1;
+        }
+    }
+}
+
+/// Copies the program's output to the streams of this process until the output ends.
+async fn show(mut from: impl AsyncRead + Unpin, is_raw: bool) -> Result<(), CliError> {
+    let (mut buffer, mut pieces) = (vec![0; BUFFER_BYTES], Pieces::default());
+    loop {
+        let count = from.read(&mut buffer).await;
+        match count.map_err(|error| CliError::Failed(format!("the output ended early: {error}")))? {
+            0 => return pieces.end(),
+            count if is_raw => Stream::Stdout.write(&buffer[..count])?,
+            count => {
+                pieces.feed(&buffer[..count]);
+                while let Some((stream, bytes)) = pieces.next()? {
+                    stream.write(&bytes)?;
+                }
+            }
+        }
+    }
+}
+
+/// Forwards standard input to the program if `is_typed` is set. Only returns if the user presses the detach keys.
+async fn pass_on(mut to: impl AsyncWrite + Unpin, is_typed: bool, mut watch: Option<Watch>) -> Result<(), CliError> {
+    let stdin = io::stdin().as_fd().try_clone_to_owned();
+    let stdin = stdin.map_err(|error| CliError::Failed(format!("failed to open standard input: {error}")))?;
+    let (mut stdin, mut buffer) = (File::from_std(stdin.into()), vec![0; BUFFER_BYTES]);
+    // An input that cannot be read counts as ended. A program that stops reading is no failure either: its output tells
+    // when it ends.
+    while is_typed && let Ok(count @ 1..) = stdin.read(&mut buffer).await {
+        let (bytes, leaves) = match &mut watch {
+            Some(watch) => watch.feed(&buffer[..count]),
+            None => (buffer[..count].to_vec(), false),
+        };
+        if to.write_all(&bytes).await.and(to.flush().await).is_err() {
+            break;
+        }
+        if leaves {
+            return Err(CliError::Detached);
+        }
+    }
+    let _ = to.shutdown().await;
+    std::future::pending().await
+}
+
+fn no_signals(error: io::Error) -> CliError {
+    CliError::Failed(format!("failed to listen for signals: {error}"))
+}

@@ -1,0 +1,35 @@
+//! Asks the supervisor of a container for its streams: the daemon's side of [`super::supervisor::console`].
+
+use std::fs::File;
+use std::io;
+use std::time::Duration;
+
+use tokio::io::{AsyncWriteExt, Interest};
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+
+use super::bundle::BundleDir;
+use super::descriptors;
+use super::supervisor::console::{Grant, TEXT_BYTES_MAX, socket_in};
+use crate::driver::by_hand::{Attached, Wish};
+use crate::driver::exec::End;
+
+/// Time limit for the supervisor's answer.
+const ANSWER_MAX: Duration = Duration::from_secs(10);
+
+pub(super) async fn ask(directory: &BundleDir, wish: Wish) -> io::Result<Attached> {
+    let directory = File::open(&directory.0)?;
+    let mut text = [0; TEXT_BYTES_MAX];
+    let answer = async {
+        let mut socket = UnixStream::connect(socket_in(&directory)).await?;
+        socket.write_all(&serde_json::to_vec(&wish)?).await?;
+        socket.async_io(Interest::READABLE, || descriptors::receive(&socket, &mut text)).await
+    };
+    let (count, files) = timeout(ANSWER_MAX, answer).await??;
+    let Grant { stdin, stdout, stderr, terminal, since } = serde_json::from_slice(&text[..count])?;
+    let mut files = files.into_iter();
+    let [stdin, stdout, stderr, terminal] =
+        [stdin, stdout, stderr, terminal].map(|is_granted| if is_granted { files.next() } else { None });
+    let end = |file: Option<_>| file.map(End::new).transpose();
+    Ok(Attached { stdin: end(stdin)?, stdout: end(stdout)?, stderr: end(stderr)?, terminal, since })
+}

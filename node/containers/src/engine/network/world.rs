@@ -100,16 +100,18 @@ impl Network {
         let network = Arc::downgrade(network);
         let (mut rules, mut routing) = (RuleChanges::of_packet_rules(), RuleChanges::of_routing());
         tokio::spawn(async move {
-            let mut due = Instant::now() + LOOK_EVERY;
+            let (mut due, mut is_well) = (Instant::now() + LOOK_EVERY, true);
             loop {
+                // An attempt that fails half way is a change too, and must not cause the next one at once.
                 let needs_look = tokio::select! {
                     () = sleep_until(due) => true,
-                    () = rules.changed() => true,
-                    () = routing.changed() => !is_forwarding().unwrap_or(true),
+                    () = rules.changed(), if is_well => true,
+                    () = routing.changed(), if is_well => !is_forwarding().unwrap_or(true),
                 };
                 let Some(network) = network.upgrade() else { return };
                 if needs_look {
-                    due = Instant::now() + if network.restore_rules().await { LOOK_EVERY } else { RETRY_AFTER };
+                    is_well = network.restore_rules().await;
+                    due = Instant::now() + if is_well { LOOK_EVERY } else { RETRY_AFTER };
                 }
                 // Setting the routing rule again costs less than a look at it.
                 if network.returns_answers.load(Ordering::Relaxed) && network.keep_way_back().await.is_err() {

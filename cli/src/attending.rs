@@ -1,11 +1,12 @@
 //! Stays with the program of one task until it ends, for `run` and `attach`.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use serde_json::Value;
 use shoal_protocol::TaskState;
 use shoal_protocol::engine::Task;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::client::{Client, escape};
 use crate::detach_keys::DetachKeys;
@@ -17,9 +18,12 @@ use crate::table::printable;
 /// Pause between two looks at the task.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Pause between two looks at a task whose program is attached, and time for its last output. Docker Engine never ends
-/// the output of a container that ended just before it was attached.
+/// Pause between two looks at a task whose program is attached, and silence that ends its output once it has
+/// ended. Docker Engine never ends the output of a container that ended just before it was attached.
 const LINGER: Duration = Duration::from_secs(3);
+
+/// Time limit for the cluster to learn of a program's end, once its output has ended.
+const END_WAIT: Duration = Duration::from_secs(10);
 
 /// Exit status if the program did not run. Source: `docker run`.
 const NOT_RUN: u8 = 125;
@@ -55,40 +59,45 @@ impl<'a> Attended<'a> {
         Self(Session { client, path: format!("/tasks/{}", escape(&task.id)), tty, keys })
     }
 
-    /// Shows all output of the program, from its start on, and gives it the user's input if that is wanted.
-    pub(crate) async fn join_from_start(&self) -> Result<(), CliError> {
-        let is_over = |error: &CliError| matches!(error, CliError::Daemon { status: 409, .. });
-        if self.0.tty {
-            return match self.join("&logs=1&stdout=1&stderr=1").await {
-                Err(error) if is_over(&error) => self.show_log().await,
-                result => result,
-            };
-        }
-        // Docker Engine may repeat a line where the stored output meets the new one, so the log alone is read.
-        let input = async { if self.0.keys.is_some() { self.join("").await } else { Ok(()) } };
-        tokio::select! {
-            shown = self.show_log() => shown,
-            Err(error) = async { input.await.or_else(|error| if is_over(&error) { Ok(()) } else { Err(error) }) } => {
-                Err(error)
+    /// Shows all output of the program, from its start on, and gives it the user's input if that is wanted. Returns how
+    /// it has ended.
+    pub(crate) async fn join_from_start(&self) -> Result<Outcome, CliError> {
+        // The log is enough for the others, and a user who reads it slowly does not hold the program up.
+        if self.0.tty || self.0.keys.is_some() {
+            match self.join(true).await {
+                Err(CliError::Daemon { status: 409, .. }) => {} // it has ended already
+                joined => return joined?.ok_or_else(|| self.lost()),
             }
         }
+        self.show_log().await?;
+        self.end(LOOK_EVERY).await
     }
 
-    /// Connects the user with the program until its output ends. `outputs` are further parameters of the request.
-    pub(crate) async fn join(&self, outputs: &str) -> Result<(), CliError> {
+    /// Connects the user with the program until its output ends. Returns how it has ended; `None` if it goes on.
+    pub(crate) async fn join(&self, from_start: bool) -> Result<Option<Outcome>, CliError> {
         let Session { client, path, keys, .. } = &self.0;
-        let path = format!("{path}/attach?stream=1&stdin={}{outputs}", u8::from(keys.is_some()));
-        let connection = client.upgrade(&path, &Value::Null).await?;
+        let (stdin, logs) = (u8::from(keys.is_some()), u8::from(from_start));
+        let path = format!("{path}/attach?stream=1&stdout=1&stderr=1&stdin={stdin}&logs={logs}");
+        let (connection, has_heard) = (client.upgrade(&path, &Value::Null).await?, Cell::new(true));
         let lingered = async {
             self.end(LINGER).await?;
-            sleep(LINGER).await;
+            while has_heard.replace(false) {
+                sleep(LINGER).await;
+            }
             Ok::<_, CliError>(())
         };
         tokio::select! {
             biased;
-            held = self.0.hold(connection) => held,
-            Ok(()) = lingered => Ok(()),
+            held = self.0.hold(connection, || has_heard.set(true)) => held?,
+            Ok(()) = lingered => {}
         }
+        timeout(END_WAIT, self.end(LOOK_EVERY)).await.ok().transpose()
+    }
+
+    /// Returns the error for a connection that has ended before its program.
+    pub(crate) fn lost(&self) -> CliError {
+        let task = self.0.path.trim_start_matches("/tasks/");
+        CliError::Failed(format!("the connection ended before the program did: 'shoal attach {task}' returns to it"))
     }
 
     async fn show_log(&self) -> Result<(), CliError> {
@@ -97,7 +106,7 @@ impl<'a> Attended<'a> {
     }
 
     /// Waits for the end of the task, with this pause between two looks.
-    pub(crate) async fn end(&self, pause: Duration) -> Result<Outcome, CliError> {
+    async fn end(&self, pause: Duration) -> Result<Outcome, CliError> {
         loop {
             match outcome(&self.0.client.get(&self.0.path).await?) {
                 Some(outcome) => return Ok(outcome),

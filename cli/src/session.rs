@@ -43,12 +43,13 @@ pub(crate) fn check_input(is_typed: bool, tty: bool) -> Result<(), CliError> {
 }
 
 impl Session<'_> {
-    /// Forwards the program's output from an upgraded connection until it ends, and the user's input to it.
-    pub(crate) async fn hold(&self, connection: impl AsyncRead + AsyncWrite) -> Result<(), CliError> {
+    /// Forwards the program's output from an upgraded connection until it ends, and the user's input to it. Calls
+    /// `heard` after each piece of output.
+    pub(crate) async fn hold(&self, connection: impl AsyncRead + AsyncWrite, heard: impl Fn()) -> Result<(), CliError> {
         let ((from, to), is_typed) = (tokio::io::split(connection), self.keys.is_some());
         if !self.tty {
             return tokio::select! {
-                output = show(from, false) => output,
+                output = show(from, false, heard) => output,
                 never = pass_on(to, is_typed, None) => never,
             };
         }
@@ -56,7 +57,7 @@ impl Session<'_> {
         // Restores the terminal when it is dropped, however this function ends.
         let _raw = if is_typed { Some(RawTerminal::open().map_err(failed)?) } else { None };
         tokio::select! {
-            output = show(from, true) => output,
+            output = show(from, true, heard) => output,
             left = pass_on(to, is_typed, self.keys.clone().map(Watch::new)) => left,
             ended = signalled() => ended,
             never = self.follow_size() => never,
@@ -82,7 +83,7 @@ impl Session<'_> {
 }
 
 /// Copies the program's output to the streams of this process until the output ends.
-async fn show(mut from: impl AsyncRead + Unpin, is_raw: bool) -> Result<(), CliError> {
+async fn show(mut from: impl AsyncRead + Unpin, is_raw: bool, heard: impl Fn()) -> Result<(), CliError> {
     let (mut buffer, mut pieces) = (vec![0; BUFFER_BYTES], Pieces::default());
     loop {
         let count = from.read(&mut buffer).await;
@@ -96,6 +97,7 @@ async fn show(mut from: impl AsyncRead + Unpin, is_raw: bool) -> Result<(), CliE
                 }
             }
         }
+        heard();
     }
 }
 

@@ -1,17 +1,12 @@
 //! `shoal attach`: `docker attach` for the tasks of all nodes.
 
 use shoal_protocol::engine::Task;
-use tokio::time::{Duration, timeout};
 
-use crate::attending::{Attended, LOOK_EVERY};
+use crate::attending::Attended;
 use crate::client::{Client, escape};
 use crate::detach_keys::DetachKeys;
 use crate::error::CliError;
 use crate::session;
-
-/// Time limit for the cluster to learn of a program's end, once its output has ended. That also happens when the user's
-/// input does, and then the program goes on.
-const END_WAIT: Duration = Duration::from_secs(2);
 
 /// Flags of `attach`.
 #[derive(Debug, clap::Args)]
@@ -33,7 +28,11 @@ pub(crate) async fn run(client: &Client, args: AttachArgs) -> Result<(), CliErro
     let container = &task.spec.container_spec;
     let is_typed = container.open_stdin && !args.no_stdin;
     session::check_input(is_typed, container.tty)?;
-    let task = Attended::new(client, &task, container.tty, is_typed.then(|| args.detach_keys.unwrap_or_default()));
-    task.join("&stdout=1&stderr=1").await?;
-    timeout(END_WAIT, task.end(LOOK_EVERY)).await.map_or(Ok(()), |outcome| outcome?.report())
+    let attended = Attended::new(client, &task, container.tty, is_typed.then(|| args.detach_keys.unwrap_or_default()));
+    match attended.join(false).await? {
+        Some(outcome) => outcome.report(),
+        // As with Docker, the connection ends with the input from a pipe.
+        None if is_typed && !container.tty => Ok(()),
+        None => Err(attended.lost()),
+    }
 }

@@ -158,9 +158,7 @@ async fn attend(client: &Client, job: &str, args: &RunArgs) -> Result<Outcome, C
         return Ok(outcome);
     }
     let keys = args.interactive.then(|| args.detach_keys.clone().unwrap_or_default());
-    let task = Attended::new(client, &task, args.tty, keys);
-    task.join_from_start().await?;
-    task.end(LOOK_EVERY).await
+    Attended::new(client, &task, args.tty, keys).join_from_start().await
 }
 
 /// Waits until the first task of a job runs or has ended. Says why, if it waits for a node.

@@ -104,12 +104,16 @@ pub(super) async fn carry(ends: Ends, client: impl AsyncRead + AsyncWrite, raw: 
         }
         std::future::pending().await
     };
+    // The supervisor closes a client's pipes when the container has ended, or to make room for another client.
+    let ends_with_output = until != Until::Ended && (stdout.is_some() || stderr.is_some());
     let outbound = async {
         tokio::join!(
             pass_on(stdout, LogStream::Stdout, &to_client, (&ended, until), raw),
             pass_on(stderr, LogStream::Stderr, &to_client, (&ended, until), raw)
         );
-        ended.cancelled().await;
+        if !ends_with_output {
+            ended.cancelled().await;
+        }
         if let Some(client) = to_client.lock().await.as_mut() {
             let _ = client.shutdown().await;
         }
@@ -213,6 +217,15 @@ mod tests {
         output.write_all(b"x").unwrap();
         carry(ends, client, true).await;
         assert_eq!(output.write_all(b"x").unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+    }
+
+    #[tokio::test]
+    async fn an_attached_client_whose_pipe_is_closed_is_disconnected() {
+        let (stdout, _) = pipe().unwrap();
+        let ends = Ends { stdin: None, stdout: end(stdout), stderr: None, ended: <_>::default(), until: Until::Gone };
+        let (client, mut user) = tokio::io::duplex(64);
+        tokio::spawn(carry(ends, client, true));
+        assert_eq!(user.read(&mut [0]).await.unwrap(), 0);
     }
 
     #[tokio::test]

@@ -79,6 +79,8 @@ impl User<'_> {
         let counted = piped("echo first; busybox wc -c; exit 4")?;
         let want = format!("first\n{PIPED_BYTES}\n");
         ensure!((counted.status.code(), &*counted.stdout) == (Some(4), want.as_bytes()), "{counted:?}");
+        let copied = piped("busybox tr '\\007' '\\377'")?;
+        ensure!(copied.status.success() && copied.stdout == vec![255; PIPED_BYTES], "{}", copied.stdout.len());
         let deaf = piped("echo no input needed")?;
         ensure!(deaf.status.success() && deaf.stdout == b"no input needed\n", "{deaf:?}");
         let refused = shoal::run(self.run(&["-it"], "true"), WAIT)?;
@@ -120,10 +122,9 @@ impl User<'_> {
             terminal.wait(answer, WAIT, |text| text.contains(answer)).map(|()| terminal)
         };
         let mut second = again(self.lab.node(1).shoal().command(&["attach", "box"]), "echo $((A * 7))\r", "42")?;
-        second.press(DETACH)?;
-        ensure!(second.wait_end(WAIT)?.code() == Some(1));
         self.lab.node(2).stop()?;
         self.lab.node(2).start()?;
+        ensure!(second.wait_end(WAIT)?.code() == Some(1) && second.is_as_found()?, "{}", second.text());
         ensure!(self.container("box")? == container);
         let mut third = again(self.docker(&["attach", &container]), "echo $((A * 8))\r", "48")?;
         let logged = shoal::run(self.docker(&["logs", &container]), WAIT)?.success()?;

@@ -18,6 +18,9 @@ use crate::pieces::{Files, in_pieces, reader};
 /// Time between two looks at a container that has yet to start, or to be removed.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
+/// Time in which a supervisor that is ending does so.
+const RECORDED_WITHIN: Duration = Duration::from_secs(2);
+
 #[async_trait]
 impl ByHand for Storage {
     async fn status(&self, task: TaskId, path: &str) -> Result<Option<PathStatus>, DriverError> {
@@ -41,16 +44,18 @@ impl ByHand for Storage {
 
     async fn attach(&self, task: TaskId, wish: Wish) -> Result<Attached, DriverError> {
         let container = self.bundle(task)?;
-        running(&container)?;
-        attaching::ask(&container.0, wish).await.or_else(|error| {
-            running(&container)?; // it may have ended meanwhile
-            Err(match error.kind() {
-                io::ErrorKind::NotFound => DriverError::Refused(
-                    "an earlier version of shoal has started this container: restart its service".to_owned(),
-                ),
-                _ => failed("failed to attach to the container")(error),
-            })
-        })
+        let (state, what) = (running(&container)?, "failed to attach to the container");
+        match attaching::ask(&container.0, wish).await {
+            Ok(attached) => Ok(attached),
+            Err(error) => {
+                // The supervisor stops answering a moment before it records the container's end.
+                state.supervisor.ended_within(RECORDED_WITHIN).await.map_err(failed(what))?;
+                running(&container)?;
+                let of_old = "an earlier version of shoal has started this container: restart its service";
+                let is_old = error.kind() == io::ErrorKind::NotFound;
+                Err(if is_old { DriverError::Refused(of_old.to_owned()) } else { failed(what)(error) })
+            }
+        }
     }
 
     async fn signal(&self, task: TaskId, signal: &str) -> Result<(), DriverError> {

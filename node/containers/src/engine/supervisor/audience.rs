@@ -6,10 +6,11 @@ use std::collections::VecDeque;
 use std::io::{self, ErrorKind, PipeWriter, Write, pipe};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::pipe::fcntl_setpipe_size;
 
-/// Upper bound on the clients of a stream. A further one takes the place of the oldest, which has probably gone: that
-/// shows only with the next output.
+/// Upper bound on the clients of a stream. A further one takes the place of the oldest, which has probably gone: for
+/// one behind another node, that shows only with the next output.
 const CLIENTS_MAX: usize = 16;
 
 /// Size in bytes to which a client's pipe grows for the last output of a container, so that nobody has to wait for it.
@@ -22,6 +23,11 @@ struct Listener {
 }
 
 impl Listener {
+    /// Returns false if the other end of the pipe is closed.
+    fn is_there(&self) -> bool {
+        poll(&mut [PollFd::new(&self.pipe, PollFlags::empty())], Some(&Timespec::default())) != Ok(1)
+    }
+
     /// Writes as much as fits. Returns false if the client has gone.
     fn flush(&mut self) -> bool {
         while !self.waiting.is_empty() {
@@ -44,6 +50,7 @@ impl Audience {
     pub(super) fn add(&mut self, first: &[u8]) -> io::Result<OwnedFd> {
         let (theirs, pipe) = pipe()?;
         rustix::io::ioctl_fionbio(&pipe, true)?;
+        self.0.retain(Listener::is_there);
         if self.0.len() == CLIENTS_MAX {
             self.0.pop_front();
         }
@@ -101,7 +108,11 @@ mod tests {
     #[test]
     fn the_oldest_client_makes_room_for_a_new_one() {
         let mut audience = Audience::default();
-        let ends: Vec<File> = (0..=CLIENTS_MAX).map(|_| audience.add(b"").unwrap().into()).collect();
+        let mut add = |_| {
+            drop(audience.add(b"").unwrap()); // one that has gone takes nobody's place
+            File::from(audience.add(b"").unwrap())
+        };
+        let ends: Vec<File> = (0..=CLIENTS_MAX).map(&mut add).collect();
         audience.tell(b"x");
         let counts: Vec<usize> = ends.iter().map(|mut end| end.read(&mut [0; 2]).unwrap()).collect();
         assert_eq!(counts, [&[0][..], &[1; CLIENTS_MAX]].concat());

@@ -95,7 +95,7 @@ impl Recorder {
             let is_held_up = !is_last && self.audience.full().next().is_some();
             let Some(pipe) = self.pipe.as_mut().filter(|_| !is_held_up) else { return };
             match pipe.read(buffer) {
-                Ok(0) => self.pipe = None,
+                Ok(0) => self.close(),
                 Ok(count) => {
                     self.audience.tell(&buffer[..count]);
                     if self.limits.files > 0 {
@@ -104,7 +104,7 @@ impl Recorder {
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                Err(_) => self.pipe = None,
+                Err(_) => self.close(),
             }
         }
     }
@@ -165,8 +165,9 @@ impl Recorder {
         let _ = self.open();
     }
 
-    /// Writes the last line, even if no line feed has ended it.
+    /// Drops the pipe, and writes the last line even if no line feed has ended it.
     fn close(&mut self) {
+        self.pipe = None;
         if !self.line.is_empty() {
             let now = wall_now().0;
             let stamp = format!("{}.{:09}", now / 1_000_000_000, now % 1_000_000_000);

@@ -132,7 +132,7 @@ impl Router {
     /// Brings up the interface to other nodes, which must exist.
     pub(super) async fn bring_up_tunnel(&mut self) -> io::Result<()> {
         self.tunnel = index(&self.handle, tun::NAME).await?;
-        tun::configure()?;
+        enable_ipv6(tun::NAME).and(tun::trust_sources())?;
         self.up(LinkUnspec::new_with_index(self.tunnel).mtu(TUNNEL_MTU)).await
     }
 

@@ -11,8 +11,6 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use libc::{c_char, c_int, c_short, c_uint};
 
-use crate::interfaces::enable_ipv6;
-
 /// Name of the interface in the router.
 pub(super) const NAME: &str = "tunnel";
 
@@ -34,10 +32,9 @@ struct Request {
     rest: [u8; 22],
 }
 
-/// Sets what the kernel does with packets from the interface, which must exist in this thread's network namespace.
-pub(super) fn configure() -> io::Result<()> {
-    enable_ipv6(NAME)?;
-    // The daemon has checked the source of these packets. The kernel would look up a route for that once more.
+/// Has the kernel take any source in packets from the interface, which must exist in this thread's network namespace.
+/// The daemon has checked it, and the kernel would look up a route for that once more.
+pub(super) fn trust_sources() -> io::Result<()> {
     let set = |setting, value| fs::write(format!("/proc/sys/net/ipv4/conf/{NAME}/{setting}"), value);
     set("rp_filter", "0").and(set("accept_local", "1"))
 }

@@ -1,8 +1,7 @@
 //! Runs the event loop on the thread that calls it, with an alarm of its own.
 //!
 //! As a task of the runtime, each message for the loop would wake two workers, and each tick would wake one of them
-//! twice before. That was half of what an idle daemon costs. The loop's ticks also stay on time while all workers are
-//! blocked.
+//! twice before. The loop's ticks also stay on time while all workers are blocked.
 
 use std::cell::Cell;
 use std::future::poll_fn;

@@ -5,12 +5,10 @@
 //! daemon. One thread of the daemon runs in that namespace, since sockets and interfaces belong to the namespace in
 //! which they are opened.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::File;
 use std::io;
-use std::sync::{Arc, Once, OnceLock};
-use std::thread;
+use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -19,29 +17,30 @@ use shoal_protocol::engine::TaskReach;
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::{NodeId, TaskId};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::runtime::{self, Handle};
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::timeout;
 
 pub mod bridge;
 mod conntrack;
 mod dns;
+mod local;
 mod metrics;
 mod namespace;
 mod outside;
 mod packets;
 mod reach;
 pub mod router;
+mod router_thread;
 mod rules;
 mod tun;
 
-use bridge::Machine;
-use dns::Names;
 pub use dns::{Answering, RESOLVER, answer_outsider};
+use local::Parts;
 pub use metrics::OverlayMetrics;
 pub use outside::WayOut;
-use packets::Packets;
-use router::{Container, Router};
+use router::Container;
+use router_thread::{Request, Rewiring, UNUSED};
 
 use crate::kernel;
 
@@ -51,21 +50,9 @@ const REQUESTS_MAX: usize = 64;
 /// Timeout for a request.
 const REQUEST_MAX: Duration = Duration::from_secs(20);
 
-/// Pause after a change, so that further changes are applied together with it.
-const SETTLE: Duration = Duration::from_millis(10);
-
-/// Interval at which everything is set up again, in case another program changed it.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
-
 /// Time that a container waits until this node has a plan for its networks, which takes at most two seconds after a
 /// start.
 const PLAN_WAIT: Duration = Duration::from_secs(5);
-
-/// Error text for a bridge of a network that is not in the plan.
-const UNUSED: &str = "no task needs the network any more";
-
-/// Pause before another attempt after a failure.
-const RETRY_AFTER: Duration = Duration::from_secs(2);
 
 /// A stream of packets from another node.
 pub type Incoming = Box<dyn AsyncRead + Send + Unpin>;
@@ -87,6 +74,7 @@ type LinksCell = Arc<OnceLock<Box<dyn Links>>>;
 /// router in place.
 #[derive(Clone)]
 pub struct Overlay {
+    parts: Arc<Mutex<Parts>>,
     plans: watch::Sender<Arc<Plan>>,
     requests: mpsc::Sender<Request>,
     links: LinksCell,
@@ -98,26 +86,6 @@ impl fmt::Debug for Overlay {
     }
 }
 
-/// A request to the router's thread.
-enum Request {
-    /// Adds interfaces to a container, and a DNS server for it.
-    Connect { task: TaskId, container: Container, reply: oneshot::Sender<io::Result<()>> },
-    /// Connects the router to a bridge of Docker Engine.
-    Bridge { place: Attachment, bridge: String, reply: oneshot::Sender<io::Result<()>> },
-    /// Leads a container to the machine through the router.
-    LeadOut { task: TaskId, way: WayOut, reply: oneshot::Sender<io::Result<()>> },
-    /// Takes over a container that an earlier daemon has connected, and starts its DNS server.
-    Adopt { task: TaskId, container: Container },
-    /// Takes over a running container of Docker Engine from its bridges.
-    TakeOver { task: TaskId, namespace: File, reply: oneshot::Sender<io::Result<()>> },
-    /// Receives packets from another node.
-    Receive { from: NodeId, stream: Incoming },
-    /// Checks which tasks answer.
-    Reach { service: Option<String>, reply: oneshot::Sender<io::Result<Vec<TaskReach>>> },
-    /// Removes the router.
-    Close { reply: oneshot::Sender<io::Result<()>> },
-}
-
 impl Overlay {
     /// Starts the thread. The router is not created before a container needs it. `carrier` carries the packets between
     /// nodes: the runtime of the links, so that no other thread has to be woken for them.
@@ -125,21 +93,8 @@ impl Overlay {
         let (plans, planned) = watch::channel(Arc::default());
         let (requests, requested) = mpsc::channel(REQUESTS_MAX);
         let links = LinksCell::default();
-        let worker = Worker {
-            node,
-            plans: planned,
-            requests: requested,
-            links: links.clone(),
-            metrics,
-            on_bridges: BTreeMap::new(),
-            host: Handle::current(),
-            carrier,
-            open: None,
-            due: None,
-        };
-        let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-        thread::Builder::new().name("overlay".to_owned()).spawn(move || runtime.block_on(worker.run()))?;
-        Ok(Self { plans, requests, links })
+        router_thread::spawn(node, (planned, requested), (links.clone(), carrier), metrics)?;
+        Ok(Self { parts: Arc::default(), plans, requests, links })
     }
 
     /// Sets the way to open streams to other nodes. Only the first call has an effect.
@@ -156,18 +111,31 @@ impl Overlay {
         });
     }
 
-    /// Changes the router to match a plan. Returns at once.
-    pub fn apply(&self, mut plan: Plan) {
-        if !kernel::has_ipv6() && plan.networks.values().any(|network| network.ipv6.is_some()) {
-            static TOLD: Once = Once::new();
-            TOLD.call_once(|| {
-                tracing::warn!(
-                    "this machine's kernel has no IPv6: containers here get only IPv4 addresses in networks with both"
-                )
-            });
-            plan.networks.values_mut().for_each(|network| network.ipv6 = None);
+    /// Changes the router to match the plan for the cluster's networks. Returns at once.
+    pub fn apply(&self, plan: Plan) {
+        self.change(|parts| parts.cluster = Some(Arc::new(for_this_kernel(plan))));
+    }
+
+    /// Does the same for the networks that this node has for itself.
+    pub fn apply_local(&self, plan: Plan) {
+        self.change(|parts| parts.local = for_this_kernel(plan));
+    }
+
+    /// Returns a text for the operator if one of the cluster's networks has the addresses of a local one.
+    pub fn collision(&self) -> Option<String> {
+        self.parts().collision()
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Parts)) {
+        let mut parts = self.parts();
+        change(&mut parts);
+        if let Some(plan) = parts.joined() {
+            self.plans.send_replace(plan);
         }
-        self.plans.send_replace(Arc::new(plan));
+    }
+
+    fn parts(&self) -> MutexGuard<'_, Parts> {
+        self.parts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns true if containers in networks need no interface to the machine, as [`Overlay::lead_out`] is there for
@@ -182,12 +150,34 @@ impl Overlay {
         if places.is_empty() {
             return Ok(());
         }
-        // The plan has the containers' addresses before the container is requested, but may still be on its way here.
+        let container = self.planned(task, pid, places).await?;
+        self.ask(|reply| Request::Connect { task, container, reply }).await
+    }
+
+    /// Changes the interfaces of a running container to `places`, and its way to the machine. `left` is the place that
+    /// it has no longer.
+    pub async fn rewire(
+        &self,
+        (task, pid): (TaskId, u32),
+        places: Vec<(String, Attachment)>,
+        left: Option<Attachment>,
+        way: Option<WayOut>,
+    ) -> io::Result<()> {
+        let change = Rewiring { container: self.planned(task, pid, places).await?, left, way };
+        self.ask(|reply| Request::Rewire { task, change, reply }).await
+    }
+
+    /// Lets go of a container that has ended, although the plan may still have its addresses.
+    pub async fn release(&self, task: TaskId) -> io::Result<()> {
+        self.ask(|reply| Request::Release { task, reply }).await
+    }
+
+    /// Waits for the plan with a container's addresses, which may still be on its way here.
+    async fn planned(&self, task: TaskId, pid: u32, places: Vec<(String, Attachment)>) -> io::Result<Container> {
         let has_addresses =
             |plan: &Arc<Plan>| places.iter().all(|(_, place)| plan.container(place.address) == Some(task));
-        self.wait_for_plan(has_addresses, "the task is no longer wanted").await?;
-        let container = Container::new(pid, places)?;
-        self.ask(|reply| Request::Connect { task, container, reply }).await
+        self.wait_for_plan(has_addresses, "the container has no address there any more").await?;
+        Container::new(pid, places)
     }
 
     /// Leads a container that has a place in the plan to the machine and beyond it, through the router.
@@ -251,223 +241,23 @@ impl Overlay {
     }
 }
 
+/// Takes IPv6 out of a plan if the kernel has none.
+fn for_this_kernel(mut plan: Plan) -> Plan {
+    if !kernel::has_ipv6() && plan.networks.values().any(|network| network.ipv6.is_some()) {
+        static TOLD: Once = Once::new();
+        TOLD.call_once(|| {
+            tracing::warn!(
+                "this machine's kernel has no IPv6: containers here get only IPv4 addresses in networks with both"
+            )
+        });
+        plan.networks.values_mut().for_each(|network| network.ipv6 = None);
+    }
+    plan
+}
+
 /// Returns the IPv6 block of an attachment's network; `None` if the network or this machine has no IPv6.
 pub fn ipv6_of(place: &Attachment) -> Option<Ipv6Subnet> {
     place.ipv6.filter(|_| kernel::has_ipv6())
-}
-
-/// The state of the router's thread.
-struct Worker {
-    node: NodeId,
-    plans: watch::Receiver<Arc<Plan>>,
-    requests: mpsc::Receiver<Request>,
-    links: LinksCell,
-    metrics: OverlayMetrics,
-    /// Running containers of Docker Engine with their network namespaces, until there is a plan by which they can be
-    /// taken over.
-    on_bridges: BTreeMap<TaskId, File>,
-    /// Runtime whose threads are in the machine's own network namespace.
-    host: Handle,
-    /// Runtime that carries packets.
-    carrier: Handle,
-    /// `None` until a container needs the router.
-    open: Option<Open>,
-    /// Time at which everything is set up again. `None` until there is a plan: what an earlier daemon left stays as it
-    /// is.
-    due: Option<Instant>,
-}
-
-/// The parts that exist once a container needs them.
-struct Open {
-    machine: Machine,
-    router: Router,
-    packets: Packets,
-    names: Names,
-}
-
-/// Waits until the machine's packet rules have changed. Cancel safe.
-async fn rules_changed(open: &mut Option<Open>) -> &Machine {
-    let Some(Open { machine, .. }) = open else { return std::future::pending().await };
-    machine.changes.changed().await;
-    machine
-}
-
-impl Worker {
-    async fn run(mut self) {
-        loop {
-            tokio::select! {
-                request = self.requests.recv() => match request {
-                    Some(request) => self.perform(request).await,
-                    None => return,
-                },
-                changed = self.plans.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
-                    tokio::time::sleep(SETTLE).await;
-                    self.look().await;
-                }
-                () = sleep_until(self.due.unwrap_or_else(Instant::now)), if self.due.is_some() => self.look().await,
-                machine = rules_changed(&mut self.open) => {
-                    if let Err(error) = machine.keep_rules(self.node).await {
-                        tracing::warn!(%error, "failed to set the packet rules for bridges again");
-                    }
-                }
-            }
-        }
-    }
-
-    async fn look(&mut self) {
-        if let Err(error) = self.reconcile().await {
-            tracing::error!(%error, "failed to set up the cluster's networks on this node; trying again");
-        }
-    }
-
-    /// Changes the router to match the newest plan. After a failure everything is set up again soon.
-    async fn reconcile(&mut self) -> io::Result<()> {
-        let now = Instant::now();
-        let due = self.due.filter(|due| *due > now);
-        let result = self.compare(due.is_none()).await;
-        // Plans that change all the time must not put this off.
-        let due = due.unwrap_or(now + LOOK_EVERY);
-        self.due = Some(if result.is_err() { due.min(now + RETRY_AFTER) } else { due });
-        result
-    }
-
-    async fn compare(&mut self, is_thorough: bool) -> io::Result<()> {
-        let plan = self.plans.borrow_and_update().clone();
-        // A router that an earlier daemon left is changed as well.
-        if self.open.is_none() && plan.networks.is_empty() && !namespace::exists(self.node) {
-            self.on_bridges.clear();
-            return Ok(());
-        }
-        let node = self.node;
-        self.open().await?;
-        let Some(open) = &mut self.open else { return Ok(()) };
-        open.names.apply(&plan);
-        if is_thorough {
-            open.packets.repair()?;
-            open.router.bring_up_tunnel().await?;
-            if let Some(way) = open.router.ways.values().next() {
-                open.machine.lead_out(&open.router, node, way).await?;
-            }
-        }
-        open.router.apply(&plan, is_thorough).await?;
-        open.names.listen(&plan)?;
-        for (task, namespace) in self.on_bridges.extract_if(.., |task, _| plan.has(*task)) {
-            // Several versions of the engine (23.0.11, 25.0.5 and later, 26.0 and 26.1.0 to 26.1.2) pass no names on
-            // for containers without a way out. Source: moby, commit 77a47dba3b.
-            if plan.servers.get(&task).is_some_and(Vec::is_empty)
-                && let Err(error) = open.names.answer(task, &namespace).await
-            {
-                tracing::warn!(%task, %error, "failed to start the DNS server of a container; the engine's may not know services");
-            }
-            open.router.take_over(task, namespace, &plan, &open.machine).await;
-        }
-        if is_thorough {
-            self.on_bridges.clear(); // the others have ended
-        }
-        open.machine.apply(&open.router, node, &plan, is_thorough).await
-    }
-
-    async fn open(&mut self) -> io::Result<&mut Open> {
-        if self.open.is_none() {
-            let machine = Machine::new(self.host.clone()).await?;
-            let mut router = Router::open(self.node).await?;
-            let packets =
-                Packets::start(self.carrier.clone(), self.plans.clone(), self.links.clone(), self.metrics.clone())?;
-            router.bring_up_tunnel().await?;
-            let names = Names::new(self.plans.clone(), self.host.clone());
-            self.open = Some(Open { machine, router, packets, names });
-        }
-        self.open.as_mut().ok_or_else(|| io::ErrorKind::NotFound.into())
-    }
-
-    async fn perform(&mut self, request: Request) {
-        match request {
-            Request::Connect { task, container, reply } => {
-                let _ = reply.send(self.connect(task, container).await);
-            }
-            Request::Bridge { place, bridge, reply } => {
-                let _ = reply.send(self.bridge(&place, &bridge).await);
-            }
-            Request::LeadOut { task, way, reply } => {
-                let _ = reply.send(self.lead_out(task, way).await);
-            }
-            Request::Adopt { task, container } => {
-                if let Err(error) = self.adopt(task, container).await {
-                    tracing::warn!(%task, %error, "failed to start the DNS server of a container");
-                }
-            }
-            Request::TakeOver { task, namespace, reply } => {
-                self.on_bridges.insert(task, namespace);
-                let _ = reply.send(if self.due.is_some() { self.reconcile().await } else { Ok(()) });
-            }
-            // Without a router there is no container on this node that could receive the packets.
-            Request::Receive { from, stream } => {
-                if let Some(open) = &mut self.open {
-                    open.packets.receive(from, stream);
-                }
-            }
-            Request::Reach { service, mut reply } => {
-                let neighbours = self.plans.borrow().neighbours(service.as_deref());
-                // Runs beside other requests. The sockets belong to the namespace of this thread.
-                tokio::spawn(async move {
-                    tokio::select! {
-                        found = reach::all(neighbours) => drop(reply.send(Ok(found))),
-                        () = reply.closed() => {}
-                    }
-                });
-            }
-            Request::Close { reply } => {
-                let _ = reply.send(self.close().await);
-            }
-        }
-    }
-
-    async fn connect(&mut self, task: TaskId, container: Container) -> io::Result<()> {
-        self.reconcile().await?;
-        let open = self.open().await?;
-        open.names.answer(task, container.namespace()).await?;
-        open.router.connect(task, container).await
-    }
-
-    async fn lead_out(&mut self, task: TaskId, way: WayOut) -> io::Result<()> {
-        let node = self.node;
-        let open = self.open().await?;
-        open.machine.lead_out(&open.router, node, &way).await?;
-        open.router.ways.insert(task, way);
-        if self.due.is_some() { self.reconcile().await } else { Ok(()) }
-    }
-
-    async fn adopt(&mut self, task: TaskId, container: Container) -> io::Result<()> {
-        let open = self.open().await?;
-        let answering = open.names.answer(task, container.namespace()).await;
-        open.router.adopt(task, container);
-        answering
-    }
-
-    async fn bridge(&mut self, place: &Attachment, bridge: &str) -> io::Result<()> {
-        let (node, plan) = (self.node, self.plans.borrow().clone());
-        let network = plan.networks.get(&place.network).ok_or_else(|| io::Error::other(UNUSED))?;
-        let open = self.open().await?;
-        open.machine.connect(&open.router, node, network, bridge).await?;
-        self.reconcile().await
-    }
-
-    async fn close(&mut self) -> io::Result<()> {
-        self.due = None;
-        if namespace::exists(self.node) {
-            let machine = match self.open.take() {
-                Some(open) => open.machine,
-                None => Machine::new(self.host.clone()).await?,
-            };
-            if let Err(error) = machine.close(self.node).await {
-                tracing::debug!(%error, "found no packet rules for bridges to remove");
-            }
-        }
-        namespace::remove(self.node)
-    }
 }
 
 #[cfg(test)]
@@ -486,7 +276,7 @@ mod tests {
     async fn a_container_whose_addresses_are_not_planned_yet_holds_up_no_other() {
         let (plans, _) = watch::channel(Arc::default());
         let (requests, mut requested) = mpsc::channel(REQUESTS_MAX);
-        let overlay = Overlay { plans, requests, links: LinksCell::default() };
+        let overlay = Overlay { parts: Arc::default(), plans, requests, links: LinksCell::default() };
         let (network, task, subnet) = (ObjectId(5), TaskId(1), "10.0.1.0/24".parse().unwrap());
         let (address, gateway) = (Ipv4Addr::new(10, 0, 1, 2), Ipv4Addr::new(10, 0, 1, 1));
         let name = "skynet".to_owned();

@@ -32,6 +32,9 @@ pub const BLOCKS_MAX: usize = 8;
 /// Name of the network option that sets the MTU in bytes. Source: Docker.
 pub const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
+/// Upper bound on the name of one node's network in bytes. Containers have it as a search domain.
+const LOCAL_NAME_BYTES_MAX: usize = 253;
+
 /// The smallest MTU that IPv6 allows. Source: RFC 8200.
 const IPV6_MTU_MIN: u16 = 1280;
 
@@ -210,6 +213,32 @@ impl NetworkSpec {
     /// Parses a request from a user. Refuses malformed, invalid and unsupported ones.
     pub fn parse(json: &str) -> Result<Self, SpecError> {
         let request = NetworkRequest::read(json)?;
+        if !["", "swarm"].contains(&request.scope.as_str()) {
+            return unsupported(&format!("networks of the scope '{}' are", request.scope));
+        }
+        if request.driver != "overlay" {
+            let driver = if request.driver.is_empty() { "bridge" } else { &request.driver };
+            return invalid(format!("networks of the cluster cannot have the driver '{driver}': use --driver overlay"));
+        }
+        validate_name(&request.name)?;
+        Self::of(request)
+    }
+
+    /// Checks a request for a network of one node. As with Docker, its name may be nearly any text.
+    pub fn local(request: &NetworkRequest) -> Result<Self, SpecError> {
+        if !["", "bridge"].contains(&request.driver.as_str()) {
+            return unsupported(&format!("without Docker Engine, networks with the driver '{}' are", request.driver));
+        }
+        if request.name.trim().is_empty() || request.name.len() > LOCAL_NAME_BYTES_MAX {
+            return invalid(format!("a network's name has 1 to {LOCAL_NAME_BYTES_MAX} bytes"));
+        }
+        if request.name.contains(|char: char| char.is_whitespace() || char.is_control()) {
+            return invalid(format!("invalid name: {:?} has white space", request.name));
+        }
+        Self::of(request.clone())
+    }
+
+    fn of(request: NetworkRequest) -> Result<Self, SpecError> {
         let has_config = !request.config_from.network.is_empty() || request.config_only;
         for (is_given, what) in [
             (request.ingress, "additional ingress networks are"),
@@ -220,14 +249,6 @@ impl NetworkSpec {
                 return unsupported(what);
             }
         }
-        if !["", "swarm"].contains(&request.scope.as_str()) {
-            return unsupported(&format!("networks of the scope '{}' are", request.scope));
-        }
-        if request.driver != "overlay" {
-            let driver = if request.driver.is_empty() { "bridge" } else { &request.driver };
-            return invalid(format!("networks of the cluster cannot have the driver '{driver}': use --driver overlay"));
-        }
-        validate_name(&request.name)?;
         check_ipv6(&request)?;
         if request.name == "default" || NodeNetwork::named(&request.name).is_some() {
             return invalid(format!("operation is not permitted on predefined {} network ", request.name));

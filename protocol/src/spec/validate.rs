@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{
-    EndpointMode, FailureAction, ModeKind, NodeSpec, OnNodeLoss, PublishMode, Runtime, SPEC_BYTES_MAX, ServiceSpec,
-    TaskTemplate, Transport, UpdateConfig, container, generic, health, templates,
+    ContainerSpec, EndpointMode, FailureAction, Limits, ModeKind, NodeSpec, OnNodeLoss, PublishMode, Runtime,
+    SPEC_BYTES_MAX, ServiceSpec, TaskTemplate, Transport, UpdateConfig, container, generic, health, mount, templates,
 };
 use crate::image::Reference;
 use crate::json;
@@ -178,6 +178,14 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
         }
     }
     validate_endpoint(spec)
+}
+
+/// Checks the values of a container that belongs to no service.
+pub fn validate_standalone(spec: &ContainerSpec, limits: &Limits) -> Result<(), SpecError> {
+    spec.healthcheck.iter().try_for_each(health::validate)?;
+    mount::validate(&spec.mounts)?;
+    container::validate(spec)?;
+    validate_resources(limits.nano_cpus, limits.memory_bytes)
 }
 
 /// Refuses settings that would have an effect in Docker but have none here.

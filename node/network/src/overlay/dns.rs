@@ -120,6 +120,16 @@ impl Names {
         self.gateways.retain(|gateway, _| plan.networks.values().any(|network| network.gateway == *gateway));
     }
 
+    /// Returns true if a container has a server in its namespace.
+    pub(super) fn answers(&self, task: TaskId) -> bool {
+        self.inside.contains_key(&task)
+    }
+
+    /// Stops the server in the namespace of a container.
+    pub(super) fn forget(&mut self, task: TaskId) {
+        self.inside.remove(&task);
+    }
+
     /// Starts servers at the gateway addresses of networks.
     pub(super) fn listen(&mut self, plan: &Plan) -> io::Result<()> {
         for gateway in plan.networks.values().map(|network| network.gateway) {

@@ -11,17 +11,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::AsRawFd;
 
 use futures::TryStreamExt;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
-use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkMessage};
+use rtnetlink::packet_route::link::LinkMessage;
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
-use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
-use rustix::net::netdevice::index_to_name;
-use rustix::net::{AddressFamily, SocketType};
+use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 use sha2::{Digest, Sha256};
 use shoal_control::overlay::{Attachment, Plan};
 use shoal_protocol::ipv6::Ipv6Subnet;
@@ -33,8 +30,10 @@ use super::bridge::Machine;
 use super::outside::{self, WayOut};
 use super::rules::Rules;
 use super::{conntrack, ipv6_of, namespace, tun};
-use crate::interfaces::{configure_again, disable_ipv6, enable_ipv6, turn_to_router};
-use crate::kernel::{self, ESRCH, delete_link, link_index, name_of_link, nft, other_end, unless};
+use crate::interfaces::{disable_ipv6, enable_ipv6};
+use crate::kernel::{self, ESRCH, link_index, name_of_link, nft, unless};
+
+mod veths;
 
 /// Index of the router's loopback interface, which has the router's addresses.
 const LOOPBACK: u32 = 1;
@@ -143,6 +142,7 @@ impl Router {
     /// Applies the differences between the router and a plan. Packet rules are compared only with the last ones that
     /// were set, unless `is_thorough`: then all are set again, and so are the interfaces to containers.
     pub(super) async fn apply(&mut self, plan: &Plan, is_thorough: bool) -> io::Result<()> {
+        self.cut_off_hidden(plan).await?;
         self.containers.retain(|task, _| plan.has(*task));
         self.ways.retain(|task, _| plan.has(*task));
         if is_thorough {
@@ -281,142 +281,6 @@ impl Router {
         let ports = links.iter().filter_map(|link| Some((name_of_link(link)?.to_owned(), link.header.index)));
         Ok(ports.filter(|(name, _)| name.starts_with(PORT_PREFIX)).collect())
     }
-
-    /// Adds an interface to a container for each attachment. The container brings them up itself.
-    pub(super) async fn connect(&mut self, task: TaskId, container: Container) -> io::Result<()> {
-        for (interface, place) in &container.places {
-            // An interrupted attempt may have left an interface.
-            delete_link(&self.handle, &link_name(task, place)).await?;
-            self.add_link(task, &container, interface, place).await?;
-            self.set_up(task, place).await?;
-        }
-        self.adopt(task, container);
-        Ok(())
-    }
-
-    /// Takes over a container that is connected already.
-    pub(super) fn adopt(&mut self, task: TaskId, container: Container) {
-        self.containers.insert(task, container);
-    }
-
-    /// Takes over a container of Docker Engine from the bridges to which the engine has connected it. On a bridge each
-    /// packet passes the rules of the machine's firewall, and twice if it is for a container of the same node. From
-    /// then on the container is repaired like those of the embedded driver.
-    pub(super) async fn take_over(&mut self, task: TaskId, namespace: File, plan: &Plan, machine: &Machine) {
-        let mut places = Vec::new();
-        for place in plan.places_of(task) {
-            let name = link_name(task, &place);
-            let failed = |error: io::Error| {
-                tracing::warn!(%task, network = place.name, %error, "failed to connect a container with the router directly");
-            };
-            let interface = match self.take_port(&name, &namespace, &place, machine).await {
-                Ok(Some(interface)) => {
-                    self.set_up(task, &place).await.unwrap_or_else(failed);
-                    let leads_out = self.has_default_route(task, &place);
-                    let turned = namespace::within(&namespace, || turn_to_router(&interface, &place, leads_out));
-                    turned.unwrap_or_else(failed);
-                    interface
-                }
-                // Somebody has removed it, or the container has ended. The next repair creates it, and this name is
-                // free.
-                Ok(None) => name,
-                Err(error) => {
-                    failed(error);
-                    continue;
-                }
-            };
-            places.push((interface, place));
-        }
-        self.adopt(task, Container { namespace, places });
-    }
-
-    /// Moves a container's port from a network's bridge to the router. Returns the name of the interface in the
-    /// container; `None` if there is none.
-    async fn take_port(
-        &self,
-        name: &str,
-        namespace: &File,
-        place: &Attachment,
-        machine: &Machine,
-    ) -> io::Result<Option<String>> {
-        let inner = match machine.port(namespace, place).await? {
-            Some(port) => {
-                // The engine has started the container again: this leads to where it was before.
-                delete_link(&self.handle, name).await?;
-                machine.give(port.index, name).await?;
-                Some(port.inner)
-            }
-            // An earlier daemon has moved it.
-            None => other_end(&self.handle, name).await?,
-        };
-        inner.map(|inner| namespace::within(namespace, || interface_name(inner))).transpose()
-    }
-
-    /// Sets up the interfaces to all containers again. A container that prevents it holds up no other.
-    async fn repair(&self) {
-        for (task, container) in &self.containers {
-            for (interface, place) in &container.places {
-                if let Err(error) = self.repair_link(*task, container, interface, place).await {
-                    tracing::warn!(%task, network = place.name, %error, "failed to set up a container's network again");
-                }
-            }
-        }
-    }
-
-    /// Sets up an interface to a container again, and replaces it if another program has removed it.
-    async fn repair_link(
-        &self,
-        task: TaskId,
-        container: &Container,
-        interface: &str,
-        place: &Attachment,
-    ) -> io::Result<()> {
-        let name = link_name(task, place);
-        if link_index(&self.handle, &name).await?.is_none() {
-            self.add_link(task, container, interface, place).await?;
-            let leads_out = self.has_default_route(task, place);
-            let configured = namespace::within(&container.namespace, || configure_again(interface, place, leads_out));
-            if configured.is_err() {
-                delete_link(&self.handle, &name).await?; // the next attempt would take it for finished
-                return configured;
-            }
-        }
-        self.set_up(task, place).await
-    }
-
-    fn has_default_route(&self, task: TaskId, place: &Attachment) -> bool {
-        self.ways.get(&task).is_some_and(|way| way.inside == place.address)
-    }
-
-    /// Creates the pair of interfaces between the router and a container.
-    async fn add_link(
-        &self,
-        task: TaskId,
-        container: &Container,
-        interface: &str,
-        place: &Attachment,
-    ) -> io::Result<()> {
-        let [a, b, c, d] = place.address.octets();
-        let mtu = u32::from(place.mtu);
-        let peer = LinkUnspec::new_with_name(interface).address(vec![0x02, 0x42, a, b, c, d]).mtu(mtu);
-        let peer = peer.setns_by_fd(container.namespace.as_raw_fd()).build();
-        let pair = LinkVeth::new(&link_name(task, place), interface);
-        let pair = pair.set_info_data(InfoData::Veth(InfoVeth::Peer(peer))).mtu(mtu).build();
-        self.handle.link().add(pair).execute().await.map_err(io::Error::other)
-    }
-
-    /// Sets up the router's interface to a container.
-    async fn set_up(&self, task: TaskId, place: &Attachment) -> io::Result<()> {
-        let index = set_up_link(&self.handle, &link_name(task, place), ipv6_of(place)).await?;
-        if ipv6_of(place).is_some() {
-            let added = self.handle.address().add(index, LINK_ADDRESS.into(), 64).replace().execute().await;
-            added.map_err(io::Error::other)?;
-        }
-        for block in blocks(Subnet::new(place.address, 32), ipv6_of(place)) {
-            self.lead(block, index).await?;
-        }
-        Ok(())
-    }
 }
 
 /// Returns the virtual addresses that lead to no task.
@@ -448,12 +312,6 @@ async fn index(handle: &Handle, name: &str) -> io::Result<u32> {
     link_index(handle, name).await?.ok_or_else(|| io::Error::other(format!("the interface {name} is gone")))
 }
 
-/// Returns the name of an interface in the calling thread's namespace.
-fn interface_name(index: u32) -> io::Result<String> {
-    let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
-    Ok(index_to_name(socket, index)?)
-}
-
 /// Brings up an interface to containers and returns its index. Containers may only send from their own addresses. The
 /// router answers for the whole network on this link, without delay.
 pub(super) async fn set_up_link(handle: &Handle, name: &str, ipv6: Option<Ipv6Subnet>) -> io::Result<u32> {
@@ -478,12 +336,6 @@ pub(super) fn blocks(subnet: Subnet, ipv6: Option<Ipv6Subnet>) -> impl Iterator<
 pub(super) fn own_address(node: NodeId) -> [u8; 6] {
     let digest = Sha256::digest(format!("router {node}"));
     [0x02, digest[0], digest[1], digest[2], digest[3], digest[4]]
-}
-
-/// Returns the name of the router's interface to a task. It is a digest, as names have at most 15 characters and no
-/// identifier fits.
-fn link_name(task: TaskId, place: &Attachment) -> String {
-    format!("c{}", &kernel::digest(&format!("{task} {}", place.network))[..12])
 }
 
 fn address_of(message: &AddressMessage) -> Option<IpAddr> {

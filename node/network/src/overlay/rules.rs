@@ -162,10 +162,12 @@ impl Table {
         }
         self.draws.iter().for_each(|count| text.push_str(&format!("chain draw{count} {{ {}; }}\n", draw(*count))));
         let (machine, tunnel) = (outside::INTERFACE, tun::NAME);
-        // Each packet passes the first rules of `leave` and `forward`. Comparisons there cost less than sets in braces.
+        // Each packet passes the first rules of `leave` and `forward`. Comparisons there cost less than sets. A
+        // connection that has kept its addresses stays within its network.
         let _ = write!(
             text,
-            "chain leave {{ type filter hook prerouting priority -150; iifname \"{tunnel}\" accept; iifname \"{machine}\" accept;\n\
+            "chain leave {{ type filter hook prerouting priority -150; ct status & (confirmed | snat | dnat) == confirmed accept;\n\
+             iifname \"{tunnel}\" accept; iifname \"{machine}\" accept;\n\
              ip saddr . ip daddr @same accept; meta mark set ip saddr map @leaving; }}\n\
              chain prerouting {{ type nat hook prerouting priority -100; iifname \"{machine}\" dnat to ip daddr map @inside;\n\
              meta mark {LEAVING} accept; ip daddr vmap @services; }}\n\

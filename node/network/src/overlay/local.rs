@@ -1,0 +1,71 @@
+//! Joins the plan for the cluster's networks with that for the networks which this node has for itself. Pure.
+
+use std::sync::Arc;
+
+use shoal_control::overlay::{Plan, PlannedNetwork};
+
+/// The two plans of a node.
+#[derive(Default)]
+pub(super) struct Parts {
+    /// `None` until the node knows its whole state: what an earlier daemon has set up stays as it is until then.
+    pub(super) cluster: Option<Arc<Plan>>,
+    pub(super) local: Plan,
+}
+
+impl Parts {
+    /// Returns the plan for the router. It cannot tell two networks with the same addresses apart, so a local one
+    /// gives way to the cluster's.
+    pub(super) fn joined(&self) -> Option<Arc<Plan>> {
+        let mut joined = self.cluster.clone()?;
+        if self.local.networks.is_empty() {
+            return Some(joined);
+        }
+        let plan = Arc::make_mut(&mut joined);
+        let apart = self.local.networks.iter().filter(|(_, network)| self.hiding(network).is_none());
+        plan.networks.extend(apart.map(|(id, network)| (*id, network.clone())));
+        plan.servers.extend(self.local.servers.clone());
+        Some(joined)
+    }
+
+    /// Returns a text for the operator if a local network has given way.
+    pub(super) fn collision(&self) -> Option<String> {
+        self.local.networks.values().find_map(|own| {
+            let (name, subnet, other) = (&own.name, own.subnet, &self.hiding(own)?.name);
+            Some(format!(
+                "containers in this node's network {name} ({subnet}) are cut off, as the cluster's network {other} has \
+                 the same addresses: create one of them with another --subnet, and restart the containers"
+            ))
+        })
+    }
+
+    fn hiding(&self, own: &PlannedNetwork) -> Option<&PlannedNetwork> {
+        self.cluster.as_ref()?.networks.values().find(|network| network.subnet.overlaps(own.subnet))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_protocol::ObjectId;
+    use shoal_protocol::subnet::Subnet;
+
+    use super::*;
+
+    fn plan(networks: &[(u128, &str)]) -> Plan {
+        let network = |(id, subnet): &(u128, &str)| {
+            let subnet: Subnet = subnet.parse().unwrap();
+            (ObjectId(*id), PlannedNetwork::new(format!("n{id}"), subnet, subnet.host(1)))
+        };
+        Plan { networks: networks.iter().map(network).collect(), ..Plan::default() }
+    }
+
+    #[test]
+    fn local_networks_wait_for_the_clusters_plan_and_give_way_to_it() {
+        let mut parts = Parts { cluster: None, local: plan(&[(1, "172.18.0.0/24"), (2, "172.18.1.0/24")]) };
+        assert_eq!(parts.joined(), None);
+        parts.cluster = Some(Arc::new(plan(&[(3, "10.0.1.0/24")])));
+        assert_eq!((parts.joined().unwrap().networks.len(), parts.collision()), (3, None));
+        parts.cluster = Some(Arc::new(plan(&[(3, "172.18.1.128/25")])));
+        assert_eq!(*parts.joined().unwrap(), plan(&[(1, "172.18.0.0/24"), (3, "172.18.1.128/25")]));
+        assert!(parts.collision().unwrap().contains("n2 (172.18.1.0/24) are cut off"));
+    }
+}

@@ -1,0 +1,216 @@
+//! The pairs of interfaces between the router and containers.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+
+use rtnetlink::packet_route::link::{InfoData, InfoVeth};
+use rtnetlink::{LinkUnspec, LinkVeth};
+use rustix::net::netdevice::index_to_name;
+use rustix::net::{AddressFamily, SocketType};
+use shoal_control::overlay::{Attachment, Plan};
+use shoal_protocol::TaskId;
+use shoal_protocol::subnet::Subnet;
+
+use super::{Container, LINK_ADDRESS, Machine, Router, blocks, ipv6_of, namespace, set_up_link};
+use crate::interfaces::{configure_again, lead_out, talk, turn_to_router};
+use crate::kernel::{self, delete_link, link_index, other_end};
+
+impl Router {
+    /// Adds an interface to a container for each attachment. The container brings them up itself.
+    pub(in crate::overlay) async fn connect(&mut self, task: TaskId, container: Container) -> io::Result<()> {
+        for (interface, place) in &container.places {
+            // An interrupted attempt may have left an interface.
+            delete_link(&self.handle, &link_name(task, place)).await?;
+            self.add_link(task, &container, interface, place).await?;
+            self.set_up(task, place).await?;
+        }
+        self.adopt(task, container);
+        Ok(())
+    }
+
+    /// Takes over a container that is connected already.
+    pub(in crate::overlay) fn adopt(&mut self, task: TaskId, container: Container) {
+        self.containers.insert(task, container);
+    }
+
+    /// Gives a running container the interfaces that it lacks, and removes that to the place which it has left.
+    pub(in crate::overlay) async fn rewire(
+        &mut self,
+        task: TaskId,
+        container: Container,
+        left: Option<Attachment>,
+    ) -> io::Result<()> {
+        if let Some(place) = left {
+            delete_link(&self.handle, &link_name(task, &place)).await?;
+        }
+        for (interface, place) in &container.places {
+            self.repair_link(task, &container, interface, place).await?;
+            if self.has_default_route(task, place) {
+                namespace::within(&container.namespace, || talk(async |inner| lead_out(&inner, place.gateway).await))?;
+            }
+        }
+        self.adopt(task, container);
+        Ok(())
+    }
+
+    /// Removes the interfaces in networks that have given way to others with the same addresses. Otherwise the
+    /// containers of both would reach each other.
+    pub(super) async fn cut_off_hidden(&mut self, plan: &Plan) -> io::Result<()> {
+        let is_hidden = |place: &Attachment| {
+            !plan.networks.contains_key(&place.network)
+                && plan.networks.values().any(|other| other.subnet.overlaps(place.subnet))
+        };
+        for (task, container) in &mut self.containers {
+            for (_, place) in container.places.iter().filter(|(_, place)| is_hidden(place)) {
+                delete_link(&self.handle, &link_name(*task, place)).await?;
+                self.ways.retain(|other, way| other != task || way.inside != place.address);
+            }
+            container.places.retain(|(_, place)| !is_hidden(place));
+        }
+        Ok(())
+    }
+
+    /// Lets go of a container that has ended. Its interfaces vanish with its namespace.
+    pub(in crate::overlay) fn release(&mut self, task: TaskId) {
+        self.containers.remove(&task);
+        self.ways.remove(&task);
+    }
+
+    /// Takes over a container of Docker Engine from the bridges to which the engine has connected it. On a bridge each
+    /// packet passes the rules of the machine's firewall, and twice if it is for a container of the same node. From
+    /// then on the container is repaired like those of the embedded driver.
+    pub(in crate::overlay) async fn take_over(
+        &mut self,
+        task: TaskId,
+        namespace: File,
+        plan: &Plan,
+        machine: &Machine,
+    ) {
+        let mut places = Vec::new();
+        for place in plan.places_of(task) {
+            let name = link_name(task, &place);
+            let failed = |error: io::Error| {
+                tracing::warn!(%task, network = place.name, %error, "failed to connect a container with the router directly");
+            };
+            let interface = match self.take_port(&name, &namespace, &place, machine).await {
+                Ok(Some(interface)) => {
+                    self.set_up(task, &place).await.unwrap_or_else(failed);
+                    let leads_out = self.has_default_route(task, &place);
+                    let turned = namespace::within(&namespace, || turn_to_router(&interface, &place, leads_out));
+                    turned.unwrap_or_else(failed);
+                    interface
+                }
+                // Somebody has removed it, or the container has ended. The next repair creates it, and this name is
+                // free.
+                Ok(None) => name,
+                Err(error) => {
+                    failed(error);
+                    continue;
+                }
+            };
+            places.push((interface, place));
+        }
+        self.adopt(task, Container { namespace, places });
+    }
+
+    /// Moves a container's port from a network's bridge to the router. Returns the name of the interface in the
+    /// container; `None` if there is none.
+    async fn take_port(
+        &self,
+        name: &str,
+        namespace: &File,
+        place: &Attachment,
+        machine: &Machine,
+    ) -> io::Result<Option<String>> {
+        let inner = match machine.port(namespace, place).await? {
+            Some(port) => {
+                // The engine has started the container again: this leads to where it was before.
+                delete_link(&self.handle, name).await?;
+                machine.give(port.index, name).await?;
+                Some(port.inner)
+            }
+            // An earlier daemon has moved it.
+            None => other_end(&self.handle, name).await?,
+        };
+        inner.map(|inner| namespace::within(namespace, || interface_name(inner))).transpose()
+    }
+
+    /// Sets up the interfaces to all containers again. A container that prevents it holds up no other.
+    pub(super) async fn repair(&self) {
+        for (task, container) in &self.containers {
+            for (interface, place) in &container.places {
+                if let Err(error) = self.repair_link(*task, container, interface, place).await {
+                    tracing::warn!(%task, network = place.name, %error, "failed to set up a container's network again");
+                }
+            }
+        }
+    }
+
+    /// Sets up an interface to a container again, and replaces it if another program has removed it.
+    async fn repair_link(
+        &self,
+        task: TaskId,
+        container: &Container,
+        interface: &str,
+        place: &Attachment,
+    ) -> io::Result<()> {
+        let name = link_name(task, place);
+        if link_index(&self.handle, &name).await?.is_none() {
+            self.add_link(task, container, interface, place).await?;
+            let leads_out = self.has_default_route(task, place);
+            let configured = namespace::within(&container.namespace, || configure_again(interface, place, leads_out));
+            if configured.is_err() {
+                delete_link(&self.handle, &name).await?; // the next attempt would take it for finished
+                return configured;
+            }
+        }
+        self.set_up(task, place).await
+    }
+
+    fn has_default_route(&self, task: TaskId, place: &Attachment) -> bool {
+        self.ways.get(&task).is_some_and(|way| way.inside == place.address)
+    }
+
+    /// Creates the pair of interfaces between the router and a container.
+    async fn add_link(
+        &self,
+        task: TaskId,
+        container: &Container,
+        interface: &str,
+        place: &Attachment,
+    ) -> io::Result<()> {
+        let [a, b, c, d] = place.address.octets();
+        let mtu = u32::from(place.mtu);
+        let peer = LinkUnspec::new_with_name(interface).address(vec![0x02, 0x42, a, b, c, d]).mtu(mtu);
+        let peer = peer.setns_by_fd(container.namespace.as_raw_fd()).build();
+        let pair = LinkVeth::new(&link_name(task, place), interface);
+        let pair = pair.set_info_data(InfoData::Veth(InfoVeth::Peer(peer))).mtu(mtu).build();
+        self.handle.link().add(pair).execute().await.map_err(io::Error::other)
+    }
+
+    /// Sets up the router's interface to a container.
+    async fn set_up(&self, task: TaskId, place: &Attachment) -> io::Result<()> {
+        let index = set_up_link(&self.handle, &link_name(task, place), ipv6_of(place)).await?;
+        if ipv6_of(place).is_some() {
+            let added = self.handle.address().add(index, LINK_ADDRESS.into(), 64).replace().execute().await;
+            added.map_err(io::Error::other)?;
+        }
+        for block in blocks(Subnet::new(place.address, 32), ipv6_of(place)) {
+            self.lead(block, index).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the name of an interface in the calling thread's namespace.
+fn interface_name(index: u32) -> io::Result<String> {
+    let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
+    Ok(index_to_name(socket, index)?)
+}
+
+/// Returns the name of the router's interface to a task. It is a digest, as names have at most 15 characters and no
+/// identifier fits.
+fn link_name(task: TaskId, place: &Attachment) -> String {
+    format!("c{}", &kernel::digest(&format!("{task} {}", place.network))[..12])
+}

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use serde_json::Value;
 use shoal_protocol::TaskState;
+use shoal_protocol::detach_keys::DetachKeys;
 use shoal_protocol::engine::Task;
 use tokio::time::{sleep, timeout};
 
 use crate::client::{Client, escape};
-use crate::detach_keys::DetachKeys;
 use crate::error::CliError;
 use crate::multiplex;
 use crate::session::Session;

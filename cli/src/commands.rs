@@ -27,6 +27,7 @@ mod stack;
 mod stats;
 mod status;
 mod swarm_update;
+mod system;
 pub(crate) mod tasks;
 mod top;
 mod unlock;
@@ -83,6 +84,9 @@ pub(crate) enum Command {
     /// Manage images
     #[command(subcommand)]
     Image(image::ImageCommand),
+    /// Manage the disk of this node
+    #[command(subcommand)]
+    System(system::SystemCommand),
     /// Authenticate to a registry
     Login(login::LoginArgs),
     /// Log out from a registry
@@ -91,6 +95,10 @@ pub(crate) enum Command {
     Images(image::ls::LsArgs),
     /// Download an image from a registry
     Pull(image::pull::PullArgs),
+    /// Upload an image of this node to a registry
+    Push(image::push::PushArgs),
+    /// Save images of this node to a tar archive or STDOUT
+    Save(image::save::SaveArgs),
     /// Create a tag TARGET_IMAGE that refers to SOURCE_IMAGE on this node
     Tag(image::tag::TagArgs),
     /// Run a program once on any node, and exit with its status
@@ -187,6 +195,9 @@ impl Command {
             Self::Logout(args) => logout::run(args).await,
             Self::Images(args) => image::ls::run(client, args).await,
             Self::Pull(args) => image::pull::run(client, args).await,
+            Self::Push(args) => image::push::run(client, args).await,
+            Self::Save(args) => image::save::run(client, args).await,
+            Self::System(command) => command.run(client).await,
             Self::Tag(args) => image::tag::run(client, args).await,
             Self::Run(args) => run::run(client, *args).await,
             Self::Ps(args) => ps::run(client, args).await,

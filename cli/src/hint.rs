@@ -41,8 +41,7 @@ pub(crate) fn instead_of(command: &str) -> Option<&'static str> {
         "inspect" => "use 'shoal service inspect SERVICE'; nodes, networks and volumes have it too",
         "rollback" => "use 'shoal service rollback SERVICE'",
         "compose" => "use 'shoal stack deploy -c FILE NAME'",
-        "system" => "use 'shoal image prune' or 'shoal volume ls'",
-        "build" | "push" => "use Docker or another builder; 'shoal image load --all' takes its archive",
+        "build" => "use Docker or another builder; 'shoal image load --all' takes its archive",
         "info" | "version" => "use 'shoal status', or 'shoal upgrade' for the versions of all nodes",
         _ => return None,
     })

@@ -6,7 +6,6 @@
 mod attending;
 mod client;
 mod commands;
-mod detach_keys;
 mod error;
 mod files;
 mod filter;

@@ -5,13 +5,13 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use serde_json::Value;
+use shoal_protocol::detach_keys::{DetachKeys, Watch};
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use crate::client::Client;
-use crate::detach_keys::{DetachKeys, Watch};
 use crate::error::CliError;
 use crate::multiplex::{Pieces, Stream};
 use crate::terminal::{self, RawTerminal, signalled};

@@ -36,6 +36,7 @@ pub mod metrics;
 mod permit;
 mod port;
 mod relay;
+mod standalone;
 pub mod tunnel;
 mod udp;
 
@@ -146,13 +147,17 @@ struct Shared {
     flows_served: Semaphore,
     metrics: Arc<IngressMetrics>,
     port_errors: watch::Sender<BTreeMap<PublishedPort, String>>,
+    /// The result of the last attempt to open each port, until the port is closed.
+    tried: watch::Sender<BTreeMap<PublishedPort, Result<(), String>>>,
 }
 
-/// The ports to listen on: the route table, and the ports in host mode.
-#[derive(Debug, Clone, Default, PartialEq)]
+/// The ports to listen on: the route table, the ports in host mode, and those of standalone containers.
+#[derive(Debug, Default)]
 struct Wanted {
     table: RouteTable,
     host: BTreeMap<PublishedPort, SocketAddr>,
+    /// Each with the address to listen on, and that of its container.
+    standalone: BTreeMap<PublishedPort, (Option<IpAddr>, SocketAddr)>,
 }
 
 /// Entry point that starts an ingress.
@@ -185,7 +190,8 @@ impl Ingress {
             served: Semaphore::new(TUNNELS_MAX),
             flows_served: Semaphore::new(FLOWS_SERVED_MAX),
             metrics: config.metrics.clone(),
-            port_errors: watch::Sender::new(BTreeMap::new()),
+            port_errors: watch::Sender::default(),
+            tried: watch::Sender::default(),
             tunnels,
             config,
         });
@@ -205,10 +211,9 @@ impl IngressHandle {
     /// publish in host mode, each with the task's own address. Connections to backends that are no longer listed
     /// continue until they end. Flows get another backend with their next datagram.
     pub fn apply(&self, table: RouteTable, host: BTreeMap<PublishedPort, SocketAddr>) {
-        let new = Wanted { table, host };
         self.wanted.send_if_modified(|wanted| {
-            let changed = *wanted != new;
-            *wanted = new;
+            let changed = wanted.table != table || wanted.host != host;
+            (wanted.table, wanted.host) = (table, host);
             changed
         });
     }
@@ -289,8 +294,12 @@ struct Listening {
 /// Opens, updates and closes ports as the table changes, until the last handle is dropped.
 async fn follow(shared: Arc<Shared>, mut changes: watch::Receiver<Wanted>) {
     let mut listening: BTreeMap<PublishedPort, Listening> = BTreeMap::new();
+    let mut hidden = Vec::new();
     loop {
         let routes = routes_of(&changes.borrow_and_update(), shared.config.node);
+        std::mem::replace(&mut hidden, changes.borrow().hidden())
+            .iter()
+            .for_each(|port| shared.clear_port_error(*port));
         let stays = |published: &PublishedPort, open: &Listening| {
             routes.get(published).is_some_and(|route| route.settings.address == open.port.address)
         };
@@ -321,6 +330,7 @@ async fn follow(shared: Arc<Shared>, mut changes: watch::Receiver<Wanted>) {
                 }
             }
         }
+        hidden.iter().for_each(|port| shared.set_port_error(*port, "a standalone container has this port".to_owned()));
         if changed(&shared, &mut changes).await.is_err() {
             break;
         }
@@ -348,7 +358,14 @@ async fn changed(shared: &Shared, changes: &mut watch::Receiver<Wanted>) -> Resu
 
 impl Wanted {
     fn has_datagrams(&self) -> bool {
-        self.table.keys().chain(self.host.keys()).any(|published| published.transport == Transport::Udp)
+        let mut all = self.table.keys().chain(self.host.keys()).chain(self.standalone.keys());
+        all.any(|published| published.transport == Transport::Udp)
+    }
+
+    /// Returns the ports that services want and standalone containers have.
+    fn hidden(&self) -> Vec<PublishedPort> {
+        let is_wanted = |port: &PublishedPort| self.table.contains_key(port) || self.host.contains_key(port);
+        self.standalone.keys().copied().filter(is_wanted).collect()
     }
 }
 
@@ -364,24 +381,25 @@ async fn close(shared: &Shared, published: PublishedPort, listening: Option<List
         drop(ended);
     }
     shared.clear_port_error(published);
+    shared.tried.send_if_modified(|tried| tried.remove(&published).is_some());
     shared.metrics.close(published);
 }
 
-/// Merges both kinds of ports. A port of the route table wins over the same port in host mode, as it is published on
-/// every node.
+/// Merges all kinds of ports. A port of the route table wins over the same port in host mode, as it is published on
+/// every node. A standalone container keeps its port, as it was there first.
 fn routes_of(wanted: &Wanted, here: NodeId) -> RouteTable {
-    let host_route = |address: &SocketAddr| {
-        let (address, port) = (address.ip(), address.port());
-        let backend = Backend { name: HOST_NAME.into(), node: here, address, port, suspect: false };
+    let host_route = |address: Option<IpAddr>, to: &SocketAddr| {
+        let backend = Backend { name: HOST_NAME.into(), node: here, address: to.ip(), port: to.port(), suspect: false };
         Route {
             service: ServiceId::default(),
-            settings: PortSettings::default(),
+            settings: PortSettings { address, ..PortSettings::default() },
             backends: BTreeMap::from([(HOST_TASK, backend)]),
             is_awaited: false,
         }
     };
-    let mut routes: RouteTable = wanted.host.iter().map(|(port, address)| (*port, host_route(address))).collect();
+    let mut routes: RouteTable = wanted.host.iter().map(|(port, to)| (*port, host_route(None, to))).collect();
     routes.extend(wanted.table.clone());
+    routes.extend(wanted.standalone.iter().map(|(port, (address, to))| (*port, host_route(*address, to))));
     routes
 }
 

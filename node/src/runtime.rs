@@ -40,6 +40,7 @@ mod finding;
 mod housekeeping;
 mod issuing;
 mod joining;
+mod layer_sources;
 mod locating;
 mod locking;
 pub mod machine;
@@ -49,6 +50,7 @@ mod metrics;
 mod moving;
 mod node_health;
 mod parting;
+mod peer_api;
 mod persist;
 mod port_errors;
 mod readiness;
@@ -141,8 +143,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     note_engine(&engine, &config, &loaded.settings);
     let (locked, waiting) = (Locked::default(), Waiting::default());
     let status = own_status(&config, addresses.advertised);
-    let storage =
-        Arc::new(StorageOnDemand::new(&config.data_dir, &status.hostname, config.insecure_registries.clone()));
+    let (insecure, sources) = (config.insecure_registries.clone(), layer_sources::LayerSources(api_loop.clone()));
+    let storage = Arc::new(StorageOnDemand::new(&config.data_dir, &status.hostname, insecure, Arc::new(sources)));
     let (is_locked, missing, is_output_open) = (locked.flag(), waiting.missing(), config.workers_read_all_logs);
     let own = backend::Own { status, is_locked, missing, storage: storage.clone(), is_output_open };
     housekeeping::begin(api_loop.clone(), config.image_rules());

@@ -9,6 +9,7 @@
 pub mod address;
 pub mod catalog;
 pub mod codec;
+pub mod detach_keys;
 pub mod discovery;
 pub mod endpoint;
 pub mod engine;

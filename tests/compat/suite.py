@@ -1,6 +1,6 @@
 """Runs a public client's own tests, as they were published, against one node: suite.py NAME SOCKET. Prints one line per test.
 
-`suites.txt` names the archives, which `scripts/compat` unpacks. The tests that are about a cluster run; SHOAL_COMPAT_WHOLE has those
+`suites.txt` names the archives, which `scripts/compat` unpacks. SUITE says which of their tests run; SHOAL_COMPAT_WHOLE has those
 run that take long, too. A daemon, and images that the tests pull, are there before: `images.py` makes them. What a test said is in
 `target/compat-suites/log`.
 """
@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tempfile
 import xml.etree.ElementTree
+from functools import partial
 
 import images
 from relay import Relay
@@ -90,8 +91,7 @@ def pytest(log, env, archive, files, flags=()):
         yield pathlib.Path(place.replace(".", "/")), word, name
 
 
-def docker_py(log, env):
-    about = "swarm nodes service services secret config".split()
+def docker_py(log, env, about):
     files = [f"tests/integration/{kind}_{name}_test.py" for name in about for kind in ("api", "models")]
     files = [file for file in files if next(SUITES.glob(f"docker-*/{file}"), None)]
     # The newest versions of API and library that the tests know.
@@ -99,8 +99,8 @@ def docker_py(log, env):
         yield path.parent.name, word, name
 
 
-def aiodocker(log, env):
-    files = [f"tests/test_{name}.py" for name in AIODOCKER]
+def aiodocker(log, env, about):
+    files = [f"tests/test_{name}.py" for name in about]
     with tempfile.TemporaryDirectory() as directory:
         stand_in = pathlib.Path(directory, "docker")
         stand_in.write_text(DOCKER)
@@ -168,6 +168,15 @@ def ansible(log, env):
         playing.wait()
 
 
+SUITE = {
+    "docker-py-tests": partial(docker_py, about="swarm nodes service services secret config".split()),
+    "docker-py-standalone": partial(docker_py, about="container containers exec healthcheck network networks volume volumes image images".split()),
+    "aiodocker-tests": partial(aiodocker, about=AIODOCKER),
+    "aiodocker-standalone": partial(aiodocker, about="containers events execs integration networks system volumes".split()),
+    "ansible-tests": ansible,
+}
+
+
 def main(name, socket):
     # Scripts before this one may have made a swarm.
     client(socket, "swarm", "leave", "--force")
@@ -178,9 +187,10 @@ def main(name, socket):
     with open(SUITES / f"log/{name}-{peer}.txt", "w", encoding="utf-8") as log:
         relay = Relay(socket, open(SUITES / f"log/{name}-{peer}-calls.txt", "w", encoding="utf-8"))
         env = os.environ | {"DOCKER_HOST": relay.url}
-        suite = {"docker-py-tests": docker_py, "aiodocker-tests": aiodocker, "ansible-tests": ansible}[name]
+        if name.endswith("standalone"):
+            env |= {"PYTEST_PLUGINS": "in_swarm", "PYTHONPATH": str(pathlib.Path(__file__).parent)}
         groups = {}
-        for group, word, test in suite(log, env):
+        for group, word, test in SUITE[name](log, env):
             groups.setdefault(group, []).append(f"{word} {test}")
     client(socket, "swarm", "leave", "--force")
     for group, lines in groups.items():

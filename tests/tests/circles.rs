@@ -39,7 +39,7 @@ const KNOWN: [&str; 16] = [
     "node/control/src: orchestrator::global orchestrator::reconcile orchestrator::replicas",
     "node/control/src: overlay::plan overlay::standalone",
     "node/network/src: interfaces overlay::bridge overlay::conntrack overlay::outside overlay::router overlay::rules",
-    "node/src: runtime::backend runtime::command runtime::draining runtime::files runtime::locating runtime::member runtime::readiness runtime::reporting runtime::shells runtime::standalone",
+    "node/src: runtime::backend runtime::command runtime::files runtime::locating runtime::member runtime::readiness runtime::reporting runtime::shells runtime::standalone",
     "node/src: transport::event_loop::admission transport::event_loop::attempts",
     "protocol/src: address catalog message object object::network record spec::container spec::file spec::generic spec::health spec::mount spec::templates spec::validate value write",
 ];

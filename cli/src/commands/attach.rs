@@ -1,10 +1,10 @@
 //! `shoal attach`: `docker attach` for the tasks of all nodes.
 
+use shoal_protocol::detach_keys::DetachKeys;
 use shoal_protocol::engine::Task;
 
 use crate::attending::Attended;
 use crate::client::{Client, escape};
-use crate::detach_keys::DetachKeys;
 use crate::error::CliError;
 use crate::session;
 

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
+use shoal_protocol::detach_keys::DetachKeys;
 use shoal_protocol::engine::Task;
 
 use crate::client::{Client, escape};
-use crate::detach_keys::DetachKeys;
 use crate::error::CliError;
 use crate::session::{self, Session};
 use crate::{spec, terminal};

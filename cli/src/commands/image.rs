@@ -2,9 +2,11 @@
 
 mod load;
 pub(super) mod ls;
-mod prune;
+pub(super) mod prune;
 pub(super) mod pull;
+pub(super) mod push;
 mod rm;
+pub(super) mod save;
 pub(super) mod tag;
 
 use clap::Subcommand;
@@ -24,9 +26,13 @@ pub(crate) enum ImageCommand {
     Prune(prune::PruneArgs),
     /// Download an image from a registry
     Pull(pull::PullArgs),
+    /// Upload an image of this node to a registry
+    Push(push::PushArgs),
     /// Remove one or more images
     #[command(visible_alias = "remove")]
     Rm(rm::RmArgs),
+    /// Save images of this node to a tar archive or STDOUT
+    Save(save::SaveArgs),
     /// Create a tag TARGET_IMAGE that refers to SOURCE_IMAGE on this node
     Tag(tag::TagArgs),
 }
@@ -39,6 +45,8 @@ impl ImageCommand {
             Self::Ls(args) => ls::run(client, args).await,
             Self::Prune(args) => prune::run(client, args).await,
             Self::Pull(args) => pull::run(client, args).await,
+            Self::Push(args) => push::run(client, args).await,
+            Self::Save(args) => save::run(client, args).await,
             Self::Rm(args) => rm::run(client, args).await,
             Self::Tag(args) => tag::run(client, args).await,
         }

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use shoal_protocol::detach_keys::DetachKeys;
 use shoal_protocol::engine::{Created, Task};
 use shoal_protocol::spec::container::STDIN_ONCE;
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
@@ -11,7 +12,6 @@ use shoal_protocol::{Kind, TaskState};
 use crate::attending::{self, Attended, LOOK_EVERY, Outcome};
 use crate::client::{Client, escape};
 use crate::commands::service::warn;
-use crate::detach_keys::DetachKeys;
 use crate::error::CliError;
 use crate::files::{self, FileFlag};
 use crate::filter::{Filter, query};

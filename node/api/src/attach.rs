@@ -1,22 +1,23 @@
 //! `docker attach`, `shoal attach` and `shoal run -it`: the streams of a container's own program, on this node or, by
 //! its task, on any. Source: Docker Engine API v1.50, `ContainerAttach` and `ContainerResize`.
 //!
-//! Clients look for their detach keys themselves.
+//! `shoal` looks for its detach keys itself, so the paths of tasks have none.
 
 use axum::extract::{Path, Query, Request, State};
 use axum::response::{IntoResponse, Response};
-use futures::StreamExt;
-use futures::future::OptionFuture;
+use futures::future::{OptionFuture, ready};
+use futures::{FutureExt, StreamExt};
 use hyper::upgrade::OnUpgrade;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use shoal_containers::driver::by_hand::{Attached, Wish};
+use shoal_containers::driver::inventory::{ContainerInfo, ContainerState};
 use shoal_containers::driver::{LogQuery, LogStream};
 use shoal_protocol::{TaskId, TaskState, WallTime};
 use tokio::io::AsyncWriteExt;
 use tokio_util::sync::CancellationToken;
 
-use crate::carry::{Duplex, Ends, Until, carry, hijack};
+use crate::carry::{Duplex, Ends, Until, carry, detach_keys, hijack};
 use crate::exec::ResizeQuery;
 use crate::frames::frame;
 use crate::listen::Hangup;
@@ -33,6 +34,8 @@ struct AttachQuery {
     stdin: Option<String>,
     stdout: Option<String>,
     stderr: Option<String>,
+    #[serde(default, rename = "detachKeys")]
+    detach_keys: String,
 }
 
 impl AttachQuery {
@@ -75,15 +78,29 @@ pub(super) async fn attach(
 ) -> Result<Response, ApiError> {
     let query: AttachQuery = query_of(&request)?;
     let inventory = api.backend.inventory().await?;
-    let plan = containers::find(inventory.containers(false).await?, &name)?.plan;
+    let ContainerInfo { plan, standing, state, .. } = containers::find(inventory.containers(false).await?, &name)?;
     let (task, raw, wish) = (plan.task, plan.spec.tty, query.wish());
-    let attached = if is_on(query.stream.as_deref()) { Some(inventory.attach(task, wish).await?) } else { None };
+    let attaching = match standing {
+        _ if !is_on(query.stream.as_deref()) => ready(None).boxed(),
+        Some(_) => api.keeper().await?.attach(task, wish).await?,
+        None => ready(Some(inventory.attach(task, wish).await?)).boxed(),
+    };
+    let keys = detach_keys(&query.detach_keys, raw && request.uri().path().starts_with("/containers/"))?;
+    let runs = matches!(state, ContainerState::Running { .. });
     // Source: moby, `stream.Config.CopyStreams`.
     let until = if plan.spec.is_stdin_once() && !raw { Until::Gone } else { Until::InputEnded };
     let hangup = request.extensions().get::<Hangup>().cloned();
     let client = request.extensions_mut().remove::<OnUpgrade>();
     Ok(hijack(client, raw, move |mut client| async move {
-        if wish.from_start {
+        // The stored lines of a container that does not run are there before its next start.
+        if wish.from_start && !runs {
+            replay(&api, task, (wish, None), raw, &mut client).await;
+        }
+        let attached = tokio::select! {
+            attached = attaching => attached,
+            Some(()) = OptionFuture::from(hangup.as_ref().map(Hangup::gone)) => None,
+        };
+        if wish.from_start && runs {
             replay(&api, task, (wish, attached.as_ref().map(|attached| attached.since)), raw, &mut client).await;
         }
         let Some(Attached { stdin, stdout, stderr, .. }) = attached else { return drop(client.shutdown().await) };
@@ -94,7 +111,7 @@ pub(super) async fn attach(
             std::future::pending().await
         };
         tokio::select! {
-            () = carry(Ends { stdin, stdout, stderr, ended: ended.clone(), until }, client, raw) => {}
+            () = carry(Ends { stdin, stdout, stderr, ended: ended.clone(), until, keys }, client, raw) => {}
             () = watch => {}
             Some(()) = OptionFuture::from(hangup.as_ref().map(Hangup::gone)) => {}
         }

@@ -10,11 +10,13 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use shoal_containers::driver::LogStream;
 use shoal_containers::driver::exec::End;
+use shoal_protocol::detach_keys::{DetachKeys, Watch};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, WriteHalf};
 use tokio::sync::Mutex;
 use tokio_util::io::ReaderStream;
 use tokio_util::sync::CancellationToken;
 
+use crate::ApiError;
 use crate::frames::{content_type, frame};
 use crate::relay::drain;
 
@@ -40,6 +42,8 @@ pub(super) struct Ends {
     /// Cancelled when the program has ended and its exit code is available.
     pub(super) ended: CancellationToken,
     pub(super) until: Until,
+    /// The keys by which the client leaves; `None` if it looks for them itself.
+    pub(super) keys: Option<DetachKeys>,
 }
 
 impl Ends {
@@ -49,7 +53,14 @@ impl Ends {
         writer.write_all(text.as_bytes())?; // an error is short enough to fit into the pipe
         let ended = CancellationToken::new();
         ended.cancel();
-        Ok(Self { stdin: None, stdout: Some(End::new(stdout.into())?), stderr: None, ended, until: Until::Ended })
+        Ok(Self {
+            stdin: None,
+            stdout: Some(End::new(stdout.into())?),
+            stderr: None,
+            ended,
+            until: Until::Ended,
+            keys: None,
+        })
     }
 }
 
@@ -92,12 +103,16 @@ where
 /// Copies bytes in both directions until the program has ended and the client has received all output. The program
 /// keeps running if the client disconnects. `raw` omits Docker's headers before the pieces of output.
 pub(super) async fn carry(ends: Ends, client: impl AsyncRead + AsyncWrite, raw: bool) {
-    let Ends { stdin, stdout, stderr, ended, until } = ends;
+    let Ends { stdin, stdout, stderr, ended, until, keys } = ends;
     let (mut from_client, to_client) = tokio::io::split(client);
     let to_client = Mutex::new(Some(to_client));
     let inbound = async {
         if let Some(stdin) = stdin {
-            pass_input(&mut from_client, stdin).await;
+            if pass_input(&mut from_client, stdin, keys.map(Watch::new)).await
+                && let Some(mut client) = to_client.lock().await.take()
+            {
+                let _ = client.shutdown().await;
+            }
             if until == Until::InputEnded {
                 ended.cancel();
             }
@@ -126,14 +141,26 @@ pub(super) async fn carry(ends: Ends, client: impl AsyncRead + AsyncWrite, raw: 
 }
 
 /// Copies the client's input to the program, as fast as the program reads it. The end of the input closes the
-/// program's.
-async fn pass_input(client: &mut (impl AsyncRead + Unpin), stdin: End) {
+/// program's. Returns true if the client has typed the keys that are watched for.
+async fn pass_input(client: &mut (impl AsyncRead + Unpin), stdin: End, mut watch: Option<Watch>) -> bool {
     let mut buffer = vec![0; BUFFER_BYTES];
     while let Ok(count @ 1..) = client.read(&mut buffer).await {
-        if stdin.write_all(&buffer[..count]).await.is_err() {
-            return;
+        let watched = watch.as_mut().map(|watch| watch.feed(&buffer[..count]));
+        let (typed, has_left) =
+            watched.as_ref().map_or((&buffer[..count], false), |(typed, has_left)| (typed, *has_left));
+        if stdin.write_all(typed).await.is_err() || has_left {
+            return has_left;
         }
     }
+    false
+}
+
+/// Returns the keys that detach a client from a terminal; `None` without one. An empty text means Docker's.
+pub(super) fn detach_keys(text: &str, has_terminal: bool) -> Result<Option<DetachKeys>, ApiError> {
+    let keys = if text.is_empty() { Ok(DetachKeys::default()) } else { text.parse() };
+    let keys =
+        keys.map_err(|expected| ApiError::invalid(format!("Invalid detach keys ({text}) provided: {expected}")))?;
+    Ok(has_terminal.then_some(keys))
 }
 
 /// Copies the program's output to the client, as fast as the client reads it.
@@ -185,6 +212,7 @@ mod tests {
             stderr: end(stderr),
             ended: ended.clone(),
             until: Until::Ended,
+            keys: None,
         };
         let (client, mut user) = tokio::io::duplex(64);
         let carried = tokio::spawn(carry(ends, client, false));
@@ -211,7 +239,14 @@ mod tests {
     #[tokio::test]
     async fn an_attached_client_that_has_gone_is_sent_nothing_more() {
         let (stdout, mut output) = pipe().unwrap();
-        let ends = Ends { stdin: None, stdout: end(stdout), stderr: None, ended: <_>::default(), until: Until::Gone };
+        let ends = Ends {
+            stdin: None,
+            stdout: end(stdout),
+            stderr: None,
+            ended: <_>::default(),
+            until: Until::Gone,
+            keys: None,
+        };
         let (client, user) = tokio::io::duplex(64);
         drop(user);
         output.write_all(b"x").unwrap();
@@ -222,7 +257,14 @@ mod tests {
     #[tokio::test]
     async fn an_attached_client_whose_pipe_is_closed_is_disconnected() {
         let (stdout, _) = pipe().unwrap();
-        let ends = Ends { stdin: None, stdout: end(stdout), stderr: None, ended: <_>::default(), until: Until::Gone };
+        let ends = Ends {
+            stdin: None,
+            stdout: end(stdout),
+            stderr: None,
+            ended: <_>::default(),
+            until: Until::Gone,
+            keys: None,
+        };
         let (client, mut user) = tokio::io::duplex(64);
         tokio::spawn(carry(ends, client, true));
         assert_eq!(user.read(&mut [0]).await.unwrap(), 0);
@@ -232,7 +274,14 @@ mod tests {
     async fn a_program_goes_on_without_its_client() {
         let (stdout, mut output) = pipe().unwrap();
         let ended = CancellationToken::new();
-        let ends = Ends { stdin: None, stdout: end(stdout), stderr: None, ended: ended.clone(), until: Until::Ended };
+        let ends = Ends {
+            stdin: None,
+            stdout: end(stdout),
+            stderr: None,
+            ended: ended.clone(),
+            until: Until::Ended,
+            keys: None,
+        };
         let (client, user) = tokio::io::duplex(64);
         let carried = tokio::spawn(carry(ends, client, true));
         drop(user);

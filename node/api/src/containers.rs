@@ -1,4 +1,4 @@
-//! Read-only container calls for this node's own tasks, where no Docker Engine answers them.
+//! Read-only calls for this node's containers, where no Docker Engine answers them.
 
 use axum::Json;
 use axum::extract::{Path, Query, State};
@@ -6,6 +6,7 @@ use axum::response::Response;
 use serde::Deserialize;
 use serde_json::Value;
 use shoal_containers::driver::inventory::{ContainerInfo, ContainerState, Inventory};
+use shoal_protocol::json::word;
 
 use super::filters::Filters;
 use super::logs::{self, LogsQuery};
@@ -14,8 +15,10 @@ use super::render;
 use super::{Api, ApiError};
 
 /// The supported keys of `filters` in container listings.
-const FILTERS: [&str; 7] = ["ancestor", "exited", "id", "is-task", "label", "name", "status"];
-/// Docker's container states. The containers of tasks only use three of them.
+const FILTERS: [&str; 12] = [
+    "ancestor", "before", "exited", "health", "id", "is-task", "label", "name", "network", "since", "status", "volume",
+];
+/// Docker's container states. Containers here only have four of them.
 const STATES: [&str; 7] = ["created", "dead", "exited", "paused", "removing", "restarting", "running"];
 
 #[derive(Debug, Deserialize)]
@@ -41,8 +44,13 @@ pub(super) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>)
     let all = is_on(query.all.as_deref()) || limit.is_some() || !filters.values("status").is_empty();
     let ancestors = ancestors(inventory.as_ref(), &filters).await?;
     let mut found = inventory.containers(is_on(query.size.as_deref())).await?;
+    let created = |key| filters.values(key).iter().map(|name| Ok(find(found.clone(), name)?.created)).collect();
+    let (before, since): (Result<Vec<_>, ApiError>, Result<Vec<_>, ApiError>) = (created("before"), created("since"));
+    let (before, since) = (before?, since?);
     found.retain(|container| {
-        (all || matches!(container.state, ContainerState::Running { .. }))
+        (all || matches!(render::container_state(container), "running" | "restarting"))
+            && before.iter().all(|time| container.created < *time)
+            && since.iter().all(|time| container.created > *time)
             && fits(container, &filters)
             && ancestors.as_ref().is_none_or(|images| images.contains(&container.image_id))
     });
@@ -96,10 +104,20 @@ fn fits(container: &ContainerInfo, filters: &Filters) -> bool {
     filters.any("id", |id| container.id.starts_with(id))
         // Docker's container names begin with a slash, which users may leave out.
         && [&container.plan.name, &format!("/{}", container.plan.name)].iter().any(|name| filters.matches("name", name))
-        && filters.any("status", |state| state == render::container_state(&container.state))
+        && filters.any("status", |state| state == render::container_state(container))
         && filters.any("exited", |wanted| code.as_deref() == Some(wanted))
-        && filters.any("is-task", |wanted| is_on(Some(wanted)))
+        && filters.any("is-task", |wanted| is_on(Some(wanted)) == container.standing.is_none())
+        && filters.any("health", |wanted| container.health.as_ref().map_or("none".to_owned(), |health| word(&health.status)) == wanted)
+        && filters.any("network", |wanted| is_in(container, wanted))
+        && filters.any("volume", |wanted| container.plan.spec.mounts.iter().any(|mount| mount.source == wanted || mount.target == wanted))
         && filters.labels("label", &container.plan.spec.labels)
+}
+
+fn is_in(container: &ContainerInfo, network: &str) -> bool {
+    let fits = |(name, settings): (&String, &Value)| {
+        name == network || settings["NetworkID"].as_str().is_some_and(|id| id.starts_with(network))
+    };
+    render::container_networks(container).iter().any(fits)
 }
 
 /// `GET /containers/{id}/json`.

@@ -1,5 +1,5 @@
-//! `docker kill`, `stop`, `wait` and `rm` for the containers of this node's tasks, where no Docker Engine answers them.
-//! As with Docker Swarm, the task ends with its container, and its service starts another one.
+//! `docker kill`, `stop`, `restart`, `wait` and `rm`, where no Docker Engine answers them. As with Docker Swarm, a task
+//! ends with its container, and its service starts another one.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -8,13 +8,15 @@ use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use futures::FutureExt;
 use serde::Deserialize;
 use serde_json::json;
 use shoal_containers::driver::DriverError;
 use shoal_containers::driver::inventory::ContainerState;
+use shoal_containers::driver::keeper::{Condition, Stopping};
 
 use crate::query::is_on;
-use crate::{Api, ApiError, containers};
+use crate::{Api, ApiError, containers, running};
 
 #[derive(Debug, Deserialize)]
 pub(super) struct SignalQuery {
@@ -28,10 +30,14 @@ impl SignalQuery {
         self.signal.as_deref().filter(|signal| !signal.is_empty())
     }
 
-    fn grace(&self) -> Result<Option<Duration>, ApiError> {
-        let Some(text) = self.t.as_deref().filter(|text| !text.is_empty()) else { return Ok(None) };
-        let seconds: i64 = text.parse().map_err(|_| ApiError::invalid(format!("t is no number of seconds: {text}")))?;
-        Ok(Some(u64::try_from(seconds).map_or(Duration::MAX, Duration::from_secs)))
+    fn stopping(&self) -> Result<Stopping, ApiError> {
+        let read = |text: &str| {
+            let seconds: i64 =
+                text.parse().map_err(|_| ApiError::invalid(format!("t is no number of seconds: {text}")))?;
+            Ok::<_, ApiError>(u64::try_from(seconds).map_or(Duration::MAX, Duration::from_secs))
+        };
+        let grace = self.t.as_deref().filter(|text| !text.is_empty()).map(read).transpose()?;
+        Ok(Stopping { signal: self.signal().map(str::to_owned), grace })
     }
 }
 
@@ -41,13 +47,15 @@ pub(super) async fn kill(
     Path(name): Path<String>,
     Query(query): Query<SignalQuery>,
 ) -> Result<StatusCode, ApiError> {
-    let inventory = api.backend.inventory().await?;
-    let container = containers::find(inventory.containers(false).await?, &name)?;
-    let sent = inventory.signal(container.plan.task, query.signal().unwrap_or("KILL")).await;
-    sent.map(|()| StatusCode::NO_CONTENT).map_err(|error| {
-        let ApiError { status, message } = error.into();
-        ApiError::new(status, format!("cannot kill container: {name}: {message}"))
-    })
+    let container = api.container(&name).await?;
+    let (task, signal) = (container.plan.task, query.signal().unwrap_or("KILL").to_owned());
+    let sent = match container.standing {
+        Some(_) => api.keep(|keeper| async move { keeper.kill(task, &signal).await }).await,
+        None => api.backend.inventory().await?.signal(task, &signal).await.map_err(ApiError::from),
+    };
+    let named =
+        |error: ApiError| ApiError { message: format!("cannot kill container: {name}: {}", error.message), ..error };
+    sent.map(|()| StatusCode::NO_CONTENT).map_err(named)
 }
 
 /// `POST /containers/{id}/stop`.
@@ -56,12 +64,27 @@ pub(super) async fn stop(
     Path(name): Path<String>,
     Query(query): Query<SignalQuery>,
 ) -> Result<StatusCode, ApiError> {
-    let (inventory, grace) = (api.backend.inventory().await?, query.grace()?);
-    let container = containers::find(inventory.containers(false).await?, &name)?;
-    if !matches!(container.state, ContainerState::Running { .. }) {
-        return Ok(StatusCode::NOT_MODIFIED);
-    }
-    inventory.end(container.plan.task, query.signal(), grace).await?;
+    let (how, container) = (query.stopping()?, api.container(&name).await?);
+    let (task, runs) = (container.plan.task, matches!(container.state, ContainerState::Running { .. }));
+    let has_stopped = match container.standing {
+        Some(_) => api.keep(|keeper| async move { keeper.stop(task, &how).await }).await?,
+        None if runs => {
+            api.backend.inventory().await?.end(task, how.signal.as_deref(), how.grace).await.map(|()| true)?
+        }
+        None => false,
+    };
+    Ok(if has_stopped { StatusCode::NO_CONTENT } else { StatusCode::NOT_MODIFIED })
+}
+
+/// `POST /containers/{id}/restart`.
+pub(super) async fn restart(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    Query(query): Query<SignalQuery>,
+) -> Result<StatusCode, ApiError> {
+    let (how, container) = (query.stopping()?, api.container(&name).await?);
+    container.standing.as_ref().ok_or_else(|| running::of_task(&container, "restart"))?;
+    api.keep(|keeper| async move { keeper.restart(container.plan.task, &how).await }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -79,15 +102,22 @@ pub(super) async fn wait(
 ) -> Result<Response, ApiError> {
     let inventory = api.backend.inventory().await?;
     let container = containers::find(inventory.containers(false).await?, &name)?;
-    let is_removed = match &*query.condition {
-        "" | "not-running" => false,
-        // A task's container ends once.
-        "next-exit" => matches!(container.state, ContainerState::Exited { .. }),
-        "removed" => true,
+    let condition = match &*query.condition {
+        "" | "not-running" => Condition::NotRunning,
+        "next-exit" => Condition::NextExit,
+        "removed" => Condition::Removed,
         other => return Err(ApiError::invalid(format!("invalid condition: \"{other}\""))),
     };
+    // A task's container ends once.
+    let has_ended = matches!(container.state, ContainerState::Exited { .. });
+    let (task, is_removed) =
+        (container.plan.task, condition == Condition::Removed || condition == Condition::NextExit && has_ended);
+    let waiting = match container.standing {
+        Some(_) => api.keeper().await?.wait(task, condition)?.map(Ok).boxed(),
+        None => async move { inventory.wait(task, is_removed).await }.boxed(),
+    };
     let ended = async move {
-        let answer = match inventory.wait(container.plan.task, is_removed).await {
+        let answer = match waiting.await {
             Ok(exit) => json!({"StatusCode": exit.code, "Error": null}),
             Err(error) => json!({"StatusCode": -1, "Error": {"Message": error.to_string()}}),
         };
@@ -100,19 +130,26 @@ pub(super) async fn wait(
 pub(super) struct RemoveQuery {
     force: Option<String>,
     link: Option<String>,
+    /// Asks to remove anonymous volumes too.
+    v: Option<String>,
 }
 
-/// `DELETE /containers/{id}`. Unnamed volumes go with their container in any case.
+/// `DELETE /containers/{id}`. The unnamed volumes of a task go with its container in any case.
 pub(super) async fn remove(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<RemoveQuery>,
 ) -> Result<StatusCode, ApiError> {
     if is_on(query.link.as_deref()) {
-        return Err(ApiError::invalid("containers of tasks have no links"));
+        return Err(ApiError::invalid("a link goes with its container"));
     }
     let inventory = api.backend.inventory().await?;
     let container = containers::find(inventory.containers(false).await?, &name)?;
+    if container.standing.is_some() {
+        let [force, volumes] = [query.force, query.v].map(|value| is_on(value.as_deref()));
+        api.keep(|keeper| async move { keeper.remove(container.plan.task, force, volumes).await }).await?;
+        return Ok(StatusCode::NO_CONTENT);
+    }
     let refused = |why: &str| {
         let text = format!("cannot remove container \"/{}\": {why}", container.plan.name);
         Err(ApiError::new(StatusCode::CONFLICT, text))

@@ -22,8 +22,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 use self::instances::{Instance, Instances, Stage};
-use super::carry::{Ends, Until, carry, hijack};
-use super::{Api, ApiError, containers, query};
+use super::carry::{Ends, Until, carry, detach_keys, hijack};
+use super::{Api, ApiError, query};
 
 mod instances;
 pub(super) mod of_task;
@@ -41,8 +41,7 @@ impl Execs {
     }
 }
 
-/// The body of a create request. Source: Docker Engine API v1.50, `ExecConfig`. Detach keys are left out, as the client
-/// handles them.
+/// The body of a create request. Source: Docker Engine API v1.50, `ExecConfig`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Creation {
@@ -54,6 +53,7 @@ struct Creation {
     console_size: Option<(u16, u16)>,
     env: Vec<String>,
     cmd: Vec<String>,
+    detach_keys: String,
     privileged: bool,
     user: String,
     working_dir: String,
@@ -79,8 +79,18 @@ pub(super) async fn create(
     Path(name): Path<String>,
     body: String,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
-    let wanted: Creation = query::body(&body)?;
-    let container = containers::find(api.backend.inventory().await?.containers(false).await?, &name)?;
+    create_in(&api, &name, &body, true).await
+}
+
+/// Creates a program in a container. Without `watches_keys`, its client looks for its detach keys itself.
+async fn create_in(
+    api: &Api,
+    name: &str,
+    body: &str,
+    watches_keys: bool,
+) -> Result<(StatusCode, Json<Value>), ApiError> {
+    let wanted: Creation = query::body(body)?;
+    let container = api.container(name).await?;
     if !matches!(container.state, ContainerState::Running { .. }) {
         return Err(ApiError::new(StatusCode::CONFLICT, format!("container {} is not running", container.id)));
     }
@@ -93,6 +103,7 @@ pub(super) async fn create(
         let instead = "a program has the rights of its container, which 'docker service update --cap-add' extends";
         return Err(ApiError::meaningless("exec --privileged", instead));
     }
+    let keys = detach_keys(&wanted.detach_keys, wanted.tty && watches_keys)?;
     let program = Program {
         args: wanted.cmd,
         env: wanted.env,
@@ -104,7 +115,8 @@ pub(super) async fn create(
         terminal: wanted.tty.then(|| size(wanted.console_size.unwrap_or_default())),
     };
     let task = container.plan.task;
-    let instance = Instance::new(container.id, task, program, wanted.privileged, Instant::now());
+    let mut instance = Instance::new(container.id, task, program, wanted.privileged, Instant::now());
+    instance.keys = keys;
     let id = hex::encode(rand::random::<[u8; 32]>());
     api.execs.lock().add(id.clone(), instance);
     Ok((StatusCode::CREATED, Json(json!({"Id": id}))))
@@ -160,7 +172,8 @@ async fn launch(api: Api, id: String, task: TaskId, program: Program) -> Result<
     api.execs.lock().runs(&id, launched.pid, launched.terminal.map(Arc::new));
     let ended = CancellationToken::new();
     let (stdin, stdout, stderr) = (launched.stdin, launched.stdout, launched.stderr);
-    let ends = Ends { stdin, stdout, stderr, ended: ended.clone(), until: Until::Ended };
+    let keys = api.execs.lock().keys(&id);
+    let ends = Ends { stdin, stdout, stderr, ended: ended.clone(), until: Until::Ended, keys };
     tokio::spawn(async move {
         // The exit code is recorded before the client sees the end of the stream, because it asks for the code then.
         let code = launched.ended.await;

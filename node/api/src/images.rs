@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, Query, Request, State};
-use axum::http::{Method, StatusCode, header};
+use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::StreamExt;
@@ -26,7 +26,7 @@ use super::filters::Filters;
 use super::query::is_on;
 use super::render;
 use super::snapshot::{NodeState, NodeView, Pick, Want};
-use super::{Api, ApiError};
+use super::{Api, ApiError, exporting};
 
 /// Upper bound on pieces of an archive that wait for one node.
 const PIECES_MAX: usize = 8;
@@ -51,8 +51,11 @@ pub(super) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>)
     Ok(Json(images.iter().filter(|image| fits(image)).map(render::image_summary).collect()))
 }
 
-/// `GET /images/{name}/json`.
-pub(super) async fn inspect(State(api): State<Api>, Path(path): Path<String>) -> Result<Json<Value>, ApiError> {
+/// `GET /images/{name}/json` and `/get`.
+pub(super) async fn inspect(State(api): State<Api>, Path(path): Path<String>) -> Result<Response, ApiError> {
+    if let Some(name) = path.strip_suffix("/get") {
+        return exporting::save(&api, vec![name.to_owned()]).await;
+    }
     let Some(name) = path.strip_suffix("/json") else {
         return Err(ApiError::unsupported(&format!("this operation on images (GET /images/{path})")));
     };
@@ -63,7 +66,7 @@ pub(super) async fn inspect(State(api): State<Api>, Path(path): Path<String>) ->
         }
         image => image?,
     };
-    Ok(Json(render::image(&image)))
+    Ok(Json(render::image(&image)).into_response())
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -73,18 +76,22 @@ pub(super) struct TagQuery {
     tag: String,
 }
 
-/// `POST /images/{name}/tag`.
+/// `POST /images/{name}/tag` and `/push`.
 pub(super) async fn tag(
     State(api): State<Api>,
     Path(path): Path<String>,
     Query(TagQuery { repo, tag }): Query<TagQuery>,
-) -> Result<StatusCode, ApiError> {
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    if let Some(name) = path.strip_suffix("/push") {
+        return exporting::push(&api, (name, &tag), &headers).await;
+    }
     let Some(image) = path.strip_suffix("/tag") else {
         return Err(ApiError::unsupported(&format!("this operation on images (POST /images/{path})")));
     };
     let name = if tag.is_empty() { repo } else { format!("{repo}:{tag}") };
     api.backend.inventory().await?.tag(image, &name).await?;
-    Ok(StatusCode::CREATED)
+    Ok(StatusCode::CREATED.into_response())
 }
 
 #[derive(Debug, Deserialize)]

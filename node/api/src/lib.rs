@@ -16,6 +16,7 @@ use axum::routing::{delete, get, post};
 use futures::stream::BoxStream;
 use shoal_containers::driver::exec::{Launched, Program};
 use shoal_containers::driver::inventory::Inventory;
+use shoal_containers::driver::keeper::Keeper;
 use shoal_containers::driver::volumes::Volumes;
 use shoal_containers::driver::{DriverError, ImageInfo, LogLine, LogQuery, Processes, RemovedImage};
 use shoal_containers::moves::Moves;
@@ -54,12 +55,15 @@ mod caller;
 mod carry;
 mod container_files;
 mod containers;
+mod creation;
 mod disk_usage;
 mod ending;
 mod exec;
+mod exporting;
 mod frames;
 mod gate;
 mod images;
+mod local_networks;
 mod logs;
 mod names;
 mod networks;
@@ -72,6 +76,7 @@ mod query;
 mod reach;
 mod read_only;
 mod relay;
+mod running;
 mod services;
 mod standalone;
 mod stats;
@@ -273,6 +278,9 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the driver's view of this node's containers, images and volumes. Fails if the driver has none.
     async fn inventory(&self) -> Result<Arc<dyn Inventory>, ApiError>;
 
+    /// Returns what keeps standalone containers without an engine. Fails outside a cluster.
+    async fn keeper(&self) -> Result<Arc<dyn Keeper>, ApiError>;
+
     /// Returns the named volumes of this node. Fails if the driver keeps no volumes.
     async fn volumes(&self) -> Result<Arc<dyn Volumes>, ApiError>;
 
@@ -342,6 +350,7 @@ fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/status", get(system::status))
         .route("/shoal/networks/check", get(reach::check))
         .route("/shoal/stats", get(stats::of_tasks))
+        .route("/shoal/layers/{digest}", get(exporting::layer))
         .route("/shoal/self/{what}", post(nodes::change_self))
         .route("/shoal/upgrade", get(upgrade::show).post(upgrade::finish))
         .route("/shoal/recover", post(recovery::recover))
@@ -393,11 +402,16 @@ fn engine_routes() -> Router<Api> {
         .route("/images/json", get(images::list))
         .route("/images/load", post(images::load).layer(DefaultBodyLimit::disable()))
         .route("/images/create", post(pulling::create))
+        .route("/images/get", get(exporting::save_all))
         .route("/images/prune", post(pruning::images))
         .route("/containers/prune", post(pruning::containers))
         .route("/build/prune", post(pruning::build_cache))
         .route("/images/{*name}", delete(images::remove).get(images::inspect).post(images::tag))
         .route("/containers/json", get(containers::list))
+        .route("/containers/create", post(running::create))
+        .route("/containers/{id}/start", post(running::start))
+        .route("/containers/{id}/restart", post(ending::restart))
+        .route("/containers/{id}/rename", post(running::rename))
         .route("/containers/{id}", delete(ending::remove))
         .route("/containers/{id}/attach", post(attach::attach))
         .route("/containers/{id}/resize", post(attach::resize))

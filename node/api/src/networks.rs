@@ -1,4 +1,4 @@
-//! The networks of the cluster, together with those of this node's Docker Engine. Source: Docker Engine API v1.50.
+//! The networks of the cluster, together with those of this node or its Docker Engine. Source: Docker Engine API v1.50.
 
 use std::sync::Arc;
 
@@ -22,16 +22,16 @@ use super::filters::Filters;
 use super::render;
 use super::snapshot::{ObjectView, Pick, PickTasks, Want};
 use super::standalone::with_filter;
-use super::{Api, ApiError, FromPeer, query, unsupported};
+use super::{Api, ApiError, FromPeer, pruning, query};
 
 /// The supported filter keys of listings.
 const FILTERS: [&str; 6] = ["driver", "id", "label", "name", "scope", "type"];
-/// Filter keys that only apply to networks of the engine.
-const FILTERS_OF_ENGINE: [&str; 1] = ["dangling"];
+/// Filter keys that only apply to networks of this node.
+const LOCAL_FILTERS: [&str; 1] = ["dangling"];
 /// The supported filter keys of `prune`.
 const PRUNE_FILTERS: [&str; 1] = ["label"];
-/// Filter keys of `prune` that only apply to networks of the engine.
-const PRUNE_FILTERS_OF_ENGINE: [&str; 2] = ["label!", "until"];
+/// Filter keys of `prune` that only apply to networks of this node.
+const LOCAL_PRUNE_FILTERS: [&str; 2] = ["label!", "until"];
 
 #[derive(Debug, Deserialize)]
 pub(super) struct ListQuery {
@@ -44,14 +44,6 @@ pub(super) struct InspectQuery {
     verbose: Option<String>,
 }
 
-impl InspectQuery {
-    /// Parses the switch as Docker does: every text that does not mean "no" turns it on.
-    fn is_verbose(&self) -> bool {
-        let text = self.verbose.as_deref().unwrap_or_default().trim().to_ascii_lowercase();
-        !["", "0", "no", "false", "none"].contains(&text.as_str())
-    }
-}
-
 /// `GET /networks`.
 pub(super) async fn list(
     State(api): State<Api>,
@@ -59,7 +51,7 @@ pub(super) async fn list(
     request: Request,
 ) -> Result<Json<Vec<Value>>, ApiError> {
     let engine = api.engine_behind(&request);
-    let networks = api.chosen(query.filters.as_deref(), &FILTERS, &FILTERS_OF_ENGINE, engine.is_some()).await?;
+    let networks = api.chosen(query.filters.as_deref(), &FILTERS, &LOCAL_FILTERS).await?;
     let mut list: Vec<Value> = networks.iter().map(|network| json!(render::network(network))).collect();
     match engine {
         Some(engine) => {
@@ -70,11 +62,18 @@ pub(super) async fn list(
             list.extend(theirs.into_iter().filter(|network| network["Labels"].get(LABEL_CLUSTER).is_none()));
         }
         None => {
-            let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
-            let own = NodeNetwork::ALL.map(render::node_network);
-            list.extend(
-                own.iter().filter(|network| render::network_fits(network, &filters)).map(|network| json!(network)),
-            );
+            let filters = Filters::parse(query.filters.as_deref(), &[&FILTERS[..], &LOCAL_FILTERS].concat())?;
+            let unused =
+                if filters.values("dangling").is_empty() { Vec::new() } else { api.unused_local_networks().await? };
+            let fits = |network: &Network| {
+                let is_unused = unused.iter().any(|unused| unused.id.to_string() == network.id);
+                render::network_fits(network, &filters)
+                    && filters.any("dangling", |value| query::is_on(Some(value)) == is_unused)
+            };
+            let local = api.local_networks().await;
+            let own =
+                NodeNetwork::ALL.map(render::node_network).into_iter().chain(local.iter().map(render::local_network));
+            list.extend(own.filter(fits).map(|network| json!(network)));
         }
     }
     Ok(Json(list))
@@ -87,6 +86,11 @@ pub(super) async fn inspect(
     Query(query): Query<InspectQuery>,
     request: Request,
 ) -> Result<Response, ApiError> {
+    if let Some(local) = api.local_network(&name).await.filter(|_| query.scope.as_deref() != Some("swarm")) {
+        let mut shown = render::local_network(&local);
+        api.add_standalone(&mut shown).await;
+        return Ok(Json(shown).into_response());
+    }
     let found = match query.scope.as_deref() {
         None | Some("" | "swarm") => api.object(Kind::Network, &name).await,
         Some(_) => Err(ApiError::not_found("network", &name)),
@@ -95,17 +99,20 @@ pub(super) async fn inspect(
     let own = NodeNetwork::named(&name).filter(|_| found.is_err());
     if let Some(own) = own.filter(|_| query.scope.as_deref() == Some("swarm") || api.engine_behind(&request).is_none())
     {
-        return Ok(Json(render::node_network(own)).into_response());
+        let mut shown = render::node_network(own);
+        api.add_standalone(&mut shown).await;
+        return Ok(Json(shown).into_response());
     }
     match found {
         Ok(network) => {
-            let mut shown = api.network_with_users(&network, query.is_verbose()).await?;
+            let mut shown = api.network_with_users(&network, query::is_on(query.verbose.as_deref())).await?;
             if let Some(engine) = api.engine_behind(&request) {
                 let standalone = api.containers_in(&engine, &network).await;
                 if !standalone.is_empty() {
                     shown.containers.get_or_insert_default().extend(standalone);
                 }
             }
+            api.add_standalone(&mut shown).await;
             Ok(Json(shown).into_response())
         }
         Err(error) => api.or_of_engine(error, request).await,
@@ -121,6 +128,10 @@ pub(super) async fn create(State(api): State<Api>, request: Request) -> Result<R
     let spec: NetworkRequest = query::body(&body)?;
     if let Some(engine) = engine.filter(|_| spec.is_local()) {
         return engine.pass(Request::from_parts(parts, Body::from(body))).await;
+    }
+    if spec.is_local() && api.backend.engine().is_none() {
+        let id = api.create_local_network(spec).await?.to_string();
+        return Ok((StatusCode::CREATED, Json(NetworkCreated { id, warning: String::new() })).into_response());
     }
     NetworkSpec::parse(&body)?;
     let (id, spec) = (ObjectId(rand::random()), spec.to_json());
@@ -141,6 +152,9 @@ pub(super) async fn remove(
     Path(name): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
+    if let Some(local) = api.local_network(&name).await {
+        return api.remove_local_network(local.id).await.map(|()| StatusCode::NO_CONTENT.into_response());
+    }
     let network = match api.object(Kind::Network, &name).await {
         Ok(network) => network,
         Err(error) => return api.or_of_engine(error, request).await,
@@ -153,13 +167,13 @@ pub(super) async fn remove(
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-/// `POST /networks/{id}/connect`, for containers of this node's engine.
+/// `POST /networks/{id}/connect`, for standalone containers.
 pub(super) async fn connect(
     State(api): State<Api>,
     Path(name): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    match api.containers_network(&name, request).await? {
+    match api.containers_network(&name, request, true).await? {
         Containers::Of(engine, network, body) => api.connect(&engine, &network, body).await,
         Containers::Answered(response) => Ok(response),
     }
@@ -171,7 +185,7 @@ pub(super) async fn disconnect(
     Path(name): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    match api.containers_network(&name, request).await? {
+    match api.containers_network(&name, request, false).await? {
         Containers::Of(engine, network, body) => api.disconnect(&engine, &network, body).await,
         Containers::Answered(response) => Ok(response),
     }
@@ -181,18 +195,18 @@ pub(super) async fn disconnect(
 enum Containers {
     /// The network belongs to the cluster. Holds the container's engine, the network and the request's body.
     Of(Arc<Engine>, Box<ObjectView>, Bytes),
-    /// The network belongs to the engine, which has answered.
+    /// The engine has answered for a network of its own, or there is no engine.
     Answered(Response),
 }
 
-/// `POST /networks/prune`: removes the networks that no service uses.
+/// `POST /networks/prune`: removes the networks that no service and no container uses.
 pub(super) async fn prune(
     State(api): State<Api>,
     Query(query): Query<ListQuery>,
     mut request: Request,
 ) -> Result<Json<Value>, ApiError> {
     let (engine, filters) = (api.engine_behind(&request), query.filters.as_deref());
-    let networks = api.chosen(filters, &PRUNE_FILTERS, &PRUNE_FILTERS_OF_ENGINE, engine.is_some()).await?;
+    let networks = api.chosen(filters, &PRUNE_FILTERS, &LOCAL_PRUNE_FILTERS).await?;
     let mut deleted = Vec::new();
     for network in networks.into_iter().filter(|network| !network.is_ingress()) {
         match api.backend.write(Write::RemoveObject { kind: Kind::Network, id: network.id }).await {
@@ -203,6 +217,14 @@ pub(super) async fn prune(
             // The network is in use, or was removed meanwhile.
             Err(WriteError::Precondition(_) | WriteError::NotFound(_)) => {}
             Err(error) => return Err(error.into()),
+        }
+    }
+    let choices = Filters::parse(filters, &pruning::CHOICES)?;
+    let is_chosen = pruning::chooser(&choices, api.backend.now())?;
+    for network in api.unused_local_networks().await? {
+        // A container may have started in it meanwhile.
+        if is_chosen(network.created, &network.request.labels) && api.remove_local_network(network.id).await.is_ok() {
+            deleted.push(network.request.name);
         }
     }
     if let Some(engine) = engine {
@@ -228,10 +250,11 @@ impl Api {
         self.backend.engine().filter(|_| request.extensions().get::<FromPeer>().is_none())
     }
 
-    async fn containers_network(&self, name: &str, request: Request) -> Result<Containers, ApiError> {
+    async fn containers_network(&self, name: &str, request: Request, joins: bool) -> Result<Containers, ApiError> {
         let Some(engine) = self.engine_behind(&request) else {
-            let (head, body) = request.into_parts();
-            return Err(unsupported::fallback(head.method, head.uri, body).await);
+            let body = String::from_request(request, &()).await;
+            self.rewire(name, &body.map_err(|error| ApiError::new(error.status(), error.body_text()))?, joins).await?;
+            return Ok(Containers::Answered(StatusCode::OK.into_response()));
         };
         let Some(network) = self.network_for_containers(&engine, name).await else {
             return engine.pass(request).await.map(Containers::Answered);
@@ -251,17 +274,15 @@ impl Api {
     }
 
     /// Returns the cluster's networks that match the filters. Returns none outside a cluster, or if a filter uses one
-    /// of `keys_of_engine`, which are only allowed with an engine.
+    /// of `local_keys`.
     async fn chosen(
         &self,
         filters: Option<&str>,
         keys: &[&str],
-        keys_of_engine: &[&str],
-        has_engine: bool,
+        local_keys: &[&str],
     ) -> Result<Vec<ObjectView>, ApiError> {
-        let keys_of_engine = if has_engine { keys_of_engine } else { &[] };
-        let filters = Filters::parse(filters, &[keys, keys_of_engine].concat())?;
-        if keys_of_engine.iter().any(|key| !filters.values(key).is_empty()) {
+        let filters = Filters::parse(filters, &[keys, local_keys].concat())?;
+        if local_keys.iter().any(|key| !filters.values(key).is_empty()) {
             return Ok(Vec::new());
         }
         let want = Want { objects: Some((Kind::Network, Pick::All)), ..Want::default() };

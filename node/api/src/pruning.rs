@@ -1,10 +1,11 @@
-//! What `docker system prune` asks for where no engine answers it: the images that no container uses. The containers
-//! are those of tasks, which the cluster removes, and there is no build cache.
+//! What `docker system prune` asks for where no engine answers it: standalone containers that have ended, and
+//! images that no container uses. The cluster removes the containers of tasks, and there is no build cache.
 
 use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::extract::{Query, State};
+use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_containers::driver::DriverError;
@@ -16,7 +17,11 @@ use super::disk_usage::layer_sizes;
 use super::filters::Filters;
 use super::images::removal;
 use super::query::is_on;
+use super::render::container_state;
 use super::{Api, ApiError};
+
+/// The filters by which users choose what to prune.
+pub(super) const CHOICES: [&str; 3] = ["label", "label!", "until"];
 
 #[derive(Debug, Deserialize)]
 pub(super) struct PruneQuery {
@@ -25,15 +30,13 @@ pub(super) struct PruneQuery {
 
 /// `POST /images/prune`. As with Docker, images with a tag need the filter `dangling=false`.
 pub(super) async fn images(State(api): State<Api>, Query(query): Query<PruneQuery>) -> Result<Json<Value>, ApiError> {
-    let filters = Filters::parse(query.filters.as_deref(), &["dangling", "label", "until"])?;
+    let filters = Filters::parse(query.filters.as_deref(), &[&CHOICES[..], &["dangling"]].concat())?;
     let takes_tagged = !filters.values("dangling").is_empty() && !filters.any("dangling", |value| is_on(Some(value)));
-    let until = until(&filters, api.backend.now())?;
+    let is_chosen = chooser(&filters, api.backend.now())?;
     let inventory = api.backend.inventory().await?;
     let before = inventory.image_details().await?;
     let is_chosen = |image: &&ImageDetails| {
-        (takes_tagged || image.info.tags.is_empty())
-            && until.is_none_or(|until| image.info.created <= until)
-            && filters.labels("label", &labels(image))
+        (takes_tagged || image.info.tags.is_empty()) && is_chosen(image.info.created, &labels(image))
     };
     let mut deleted = Vec::new();
     for image in before.iter().filter(is_chosen) {
@@ -56,9 +59,41 @@ fn reclaimed(before: &[ImageDetails], after: &[ImageDetails]) -> u64 {
 }
 
 /// `POST /containers/prune`.
-pub(super) async fn containers(Query(query): Query<PruneQuery>) -> Result<Json<Value>, ApiError> {
-    Filters::parse(query.filters.as_deref(), &["label", "label!", "until"])?;
-    Ok(Json(json!({"ContainersDeleted": null, "SpaceReclaimed": 0})))
+pub(super) async fn containers(
+    State(api): State<Api>,
+    Query(query): Query<PruneQuery>,
+) -> Result<Json<Value>, ApiError> {
+    let filters = Filters::parse(query.filters.as_deref(), &CHOICES)?;
+    let is_chosen = chooser(&filters, api.backend.now())?;
+    let (mut deleted, mut bytes) = (Vec::new(), 0);
+    for container in api.backend.inventory().await?.containers(true).await? {
+        let has_ended = matches!(container_state(&container), "created" | "exited");
+        if container.standing.is_none() || !has_ended || !is_chosen(container.created, &container.plan.spec.labels) {
+            continue;
+        }
+        match api.keep(|keeper| async move { keeper.remove(container.plan.task, false, false).await }).await {
+            Ok(()) => {
+                bytes += container.sizes.map_or(0, |sizes| sizes.written_bytes);
+                deleted.push(container.id);
+            }
+            // Somebody has started or removed it meanwhile.
+            Err(ApiError { status: StatusCode::CONFLICT | StatusCode::NOT_FOUND, .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(Json(json!({"ContainersDeleted": Some(deleted).filter(|deleted| !deleted.is_empty()), "SpaceReclaimed": bytes})))
+}
+
+/// Returns what tells from a time of creation and labels whether the filters of [`CHOICES`] choose something.
+pub(super) fn chooser(
+    filters: &Filters,
+    now: WallTime,
+) -> Result<impl Fn(WallTime, &BTreeMap<String, String>) -> bool, ApiError> {
+    let (until, spares) = (until(filters, now)?, !filters.values("label!").is_empty());
+    Ok(move |created, labels: &BTreeMap<String, String>| {
+        let is_spared = spares && filters.labels("label!", labels);
+        until.is_none_or(|until| created <= until) && filters.labels("label", labels) && !is_spared
+    })
 }
 
 /// `POST /build/prune`. Its filters select entries of a cache that is always empty.

@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::extract::{Query, State};
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
-use futures::stream::{self, StreamExt};
+use futures::stream::{self, Stream, StreamExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_containers::driver::DriverError;
@@ -91,11 +91,22 @@ pub(super) async fn create(
         Ok(None) | Err(_) => None,
     };
     let rest = stream::unfold(lines, |mut lines| async move { lines.recv().await.map(|line| (line, lines)) });
-    let rest = rest.map(|line| {
-        line.unwrap_or_else(|error| json!({"errorDetail": {"message": error.to_string()}, "error": error.to_string()}))
-    });
-    let lines = stream::iter(first).chain(rest).map(|line| Ok::<_, std::io::Error>(format!("{line}\r\n")));
-    Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(lines)).into_response())
+    Ok(in_lines(stream::iter(first).chain(rest.map(|line| line.unwrap_or_else(|error| failure(&error))))))
+}
+
+/// Returns the response in which Docker tells of its progress.
+pub(super) fn in_lines(lines: impl Stream<Item = Value> + Send + 'static) -> Response {
+    let lines = lines.map(|line| Ok::<_, std::io::Error>(format!("{line}\r\n")));
+    ([(header::CONTENT_TYPE, "application/json")], Body::from_stream(lines)).into_response()
+}
+
+pub(super) fn failure(error: &DriverError) -> Value {
+    json!({"errorDetail": {"message": error.to_string()}, "error": error.to_string()})
+}
+
+/// Returns the name of a layer in these lines.
+pub(super) fn short(digest: &str) -> String {
+    digest.trim_start_matches("sha256:").chars().take(SHORT_DIGITS).collect()
 }
 
 /// Sends what a pull does, line by line. Gives it up when the client is gone.
@@ -157,8 +168,7 @@ fn line(layer: &LayerState) -> Value {
         LayerStage::Present => "Already exists",
         LayerStage::Stored => "Pull complete",
     };
-    let digits = layer.digest.trim_start_matches("sha256:");
-    let id = &digits[..digits.len().min(SHORT_DIGITS)];
+    let id = short(&layer.digest);
     match layer.stage {
         LayerStage::Receiving(bytes) => json!({
             "status": status, "id": id, "progress": bar(bytes, layer.bytes),
@@ -171,7 +181,7 @@ fn line(layer: &LayerState) -> Value {
 }
 
 /// Draws how much has arrived, such as `[====>    ]  1.2MB/3MB`. Source: Docker Engine, `JSONProgress`.
-fn bar(bytes: u64, total: u64) -> String {
+pub(super) fn bar(bytes: u64, total: u64) -> String {
     let full = bytes.saturating_mul(BAR_CHARS).checked_div(total).unwrap_or(BAR_CHARS).min(BAR_CHARS) as usize;
     let empty = BAR_CHARS as usize - full;
     format!("[{}>{}]  {}/{}", "=".repeat(full), " ".repeat(empty), human_size(bytes), human_size(total))

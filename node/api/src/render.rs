@@ -10,8 +10,12 @@ mod swarm;
 mod task;
 mod tls;
 
-pub use container::{NEVER, container, container_state, container_summary, image, image_summary, volume};
-pub use network::{ipv6_with_prefix, network, network_fits, network_with_users, node_network, with_prefix};
+pub use container::{
+    NEVER, container, container_networks, container_state, container_summary, image, image_summary, volume,
+};
+pub use network::{
+    ipv6_with_prefix, local_network, mac_address, network, network_fits, network_with_users, node_network, with_prefix,
+};
 pub use node::{INCOMPATIBLE, node};
 pub use object::file;
 pub use service::{Extras, service};

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::filters::Filters;
 use super::render::{self, Extras};
 use super::snapshot::{Pick, ServiceView, Want};
-use super::{Api, ApiError, query, registry};
+use super::{Api, ApiError, names, query, registry};
 
 /// The supported filter keys of listings.
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
@@ -88,7 +88,7 @@ pub(super) async fn create(
     let mut spec: ServiceSpec = query::body(&body)?;
     let id = ServiceId(rand::random());
     if spec.name.is_empty() {
-        spec.name = made_up_name(id);
+        spec.name = names::made_up(id.0);
     }
     let spec = api.with_network_ids(spec.checked()?).await?.to_json();
     let credentials = match login.auth {
@@ -180,18 +180,4 @@ impl Api {
         };
         let _ = timeout(OWN_REPLICA_TIMEOUT, arrives).await;
     }
-}
-
-/// Generates a name for a service whose user gave none.
-fn made_up_name(id: ServiceId) -> String {
-    const FIRST: [&str; 16] = [
-        "amber", "brisk", "calm", "deep", "eager", "fleet", "gentle", "hidden", "icy", "jolly", "keen", "lively",
-        "mossy", "nimble", "quiet", "silver",
-    ];
-    const SECOND: [&str; 16] = [
-        "anchovy", "bream", "cod", "dace", "eel", "flounder", "gar", "herring", "ide", "jack", "koi", "ling", "mullet",
-        "perch", "roach", "smelt",
-    ];
-    let pick = |shift: u32| ((id.0 >> shift) % 16) as usize;
-    format!("{}-{}-{}", FIRST[pick(0)], SECOND[pick(4)], &id.short()[6..])
 }

@@ -225,7 +225,7 @@ impl Api {
 
 /// Fails if users may not connect containers to the network, or if the request chooses an address. Uses Docker's words
 /// where it has some.
-fn check(network: &ObjectView, endpoint: Option<&Value>) -> Result<(), ApiError> {
+pub(super) fn check(network: &ObjectView, endpoint: Option<&Value>) -> Result<(), ApiError> {
     let name = &network.head.name;
     if !NetworkRequest::read(&network.head.spec).is_ok_and(|spec| spec.attachable) {
         return Err(ApiError::new(

@@ -3,7 +3,8 @@
 use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue};
-use serde_json::Value;
+use serde_json::{Value, json};
+use shoal_containers::driver::inventory::ContainerState;
 use shoal_protocol::engine::LocalNodeState;
 use shoal_protocol::token::Role;
 
@@ -62,8 +63,31 @@ pub(super) async fn info(State(api): State<Api>) -> Json<Value> {
     let own = render::info(&measured.unwrap_or_else(|| api.backend.node()), snapshot.as_ref(), apart);
     Json(match api.backend.engine() {
         Some(engine) => render::info_with_engine(own, engine.ask("/info").await.map_err(|error| error.message)),
-        None => own,
+        None => with_inventory(&api, own).await,
     })
+}
+
+/// Adds what an engine would say of itself, as far as this node can tell.
+async fn with_inventory(api: &Api, mut info: Value) -> Value {
+    let Ok(inventory) = api.backend.inventory().await else { return info };
+    let containers = inventory.containers(false).await.unwrap_or_default();
+    let running =
+        containers.iter().filter(|container| matches!(container.state, ContainerState::Running { .. })).count();
+    for (name, value) in [
+        ("Containers", json!(containers.len())),
+        ("ContainersRunning", json!(running)),
+        ("ContainersPaused", json!(0)),
+        ("ContainersStopped", json!(containers.len() - running)),
+        ("Images", json!(api.backend.images().await.map_or(0, |images| images.len()))),
+        ("KernelVersion", json!(rustix::system::uname().release().to_string_lossy())),
+        ("LoggingDriver", json!("json-file")),
+    ] {
+        info[name] = value;
+    }
+    info["Plugins"]["Log"] = json!(["json-file"]);
+    info["Plugins"]["Volume"] = json!(["local"]);
+    info["Plugins"]["Network"] = json!(["bridge", "host", "null", "overlay"]);
+    info
 }
 
 /// `GET /shoal/status`.

@@ -469,6 +469,10 @@ impl Backend for Fake {
         Err(ApiError::unsupported("moving volumes"))
     }
 
+    async fn keeper(&self) -> Result<Arc<dyn shoal_containers::driver::keeper::Keeper>, ApiError> {
+        Err(ApiError::unsupported("keeping containers with this node's driver"))
+    }
+
     async fn inventory(&self) -> Result<Arc<dyn Inventory>, ApiError> {
         self.inventory.clone().ok_or_else(|| ApiError::unsupported("looking at containers"))
     }

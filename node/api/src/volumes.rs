@@ -13,9 +13,9 @@ use serde_json::{Value, json};
 
 use super::filters::Filters;
 use super::query::{self, is_on};
-use super::{Api, ApiError, render};
+use super::{Api, ApiError, pruning, render};
 
-use shoal_containers::driver::volumes::{VolumeRemoval, VolumeSettings};
+use shoal_containers::driver::volumes::{LABEL_ANONYMOUS, VolumeRemoval, VolumeSettings};
 
 mod between;
 mod everywhere;
@@ -29,7 +29,7 @@ pub(super) use everywhere::{
 pub(super) use moving::{move_service, move_volume};
 
 /// The supported filter keys of listings.
-const FILTERS: [&str; 3] = ["driver", "label", "name"];
+const FILTERS: [&str; 4] = ["dangling", "driver", "label", "name"];
 
 #[derive(Debug, Deserialize)]
 pub(super) struct ListQuery {
@@ -39,9 +39,13 @@ pub(super) struct ListQuery {
 /// `GET /volumes`.
 pub(super) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Json<Value>, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
-    let mut volumes = api.backend.volumes().await?.volumes(false).await?;
+    let keeper = api.backend.volumes().await?;
+    let mut volumes = keeper.volumes(false).await?;
+    let users = if filters.values("dangling").is_empty() { Vec::new() } else { keeper.volume_users().await? };
     volumes.retain(|volume| {
+        let is_used = users.iter().any(|user| user.volumes.contains(&volume.name));
         filters.matches("name", &volume.name)
+            && filters.any("dangling", |dangling| is_on(Some(dangling)) != is_used)
             && filters.any("driver", |driver| driver == "local")
             && filters.labels("label", &volume.settings.labels)
     });
@@ -100,7 +104,8 @@ pub(super) async fn create(State(api): State<Api>, body: String) -> Result<(Stat
             format!("create {}: error looking up volume plugin {}: plugin not found", wanted.name, wanted.driver);
         return Err(ApiError::new(StatusCode::NOT_FOUND, message));
     }
-    let settings = VolumeSettings { labels: wanted.labels, options: wanted.driver_opts };
+    let mut settings = VolumeSettings { labels: wanted.labels, options: wanted.driver_opts };
+    settings.labels.extend(wanted.name.is_empty().then(|| (LABEL_ANONYMOUS.to_owned(), String::new())));
     let made_up = || hex::encode(rand::random::<[u8; 32]>());
     let name = if wanted.name.is_empty() { made_up() } else { wanted.name };
     let volume = api.backend.volumes().await?.create_volume(&name, &settings).await?;
@@ -110,16 +115,19 @@ pub(super) async fn create(State(api): State<Api>, body: String) -> Result<(Stat
 /// `POST /volumes/prune`: removes the volumes that no container uses. As with Docker, named volumes need the filter
 /// `all=true`.
 pub(super) async fn prune(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Json<Value>, ApiError> {
-    let filters = Filters::parse(query.filters.as_deref(), &["all", "label"])?;
-    let volumes = api.backend.volumes().await?;
+    let filters = Filters::parse(query.filters.as_deref(), &["all", "label", "label!"])?;
+    let takes_named = !filters.values("all").is_empty() && filters.any("all", |all| is_on(Some(all)));
+    let (volumes, is_chosen) = (api.backend.volumes().await?, pruning::chooser(&filters, api.backend.now())?);
     let (mut removed, mut bytes) = (Vec::new(), 0);
-    if !filters.values("all").is_empty() && filters.any("all", |all| is_on(Some(all))) {
-        for volume in volumes.volumes(true).await? {
-            let is_wanted = filters.labels("label", &volume.settings.labels);
-            if is_wanted && volumes.remove_volume(&volume.name).await? == VolumeRemoval::Removed {
-                bytes += volume.bytes.unwrap_or_default();
-                removed.push(volume.name);
-            }
+    for volume in volumes.volumes(false).await? {
+        let labels = &volume.settings.labels;
+        if !(takes_named || labels.contains_key(LABEL_ANONYMOUS)) || !is_chosen(volume.created, labels) {
+            continue;
+        }
+        let (name, measured) = (volume.name.clone(), tokio::task::spawn_blocking(|| volume.measured()).await);
+        if volumes.remove_volume(&name).await? == VolumeRemoval::Removed {
+            bytes += measured.ok().and_then(|volume| volume.ok()?.bytes).unwrap_or_default();
+            removed.push(name);
         }
     }
     Ok(Json(json!({"VolumesDeleted": removed, "SpaceReclaimed": bytes})))

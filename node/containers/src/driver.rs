@@ -31,6 +31,7 @@ pub mod exec;
 pub mod files;
 pub mod images;
 pub mod inventory;
+pub mod keeper;
 pub mod lookup;
 pub mod measured;
 pub mod standalone;
@@ -357,7 +358,12 @@ pub trait Driver: Send + Sync + 'static {
         None
     }
 
-    /// Returns access to the containers that users run directly with this node's engine; `None` if there is no engine.
+    /// Returns what keeps standalone containers; `None` if an engine does.
+    fn keeper(self: Arc<Self>) -> Option<Arc<dyn keeper::Keeper>> {
+        None
+    }
+
+    /// Returns access to the standalone containers in the cluster's networks; `None` if the driver has none.
     fn standalone(self: Arc<Self>) -> Option<Arc<dyn standalone::StandaloneContainers>> {
         None
     }

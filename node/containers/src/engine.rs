@@ -9,6 +9,7 @@
 //!
 //! Differences from Docker Engine: 32-bit programs do not run, and an image's volumes are directories of the container.
 
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -31,10 +32,13 @@ use self::life::{Life, Remains, clear, end_unreadable, leftovers, look};
 pub use self::manifest::platform_architecture;
 use self::network::{Network, loopback};
 use self::program::SealedProgram;
+use self::standalone::Kept;
 pub use self::storage::{Storage, StorageOnDemand};
 use self::subnet::Addresses;
 use crate::driver::exec::{Launched, Program};
 use crate::driver::inventory::Inventory;
+use crate::driver::keeper::Keeper;
+use crate::driver::standalone::StandaloneContainers;
 use crate::driver::volumes::Volumes;
 use crate::driver::{
     Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, Processes, RemovedImage,
@@ -70,9 +74,12 @@ pub mod process;
 mod processes;
 pub mod program;
 mod pull;
+mod push;
+mod recipe;
 pub mod registry;
 pub mod settings;
 pub mod shutdown;
+mod standalone;
 mod stats;
 mod storage;
 pub mod subnet;
@@ -109,6 +116,13 @@ pub struct EmbeddedConfig {
     pub write_limit_bytes: u64,
 }
 
+impl EmbeddedConfig {
+    /// Returns true if a container was made by this node in its present cluster.
+    fn has_made(&self, bundle: &Bundle) -> bool {
+        bundle.plan.node == self.node && bundle.cluster == self.cluster
+    }
+}
+
 /// The driver without an engine. See the module's documentation.
 pub struct EmbeddedDriver {
     config: EmbeddedConfig,
@@ -121,6 +135,7 @@ pub struct EmbeddedDriver {
     obstacle: Option<String>,
     /// The copy of `shoald` from which supervisors run. It is created for the first one.
     program: OnceCell<SealedProgram>,
+    kept: Kept,
 }
 
 impl EmbeddedDriver {
@@ -151,7 +166,10 @@ impl EmbeddedDriver {
                 tracing::error!(directory = %directory.0.display(), %error, "failed to clean up; the next start tries again");
             }
         }
-        let bundles = bundle::list(&containers).map_err(failed("failed to list containers"))?;
+        let kept = Kept::open(&config, &containers).await?;
+        let mut bundles = bundle::list(&containers).map_err(failed("failed to list containers"))?;
+        // A standalone container has an address only while it runs.
+        bundles.retain(|(_, bundle)| bundle.standing.is_none() || kept.is_running(bundle.plan.task));
         for (directory, bundle) in &bundles {
             let Ok(Life::Running(state)) = look(directory) else { continue };
             let task = bundle.plan.task;
@@ -170,11 +188,32 @@ impl EmbeddedDriver {
             tracing::error!("no container can start on this node: {obstacle}");
         }
         let confinement = Confinement::of_machine(&config.data_dir, config.processes).await;
-        Ok(Self { config, storage, network, addresses, remains, confinement, obstacle, program: OnceCell::new() })
+        Ok(Self { config, storage, network, addresses, remains, confinement, obstacle, program: OnceCell::new(), kept })
     }
 
     fn bundle(&self, task: TaskId) -> Result<(BundleDir, Bundle), DriverError> {
         self.storage.bundle(task)
+    }
+
+    fn take_address(&self) -> Result<Ipv4Addr, DriverError> {
+        let address = self.addresses.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let lacking = || DriverError::Refused(format!("no free address for a container in {}", self.network.subnet()));
+        address.ok_or_else(lacking)
+    }
+
+    fn give_back(&self, address: Ipv4Addr) {
+        self.addresses.lock().unwrap_or_else(PoisonError::into_inner).give_back(address);
+    }
+
+    /// Checks that this node can run a container, and combines its plan with its image.
+    fn resolve(&self, plan: &ContainerPlan, is_privileged: bool) -> Result<Bundle, DriverError> {
+        if let Some(obstacle) = &self.obstacle {
+            return Err(DriverError::Refused(obstacle.clone()));
+        }
+        volumes::check(plan)?;
+        settings::check(plan, is_privileged)?;
+        let image = self.storage.images.find(&plan.spec.image).map_err(|error| self.storage.image_error(error))?;
+        plan::resolve(plan, &image, &self.config, self.network.subnet()).map(|bundle| self.confinement.apply(bundle))
     }
 
     /// Returns the program from which processes enter containers.
@@ -211,17 +250,25 @@ impl Driver for EmbeddedDriver {
         Some(self.storage.clone())
     }
 
+    fn keeper(self: Arc<Self>) -> Option<Arc<dyn Keeper>> {
+        Some(self)
+    }
+
+    fn standalone(self: Arc<Self>) -> Option<Arc<dyn StandaloneContainers>> {
+        Some(self)
+    }
+
     fn obstacle(&self) -> Option<String> {
         self.obstacle.clone()
     }
 
     fn limitation(&self) -> Option<String> {
-        self.network.cut_off()
+        self.network.cut_off().or_else(|| self.config.overlay.collision())
     }
 
     async fn close(&self) -> Result<(), DriverError> {
         // One failure must not leave the rest on this machine.
-        let removed = remove_all(self).await;
+        let removed = self.kept.close().await.and(remove_all(self).await);
         let network = self.network.remove().await.map_err(failed("failed to remove the containers' network"));
         let closed = self.config.overlay.close().await.map_err(failed("failed to remove the cluster's networks"));
         let groups = cgroup::remove_empty_parents(&node_group(self.config.node));
@@ -247,27 +294,13 @@ impl Driver for EmbeddedDriver {
             Err(DriverError::NoSuchTask(_)) => {}
             Err(error) => return Err(error),
         }
-        if let Some(obstacle) = &self.obstacle {
-            return Err(DriverError::Refused(obstacle.clone()));
+        let resolved = self.resolve(plan, false)?;
+        let bundle = Bundle { address: self.take_address()?, ..resolved };
+        if let Err(error) = bundle::store(&self.storage.containers, &bundle) {
+            self.give_back(bundle.address);
+            return Err(failed("failed to create container")(error).or_full(&self.config.data_dir));
         }
-        volumes::check(plan)?;
-        settings::check(plan)?;
-        let image = self.storage.images.find(&plan.spec.image).map_err(|error| self.storage.image_error(error))?;
-        let address = self.addresses.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let address = address.ok_or_else(|| {
-            DriverError::Refused(format!("no free address for a container in {}", self.network.subnet()))
-        })?;
-        let result = plan::resolve(plan, &image, &self.config, self.network.subnet(), address)
-            .map(|bundle| self.confinement.apply(bundle))
-            .and_then(|bundle| {
-                bundle::store(&self.storage.containers, &bundle).map_err(failed("failed to create container"))?;
-                Ok(bundle.container_id)
-            })
-            .map_err(|error| error.or_full(&self.config.data_dir));
-        if result.is_err() {
-            self.addresses.lock().unwrap_or_else(PoisonError::into_inner).give_back(address);
-        }
-        result
+        Ok(bundle.container_id)
     }
 
     async fn find_program(&self, task: TaskId, volumes: &[Mount]) -> Result<(), DriverError> {
@@ -294,7 +327,7 @@ impl Driver for EmbeddedDriver {
                 "the node's container addresses changed since the task was prepared".to_owned(),
             ));
         }
-        self.supervise(&directory, &bundle).await?;
+        self.supervise(&directory, &bundle, Vec::new()).await?;
         let state = directory.state().map_err(failed("failed to look at container"))?;
         let state = state.ok_or_else(|| DriverError::NoSuchTask(task))?;
         running(&directory, &bundle, &state)
@@ -341,16 +374,15 @@ impl Driver for EmbeddedDriver {
             Err(error) => return Err(error),
         };
         if clear(&directory, &self.network, &self.remains).await? {
-            self.addresses.lock().unwrap_or_else(PoisonError::into_inner).give_back(address);
+            self.give_back(address);
         }
         Ok(())
     }
 
     async fn list(&self) -> Result<Vec<Found>, DriverError> {
         let mut found = Vec::new();
-        for (directory, bundle) in
-            bundle::list(&self.storage.containers).map_err(failed("failed to list containers"))?
-        {
+        let bundles = bundle::list(&self.storage.containers).map_err(failed("failed to list containers"))?;
+        for (directory, bundle) in bundles.into_iter().filter(|(_, bundle)| bundle.standing.is_none()) {
             let state = match look(&directory).map_err(failed("failed to look at container"))? {
                 Life::Created => FoundState::Created,
                 Life::Running(state) => FoundState::Running(running(&directory, &bundle, &state)?),
@@ -373,7 +405,11 @@ impl Driver for EmbeddedDriver {
             return Err(DriverError::Invalid("configured logging driver does not support reading".to_owned()));
         }
         let path = directory.0.clone();
-        let has_ended = move || !matches!(look(&directory), Ok(Life::Created | Life::Running(_)));
+        // Unlike a task, a standalone container may never start.
+        let has_ended = move || match look(&directory) {
+            Ok(Life::Created) => bundle.standing.is_some(),
+            life => !matches!(life, Ok(Life::Running(_))),
+        };
         let lines = logs::stream(path, query, has_ended).await.map_err(failed("failed to read output"))?;
         Ok(lines.map(|line| line.map_err(failed("failed to read output"))).boxed())
     }

@@ -30,7 +30,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::driver::DriverError;
-use crate::driver::volumes::{VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
+use crate::driver::volumes::{LABEL_ANONYMOUS, VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
 pub use crate::pieces::Files;
 
 use self::destination::{Coming, Taking};
@@ -298,7 +298,7 @@ impl Moves {
         soonest.unwrap_or(LOOK_INTERVAL).clamp(Duration::from_millis(100), LOOK_INTERVAL)
     }
 
-    fn with_destinations(&self, volumes: Vec<VolumeInfo>) -> Reported {
+    fn with_destinations(&self, mut volumes: Vec<VolumeInfo>) -> Reported {
         let state = self.lock();
         let now = Instant::now();
         let leaving = state.offers.values().filter(|offer| offer.leaves_for(now).is_some());
@@ -308,9 +308,13 @@ impl Moves {
         let given = state.records.values().filter(|record| record.stage == Stage::Given);
         let given = given.map(|record| (record.volume.clone(), Some(record.other)));
         // A volume with mount options has its files on a server, so it ties its tasks to no node.
-        let volumes = volumes.into_iter().filter(|volume| volume.settings.options.is_empty());
-        let volumes =
-            volumes.map(|volume| (leaving.get(&*volume.name).copied(), volume.name)).map(|(to, name)| (name, to));
+        volumes.retain(|volume| volume.settings.options.is_empty());
+        // If there are too many to report, those without a name of a user's choice are left out.
+        volumes.sort_by_key(|volume| volume.settings.labels.contains_key(LABEL_ANONYMOUS));
+        let volumes = volumes
+            .into_iter()
+            .map(|volume| (leaving.get(&*volume.name).copied(), volume.name))
+            .map(|(to, name)| (name, to));
         volumes.chain(given).take(VOLUMES_MAX).collect()
     }
 

@@ -16,6 +16,8 @@ use shoal_protocol::spec::ServiceSpec;
 
 use crate::store::Store;
 
+pub mod sources;
+
 /// The rules by which images go.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Rules {

@@ -48,7 +48,10 @@ pub(super) async fn open_port<T>(shared: &Shared, port: &Port, open: fn(SocketAd
     let mut reported = false;
     loop {
         let address = address(shared.config.publish_addr, port.address);
-        match address.and_then(|address| bind(address, port.published.number, open)) {
+        let opened = address.and_then(|address| bind(address, port.published.number, open));
+        let result = opened.as_ref().map(drop).map_err(ToString::to_string);
+        shared.tried.send_modify(|tried| drop(tried.insert(port.published, result)));
+        match opened {
             Ok(opened) => {
                 info!(port = %port.published, "listening on published port");
                 shared.clear_port_error(port.published);

@@ -14,7 +14,7 @@ use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, Time};
 use tokio::sync::{mpsc, oneshot};
 
-use super::backend;
+use super::peer_api;
 use crate::transport::TransportHandle;
 
 /// Timeout for a manager to write the change.
@@ -97,7 +97,7 @@ impl Draining {
         let transport = transport.clone();
         self.note_answer(ask, async move {
             let manager = manager.ok_or("no manager is connected")?;
-            let response = backend::call_peer(&transport, manager, request(ask)?).await;
+            let response = peer_api::call_peer(&transport, manager, request(ask)?).await;
             match response.map_err(|error| error.to_string())? {
                 response if response.status().is_success() => Ok(()),
                 response => Err(read_refusal(response).await),

@@ -287,7 +287,7 @@ impl Member {
         let role = if is_manager { Role::Manager } else { Role::Worker };
         let router = self.router.clone();
         tokio::spawn(async move {
-            if let Err(error) = super::backend::serve_peer(stream, router, from, role).await {
+            if let Err(error) = super::peer_api::serve_peer(stream, router, from, role).await {
                 tracing::debug!(node = %from, %error, "API connection of another node failed");
             }
         });

@@ -227,6 +227,7 @@ impl Daemon {
             last_request: 0,
         };
         found.into_iter().for_each(|event| member.handle(event));
+        standalone::keep(&member.shells, &member.ingress, self.events.clone(), self.config.socket());
         tracing::info!(%node, %cluster, role = %member.membership.role(), "this node is a member");
         self.member = Some(member);
         Ok(())

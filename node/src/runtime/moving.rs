@@ -13,7 +13,7 @@ use shoal_api::{COPY_HEADER, read_refusal};
 use shoal_containers::moves::{Files, MoveError, Sources};
 use shoal_protocol::NodeId;
 
-use super::backend::call_peer;
+use super::peer_api::call_peer;
 use crate::transport::TransportHandle;
 
 /// Timeout for a node to begin its response. Before that, the node checks who uses the volume, or writes to its disk.

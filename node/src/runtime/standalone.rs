@@ -1,15 +1,19 @@
-//! Containers that users run with the engine in networks of the cluster. Reports them to the decisions, and reserves
-//! addresses for the API.
+//! Standalone containers. Reports those in networks of the cluster to the decisions, reserves addresses for the API,
+//! and gives a driver without an engine what it needs to keep them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use futures::{FutureExt, StreamExt};
-use shoal_api::{ApiError, Reserved};
+use shoal_api::events::{self, Scope};
+use shoal_api::{ApiError, Hub, Reserved};
 use shoal_containers::driver::Driver;
+use shoal_containers::driver::keeper::{Happening, Surroundings};
 use shoal_containers::driver::standalone::StandaloneContainers;
+use shoal_containers::moves::Moves;
 use shoal_control::core::Event;
 use shoal_control::overlay::Attachment;
 use shoal_network::overlay::ipv6_of;
@@ -17,8 +21,10 @@ use shoal_protocol::{ObjectId, TaskId};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::clock;
 use super::command::Loop;
 use super::shells::Shells;
+use crate::ingress::IngressHandle;
 
 /// Interval at which the engine's containers are listed without an event. The engine sends none when a stopped
 /// container is connected.
@@ -55,14 +61,42 @@ pub(super) fn watch(driver: Arc<dyn Driver>, events: mpsc::Sender<Event>) {
     });
 }
 
+/// Has a driver without an engine keep its standalone containers, as long as the decisions exist.
+pub(super) fn keep(shells: &Shells, ingress: &IngressHandle, hub: Arc<Hub>, socket: Option<PathBuf>) {
+    let Some(keeper) = shells.driver.clone().keeper() else { return };
+    let tell = move |Happening { kind, action, id, attributes }| {
+        hub.tell(events::Event { kind, action, id, attributes, scope: Scope::Local, time: clock::now().wall });
+    };
+    let moves = shells.moves.clone();
+    let admit = Box::new(move |volumes| admit(moves.clone(), volumes).boxed());
+    let serving = keeper.serve(Surroundings { ports: Box::new(ingress.clone()), tell: Box::new(tell), admit, socket });
+    let events = shells.events.clone();
+    tokio::spawn(async move {
+        tokio::select! {
+            () = events.closed() => {}
+            () = serving => {}
+        }
+    });
+}
+
+async fn admit(moves: Option<Arc<Moves>>, volumes: BTreeSet<String>) -> Result<Box<dyn Send>, String> {
+    let Some(moves) = moves.filter(|_| !volumes.is_empty()) else { return Ok(Box::new(())) };
+    Ok(Box::new(moves.admit(volumes).await.map_err(|withheld| withheld.to_string())?))
+}
+
 async fn follow(engine: &dyn StandaloneContainers, events: &mpsc::Sender<Event>) {
+    let mut had_any = true;
     loop {
         let mut changes = engine.changes();
         // Changes from before the engine began to report are found by the first listing.
         loop {
             match engine.standalone().await {
-                // If the receiver is gone, this task is about to be cancelled.
-                Ok(found) => drop(events.send(Event::Standalone(found)).await),
+                Ok(found) if found.is_empty() && !had_any => {}
+                Ok(found) => {
+                    had_any = !found.is_empty();
+                    // If the receiver is gone, this task is about to be cancelled.
+                    let _ = events.send(Event::Standalone(found)).await;
+                }
                 Err(error) => tracing::warn!(%error, "failed to look for containers in the cluster's networks"),
             }
             if let Ok(None) = timeout(LOOK_EVERY, changes.next()).await {

@@ -22,13 +22,22 @@ const ADDRESSES: &str = "{{range $name, $place := .NetworkSettings.Networks}}{{$
 
 #[test]
 fn containers_without_a_service_join_networks() -> Result<()> {
-    let cluster = cluster(2, Driver::Docker, |_| {})?;
-    cluster.form()?;
-    cluster.load_image()?;
-    check(&cluster, join_networks(&cluster))
+    on_driver(Driver::Docker)
 }
 
-fn join_networks(lab: &Lab) -> Result<()> {
+#[test]
+fn containers_without_a_service_join_networks_without_an_engine() -> Result<()> {
+    on_driver(Driver::Embedded)
+}
+
+fn on_driver(driver: Driver) -> Result<()> {
+    let cluster = cluster(2, driver, |_| {})?;
+    cluster.form()?;
+    cluster.load_image()?;
+    check(&cluster, join_networks(&cluster, driver))
+}
+
+fn join_networks(lab: &Lab, driver: Driver) -> Result<()> {
     let (one, two) = (lab.node(1), lab.node(2));
     docker(one, &["network", "create", "-d", "overlay", "--attachable", "--ipv6", "skynet"])?.success()?;
     docker(one, &["network", "create", "-d", "overlay", "closed"])?.success()?;
@@ -69,6 +78,12 @@ fn join_networks(lab: &Lab) -> Result<()> {
 
     keeps_its_address(one, task, &shop, &http)?;
     connects_and_disconnects(one, task)?;
+    if driver == Driver::Embedded {
+        docker(one, &["restart", "shop"])?.success()?;
+        wait_until("it answers again", WAIT, || Ok(task.get(shop.address)? == "shop"))?;
+        docker(one, &["stop", "shop"])?.success()?;
+        return wait_name(task, "shop", None);
+    }
     leaves_its_address(one, task, &shop)?;
     stays_when_its_node_leaves(one)
 }

@@ -45,10 +45,15 @@ pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError
     if !args.force && !is_confirmed(&format!("WARNING! This will remove all {which}.\n"))? {
         return Err(CliError::Failed("image prune has been cancelled".to_owned()));
     }
-    let mut filters = args.filter;
-    filters.push(Filter::new("dangling", if args.all { "false" } else { "true" }));
+    let (text, bytes) = prune(client, args.filter, args.all).await?;
+    print(&format!("{text}Total reclaimed space: {}\n", human_size(bytes)))
+}
+
+/// Removes dangling images, or `all` that no container uses. Returns the list of them, and their size in bytes.
+pub(crate) async fn prune(client: &Client, mut filters: Vec<Filter>, all: bool) -> Result<(String, u64), CliError> {
+    filters.push(Filter::new("dangling", if all { "false" } else { "true" }));
     let pruned: Pruned = client.post(&format!("/images/prune?{}", query(&filters)), &json!({})).await?;
-    print(&render(&pruned))
+    Ok((render(&pruned), pruned.space_reclaimed))
 }
 
 fn render(pruned: &Pruned) -> String {
@@ -59,10 +64,7 @@ fn render(pruned: &Pruned) -> String {
         deleted => format!("deleted: {deleted}\n"),
     });
     text.extend(lines);
-    if !text.is_empty() {
-        text = format!("Deleted Images:\n{text}\n");
-    }
-    text + &format!("Total reclaimed space: {}\n", human_size(pruned.space_reclaimed))
+    if text.is_empty() { text } else { format!("Deleted Images:\n{text}\n") }
 }
 
 #[cfg(test)]
@@ -71,12 +73,12 @@ mod tests {
 
     #[test]
     fn removed_images_are_listed_as_docker_lists_them() {
-        assert_eq!(render(&Pruned::default()), "Total reclaimed space: 0B\n");
+        assert_eq!(render(&Pruned::default()), "");
         let pruned = serde_json::from_value(json!({
             "ImagesDeleted": [{"Untagged": "lab/web:1"}, {"Deleted": "sha256:6d"}],
             "SpaceReclaimed": 2_697_900,
         }));
-        let want = "Deleted Images:\nuntagged: lab/web:1\ndeleted: sha256:6d\n\nTotal reclaimed space: 2.7MB\n";
+        let want = "Deleted Images:\nuntagged: lab/web:1\ndeleted: sha256:6d\n\n";
         assert_eq!(render(&pruned.unwrap()), want);
     }
 }

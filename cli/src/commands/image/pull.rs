@@ -30,30 +30,40 @@ pub(crate) async fn run(client: &Client, args: PullArgs) -> Result<(), CliError>
     let image = Reference::parse(&args.image).ok_or_else(invalid)?.with_default_tag().to_string();
     let auth = header(&image, RegistryArgs { with_registry_auth: true, no_resolve_image: false }).await?;
     let path = format!("/images/create?fromImage={}", escape(&image));
-    let mut lines = Lines::new(client.post_stream(auth.as_deref(), &path).await?);
-    let mut progress = Progress { shows_bytes: stderr().is_terminal(), ..Progress::default() };
+    if !follow(client, (&path, auth.as_deref()), args.quiet, |status| status.starts_with("Status: ")).await? {
+        return Err(CliError::Failed(format!("the daemon ended before {image} was pulled: try again")));
+    }
+    print(&format!("{image}\n"))
+}
+
+/// Sends a request, and shows the progress that the daemon answers with. Returns true if a status was the last one.
+pub(super) async fn follow(
+    client: &Client,
+    (path, auth): (&str, Option<&str>),
+    is_quiet: bool,
+    is_last: impl Fn(&str) -> bool,
+) -> Result<bool, CliError> {
+    let mut lines = Lines::new(client.post_stream(auth, path).await?);
+    let (mut progress, mut is_whole) = (Progress { shows_bytes: stderr().is_terminal(), ..Progress::default() }, false);
     while let Some(line) = lines.next().await? {
         let line: Value = serde_json::from_slice(&line)
             .map_err(|error| CliError::Failed(format!("failed to decode the daemon's answer: {error}")))?;
         if let Some(error) = line["error"].as_str() {
             return Err(CliError::Failed(error.to_owned()));
         }
-        if !args.quiet {
+        let Some(status) = line["status"].as_str() else { continue };
+        is_whole |= is_last(status);
+        if !is_quiet {
             eprint!("{}", progress.render(&line));
         }
-        progress.is_whole |= line["status"].as_str().is_some_and(|status| status.starts_with("Status: "));
     }
-    if !progress.is_whole {
-        return Err(CliError::Failed(format!("the daemon ended before {image} was pulled: try again")));
-    }
-    print(&format!("{image}\n"))
+    Ok(is_whole)
 }
 
 /// Turns the daemon's lines into text. Those about bytes become a sum, which a terminal shows in one line.
 #[derive(Debug, Default)]
 struct Progress {
     shows_bytes: bool,
-    is_whole: bool,
     /// Received and expected bytes of each layer.
     layers: BTreeMap<String, (u64, u64)>,
 }

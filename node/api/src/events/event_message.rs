@@ -73,7 +73,7 @@ impl Event {
     pub fn fits(&self, filters: &Filters) -> bool {
         let name = self.attributes.get("name").map_or("", String::as_str);
         filters.any("type", |kind| kind == self.kind)
-            && filters.any("event", |action| action == self.action)
+            && filters.any("event", |action| action == self.action || self.action.split(':').next() == Some(action))
             && filters.any("scope", |scope| scope == self.scope.name())
             && OBJECTS.iter().all(|kind| {
                 filters

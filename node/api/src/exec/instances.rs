@@ -10,6 +10,7 @@ use axum::http::StatusCode;
 use serde_json::{Value, json};
 use shoal_containers::driver::exec::Program;
 use shoal_protocol::TaskId;
+use shoal_protocol::detach_keys::DetachKeys;
 use tokio_util::sync::CancellationToken;
 
 use crate::ApiError;
@@ -30,6 +31,8 @@ pub(super) struct Instance {
     task: TaskId,
     program: Program,
     privileged: bool,
+    /// The keys by which its client leaves it.
+    pub(super) keys: Option<DetachKeys>,
     /// Time at which the program reached its present stage.
     since: Instant,
     pub(super) stage: Stage,
@@ -55,6 +58,7 @@ impl Instance {
             task,
             program,
             privileged,
+            keys: None,
             since: now,
             stage: Stage::Created,
             launch: CancellationToken::new(),
@@ -109,6 +113,10 @@ impl Instance {
 pub(super) struct Instances(BTreeMap<String, Instance>);
 
 impl Instances {
+    pub(super) fn keys(&self, id: &str) -> Option<DetachKeys> {
+        self.0.get(id)?.keys.clone()
+    }
+
     /// Adds a program and drops others to stay within the limits.
     pub(super) fn add(&mut self, id: String, instance: Instance) {
         let now = instance.since;

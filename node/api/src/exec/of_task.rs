@@ -89,7 +89,7 @@ async fn answer_here(
     let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
     let api = State(api);
     match call {
-        Call::Create => super::create(api, Path(container), body).await.map(IntoResponse::into_response),
+        Call::Create => super::create_in(&api, &container, &body, false).await.map(IntoResponse::into_response),
         Call::Start(exec) => super::start(api, Path(exec), client, body).await,
         Call::Resize(exec) => {
             let query = Query::try_from_uri(&uri).map_err(|error| ApiError::invalid(error.body_text()))?;

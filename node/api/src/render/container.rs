@@ -1,30 +1,36 @@
 //! Containers, images and volumes, where no Docker Engine renders them. Source: Docker Engine API v1.50, as Docker
 //! Engine 20.10 answers.
 
-use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use shoal_control::task::health::HealthStatus;
-use shoal_protocol::WallTime;
 use shoal_protocol::engine::Image;
 use shoal_protocol::ipv6::Ipv6Subnet;
+use shoal_protocol::spec::NodeNetwork;
+use shoal_protocol::spec::container::STDIN_ONCE;
 use shoal_protocol::spec::mount::{Mount, MountKind};
-use shoal_protocol::spec::{NodeNetwork, PortConfig};
 use shoal_protocol::time::human_duration;
+use shoal_protocol::{WallTime, json};
 
 use shoal_containers::driver::ImageInfo;
 use shoal_containers::driver::inventory::{CheckInfo, ContainerHealth, ContainerInfo, ContainerState, ImageDetails};
+use shoal_containers::driver::keeper::{Endpoint, Standing};
 use shoal_containers::driver::volumes::VolumeInfo;
+
+use super::network::mac_address;
 
 /// Docker's text for a time that is not set.
 pub const NEVER: &str = "0001-01-01T00:00:00Z";
 
 /// Returns the name that Docker uses for a container's state.
-pub fn container_state(state: &ContainerState) -> &'static str {
-    match state {
+pub fn container_state(container: &ContainerInfo) -> &'static str {
+    let restarts_after = |code| container.standing.as_ref().is_some_and(|standing| standing.restarts_after(code));
+    match container.state {
         ContainerState::Created => "created",
         ContainerState::Running { .. } => "running",
+        ContainerState::Exited { code, .. } if restarts_after(code) => "restarting",
         ContainerState::Exited { .. } => "exited",
     }
 }
@@ -40,7 +46,10 @@ fn status(container: &ContainerInfo, now: WallTime) -> String {
     match &container.state {
         ContainerState::Created => "Created".to_owned(),
         ContainerState::Running { started, .. } => format!("Up {}{}", since(*started), health.unwrap_or_default()),
-        ContainerState::Exited { code, ended, .. } => format!("Exited ({code}) {} ago", since(*ended)),
+        ContainerState::Exited { code, ended, .. } => {
+            let word = if container_state(container) == "restarting" { "Restarting" } else { "Exited" };
+            format!("{word} ({code}) {} ago", since(*ended))
+        }
     }
 }
 
@@ -55,11 +64,11 @@ pub fn container_summary(container: &ContainerInfo, now: WallTime) -> Value {
         "Command": command(&container.args),
         "Created": seconds(container.created),
         "Ports": port_summaries(container),
-        "Labels": plan.spec.labels,
-        "State": container_state(&container.state),
+        "Labels": labels(container),
+        "State": container_state(container),
         "Status": status(container, now),
         "HostConfig": {"NetworkMode": network_mode(container)},
-        "NetworkSettings": {"Networks": networks(container)},
+        "NetworkSettings": {"Networks": container_networks(container)},
         "Mounts": mounts(container),
     });
     if let Some(sizes) = container.sizes {
@@ -81,46 +90,76 @@ fn command(args: &[String]) -> String {
     args.iter().enumerate().map(quoted).collect::<Vec<_>>().join(" ")
 }
 
-/// Returns the ports that are published on the node under a known number.
-fn published(ports: &[PortConfig]) -> impl Iterator<Item = &PortConfig> {
-    ports.iter().filter(|port| port.published_port != 0)
+/// Returns the labels without the one that stands for a setting of a standalone container.
+fn labels(container: &ContainerInfo) -> BTreeMap<&String, &String> {
+    container.plan.spec.labels.iter().filter(|(name, _)| container.standing.is_none() || *name != STDIN_ONCE).collect()
 }
 
-fn protocol(port: &PortConfig) -> &'static str {
-    port.protocol.name()
+/// A port that is published on the node under a known number.
+struct Published {
+    /// The port in the container, with its protocol.
+    inside: (u16, &'static str),
+    /// `None` for all addresses.
+    address: Option<IpAddr>,
+    number: u16,
 }
 
-fn port_summary(port: &PortConfig) -> Value {
-    json!({"IP": "0.0.0.0", "PrivatePort": port.target_port, "PublicPort": port.published_port, "Type": protocol(port)})
-}
-
-/// Lists the published ports and, while the container runs, the other ports that its image exposes.
-fn port_summaries(container: &ContainerInfo) -> Vec<Value> {
-    let published: Vec<&PortConfig> = published(&container.plan.host_ports).collect();
-    let is_on = matches!(container.state, ContainerState::Running { .. });
-    let inside = exposed(container).filter(|(number, kind)| {
-        is_on && !published.iter().any(|port| port.target_port == *number && protocol(port) == *kind)
+fn published(container: &ContainerInfo) -> Vec<Published> {
+    let of_task = container.plan.host_ports.iter().filter(|port| port.published_port != 0);
+    let of_task = of_task.map(|port| Published {
+        inside: (port.target_port, port.protocol.name()),
+        address: None,
+        number: port.published_port,
     });
-    let inside = inside.map(|(number, kind)| json!({"PrivatePort": number, "Type": kind}));
-    published.iter().map(|port| port_summary(port)).chain(inside).collect()
+    let standing = container.standing.iter().filter(|_| matches!(container.state, ContainerState::Running { .. }));
+    let own = standing.flat_map(Standing::published).map(|(wished, port)| Published {
+        inside: (wished.target, wished.transport.name()),
+        address: wished.address.or(Some(Ipv4Addr::UNSPECIFIED.into())),
+        number: port.number,
+    });
+    of_task.chain(own).collect()
 }
 
-/// Parses the ports that the image exposes; the protocol defaults to TCP.
-fn exposed(container: &ContainerInfo) -> impl Iterator<Item = (u16, &str)> {
-    container.exposed.iter().filter_map(|port| {
+/// Lists the published ports and, while the container runs, the other ports that it exposes.
+fn port_summaries(container: &ContainerInfo) -> Vec<Value> {
+    let published = published(container);
+    let is_on = matches!(container.state, ContainerState::Running { .. });
+    let inside =
+        exposed(container).into_iter().filter(|inside| is_on && !published.iter().any(|port| port.inside == *inside));
+    let inside = inside.map(|(number, kind)| json!({"PrivatePort": number, "Type": kind}));
+    let summary = |Published { inside, address, number }: &Published| {
+        let address = address.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+        json!({"IP": address, "PrivatePort": inside.0, "PublicPort": number, "Type": inside.1})
+    };
+    published.iter().map(summary).chain(inside).collect()
+}
+
+/// Parses the ports that image and request expose; the protocol defaults to TCP.
+fn exposed(container: &ContainerInfo) -> BTreeSet<(u16, &str)> {
+    let own =
+        container.standing.iter().filter_map(|standing| standing.settings.shown["Config"]["ExposedPorts"].as_object());
+    let all = container.exposed.iter().chain(own.flat_map(Map::keys));
+    all.filter_map(|port| {
         let (number, kind) = port.split_once('/').unwrap_or((port, "tcp"));
         Some((number.parse().ok()?, kind))
     })
+    .collect()
 }
 
-fn network_mode(container: &ContainerInfo) -> &'static str {
+fn network_mode(container: &ContainerInfo) -> &str {
+    let sent =
+        container.standing.as_ref().and_then(|standing| standing.settings.shown["HostConfig"]["NetworkMode"].as_str());
+    if let Some(sent) = sent.filter(|sent| !sent.is_empty()) {
+        return sent;
+    }
     match container.plan.network {
         NodeNetwork::Bridge => "default",
         other => other.name(),
     }
 }
 
-fn networks(container: &ContainerInfo) -> Value {
+/// Renders a container's settings in each of its networks, by the name of the network.
+pub fn container_networks(container: &ContainerInfo) -> Map<String, Value> {
     let network = container.plan.network;
     let is_on = matches!(container.state, ContainerState::Running { .. }) && network == NodeNetwork::Bridge;
     let text = |address: String| if is_on { address } else { String::new() };
@@ -132,14 +171,25 @@ fn networks(container: &ContainerInfo) -> Value {
             "Gateway": text(gateway.to_string()), "IPAddress": text(address.to_string()),
             "IPPrefixLen": if is_on { prefix } else { 0 },
             "IPv6Gateway": text6(gateway), "GlobalIPv6Address": text6(address),
-            "GlobalIPv6PrefixLen": ipv6.map_or(0, Ipv6Subnet::prefix), "MacAddress": "", "DriverOpts": null,
+            "GlobalIPv6PrefixLen": ipv6.map_or(0, Ipv6Subnet::prefix), "MacAddress": text(mac_address(address)), "DriverOpts": null,
         })
     };
     let own = shown(network.id(), container.gateway, container.address, container.prefix, None);
-    let mut networks = json!({network.name(): own});
-    for place in &container.plan.attachments {
-        let id = place.network.to_string();
-        networks[&place.name] = shown(id, place.gateway, place.address, place.subnet.prefix(), place.ipv6);
+    let has_own =
+        network != NodeNetwork::Bridge || container.standing.as_ref().is_none_or(|own| own.settings.has_bridge);
+    let mut networks: Map<_, _> = has_own.then(|| (network.name().to_owned(), own)).into_iter().collect();
+    for (index, place) in container.plan.attachments.iter().enumerate() {
+        let mut settings =
+            shown(place.network.to_string(), place.gateway, place.address, place.subnet.prefix(), place.ipv6);
+        if let Some(Endpoint { chosen, aliases, links, .. }) =
+            container.standing.as_ref().and_then(|own| own.endpoints.get(index))
+        {
+            settings["IPAMConfig"] = json!(chosen.map(|chosen| json!({"IPv4Address": chosen})));
+            let links: Vec<String> = links.iter().map(|(alias, target)| format!("{target}:{alias}")).collect();
+            settings["Links"] = json!(Some(links).filter(|links| !links.is_empty()));
+            settings["Aliases"] = json!(Some(aliases).filter(|aliases| !aliases.is_empty()));
+        }
+        networks.insert(place.name.clone(), settings);
     }
     networks
 }
@@ -185,7 +235,7 @@ pub fn container(container: &ContainerInfo) -> Value {
         "State": state(container),
         "Image": container.image_id,
         "Name": format!("/{}", plan.name),
-        "RestartCount": 0,
+        "RestartCount": container.standing.as_ref().map_or(0, |standing| standing.restarts),
         "Driver": "overlay",
         "Platform": "linux",
         "MountLabel": "",
@@ -197,7 +247,7 @@ pub fn container(container: &ContainerInfo) -> Value {
         "Config": config(container),
         "NetworkSettings": {
             "Ports": ports(container),
-            "Networks": networks(container),
+            "Networks": container_networks(container),
         },
     });
     if let Some(sizes) = container.sizes {
@@ -205,7 +255,18 @@ pub fn container(container: &ContainerInfo) -> Value {
         shown["SizeRootFs"] = json!(sizes.written_bytes + sizes.image_bytes);
     }
     for name in ["Gateway", "IPAddress", "IPPrefixLen", "MacAddress"] {
-        shown["NetworkSettings"][name] = shown["NetworkSettings"]["Networks"]["bridge"][name].clone();
+        let none = if name == "IPPrefixLen" { json!(0) } else { json!("") };
+        shown["NetworkSettings"][name] =
+            shown["NetworkSettings"]["Networks"]["bridge"].get(name).map_or(none, Value::clone);
+    }
+    for part in ["Config", "HostConfig"] {
+        let sent = container.standing.iter().filter_map(|standing| standing.settings.shown[part].as_object());
+        for (name, value) in sent.flatten().filter(|(name, _)| *name != "NetworkMode") {
+            let is_default = name == "LogConfig" && json::is_zero(value);
+            if !is_default {
+                shown[part][name] = value.clone();
+            }
+        }
     }
     shown
 }
@@ -219,10 +280,10 @@ fn state(container: &ContainerInfo) -> Value {
     };
     let moment = |moment: Option<WallTime>| moment.map_or_else(|| NEVER.to_owned(), |moment| moment.to_string());
     let mut shown = json!({
-        "Status": container_state(state),
-        "Running": matches!(state, ContainerState::Running { .. }),
+        "Status": container_state(container),
+        "Running": matches!(container_state(container), "running" | "restarting"),
         "Paused": false,
-        "Restarting": false,
+        "Restarting": container_state(container) == "restarting",
         "OOMKilled": error == shoal_containers::engine::bundle::OUT_OF_MEMORY,
         "Dead": false,
         "Pid": pid,
@@ -255,7 +316,7 @@ fn health(health: &ContainerHealth) -> Value {
 
 /// Renders the container's ports: the published ones and, while it runs, those that its image exposes.
 fn ports(container: &ContainerInfo) -> Value {
-    let mut shown = bindings(&container.plan.host_ports);
+    let mut shown = bindings(container);
     if matches!(container.state, ContainerState::Running { .. }) {
         for (number, kind) in exposed(container) {
             let name = format!("{number}/{kind}");
@@ -271,7 +332,7 @@ fn host_config(container: &ContainerInfo) -> Value {
     let plan = &container.plan;
     json!({
         "NetworkMode": network_mode(container),
-        "PortBindings": bindings(&plan.host_ports),
+        "PortBindings": if container.standing.is_some() { json!({}) } else { bindings(container) },
         "RestartPolicy": {"Name": "", "MaximumRetryCount": 0},
         "AutoRemove": false,
         "Privileged": false,
@@ -279,7 +340,7 @@ fn host_config(container: &ContainerInfo) -> Value {
         "NanoCpus": plan.limits.nano_cpus,
         "Memory": plan.limits.memory_bytes,
         "PidsLimit": plan.limits.pids,
-        "Mounts": plan.spec.mounts,
+        "Mounts": container.standing.is_none().then_some(&plan.spec.mounts),
         "LogConfig": {"Type": "json-file", "Config": {}},
     })
 }
@@ -303,12 +364,12 @@ fn config(container: &ContainerInfo) -> Value {
         "Image": plan.spec.image,
         "Volumes": null,
         "WorkingDir": container.dir,
-        "Labels": plan.spec.labels,
+        "Labels": labels(container),
         "StopTimeout": plan.stop_grace.as_secs(),
     });
     if !container.exposed.is_empty() {
-        let ports = exposed(container).map(|(number, kind)| (format!("{number}/{kind}"), json!({})));
-        config["ExposedPorts"] = ports.collect::<serde_json::Map<_, _>>().into();
+        let ports = exposed(container).into_iter().map(|(number, kind)| (format!("{number}/{kind}"), json!({})));
+        config["ExposedPorts"] = ports.collect::<Map<_, _>>().into();
     }
     if let Some(check) = &plan.spec.healthcheck {
         config["Healthcheck"] = json!(check);
@@ -320,11 +381,14 @@ fn config(container: &ContainerInfo) -> Value {
     config
 }
 
-fn bindings(ports: &[PortConfig]) -> Value {
+fn bindings(container: &ContainerInfo) -> Value {
     let mut bindings: BTreeMap<String, Vec<Value>> = BTreeMap::new();
-    for port in published(ports) {
-        let binding = json!({"HostIp": "", "HostPort": port.published_port.to_string()});
-        bindings.entry(format!("{}/{}", port.target_port, protocol(port))).or_default().push(binding);
+    for Published { inside: (target, protocol), address, number } in published(container) {
+        let address = address.map_or_else(String::new, |address| address.to_string());
+        bindings
+            .entry(format!("{target}/{protocol}"))
+            .or_default()
+            .push(json!({"HostIp": address, "HostPort": number.to_string()}));
     }
     json!(bindings)
 }

@@ -1,8 +1,9 @@
-//! Networks of the cluster, and the predefined ones of each node.
+//! Networks of the cluster, and those of each node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
+use shoal_containers::driver::keeper::LocalNetwork;
 use shoal_protocol::codec;
 use shoal_protocol::engine::{Network, NetworkContainer, NetworkPeer, NetworkService, NetworkTask};
 use shoal_protocol::ipv6::Ipv6Subnet;
@@ -16,7 +17,7 @@ use crate::snapshot::{ObjectView, Snapshot, TaskView};
 
 /// Returns true if a network matches the filters.
 pub fn network_fits(network: &Network, filters: &Filters) -> bool {
-    let kind = if network.scope == "local" { "builtin" } else { "custom" };
+    let kind = if NodeNetwork::named(&network.name).is_some() { "builtin" } else { "custom" };
     filters.any("driver", |driver| driver == network.driver)
         && filters.any("scope", |scope| scope == network.scope)
         && filters.any("type", |wanted| wanted == kind)
@@ -67,10 +68,9 @@ pub fn network_with_users(view: &ObjectView, seen: &Snapshot, is_verbose: bool) 
         let name = format!("{}.{}.{}", service.spec.name, task.slot, task.task.id);
         peers.extend(node.map(|node| NetworkPeer { name: node.hostname().to_owned(), ip: ip.clone() }));
         if let Some(report) = task.report.as_ref().filter(|_| task.task.node == Some(seen.me)) {
-            let [a, b, c, d] = address.octets();
             let container = NetworkContainer {
                 name: name.clone(),
-                mac_address: format!("02:42:{a:02x}:{b:02x}:{c:02x}:{d:02x}"),
+                mac_address: mac_address(address),
                 ipv4_address: with_prefix(address, &shown),
                 ipv6_address: ipv6_with_prefix(address, &shown).unwrap_or_default(),
                 endpoint_id: String::new(),
@@ -98,6 +98,12 @@ pub fn network_with_users(view: &ObjectView, seen: &Snapshot, is_verbose: bool) 
     shown
 }
 
+/// Returns the hardware address of the interface that has an address.
+pub fn mac_address(address: Ipv4Addr) -> String {
+    let [a, b, c, d] = address.octets();
+    format!("02:42:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
+}
+
 /// Returns an address with the prefix length of the network's subnet that contains it.
 pub fn with_prefix(address: Ipv4Addr, network: &Network) -> String {
     let mut blocks = network.ipam.config.iter().filter_map(|config| config.subnet.parse::<Subnet>().ok());
@@ -110,6 +116,25 @@ pub fn with_prefix(address: Ipv4Addr, network: &Network) -> String {
 pub fn ipv6_with_prefix(address: Ipv4Addr, network: &Network) -> Option<String> {
     let ipv6: Ipv6Subnet = network.ipam.config.iter().find_map(|config| config.subnet.parse().ok())?;
     Some(format!("{}/{}", ipv6.ipv6_of(address), ipv6.prefix()))
+}
+
+/// Renders a network of this node without its containers.
+pub fn local_network(LocalNetwork { id, request, block, created }: &LocalNetwork) -> Network {
+    let blocks = std::slice::from_ref(block);
+    let mut ipam = ipam(blocks);
+    ipam.config.extend(ipv6(*id, request, blocks));
+    Network {
+        name: request.name.clone(),
+        id: id.to_string(),
+        created: created.to_string(),
+        enable_ipv6: request.enable_ipv6,
+        ipam,
+        internal: request.internal,
+        attachable: request.attachable,
+        options: request.options.clone(),
+        labels: request.labels.clone(),
+        ..node_network(NodeNetwork::Bridge)
+    }
 }
 
 /// Renders a predefined network, which every node has.

@@ -70,7 +70,12 @@ async fn parameters_are_read_as_by_docker() {
         (Method::PUT, "/containers/222/archive?path=/etc&copyUIDGID=1", 409, "into /etc false true"),
         (Method::POST, "/images/lab/web:1/tag?repo=reg:5000/a&tag=2", 409, "lab/web:1 as reg:5000/a:2"),
         (Method::POST, "/images/lab/web:1/tag?repo=a", 409, "lab/web:1 as a"),
-        (Method::POST, "/images/lab/web:1/push", 501, "(POST /images/lab/web:1/push) is not supported yet"),
+        (Method::POST, "/images/reg:5000/web/push?tag=1", 404, "No such image: reg:5000/web:1 on n1"),
+        (Method::GET, "/images/get?names=a&names=b:1", 404, "No such image: a b:1 on n1"),
+        (Method::GET, "/images/lab/web:1/get", 404, "No such image: lab/web:1 on n1"),
+        (Method::POST, "/containers/111/start", 409, "it belongs to the service web, so update that"),
+        (Method::POST, "/containers/222/restart", 409, "it belongs to the service web, so update that"),
+        (Method::POST, "/containers/222/rename?name=a/b", 400, "only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed"),
     ] {
         let (got, message) = server.refused(method, path, "").await;
         assert!(got == status && message.ends_with(want), "{path}: {got} {message}");

@@ -5,12 +5,15 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use futures::FutureExt;
+use futures::stream::BoxStream;
+use shoal_containers::driver::images::PushStep;
 use shoal_containers::driver::images::{Images, LayerStage, LayerState, Pull, PullState};
 use shoal_containers::driver::inventory::{
     CheckInfo, ContainerHealth, ContainerInfo, ContainerSizes, ContainerState, ImageDetails,
 };
 use shoal_containers::driver::volumes::{VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
 use shoal_containers::engine::registry::{Descriptor, PlatformName, RegistryError, Resolved};
+use shoal_containers::moves::Files;
 use shoal_control::images::Rules;
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::health::HealthStatus;
@@ -71,6 +74,7 @@ fn container(number: u32, state: ContainerState, created: WallTime, sizes: bool)
             }],
             is_isolated: false,
         },
+        standing: None,
         image_id: "sha256:6d".to_owned(),
         args: ["sh", "-c", "sleep 1"].map(str::to_owned).to_vec(),
         env: vec!["A=1".to_owned()],
@@ -156,6 +160,22 @@ impl Inventory for Shelf {
 
 #[async_trait]
 impl Images for Shelf {
+    async fn push(
+        &self,
+        image: &str,
+        _: Option<RegistryAuth>,
+    ) -> Result<BoxStream<'static, Result<PushStep, DriverError>>, DriverError> {
+        Err(DriverError::NoSuchImage { image: image.to_owned(), node: "n1".to_owned() })
+    }
+
+    async fn save(&self, images: Vec<String>) -> Result<Files, DriverError> {
+        Err(DriverError::NoSuchImage { image: images.join(" "), node: "n1".to_owned() })
+    }
+
+    async fn layer(&self, _: &str) -> Option<Files> {
+        None
+    }
+
     async fn remove_idle(&self, _: BTreeSet<String>, _: Rules) -> Result<(), DriverError> {
         Ok(())
     }
@@ -356,6 +376,9 @@ async fn listings_are_restricted_as_asked() {
         ("filters={%22ancestor%22:[%22nosuch%22]}", &[]),
         ("filters={%22is-task%22:[%22true%22]}", &["2"]),
         ("filters={%22is-task%22:[%22false%22]}", &[]),
+        ("filters={%22network%22:[%22skynet%22],%22volume%22:[%22/d%22],%22health%22:[%22healthy%22]}", &["2"]),
+        ("filters={%22network%22:[%22other%22]}", &[]),
+        ("all=1&filters={%22since%22:[%22111%22],%22before%22:[%22333%22]}", &["2"]),
     ] {
         let query =
             query.replace('{', "%7B").replace('}', "%7D").replace('[', "%5B").replace(']', "%5D").replace('^', "%5E");
@@ -365,7 +388,7 @@ async fn listings_are_restricted_as_asked() {
     }
     for (filter, status, message) in [
         ("%22status%22:%5B%22idle%22%5D", 400, "invalid filter 'status=idle'"),
-        ("%22network%22:%5B%22x%22%5D", 400, "invalid filter 'network'"),
+        ("%22publish%22:%5B%22x%22%5D", 400, "invalid filter 'publish'"),
     ] {
         let path = format!("/containers/json?filters=%7B{filter}%7D");
         assert_eq!(server.refused(Method::GET, &path, "").await, (status, message.to_owned()));
@@ -413,7 +436,6 @@ async fn a_container_is_found_by_name_and_by_identifier() {
         assert!(status == 404 && message.starts_with("No such container: "), "{path}: {message}");
     }
     for (method, path) in [
-        (Method::POST, "/containers/create"),
         (Method::GET, "/containers/111/changes"),
         (Method::GET, "/containers/111/export"),
         (Method::POST, "/containers/111/pause"),

@@ -95,7 +95,7 @@ async fn refusals_have_dockers_words() {
         (
             Method::POST,
             "/networks/create",
-            r#"{"Name":"br","Driver":"bridge"}"#,
+            r#"{"Name":"br","Driver":"bridge","Scope":"swarm"}"#,
             400,
             invalid("networks of the cluster cannot have the driver 'bridge': use --driver overlay"),
         ),
@@ -112,7 +112,7 @@ async fn refusals_have_dockers_words() {
         (Method::GET, "/networks/ov?scope=local", "", 404, "network ov not found".to_owned()),
         (Method::DELETE, "/networks/nosuch", "", 404, "network nosuch not found".to_owned()),
         (Method::DELETE, "/networks/ingress", "", 501, "removing the ingress network is not supported yet".to_owned()),
-        (Method::POST, "/networks/ov/connect", "{}", 501, "this operation on networks is not supported yet (POST /networks/ov/connect)".to_owned()),
+        (Method::POST, "/networks/ov/connect", "{}", 501, "keeping containers with this node's driver is not supported yet".to_owned()),
     ] {
         assert_eq!(server.refused(method, path, body).await, (status, message), "{path} {body}");
     }

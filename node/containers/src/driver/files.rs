@@ -101,6 +101,14 @@ pub struct TaskFiles {
 /// Paths at which programs expect Docker's API.
 const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
+/// Replaces the socket of an engine by the node's own in mounts.
+pub(crate) fn give_socket(socket: Option<&Path>, mounts: &mut [Mount]) {
+    let Some(socket) = socket else { return };
+    for mount in mounts.iter_mut().filter(|mount| ENGINE_SOCKETS.contains(&mount.source.as_str())) {
+        mount.source = socket.to_string_lossy().into_owned();
+    }
+}
+
 /// Lists the directories in memory that daemons of this node, present or past, have created for their tasks.
 pub fn directories(node: &str) -> Vec<PathBuf> {
     let own = rustix::process::geteuid().as_raw();
@@ -128,13 +136,6 @@ impl TaskFiles {
         self
     }
 
-    fn give_socket(&self, mounts: &mut [Mount]) {
-        let Some(socket) = &self.socket else { return };
-        for mount in mounts.iter_mut().filter(|mount| ENGINE_SOCKETS.contains(&mount.source.as_str())) {
-            mount.source = socket.to_string_lossy().into_owned();
-        }
-    }
-
     fn clear(&self) {
         for directory in directories(&self.node.to_string()) {
             discard(&directory);
@@ -145,7 +146,7 @@ impl TaskFiles {
     /// an earlier call.
     pub async fn provide(&self, plan: &ContainerPlan) -> Result<ContainerPlan, FileError> {
         let mut plan = plan.clone();
-        self.give_socket(&mut plan.spec.mounts);
+        give_socket(self.socket.as_deref(), &mut plan.spec.mounts);
         if plan.files.is_empty() {
             return Ok(plan);
         }

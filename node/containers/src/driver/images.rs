@@ -5,12 +5,15 @@ use std::collections::BTreeSet;
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;
+use futures::stream::BoxStream;
 use shoal_control::images::Rules;
+use shoal_protocol::NodeId;
 use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::sync::watch;
 
 use super::DriverError;
 use crate::engine::registry::RegistryError;
+use crate::pieces::Files;
 
 /// What a pull has done so far.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -54,6 +57,36 @@ pub struct Pull {
     pub end: BoxFuture<'static, Result<(), DriverError>>,
 }
 
+/// What a push has done. Layers are named by the digest of their content.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PushStep {
+    Preparing(String),
+    Sending {
+        layer: String,
+        bytes: u64,
+        total: u64,
+    },
+    Sent(String),
+    /// The registry had the layer before.
+    Present(String),
+    /// The registry has the image under a tag, with a manifest of this digest and size.
+    Tagged {
+        tag: String,
+        digest: String,
+        bytes: usize,
+    },
+}
+
+/// The other nodes of the cluster, from which a pull takes layers before it asks the registry.
+#[async_trait]
+pub trait Neighbours: Send + Sync {
+    /// Returns the nodes to ask for the layers of an image, the best one first.
+    async fn to_ask(&self, image: &str) -> Vec<NodeId>;
+
+    /// Asks a node for [`Images::layer`]; `None` if it does not send it.
+    async fn layer(&self, node: NodeId, diff_id: &str) -> Option<Files>;
+}
+
 /// Keeps the images of a node in order, and knows its registries.
 #[async_trait]
 pub trait Images: Send + Sync {
@@ -63,6 +96,20 @@ pub trait Images: Send + Sync {
 
     /// Begins to pull an image that a user asks for, with the user's credentials if there are any.
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError>;
+
+    /// Begins to push an image, or all tags of a repository. The push ends early if the stream is dropped.
+    async fn push(
+        &self,
+        image: &str,
+        auth: Option<RegistryAuth>,
+    ) -> Result<BoxStream<'static, Result<PushStep, DriverError>>, DriverError>;
+
+    /// Returns images as an archive, as `docker save` does.
+    async fn save(&self, images: Vec<String>) -> Result<Files, DriverError>;
+
+    /// Returns the layer whose content has this digest for another node, compressed in any way; also one that is still
+    /// arriving here. `None` if this node lacks it, or sends too many.
+    async fn layer(&self, diff_id: &str) -> Option<Files>;
 
     /// Gives an image another name, which no other image has afterwards.
     async fn tag(&self, image: &str, name: &str) -> Result<(), DriverError>;

@@ -13,6 +13,7 @@ use shoal_protocol::registry_auth::RegistryAuth;
 
 use super::by_hand::ByHand;
 use super::images::Images;
+use super::keeper::Standing;
 use super::volumes::Volumes;
 use super::{DriverError, ImageInfo};
 use crate::engine::registry::{RegistryError, Resolved};
@@ -42,6 +43,8 @@ pub struct ContainerInfo {
     pub id: String,
     /// The plan from which the agent had it created.
     pub plan: ContainerPlan,
+    /// `None` for the container of a task.
+    pub standing: Option<Standing>,
     pub image_id: String,
     /// Program and arguments; never empty.
     pub args: Vec<String>,

@@ -22,6 +22,7 @@ use tracing::{Instrument, field};
 
 use super::exec::{Launched, Program};
 use super::inventory::Inventory;
+use super::keeper::Keeper;
 use super::standalone::StandaloneContainers;
 use super::volumes::Volumes;
 use super::{Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, Processes, RemovedImage};
@@ -257,6 +258,10 @@ impl Driver for Measured {
 
     fn volumes(&self) -> Option<Arc<dyn Volumes>> {
         self.driver.volumes()
+    }
+
+    fn keeper(self: Arc<Self>) -> Option<Arc<dyn Keeper>> {
+        self.driver.clone().keeper()
     }
 
     fn standalone(self: Arc<Self>) -> Option<Arc<dyn StandaloneContainers>> {

@@ -1,4 +1,4 @@
-//! Access to containers that users run directly with an engine and connect to networks of the cluster.
+//! Access to containers that users run directly on a node and connect to networks of the cluster.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use shoal_protocol::TaskId;
 
 use super::DriverError;
 
-/// The operations of an engine on standalone containers.
+/// The operations of a driver on standalone containers.
 #[async_trait]
 pub trait StandaloneContainers: Send + Sync + 'static {
     /// Lists the standalone containers that are in networks of the cluster through this node.

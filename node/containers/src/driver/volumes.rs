@@ -10,6 +10,9 @@ use std::time::UNIX_EPOCH;
 use async_trait::async_trait;
 use shoal_protocol::{TaskId, WallTime};
 
+/// Label of a volume for which no user has chosen a name. Source: Docker Engine 23.
+pub const LABEL_ANONYMOUS: &str = "com.docker.volume.anonymous";
+
 use super::DriverError;
 
 /// Management of a node's named volumes.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::bundle::BundleDir;
@@ -17,14 +18,25 @@ use crate::driver::exec::End;
 /// Time limit for the supervisor's answer.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 
+/// A client that waits for a container to start: its wish, and where the supervisor's socket goes.
+pub(super) type Early = (Wish, oneshot::Sender<UnixStream>);
+
 pub(super) async fn ask(directory: &BundleDir, wish: Wish) -> io::Result<Attached> {
+    hear(knock(directory, wish).await?).await
+}
+
+/// Sends a wish. A supervisor that has yet to start its container answers it before it reads any output.
+pub(super) async fn knock(directory: &BundleDir, wish: Wish) -> io::Result<UnixStream> {
     let directory = File::open(&directory.0)?;
+    let mut socket = UnixStream::connect(socket_in(&directory)).await?;
+    socket.write_all(&serde_json::to_vec(&wish)?).await?;
+    Ok(socket)
+}
+
+/// Receives the answer to a wish.
+pub(super) async fn hear(socket: UnixStream) -> io::Result<Attached> {
     let mut text = [0; TEXT_BYTES_MAX];
-    let answer = async {
-        let mut socket = UnixStream::connect(socket_in(&directory)).await?;
-        socket.write_all(&serde_json::to_vec(&wish)?).await?;
-        socket.async_io(Interest::READABLE, || descriptors::receive(&socket, &mut text)).await
-    };
+    let answer = socket.async_io(Interest::READABLE, || descriptors::receive(&socket, &mut text));
     let (count, files) = timeout(ANSWER_MAX, answer).await??;
     let Grant { stdin, stdout, stderr, terminal, since } = serde_json::from_slice(&text[..count])?;
     let mut files = files.into_iter();

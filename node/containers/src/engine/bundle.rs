@@ -1,7 +1,8 @@
 //! The files of a container, which the driver and the container's supervisor share.
 //!
 //! The directory `containers/<task id>/` has:
-//! - `bundle.json`: what to run. The driver writes it once.
+//! - `bundle.json`: what to run. The driver writes that of a task once, and that of a standalone container at each
+//!   change.
 //! - `state.json`: the processes. The supervisor writes it before the container's program starts.
 //! - `health.json`: results of the health checks, if there are any. The supervisor writes it after each check.
 //! - `exit.json`: how the container ended. The supervisor writes it, or the driver if the supervisor died.
@@ -31,6 +32,7 @@ use super::process;
 use super::settings::LogLimits;
 use super::volumes::VolumeDir;
 use crate::driver::data::keeps_data;
+use crate::driver::keeper::Standing;
 use crate::trees::remove_tree;
 
 /// A container to run: its plan, and everything that the image decides.
@@ -89,6 +91,9 @@ pub struct Bundle {
     /// Limit on its processes if its service sets none; 0 means no limit.
     #[serde(default)]
     pub processes: u64,
+    /// `None` for the container of a task.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standing: Option<Standing>,
 }
 
 /// Creates the directory of a container among the others, whole or not at all.
@@ -96,8 +101,12 @@ pub fn store(containers: &Path, bundle: &Bundle) -> io::Result<()> {
     let partial = containers.join(format!("partial-{}", bundle.plan.task));
     remove_tree(&partial)?;
     fs::create_dir(&partial)?;
-    write_json(&partial.join("bundle.json"), bundle)?;
-    fs::rename(&partial, containers.join(bundle.plan.task.to_string()))
+    // Nobody would make a standalone container again after a power loss.
+    let is_durable = bundle.standing.is_some();
+    let write = if is_durable { write_durably } else { write_json };
+    write(&partial.join("bundle.json"), bundle)?;
+    fs::rename(&partial, containers.join(bundle.plan.task.to_string()))?;
+    if is_durable { File::open(containers)?.sync_all() } else { Ok(()) }
 }
 
 /// The processes of a container that was started.
@@ -175,6 +184,8 @@ pub enum Progress {
     /// The container's network namespace exists and can get interfaces. The supervisor continues when [`CONNECTED`]
     /// arrives.
     Waiting,
+    /// Clients can attach, and miss none of the program's output.
+    Listening,
     /// The program runs, and `state.json` is written.
     Started,
     /// Nothing runs, and the supervisor has ended.
@@ -211,17 +222,35 @@ impl BundleDir {
 
     /// Reads the processes; `None` if the container was never started.
     pub fn state(&self) -> io::Result<Option<State>> {
-        read_json(&self.path("state.json"))
+        self.of_run("state.json")
     }
 
     /// Reads the results of the health checks. Before the first check has ended, the status is `Starting`.
     pub fn health(&self) -> io::Result<HealthRecord> {
-        Ok(read_json(&self.path("health.json"))?.unwrap_or_else(HealthRecord::starting))
+        Ok(self.of_run("health.json")?.unwrap_or_else(HealthRecord::starting))
     }
 
     /// Reads how the container ended; `None` if it has not.
     pub fn exit(&self) -> io::Result<Option<ExitRecord>> {
-        read_json(&self.path("exit.json"))
+        self.of_run("exit.json")
+    }
+
+    /// Reads a file of the supervisor. One that a power loss has left empty counts as missing.
+    fn of_run<T: DeserializeOwned>(&self, name: &str) -> io::Result<Option<T>> {
+        let path = self.path(name);
+        read_json(&path).or_else(|error| if path.metadata()?.len() == 0 { Ok(None) } else { Err(error) })
+    }
+
+    /// Forgets the last run of a container that has ended, so that it can start again. Its files and its output stay.
+    pub fn forget_run(&self) -> io::Result<()> {
+        // With an end but no processes, a container still counts as ended.
+        for name in ["state.json", "health.json", "exit.json"] {
+            match fs::remove_file(self.path(name)) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                Ok(()) | Err(_) => {}
+            }
+        }
+        Ok(())
     }
 
     /// Records how the container ended.
@@ -263,12 +292,17 @@ impl Bundle {
     /// Returns the container's places in networks, each with the name of the interface there.
     pub fn interfaces(&self) -> Vec<(String, Attachment)> {
         let first = usize::from(!self.is_behind_router);
-        self.plan
-            .attachments
-            .iter()
-            .zip(first..)
-            .map(|(place, number)| (format!("eth{number}"), place.clone()))
-            .collect()
+        let number = |index: usize| {
+            let endpoint = self.standing.as_ref().and_then(|standing| standing.endpoints.get(index));
+            endpoint.map_or(first + index, |endpoint| endpoint.interface)
+        };
+        let places = self.plan.attachments.iter().enumerate();
+        places.map(|(index, place)| (format!("eth{}", number(index)), place.clone())).collect()
+    }
+
+    /// Returns true if the container has the machine's devices, and may change the kernel's settings.
+    pub fn is_privileged(&self) -> bool {
+        self.standing.as_ref().is_some_and(|standing| standing.settings.is_privileged)
     }
 
     /// Returns the running container as the agent sees it.
@@ -362,12 +396,71 @@ pub fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     fs::rename(partial, path)
 }
 
+/// Replaces a JSON file as a whole, so that not even a power loss undoes it.
+pub fn write_durably<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
+    let partial = path.with_extension("partial");
+    let mut file = File::create(&partial)?;
+    file.write_all(&serde_json::to_vec(value)?)?;
+    file.sync_all()?;
+    fs::rename(partial, path)?;
+    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use shoal_protocol::spec::ContainerSpec;
+    use shoal_protocol::ServiceId;
+    use shoal_protocol::spec::{ContainerSpec, TaskTemplate};
 
     use super::*;
+    use crate::conformance::{plan_of, test_node};
+
+    impl Bundle {
+        /// Returns the bundle of a task with these settings.
+        pub(crate) fn for_test(spec: ContainerSpec) -> Self {
+            let template = TaskTemplate { container_spec: spec, ..TaskTemplate::default() };
+            let plan = plan_of((ServiceId(1), TaskId(7)), &template, &test_node());
+            Self {
+                plan,
+                cluster: ClusterId(1),
+                container_id: "c".repeat(64),
+                image_id: String::new(),
+                layers: Vec::new(),
+                volumes: BTreeMap::new(),
+                args: vec!["sleep".to_owned(), "1".to_owned()],
+                env: vec!["A=1".to_owned()],
+                dir: "/srv".to_owned(),
+                user: String::new(),
+                hostname: "web".to_owned(),
+                exposed: Vec::new(),
+                health: None,
+                init: Some("/usr/bin/tini".into()),
+                log: LogLimits::default(),
+                stop_signal: 15,
+                is_behind_router: false,
+                address: Ipv4Addr::new(10, 0, 0, 2),
+                gateway: Ipv4Addr::new(10, 0, 0, 1),
+                prefix: 24,
+                cgroup: "shoal/n/t".to_owned(),
+                profile: Some("guard".to_owned()),
+                processes: 70,
+                standing: None,
+            }
+        }
+    }
+
+    #[test]
+    fn files_that_a_power_loss_left_empty_count_as_missing() {
+        let temporary = tempfile::tempdir().unwrap();
+        let directory = BundleDir(temporary.path().to_owned());
+        for name in ["state.json", "health.json", "exit.json"] {
+            fs::write(directory.path(name), "").unwrap();
+        }
+        assert_eq!((directory.state().unwrap(), directory.exit().unwrap()), (None, None));
+        assert_eq!(directory.health().unwrap(), HealthRecord::starting());
+        fs::write(directory.path("exit.json"), "{").unwrap();
+        assert!(directory.exit().is_err());
+    }
 
     #[test]
     fn bundles_of_an_earlier_version_are_read() {

@@ -9,7 +9,7 @@ use shoal_protocol::TaskId;
 use super::bundle::{Bundle, BundleDir, State};
 use super::life::{self, KILLED_CODE, Life, look};
 use super::process::{self, parse_signal};
-use super::supervisor::access::{Root, with_root};
+use super::supervisor::access::{Root, with_lasting_root, with_root};
 use super::{Storage, attaching, copy, failed};
 use crate::driver::by_hand::{Attached, ByHand, PathStatus, Placing, Wish};
 use crate::driver::{DriverError, Exit};
@@ -38,7 +38,9 @@ impl ByHand for Storage {
     async fn copy_in(&self, task: TaskId, directory: &str, archive: Files, how: Placing) -> Result<(), DriverError> {
         let (container, path, archive) = (self.bundle(task)?, directory.to_owned(), reader(archive));
         // A task's container starts once, so nothing would read the files of one that does not run.
-        running(&container)?;
+        if container.1.standing.is_none() {
+            running(&container)?;
+        }
         in_root(container, move |root, bundle| copy::read(root, bundle, &path, archive, how)).await
     }
 
@@ -110,7 +112,10 @@ async fn in_root<T: Send + 'static>(
     work: impl FnOnce(&Root, &Bundle) -> Result<T, DriverError> + Send + 'static,
 ) -> Result<T, DriverError> {
     let what = "failed to open the container's files";
-    let work = move || with_root(&directory, &bundle, |root| work(root, &bundle));
+    let work = move || match bundle.standing {
+        Some(_) => with_lasting_root(&directory, &bundle, |root| work(root, &bundle)),
+        None => with_root(&directory, &bundle, |root| work(root, &bundle)),
+    };
     tokio::task::spawn_blocking(work).await.map_err(failed(what))?.map_err(failed(what))?
 }
 
@@ -123,6 +128,6 @@ fn running((directory, bundle): &(BundleDir, Bundle)) -> Result<State, DriverErr
     }
 }
 
-fn number_of(signal: &str) -> Result<i32, DriverError> {
+pub(super) fn number_of(signal: &str) -> Result<i32, DriverError> {
     parse_signal(signal).ok_or_else(|| DriverError::Invalid(format!("invalid signal: {signal}")))
 }

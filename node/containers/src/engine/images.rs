@@ -3,11 +3,11 @@
 //! A layer is stored under the digest of its content and unpacked once, however many images share it. While it is being
 //! unpacked, it has a name that no finished layer has. The index is replaced as a whole, after everything that it names
 //! is in place. So a crash can leave too much on the disk, but never too little, and opening the store removes the
-//! rest.
+//! rest. `images/recipes/` has the [recipe](super::recipe) of each layer, unless version 0.1 has stored that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,20 +19,22 @@ use shoal_protocol::WallTime;
 use shoal_protocol::image::{Reference, is_digest};
 
 use super::archive::{Archive, ArchivedImage};
-use super::bundle::{read_json, write_json};
+use super::bundle::{read_json, write_durably, write_json};
 use crate::driver::inventory::ImageDetails;
 use crate::driver::{DriverError, ImageInfo};
 use crate::engine::compression::{Form, decompress};
 use crate::engine::unpack::{LAYER_BYTES_MAX, unpack};
 use crate::trees::{discard, remove_tree};
 
+mod export;
 mod idle;
 mod image_config;
 mod removal;
 mod tags;
 
+pub use export::Exported;
 pub use image_config::Config;
-pub use removal::{Aside, Changing, Uses};
+pub use removal::{Aside, Changing, Hold, Uses};
 
 /// Upper bound on a decompressed archive in bytes; larger ones are refused.
 pub const ARCHIVE_BYTES_MAX: u64 = 64 << 30;
@@ -152,7 +154,7 @@ impl ImageStore {
     pub fn open(data_dir: &Path, used: &BTreeSet<PathBuf>) -> Result<Self, ImageError> {
         let (images, layers) = (data_dir.join("images"), data_dir.join("layers"));
         discard(&images.join("tmp"));
-        for directory in [&images.join("blobs/sha256"), &images.join("tmp"), &layers] {
+        for directory in [&images.join("blobs/sha256"), &images.join("recipes"), &images.join("tmp"), &layers] {
             fs::create_dir_all(directory)
                 .map_err(|error| ImageError::io(&format!("failed to create {}", directory.display()), error))?;
         }
@@ -301,7 +303,7 @@ impl ImageStore {
         Ok(if names.is_empty() { vec![id] } else { names })
     }
 
-    /// Unpacks a layer if it does not exist yet. Returns the size of its archive in bytes.
+    /// Unpacks a layer if it or its recipe does not exist yet. Returns the size of its archive in bytes.
     fn store_layer(
         &self,
         archive: &Archive,
@@ -311,28 +313,33 @@ impl ImageStore {
     ) -> Result<u64, ImageError> {
         let place = self.layers.join(diff_id);
         let size = self.layers.join(format!("{diff_id}.size"));
-        if place.exists()
-            && let Some(bytes) = read_json(&size).map_err(|error| ImageError::io("failed to read a layer", error))?
-        {
+        let known = read_json(&size).map_err(|error| ImageError::io("failed to read a layer", error))?;
+        let known: Option<u64> = known.filter(|_| place.exists());
+        if let Some(bytes) = known.filter(|_| self.recipe(diff_id).exists() || archive.layer(member).is_err()) {
             return Ok(bytes);
         }
         let partial = self.layers.join(format!("partial-{}", self.counter.fetch_add(1, Ordering::Relaxed)));
-        let failed = |error: io::Error| ImageError::io("failed to store a layer", error);
+        let (recipe, failed) = (self.incoming()?, |error: io::Error| ImageError::io("failed to store a layer", error));
         fs::create_dir(&partial).map_err(failed)?;
-        let result = unpack(archive.layer(member)?, &partial, LAYER_BYTES_MAX).and_then(|unpacked| {
+        let result = unpack(archive.layer(member)?, &partial, &recipe.file, LAYER_BYTES_MAX).and_then(|unpacked| {
             if unpacked.diff_id != diff_id {
                 return Err(ImageError::Invalid(format!("layer {member} does not match its digest {diff_id}")));
             }
-            write_json(&size, &unpacked.bytes).map_err(failed)?;
-            remove_tree(&place).map_err(failed)?;
-            fresh.push(diff_id.to_owned());
-            fs::rename(&partial, &place).map_err(failed)?;
+            // The index may name this layer already.
+            known.map_or(Ok(()), |_| recipe.file.sync_all()).map_err(failed)?;
+            fs::rename(&recipe.path, self.recipe(diff_id)).map_err(failed)?;
+            // Containers may use a layer that lacked only its recipe.
+            if known.is_none() {
+                write_json(&size, &unpacked.bytes).map_err(failed)?;
+                remove_tree(&place).map_err(failed)?;
+                fresh.push(diff_id.to_owned());
+                fs::rename(&partial, &place).map_err(failed)?;
+            }
             Ok(unpacked.bytes)
         });
-        if result.is_err() {
-            discard(&partial);
-        }
-        result
+        discard(&partial);
+        // A layer works without its recipe.
+        result.or_else(|error| known.ok_or(error))
     }
 
     /// Returns true if [`ImageStore::find`] finds an image.
@@ -376,21 +383,17 @@ impl ImageStore {
         Ok(ImageDetails { info, config, layers })
     }
 
+    fn recipe(&self, layer: &str) -> PathBuf {
+        self.images.join("recipes").join(layer)
+    }
+
     fn index(&self) -> MutexGuard<'_, Index> {
         self.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn replace_index(&self, index: Index) -> Result<(), ImageError> {
-        let path = self.images.join("index.json");
-        let write = || {
-            let partial = path.with_extension("partial");
-            let mut file = File::create(&partial)?;
-            file.write_all(&serde_json::to_vec(&index)?)?;
-            file.sync_all()?;
-            fs::rename(&partial, &path)?;
-            File::open(&self.images)?.sync_all()
-        };
-        write().map_err(|error| ImageError::io("failed to write the index of images", error))?;
+        write_durably(&self.images.join("index.json"), &index)
+            .map_err(|error| ImageError::io("failed to write the index of images", error))?;
         *self.index() = index;
         Ok(())
     }

@@ -96,8 +96,12 @@ fn info(directory: &BundleDir, bundle: Bundle, images: Option<&BTreeMap<String, 
         gateway: bundle.gateway,
         prefix: bundle.prefix,
         volumes: bundle.volumes.into_iter().map(|(target, volume)| (target, volume.data())).collect(),
-        // The file is written once, when the container is created.
-        created: modified(&directory.path("bundle.json"))?,
+        // A task's file is written once, when the container is created.
+        created: bundle
+            .standing
+            .as_ref()
+            .map_or_else(|| modified(&directory.path("bundle.json")), |own| Ok(own.created))?,
+        standing: bundle.standing,
         plan: bundle.plan,
         state,
         health: health.map(health_info),

@@ -10,6 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
+use super::attaching::{Early, knock};
 use super::bundle::{Bundle, BundleDir, CONNECTED, Progress};
 use super::network::loopback;
 use super::supervisor::{SUBCOMMAND, write_names};
@@ -20,8 +21,14 @@ use crate::driver::DriverError;
 pub(super) const START_MAX: Duration = Duration::from_secs(30);
 
 impl EmbeddedDriver {
-    /// Starts the supervisor of a container. Returns when the container's program runs.
-    pub(super) async fn supervise(&self, directory: &BundleDir, bundle: &Bundle) -> Result<(), DriverError> {
+    /// Starts the supervisor of a container, with the clients that wait for it. Returns when the container's program
+    /// runs.
+    pub(super) async fn supervise(
+        &self,
+        directory: &BundleDir,
+        bundle: &Bundle,
+        clients: Vec<Early>,
+    ) -> Result<(), DriverError> {
         write_names(&directory.0, bundle).map_err(failed("failed to write the container's /etc/hosts"))?;
         let what = "failed to start the supervisor of the container";
         let errors = File::create(directory.path("supervisor.log")).map_err(failed(what))?;
@@ -36,7 +43,7 @@ impl EmbeddedDriver {
             .stderr(errors)
             .spawn()
             .map_err(failed(what))?;
-        let result = match timeout(START_MAX, self.converse(&mut child, directory, bundle)).await {
+        let result = match timeout(START_MAX, self.converse(&mut child, (directory, bundle), clients)).await {
             Ok(result) => result,
             Err(elapsed) => Err(failed("the container took too long to start")(elapsed)),
         };
@@ -48,7 +55,12 @@ impl EmbeddedDriver {
         result
     }
 
-    async fn converse(&self, child: &mut Child, directory: &BundleDir, bundle: &Bundle) -> Result<(), DriverError> {
+    async fn converse(
+        &self,
+        child: &mut Child,
+        (directory, bundle): (&BundleDir, &Bundle),
+        mut clients: Vec<Early>,
+    ) -> Result<(), DriverError> {
         let what = "failed to talk to the supervisor of the container";
         let (Some(pid), Some(mut input), Some(output)) = (child.id(), child.stdin.take(), child.stdout.take()) else {
             return Err(failed(what)(io::Error::from(io::ErrorKind::BrokenPipe)));
@@ -66,11 +78,17 @@ impl EmbeddedDriver {
                     }
                     if let Err(error) = self.network.connect_networks(&self.config.overlay, bundle, pid).await {
                         drop(input);
-                        let text = format!("failed to connect the container to the cluster's networks: {error}");
+                        let text = format!("failed to connect the container to its networks: {error}");
                         return Err(invalid_setting(&mut lines).await.unwrap_or(DriverError::Refused(text)));
                     }
                     if let Err(error) = loopback::answer(directory, bundle, pid).await {
                         tracing::warn!(task = %bundle.plan.task, %error, "failed to start the DNS server of a container");
+                    }
+                }
+                Progress::Listening => {
+                    for (wish, client) in clients.drain(..).filter(|(_, client)| !client.is_closed()) {
+                        // A client that gets no socket sees the end of its connection.
+                        let _ = knock(directory, wish).await.map(|socket| client.send(socket));
                     }
                     input.write_all(format!("{CONNECTED}\n").as_bytes()).await.map_err(failed(what))?;
                 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use shoal_protocol::TaskId;
 use tokio::task::JoinError;
 
-use super::bundle::{self, Bundle, BundleDir, ExitRecord, State};
+use super::bundle::{self, Bundle, BundleDir, ExitRecord, State, wall_now};
 use super::network::Network;
 use super::{EmbeddedConfig, cgroup, failed, process};
 use crate::driver::DriverError;
@@ -45,8 +45,14 @@ pub fn look(directory: &BundleDir) -> io::Result<Life> {
     }
     // The kernel has killed the container, too, unless its program opted out of that.
     cgroup::kill(&directory.bundle()?.cgroup)?;
-    let record = directory.write_exit(KILLED_CODE, "the supervisor of the container was killed")?;
-    Ok(Life::Ended(record))
+    // A container that has filled the disk has to be removable all the more.
+    let unrecorded = |error| ExitRecord {
+        code: KILLED_CODE,
+        error: format!("its end was not recorded: {error}"),
+        ended: wall_now(),
+    };
+    let record = directory.write_exit(KILLED_CODE, "the supervisor of the container was killed");
+    Ok(Life::Ended(record.unwrap_or_else(unrecorded)))
 }
 
 /// Asks a running container to end with its stop signal, and kills it when its grace is over.
@@ -129,17 +135,15 @@ impl Remains {
     }
 }
 
-/// Lists the directories that are no container of this node in its present cluster: incomplete, half removed, or of a
-/// former cluster.
+/// Lists the directories that are no container of this node in its present cluster: incomplete, half removed, or a
+/// task of a former cluster.
 pub fn leftovers(containers: &Path, config: &EmbeddedConfig) -> io::Result<Vec<BundleDir>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(containers)? {
         let entry = entry?;
         let directory = BundleDir(entry.path());
         let is_ours = entry.file_name().to_string_lossy().parse::<TaskId>().is_ok()
-            && directory
-                .bundle()
-                .is_ok_and(|bundle| bundle.plan.node == config.node && bundle.cluster == config.cluster);
+            && directory.bundle().is_ok_and(|bundle| bundle.standing.is_some() || config.has_made(&bundle));
         if !is_ours {
             found.push(directory);
         }

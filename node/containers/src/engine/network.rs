@@ -156,8 +156,13 @@ impl Network {
     }
 
     async fn lead_out(&self, overlay: &Overlay, bundle: &Bundle) -> io::Result<()> {
-        let Some(inside) = bundle.leading_out() else { return Ok(()) };
-        overlay.lead_out(bundle.plan.task, self.way_out(bundle.address, inside.address)).await
+        let Some(way) = self.way_of(bundle) else { return Ok(()) };
+        overlay.lead_out(bundle.plan.task, way).await
+    }
+
+    /// Returns the way of a container to this machine, if it leads through the router.
+    pub fn way_of(&self, bundle: &Bundle) -> Option<WayOut> {
+        bundle.leading_out().map(|inside| self.way_out(bundle.address, inside.address))
     }
 
     /// Creates an interface with the container's hardware address in the network namespace of a process.
@@ -253,8 +258,8 @@ impl Network {
         self.handle.link().get().execute().try_collect().await.map_err(io::Error::other)
     }
 
-    /// Lists the ranges that interfaces and routes of this machine use, except the node's own bridge.
-    async fn taken(&self, own: Option<u32>) -> io::Result<Vec<Subnet>> {
+    /// Lists the ranges that interfaces and routes of this machine use, except the interface `own`.
+    pub async fn taken(&self, own: Option<u32>) -> io::Result<Vec<Subnet>> {
         let mut taken = Vec::new();
         let mut addresses = self.handle.address().get().execute();
         while let Some(message) = addresses.try_next().await.map_err(io::Error::other)? {

@@ -24,14 +24,13 @@ use crate::driver::lookup::PATH_DEFAULT;
 /// Upper bound on a host name in bytes, set by the kernel.
 const HOSTNAME_BYTES_MAX: usize = 64;
 
-/// Resolves a plan. Fails with `Refused` if the image is not for this node, and with `Invalid` if the settings cannot
-/// work on any node.
+/// Resolves a plan, but for the address. Fails with `Refused` if the image is not for this node, and with `Invalid` if
+/// the settings cannot work on any node.
 pub fn resolve(
     plan: &ContainerPlan,
     image: &Image,
     config: &EmbeddedConfig,
     subnet: Subnet,
-    address: Ipv4Addr,
 ) -> Result<Bundle, DriverError> {
     let (os, architecture) = (image.config.os.as_str(), image.config.architecture.as_str());
     // Tools that put images together from archives name neither.
@@ -94,12 +93,13 @@ pub fn resolve(
         log: settings::log_limits(plan.log_driver.as_ref())?,
         stop_signal: stop_signal(&plan.spec.stop_signal, defaults.stop_signal.as_deref())?,
         is_behind_router: !plan.attachments.is_empty() && config.overlay.leads_out(),
-        address,
+        address: Ipv4Addr::UNSPECIFIED,
         gateway: subnet.host(Addresses::GATEWAY),
         prefix: subnet.prefix(),
         cgroup: format!("{}/{}", super::node_group(config.node), plan.task),
         profile: None,
         processes: 0,
+        standing: None,
         plan,
     })
 }

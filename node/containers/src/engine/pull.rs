@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use shoal_control::quota::Limits;
 use shoal_network::room::Room;
+use shoal_protocol::NodeId;
 use shoal_protocol::image::Reference;
 use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::sync::watch;
@@ -24,6 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::layers::Layers;
 use self::refusals::Refusals;
+use self::sharing::Sharing;
 use self::stages::Stages;
 use super::images::{ARCHIVE_BYTES_MAX, Config, ImageError, ImageStore};
 use crate::driver::PULL_MAX;
@@ -32,6 +34,7 @@ use crate::engine::registry::{Descriptor, Document, Insecure, Registries, Regist
 
 mod layers;
 mod refusals;
+mod sharing;
 mod stages;
 
 /// Pulls at the same time: from all registries, and from one; further ones wait. Docker receives three layers at a
@@ -39,6 +42,9 @@ mod stages;
 const PULLS: Limits = Limits::new(12, 3);
 /// Upper bound on indexes within each other; images below more are refused. The store reads as many.
 const INDEXES_MAX: usize = 3;
+
+/// A layer that is received and unpacked takes so many times its compressed size, as a rule.
+const ROOM_FACTOR: u64 = 5;
 
 /// A failed pull. There is no image of it.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -80,6 +86,7 @@ pub struct Puller {
     registries: Registries,
     images: Arc<ImageStore>,
     layers: Arc<Layers>,
+    sharing: Sharing,
     refusals: Refusals,
     room: Room<String>,
     /// The pulls in progress. Each ends with the last caller that waits for it.
@@ -92,12 +99,21 @@ impl Puller {
         let (layers, refusals, room) = (Layers::new(images.clone()), Refusals::default(), Room::new(PULLS));
         Arc::new(Self {
             registries: Registries::new(insecure),
+            sharing: Sharing::new(images.clone()),
             images,
             layers,
             refusals,
             room,
             running: Mutex::default(),
         })
+    }
+
+    pub fn registries(&self) -> &Registries {
+        &self.registries
+    }
+
+    pub fn sharing(&self) -> &Sharing {
+        &self.sharing
     }
 
     /// Asks a registry which digest and platforms a reference has.
@@ -153,7 +169,8 @@ impl Puller {
             if let Some(error) = self.refusals.get(&found.manifest_digest, Instant::now()) {
                 return Err(PullError::Store(error));
             }
-            self.receive_and_store(found, &mut repository, stages).await
+            let nodes = self.sharing.to_ask(&reference.to_string()).await;
+            self.receive_and_store(found, (nodes, &mut repository), stages).await
         };
         let pulled = tokio::time::timeout(PULL_MAX, pull).await.unwrap_or(Err(PullError::TooLong));
         match &pulled {
@@ -166,11 +183,11 @@ impl Puller {
         pulled
     }
 
-    /// Receives the layers that this node lacks, and stores the image.
+    /// Receives the layers that this node lacks, from other nodes or else from the registry, and stores the image.
     async fn receive_and_store(
         &self,
         found: Found,
-        repository: &mut Repository<'_>,
+        (mut nodes, repository): (Vec<NodeId>, &mut Repository<'_>),
         stages: &Stages,
     ) -> Result<(), PullError> {
         let Found { manifest_digest, digest, source, layers, diff_ids, layout } = found;
@@ -178,23 +195,30 @@ impl Puller {
         incoming.source = Some(source);
         layout.write(&incoming.file).map_err(failed)?;
         stages.begin(&digest, &layers);
-        let (mut received, mut present) = (Vec::new(), Vec::new());
+        let (mut expected, mut present) = (Vec::new(), Vec::new());
+        // A user who pulls an image again gets the recipes that version 0.1 did not write, if there is room.
+        let is_repeated = diff_ids.iter().all(|diff_id| self.images.has_layer(diff_id));
         for (layer, diff_id) in layers.iter().zip(&diff_ids) {
-            if let Some(hold) = self.images.hold(diff_id) {
+            let wants_recipe = is_repeated && layer.size < self.images.free_bytes() / ROOM_FACTOR;
+            let hold = if wants_recipe { self.images.hold_with_recipe(diff_id) } else { self.images.hold(diff_id) };
+            if let Some(hold) = hold {
                 stages.set(&layer.digest, LayerStage::Present);
                 present.push((diff_id, hold));
             } else {
-                incoming.members.insert(path(&layer.digest), self.layers.get(layer, repository, stages).await?);
-                stages.set(&layer.digest, LayerStage::Received);
-                received.push(layer);
+                expected.push(self.sharing.expect(layer, diff_id, stages));
             }
+        }
+        for layer in &expected {
+            let file = self.layers.get(layer, &mut nodes, repository).await?;
+            layer.is_in(&file).map_err(failed)?;
+            incoming.members.insert(path(&layer.blob.digest), file);
         }
         let images = Arc::clone(&self.images);
         let loaded = tokio::task::spawn_blocking(move || images.load(incoming)).await;
         match loaded.map_err(|error| failed(io::Error::other(error)))? {
             Ok(_) => {
                 stages.end();
-                self.layers.forget(repository.registry(), received);
+                self.layers.forget(repository.registry(), expected.iter().map(|layer| layer.blob));
                 Ok(())
             }
             Err(error) => {

@@ -37,6 +37,7 @@ mod proxies;
 mod retries;
 mod silence;
 mod tls;
+mod upload;
 
 /// Upper bound on a manifest, an index or a configuration in bytes; larger ones are refused.
 pub const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
@@ -121,6 +122,7 @@ impl Registries {
             place: Place::of_registry(host, &self.insecure),
             auth: auth.filter(|auth| !auth.is_empty() && auth.is_for(registry)).cloned(),
             authorization: None,
+            writes: false,
             trust: OnceCell::new(),
         }
     }
@@ -159,6 +161,8 @@ pub struct Repository<'a> {
     auth: Option<RegistryAuth>,
     /// The header that answers the registry's last challenge.
     authorization: Option<HeaderValue>,
+    /// True if the user wants to push.
+    writes: bool,
     /// Whom this machine trusts. It is read for each access, so that a certificate that is added works at once.
     trust: OnceCell<Trust>,
 }

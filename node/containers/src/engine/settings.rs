@@ -48,7 +48,7 @@ impl Default for LogLimits {
 }
 
 /// Refuses settings that this driver or this node does not support.
-pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
+pub fn check(plan: &ContainerPlan, is_privileged: bool) -> Result<(), DriverError> {
     let settings = &plan.spec;
     let of_network = settings.sysctls.keys().find(|name| name.starts_with("net."));
     if let Some(name) = of_network.filter(|_| plan.network == NodeNetwork::Host) {
@@ -63,6 +63,7 @@ pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
         return Err(DriverError::Invalid(format!("sysctl \"{name}\" is not in a separate kernel namespace")));
     }
     if cgroup::is_unified()
+        && !is_privileged
         && let Some(name) = capabilities::unsafe_without_device_limits(settings)
     {
         return Err(DriverError::Refused(format!(

@@ -20,6 +20,7 @@ use super::images::{ARCHIVE_BYTES_MAX, ImageError, ImageStore, Uses};
 use super::life::{Life, look};
 use super::pull::{PullError, Puller};
 use super::{bundle, failed, volumes};
+use crate::driver::images::Neighbours;
 use crate::driver::{DriverError, ImageInfo, RemovedImage};
 use crate::engine::registry::Insecure;
 
@@ -45,18 +46,29 @@ pub struct StorageOnDemand {
     data_dir: PathBuf,
     hostname: String,
     insecure: Vec<Insecure>,
+    neighbours: Arc<dyn Neighbours>,
     opened: OnceCell<Arc<Storage>>,
 }
 
 impl StorageOnDemand {
     /// Keeps the arguments for [`Storage::open`].
-    pub fn new(data_dir: &Path, hostname: &str, insecure: Vec<Insecure>) -> Self {
-        Self { data_dir: data_dir.to_owned(), hostname: hostname.to_owned(), insecure, opened: OnceCell::new() }
+    pub fn new(data_dir: &Path, hostname: &str, insecure: Vec<Insecure>, neighbours: Arc<dyn Neighbours>) -> Self {
+        Self {
+            data_dir: data_dir.to_owned(),
+            hostname: hostname.to_owned(),
+            insecure,
+            neighbours,
+            opened: OnceCell::new(),
+        }
     }
 
     /// Returns the storage. The first call opens it.
     pub async fn get(&self) -> Result<Arc<Storage>, DriverError> {
-        let open = async || Storage::open(&self.data_dir, &self.hostname, self.insecure.clone()).map(Arc::new);
+        let open = async || {
+            let storage = Storage::open(&self.data_dir, &self.hostname, self.insecure.clone())?;
+            storage.puller.sharing().use_neighbours(self.neighbours.clone());
+            Ok(Arc::new(storage))
+        };
         self.opened.get_or_try_init(open).await.cloned()
     }
 }

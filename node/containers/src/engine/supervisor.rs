@@ -49,6 +49,7 @@ mod health;
 mod mounts;
 mod network;
 mod plumbing;
+mod privileged;
 mod pty;
 pub mod rehearsal;
 mod resolver;
@@ -131,7 +132,7 @@ fn say(progress: &Progress) {
 
 fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
     stand_alone()?;
-    let _lock = lock(directory)?;
+    let _lock = lock(directory, || Ok(directory.state()?.is_some()))?;
     let bundle =
         directory.bundle().map_err(|error| SuperviseError::io("failed to read the container's bundle", error))?;
     let mut termination =
@@ -170,15 +171,16 @@ fn stand_alone() -> Result<(), SuperviseError> {
     set_thread_groups(&[]).map_err(|error| SuperviseError::io("failed to give up the daemon's groups", error))
 }
 
-/// Ensures that a container has only one supervisor. The kernel releases the lock when the process ends.
-fn lock(directory: &BundleDir) -> Result<File, SuperviseError> {
+/// Ensures that a container has only one supervisor, and that nobody else has mounted its writable layer. The kernel
+/// releases the lock when the process ends.
+fn lock(directory: &BundleDir, is_too_late: impl Fn() -> io::Result<bool>) -> Result<File, SuperviseError> {
     let failed = |error: io::Error| SuperviseError::io("failed to lock the container", error);
     let file =
         OpenOptions::new().create(true).truncate(false).write(true).open(directory.path("lock")).map_err(failed)?;
     let deadline = Instant::now() + LOCK_WAIT_MAX;
     loop {
         let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
-        if directory.state().map_err(failed)?.is_some() {
+        if is_too_late().map_err(failed)? {
             return Err(SuperviseError::AlreadyStarted);
         }
         match locked {
@@ -200,6 +202,7 @@ fn start(directory: &BundleDir, bundle: &Bundle) -> Result<(Pid, streams::Stream
     say(&Progress::Waiting);
     let prepared = prepare(directory, bundle)?;
     let Created { mut container, pid, streams, mut report } = create(directory, prepared)?;
+    say(&Progress::Listening);
     await_connection()?;
     network::configure(bundle)?;
 

@@ -6,8 +6,9 @@
 //! OCI image specification 1.1, "Image Layer Filesystem Changeset"; moby, `go-archive`, `Unpack`; containerd,
 //! `pkg/archive`, `applyNaive`; kernel documentation of overlayfs.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
@@ -21,6 +22,7 @@ use tar::EntryType;
 
 use crate::engine::images::ImageError;
 use crate::engine::pack::{LISTING, PATCH};
+use crate::engine::recipe::Noting;
 use crate::engine::tarball::{Entry, Stream, read_entries};
 
 mod file;
@@ -106,16 +108,34 @@ pub fn unpack_volume(archive: impl Read, target: &Path, durably: bool) -> Result
     io::copy(&mut archive, &mut io::sink()).map(drop).map_err(ImageError::archive)
 }
 
-/// Unpacks an uncompressed layer into an empty directory. After an error, the directory has some of the files.
-pub fn unpack(archive: impl Read, target: &Path, bytes_max: u64) -> Result<Unpacked, ImageError> {
-    let mut reader = Measured { inner: archive, hash: Sha256::new(), bytes: 0, bytes_max };
+/// Unpacks an uncompressed layer into an empty directory, and writes its recipe. After an error, the directory has some
+/// of the files.
+pub fn unpack(archive: impl Read, target: &Path, recipe: impl Write, bytes_max: u64) -> Result<Unpacked, ImageError> {
+    let recipe = RefCell::new(Noting::new(recipe));
+    let not_noted = |error| ImageError::io("failed to store the layer's recipe", error);
+    let mut reader = Measured { inner: archive, hash: Sha256::new(), bytes: 0, bytes_max, recipe: &recipe };
     let mut unpacker = Unpacker::new(Content::Layer, open(target)?, bytes_max);
-    read_entries(Stream::new(&mut reader), ImageError::archive, |entry| unpacker.unpack(entry))?;
+    read_entries(Stream::new(&mut reader), ImageError::archive, |entry| {
+        if let Some(path) = stored_as(entry)? {
+            recipe.borrow_mut().file(&path, entry.size()).map_err(not_noted)?;
+        }
+        unpacker.unpack(entry)
+    })?;
     unpacker.set_directory_times().map_err(|error| ImageError::io("failed to unpack layer", error))?;
     // The digest covers the padding after the last entry too.
     io::copy(&mut reader, &mut io::sink()).map_err(ImageError::archive)?;
-    let diff_id = hex::encode(reader.hash.finalize());
-    Ok(Unpacked { diff_id, bytes: reader.bytes })
+    let unpacked = Unpacked { diff_id: hex::encode(reader.hash.finalize()), bytes: reader.bytes };
+    recipe.into_inner().finish().map(|()| unpacked).map_err(not_noted)
+}
+
+/// Returns the path of the file that gets the content of a layer's entry as the archive has it; `None` if none does.
+fn stored_as<R>(entry: &Entry<'_, R>) -> Result<Option<Vec<u8>>, ImageError> {
+    if !matches!(entry.kind(), EntryType::Regular | EntryType::Continuous) || entry.position().is_none() {
+        return Ok(None);
+    }
+    let names = components(entry.path(), Content::Layer)?;
+    let is_file = names.last().is_some_and(|name| !name.starts_with(whiteout::PREFIX));
+    Ok((is_file && entry.size() > 0).then(|| names.join(&b'/')))
 }
 
 /// Unpacks files below the root of a container, which may run. After an error, it has some of the files.
@@ -132,15 +152,16 @@ fn open(target: &Path) -> Result<OwnedFd, ImageError> {
     opened.map_err(|error| ImageError::io(&format!("failed to open {}", target.display()), error))
 }
 
-/// Counts and hashes what it reads, and fails after `bytes_max` bytes, which ends an endless stream.
-struct Measured<R> {
+/// Counts, hashes and notes what it reads, and fails after `bytes_max` bytes, which ends an endless stream.
+struct Measured<'a, R, W: Write> {
     inner: R,
+    recipe: &'a RefCell<Noting<W>>,
     hash: Sha256,
     bytes: u64,
     bytes_max: u64,
 }
 
-impl<R: Read> Read for Measured<R> {
+impl<R: Read, W: Write> Read for Measured<'_, R, W> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
         self.bytes += count as u64;
@@ -148,6 +169,7 @@ impl<R: Read> Read for Measured<R> {
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("layer exceeds {} bytes", self.bytes_max)));
         }
         self.hash.update(&buffer[..count]);
+        self.recipe.borrow_mut().bytes(&buffer[..count])?;
         Ok(count)
     }
 }

@@ -143,12 +143,16 @@ impl Volumes for Storage {
                 let named = named.filter_map(|volume| Some(volume.0.file_name()?.to_str()?.to_owned()));
                 let has_ended = match look(&directory) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => continue, // removed since it was listed
-                    life => matches!(life?, Life::Ended(_)),
+                    life => match (life?, &bundle.standing) {
+                        (Life::Ended(record), Some(standing)) => !standing.restarts_after(record.code),
+                        (Life::Created, Some(_)) | (Life::Ended(_), None) => true,
+                        (Life::Created | Life::Running(_), _) => false,
+                    },
                 };
                 users.push(VolumeUser {
                     volumes: named.collect(),
                     container: bundle.container_id,
-                    task: Some(bundle.plan.task),
+                    task: bundle.standing.is_none().then_some(bundle.plan.task),
                     name: bundle.plan.name,
                     has_ended,
                 });

@@ -27,8 +27,8 @@ use script::Record;
 /// Begin the records of what only asks. The answers are printed as a table.
 const QUESTIONS: [&str; 3] = ["inside ", "names ", "reach "];
 
-/// A script that takes minutes, and runs only if it is asked for.
-const LONG: &str = "33-names";
+/// Scripts that take minutes, and run only if they are asked for.
+const LONG: [&str; 2] = ["33-names", "95-standalone"];
 
 /// The script that creates the cluster for all others.
 const FIRST: &str = "1-tutorial";
@@ -37,8 +37,8 @@ const FIRST: &str = "1-tutorial";
 #[derive(Debug, Parser)]
 #[command(name = "compat")]
 struct Args {
-    /// Scripts to run, such as 'stack'; all but 'names' if omitted. The tutorial always runs, because it creates the
-    /// cluster. The path of a script runs that one alone
+    /// Scripts to run, such as 'stack'; all but 'names' and 'standalone' if omitted. The tutorial always runs,
+    /// because it creates the cluster. The path of a script runs that one alone
     scripts: Vec<String>,
     /// Drivers of shoal to compare; both if omitted
     #[arg(long, value_enum)]
@@ -218,7 +218,7 @@ fn scripts(wanted: &[String]) -> Result<BTreeMap<String, String>> {
     for entry in fs::read_dir(data(""))?.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let Some(name) = name.strip_suffix(".steps") else { continue };
-        if wanted.is_empty() && name != LONG
+        if wanted.is_empty() && !LONG.contains(&name)
             || name.starts_with(FIRST)
             || wanted.iter().any(|wanted| name.contains(wanted))
         {

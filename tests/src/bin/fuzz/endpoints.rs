@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use shoal_tests::lab::IMAGE;
 
 use super::archive;
-use super::service::{leave_out, service};
+use super::service::{leave_out, service, standalone};
 
 /// The component that answers an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,8 +70,8 @@ const OBJECTS: &[&str] = &["a", "b", "steady", "steady", "nosuch"];
 const NETWORKS: &[&str] = &["a", "b", "<network>", "ingress", "nosuch"];
 const CONTAINERS: &[&str] = &["<container>", "<container>", "nosuch", "a", "/steady"];
 /// Containers that the checks of the fuzzer can do without.
-const SPARE: &[&str] = &["nosuch", "a", "/"];
-const TAGGED: &[&str] = &["fuzz:1/tag", "nosuch:1/tag", "a/b/c@sha256:00/tag", "fuzz:1/push"];
+const SPARE: &[&str] = &["nosuch", "a", "own", "own", "/"];
+const TAGGED: &[&str] = &["fuzz:1/tag", "nosuch:1/tag", "a/b/c@sha256:00/tag", "127.0.0.1:1/a/b:c/push"];
 const IMAGES: &[&str] = &["fuzz:1", "fuzz", "nosuch:1", "<image>", "a/b/c@sha256:00", "sha256:0", "127.0.0.1:1/a/b:c"];
 const SHOWN_IMAGES: &[&str] =
     &["shoal/whoami:latest", "shoal/whoami", "fuzz:1", "nosuch:1", "<image>", "a/b/c@sha256:00"];
@@ -93,7 +93,7 @@ const fn engine(method: &'static str, path: &'static str, draw: fn(&mut StdRng) 
 }
 
 /// All endpoints. A test compares them with the daemon's routes.
-pub const ENDPOINTS: [Endpoint; 114] = [
+pub const ENDPOINTS: [Endpoint; 119] = [
     node("GET", "/", |_| plain(NO_NAMES)),
     node("GET", "/shoal/page", |_| plain(NO_NAMES)),
     node("GET", "/_ping", |_| plain(NO_NAMES)),
@@ -215,8 +215,8 @@ pub const ENDPOINTS: [Endpoint; 114] = [
     }),
     node("POST", "/networks/create", |random| body(NO_NAMES, network(random))),
     node("POST", "/networks/prune", |_| list(json!({"label": ["a=b"]}))),
-    engine("POST", "/networks/{id}/connect", |_| body(NETWORKS, json!({"Container": "nosuch", "EndpointConfig": {}}))),
-    engine("POST", "/networks/{id}/disconnect", |_| body(NETWORKS, json!({"Container": "nosuch", "Force": true}))),
+    node("POST", "/networks/{id}/connect", |_| body(NETWORKS, json!({"Container": "own", "EndpointConfig": {}}))),
+    node("POST", "/networks/{id}/disconnect", |_| body(NETWORKS, json!({"Container": "own", "Force": true}))),
     node("GET", "/networks/{id}", |_| query(NETWORKS, vec![("verbose", json!(true)), ("scope", json!("swarm"))])),
     node("DELETE", "/networks/{id}", |_| plain(&["a", "b", "web", "nosuch", "ingress"])),
     node("GET", "/tasks", |_| {
@@ -301,15 +301,12 @@ pub const ENDPOINTS: [Endpoint; 114] = [
         headers: credentials(random),
         ..Content::default()
     }),
-    engine("POST", "/containers/create", |_| {
-        with(
-            body(
-                NO_NAMES,
-                json!({"Image": "nosuch:1", "Cmd": ["x"], "HostConfig": {"NetworkMode": "none", "Memory": 8_000_000}}),
-            ),
-            ("name", json!("a")),
-        )
-    }),
+    node("POST", "/containers/create", |random| with(body(NO_NAMES, standalone(random)), ("name", json!("own")))),
+    node("POST", "/containers/{id}/start", |_| plain(SPARE)),
+    node("POST", "/containers/{id}/restart", |_| query(SPARE, vec![("t", json!(0))])),
+    node("POST", "/containers/{id}/rename", |_| query(SPARE, vec![("name", json!("a"))])),
+    node("GET", "/images/get", |_| query(NO_NAMES, vec![("names", json!(IMAGE))])),
+    Endpoint { method: "GET", ..peers("/shoal/layers/{digest}", |_| plain(&["sha256:00", "..", "a"])) },
     engine("POST", "/session", |_| hijacked(NO_NAMES, Vec::new())),
     engine("POST", "/build", |random| Content {
         query: vec![("t", json!("fuzz:1")), ("networkmode", json!("none"))],

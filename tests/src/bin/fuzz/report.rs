@@ -86,7 +86,7 @@ mod tests {
         let info = place("/info");
         tally.endpoints.insert(info, BTreeMap::from([(404, 100), (405, 3)]));
         tally.endpoints.insert(place("/shoal/self/{what}"), BTreeMap::from([(404, 100)]));
-        tally.endpoints.insert(place("/networks/{id}/connect"), BTreeMap::from([(404, 100)]));
+        tally.endpoints.insert(place("/session"), BTreeMap::from([(404, 100)]));
         assert_eq!(tally.missed(), [info]);
     }
 }

@@ -120,6 +120,21 @@ fn container(random: &mut StdRng) -> Value {
     container
 }
 
+/// Returns the request for a standalone container. It has no bind mounts, whose missing sources the daemon would make.
+pub fn standalone(random: &mut StdRng) -> Value {
+    let network = ["none", "bridge", "a", "b"].choose(random);
+    json!({
+        "Image": IMAGE, "Env": ["A=1"], "Labels": {"a": "b"}, "ExposedPorts": {"80/tcp": {}}, "StopTimeout": 0,
+        "Volumes": {"/v": {}}, "Healthcheck": {"Test": ["NONE"]},
+        "HostConfig": {
+            "NetworkMode": network, "Memory": 16_000_000, "CpuQuota": 50_000, "CpuPeriod": 100_000, "ShmSize": 4096,
+            "PortBindings": {"80/tcp": [{"HostIp": "127.0.0.1", "HostPort": "9000-9001"}]}, "Tmpfs": {"/t": "size=1m"},
+            "RestartPolicy": {"Name": "on-failure", "MaximumRetryCount": 1}, "ExtraHosts": ["a:1.2.3.4"],
+        },
+        "NetworkingConfig": {"EndpointsConfig": {}},
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;

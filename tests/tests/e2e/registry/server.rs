@@ -104,6 +104,13 @@ impl Registry {
         self.wait_answers()
     }
 
+    /// Returns the bytes of all blobs that the registry has sent. Its log has the format of Apache's.
+    pub fn sent_bytes(&self) -> Result<u64> {
+        let requests = fs::read_to_string(self.directory.path().join("requests"))?;
+        let of_blobs = requests.lines().filter(|line| line.contains("\"GET /v2/") && line.contains("/blobs/"));
+        Ok(of_blobs.filter_map(|line| line.split(' ').nth(9)?.parse::<u64>().ok()).sum())
+    }
+
     pub fn image(&self, tag: &str) -> String {
         format!("{}/{REPOSITORY}:{tag}", self.address)
     }
@@ -252,9 +259,10 @@ impl Drop for Registry {
 }
 
 fn serve(namespace: &Path, directory: &Path) -> Result<Child> {
+    let requests = fs::File::options().create(true).append(true).open(directory.join("requests"))?;
     let mut command = Command::new("nsenter");
     command.arg(format!("--net={}", namespace.display())).args(["--", "docker-registry", "serve"]);
-    command.arg(directory.join("config.yml")).stdin(Stdio::null()).stdout(Stdio::null());
+    command.arg(directory.join("config.yml")).stdin(Stdio::null()).stdout(requests);
     command.spawn().context("run docker-registry (Debian's package docker-registry)")
 }
 

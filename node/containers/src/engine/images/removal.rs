@@ -131,9 +131,10 @@ impl ImageStore {
         discard(&self.layers.join(layer));
     }
 
-    /// Removes the size of a layer: without that, the rest does not count as a layer.
+    /// Removes the size and the recipe of a layer: without the size, the rest does not count as a layer.
     fn forget_layer(&self, layer: &str) {
         discard(&self.layers.join(format!("{layer}.size")));
+        discard(&self.recipe(layer));
     }
 
     /// Removes what neither the index nor a container names, and also what an earlier process left half done.

@@ -2,6 +2,7 @@
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use std::io::Write;
 
 use super::*;
 use crate::conformance::TestImage;

@@ -12,11 +12,11 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use shoal_protocol::NodeId;
 use tokio::sync::Mutex as AsyncMutex;
 
-use super::stages::Stages;
+use super::sharing::Expected;
 use super::{PullError, failed};
-use crate::driver::images::LayerStage;
 use crate::engine::images::{ImageStore, Incoming};
 use crate::engine::registry::{Descriptor, Received, Repository};
 
@@ -56,18 +56,26 @@ struct Layer {
     is_whole: bool,
 }
 
+impl Layer {
+    fn bytes(&self) -> u64 {
+        self.file.as_ref().and_then(|file| file.file.metadata().ok()).map_or(0, |status| status.len())
+    }
+}
+
 impl Layers {
     pub(super) fn new(images: Arc<ImageStore>) -> Arc<Self> {
         Arc::new(Self { images, state: Mutex::default() })
     }
 
-    /// Returns a layer that has the right digest. Receives as much of it as is missing.
+    /// Returns a layer that has the right digest. Receives it from one of `nodes`, or else as much of it as is
+    /// missing from the registry.
     pub(super) async fn get(
         &self,
-        descriptor: &Descriptor,
+        expected: &Expected<'_>,
+        nodes: &mut Vec<NodeId>,
         repository: &mut Repository<'_>,
-        stages: &Stages,
     ) -> Result<Arc<Incoming>, PullError> {
+        let descriptor = expected.blob;
         let key = (repository.registry().to_owned(), descriptor.digest.clone());
         let layer = {
             let mut state = self.state();
@@ -77,6 +85,10 @@ impl Layers {
             Arc::clone(&entry.layer)
         };
         let mut layer = layer.lock().await;
+        if layer.file.is_none() {
+            layer.file = expected.receive(nodes).await;
+            layer.is_whole = layer.file.is_some();
+        }
         let file = match &layer.file {
             Some(file) => Arc::clone(file),
             None => Arc::clone(layer.file.insert(Arc::new(self.images.incoming()?))),
@@ -85,7 +97,7 @@ impl Layers {
             if descriptor.size.saturating_sub(layer.received.bytes()) > self.images.free_bytes() {
                 return Err(failed(io::ErrorKind::StorageFull.into()).into());
             }
-            let received = receive(descriptor, repository, &mut layer.received, (&file, stages)).await;
+            let received = receive(expected, repository, &mut layer.received, &file).await;
             if matches!(received, Err(PullError::Store(_))) {
                 // What the file has is unknown, and the disk may need the room.
                 *layer = Layer::default();
@@ -139,7 +151,7 @@ impl State {
     fn tidy(&mut self, now: Instant, bytes_max: u64) {
         let idle = self.layers.iter().filter_map(|(key, entry)| {
             let layer = entry.layer.try_lock().ok()?;
-            Some(Idle { key: key.clone(), age: now.duration_since(entry.asked), bytes: layer.received.bytes() })
+            Some(Idle { key: key.clone(), age: now.duration_since(entry.asked), bytes: layer.bytes() })
         });
         for key in superfluous(idle.collect(), bytes_max) {
             self.layers.remove(&key);
@@ -172,18 +184,18 @@ fn superfluous(mut idle: Vec<Idle>, bytes_max: u64) -> Vec<Key> {
 
 /// Receives what is missing of a layer into its file.
 async fn receive(
-    descriptor: &Descriptor,
+    expected: &Expected<'_>,
     repository: &mut Repository<'_>,
     received: &mut Received,
-    (file, stages): (&Arc<Incoming>, &Stages),
+    file: &Arc<Incoming>,
 ) -> Result<(), PullError> {
-    let mut download = repository.layer(descriptor, received);
+    let mut download = repository.layer(expected.blob, received);
     while let Some(piece) = download.next().await? {
-        let (file, end) = (Arc::clone(file), piece.at + piece.bytes.len() as u64);
+        let (target, end) = (Arc::clone(file), piece.at + piece.bytes.len() as u64);
         // Each piece is written before the next one is asked for, as that counts it as received.
-        let write = tokio::task::spawn_blocking(move || file.file.write_all_at(&piece.bytes, piece.at));
+        let write = tokio::task::spawn_blocking(move || target.file.write_all_at(&piece.bytes, piece.at));
         write.await.map_err(|error| failed(error.into()))?.map_err(failed)?;
-        stages.set(&descriptor.digest, LayerStage::Receiving(end));
+        expected.has(file, end);
     }
     Ok(())
 }

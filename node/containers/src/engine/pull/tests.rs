@@ -4,9 +4,13 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
+use futures::{StreamExt, TryStreamExt};
+
 use super::*;
+use crate::driver::images::Neighbours;
 use crate::engine::manifest::platform_architecture;
 use crate::engine::registry::testing::{Fake, Reply, digest, hasty, ok};
+use crate::pieces::Files;
 
 mod beside_docker;
 
@@ -266,4 +270,54 @@ async fn a_pull_ends_with_its_last_caller() {
     };
     tokio::time::timeout(Duration::from_secs(20), ended).await.expect("the pull has ended");
     fixture.puller.pull(&fake.image(), None).await.unwrap();
+}
+
+/// Nodes 1 and 2, which send these bytes for any layer.
+struct Senders([Vec<u8>; 2]);
+
+#[async_trait::async_trait]
+impl Neighbours for Senders {
+    async fn to_ask(&self, _: &str) -> Vec<NodeId> {
+        vec![NodeId(1), NodeId(2)]
+    }
+
+    async fn layer(&self, node: NodeId, _: &str) -> Option<Files> {
+        let bytes = Some(self.0[node.0 as usize - 1].clone()).filter(|bytes| !bytes.is_empty())?;
+        Some(futures::stream::iter([Ok(bytes.into())]).boxed())
+    }
+}
+
+#[tokio::test]
+async fn the_registry_sends_a_layer_only_if_no_node_sends_the_right_one() {
+    let (right, wrong) = (layer("one"), layer("two"));
+    let compressed = zstd::encode_all(&*right, 1).unwrap();
+    for (sent, want) in [
+        ([right.clone(), Vec::new()], 0),
+        ([wrong.clone(), compressed], 0),
+        ([Vec::new(), right[..600].to_vec()], 1),
+        ([vec![0; 1 << 20], wrong], 1),
+    ] {
+        let (fake, fixture) = (serve(&[("1", &image(&[&right], "V=1"))], Vec::new()).await, Fixture::new());
+        fixture.puller.sharing().use_neighbours(Arc::new(Senders(sent)));
+        fixture.puller.pull(&fake.image(), None).await.unwrap();
+        assert_eq!(count(&fake, &format!("GET /v2/a/b/blobs/{}", digest(&right))), want);
+        let passed_on: Vec<Bytes> =
+            fixture.puller.sharing().send(&digest(&right)).await.unwrap().try_collect().await.unwrap();
+        assert_eq!(zstd::decode_all(&*passed_on.concat()).unwrap(), right);
+    }
+}
+
+#[tokio::test]
+async fn a_layer_of_version_0_1_gets_its_recipe_when_its_image_is_pulled_again() {
+    let (base, top) = (layer("base"), layer("top"));
+    let fake = serve(&[("1", &image(&[&base], "V=1")), ("2", &image(&[&base, &top], "V=2"))], Vec::new()).await;
+    let (fixture, received) = (Fixture::new(), || count(&fake, &format!("GET /v2/a/b/blobs/{}", digest(&base))));
+    fixture.puller.pull(&fake.image(), None).await.unwrap();
+    fs::remove_file(fixture.directory.path().join("images/recipes").join(&digest(&base)[7..])).unwrap();
+    let second = format!("{}/a/b:2", fake.host);
+    fixture.puller.pull(&second, None).await.unwrap();
+    let refusal = fixture.images.export(std::slice::from_ref(&second)).err().unwrap().to_string();
+    assert!(received() == 1 && refusal.contains("pull or load it again"), "{refusal}");
+    fixture.puller.pull(&second, None).await.unwrap();
+    assert!(received() == 2 && fixture.images.export(&[second]).is_ok());
 }

@@ -18,7 +18,7 @@ use rustls::ClientConfig;
 use serde::Deserialize;
 
 use super::challenge::Challenge;
-use super::connection::Answer;
+use super::connection::{Answer, Sent};
 use super::place::Place;
 use super::retries::Patience;
 use super::{RegistryError, Repository, auth, challenge, connection, tls};
@@ -31,8 +31,7 @@ const REFUSAL_BYTES_MAX: u64 = 64 << 10;
 const REDIRECTS_MAX: usize = 5;
 
 impl Repository<'_> {
-    /// Sends a request. If the registry demands authentication, sends it again with that. `from` is the place in a blob
-    /// at which the answer may begin.
+    /// Asks for a manifest or a blob. `from` is the place in a blob at which the answer may begin.
     pub(super) async fn ask(
         &mut self,
         path: &str,
@@ -43,7 +42,22 @@ impl Repository<'_> {
         // Digests are of the bytes as they are stored, so no server may compress them for the way.
         let request = Request::builder().uri(path).header(ACCEPT, accept).header(ACCEPT_ENCODING, "identity");
         let request = if from > 0 { request.header(RANGE, format!("bytes={from}-")) } else { request };
-        let mut request = request.body(Full::default()).map_err(|error| self.invalid(error.to_string()))?;
+        let request = request.body(Full::default()).map_err(|error| self.invalid(error.to_string()))?;
+        let answer = self.call(request, patience).await?;
+        let is_part = answer.status == StatusCode::PARTIAL_CONTENT;
+        if answer.status.is_success() && (from > 0 || !is_part) {
+            Ok(answer)
+        } else {
+            Err(self.refused(path, answer).await)
+        }
+    }
+
+    /// Sends a request. If the registry demands authentication, sends it again with that.
+    pub(super) async fn call(
+        &mut self,
+        mut request: Request<Full<Bytes>>,
+        patience: Patience,
+    ) -> Result<Answer, RegistryError> {
         if let Some(known) = &self.authorization {
             request.headers_mut().insert(AUTHORIZATION, known.clone());
         }
@@ -57,16 +71,11 @@ impl Repository<'_> {
             self.authorization = Some(authorization);
             (answer, _) = self.follow(&self.place, request, patience).await?;
         }
-        let is_part = answer.status == StatusCode::PARTIAL_CONTENT;
-        if answer.status.is_success() && (from > 0 || !is_part) {
-            Ok(answer)
-        } else {
-            Err(self.refused(path, answer).await)
-        }
+        Ok(answer)
     }
 
     /// Returns the error for an answer that is none.
-    async fn refused(&self, path: &str, answer: Answer) -> RegistryError {
+    pub(super) async fn refused(&self, path: &str, answer: Answer) -> RegistryError {
         let (status, registry) = (answer.status, self.registry.clone());
         let pause = answer.header(RETRY_AFTER).and_then(|text| text.trim().parse().ok()).map(Duration::from_secs);
         let reason = refusal(answer).await;
@@ -107,9 +116,11 @@ impl Repository<'_> {
                 auth::bearer(token).ok_or_else(|| self.denied("the token is malformed"))
             }
             Challenge::Bearer { realm, service, scope } => {
+                let actions = if self.writes { "pull,push" } else { "pull" };
                 let own =
-                    || if self.name.is_empty() { String::new() } else { format!("repository:{}:pull", self.name) };
-                let scope = scope.unwrap_or_else(own);
+                    || if self.name.is_empty() { String::new() } else { format!("repository:{}:{actions}", self.name) };
+                // The challenge of a push's first request names no more than that request needs.
+                let scope = scope.filter(|_| !self.writes).unwrap_or_else(own);
                 let request = auth::request(&realm, service.as_deref(), &scope, auth);
                 let request = request.map_err(|reason| self.invalid(reason))?;
                 let place = self.place.beside(request.uri()).map_err(|reason| self.invalid(reason))?;
@@ -157,10 +168,10 @@ impl Repository<'_> {
         Err(self.invalid(format!("it redirects more than {REDIRECTS_MAX} times")))
     }
 
-    async fn send(
+    pub(super) async fn send(
         &self,
         place: &Place,
-        mut request: Request<Full<Bytes>>,
+        mut request: Request<impl Sent>,
         patience: Patience,
     ) -> Result<Answer, RegistryError> {
         let unreachable = |source| RegistryError::Unreachable { registry: place.to_string(), source };
@@ -214,10 +225,12 @@ impl Repository<'_> {
             return RegistryError::Denied(format!("{} refused the login: {said}", self.registry));
         }
         let hint = match &self.auth {
+            None if self.writes => ": it may require credentials ('shoal login')",
             None => ": it may require credentials ('--with-registry-auth' sends those of 'shoal login')",
             Some(_) => "",
         };
-        RegistryError::Denied(format!("pull access denied for {}/{}: {said}{hint}", self.registry, self.name))
+        let verb = if self.writes { "push" } else { "pull" };
+        RegistryError::Denied(format!("{verb} access denied for {}/{}: {said}{hint}", self.registry, self.name))
     }
 }
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
+use http_body_util::BodyExt;
+use hyper::body::{Body, Incoming};
 use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderName, TRANSFER_ENCODING};
 use hyper::{HeaderMap, Request, StatusCode};
 use hyper_util::rt::TokioIo;
@@ -37,6 +37,13 @@ const KEEPALIVE_QUESTIONS_MAX: u32 = 4;
 /// A connection, encrypted or not.
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+/// The body of a request.
+pub(super) trait Sent:
+    Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static
+{
+}
+impl<T: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static> Sent for T {}
 
 /// An answer whose headers have arrived.
 pub(super) struct Answer {
@@ -72,7 +79,7 @@ async fn connect_somehow(place: &Place) -> io::Result<Box<dyn Stream>> {
 /// Sends a request and waits for the headers of its answer, for as long as `patience`.
 pub(super) async fn exchange(
     stream: Box<dyn Stream>,
-    request: Request<Full<Bytes>>,
+    request: Request<impl Sent>,
     patience: Duration,
 ) -> io::Result<Answer> {
     let (mut sender, connection) =

@@ -60,7 +60,12 @@ impl Place {
             return Err(format!("it leads to {uri}, which names a user"));
         }
         let (host, port) = split(authority.as_str());
+        // A host may spell out the port that its name leaves out.
+        let usual = if uri.scheme_str() == Some("http") { HTTP_PORT } else { HTTPS_PORT };
+        let is_own = host == self.host && self.port.is_none() && port.is_none_or(|port| port == usual);
         match uri.scheme_str() {
+            Some("https") if is_own => Ok(self.clone()),
+            Some("http") if is_own && self.is_trusted => Ok(self.clone()),
             Some("https") if self.is_trusted && (&host, port) == (&self.host, self.port) => Ok(self.clone()),
             Some("https") => Ok(Self { host, port, is_trusted: false }),
             Some("http") if self.is_trusted => Ok(Self { host, port: port.or(Some(HTTP_PORT)), is_trusted: true }),
@@ -152,6 +157,9 @@ mod tests {
         let here = Place::of_registry("127.0.0.1:5000", &[]);
         for (from, location, want) in [
             (&secure, "https://cdn.example/x?a=b", Some(("cdn.example", "/x?a=b", false))),
+            (&secure, "https://a.example:443/x", Some(("a.example", "/x", false))),
+            (&secure, "http://a.example/x", None),
+            (&Place::of_registry("localhost", &[]), "http://localhost/x", Some(("localhost", "/x", true))),
             (&secure, "/elsewhere", Some(("a.example", "/elsewhere", false))),
             (&secure, "http://cdn.example/x", None),
             (&secure, "//cdn.example/x", None),

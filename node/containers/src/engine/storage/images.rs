@@ -6,15 +6,22 @@ use std::sync::{Arc, PoisonError};
 
 use async_trait::async_trait;
 use futures::FutureExt;
+use futures::stream::{self, BoxStream, StreamExt};
 use shoal_control::images::{Reason, Rules};
 use shoal_protocol::registry_auth::RegistryAuth;
+use tokio::sync::mpsc;
 
 use super::Storage;
 use crate::driver::DriverError;
-use crate::driver::images::{Images, Pull};
+use crate::driver::images::{Images, Pull, PushStep};
 use crate::engine::bundle::wall_now;
 use crate::engine::failed;
+use crate::engine::push::Push;
 use crate::engine::registry::RegistryError;
+use crate::pieces::{Files, in_pieces};
+
+/// Upper bound on the steps of a push that wait for its client.
+const STEPS_MAX: usize = 16;
 
 /// Upper bound on the images that are remembered as asked for between two cleanings. Further ones are only protected by
 /// their services.
@@ -60,6 +67,40 @@ impl Images for Storage {
         let explain = self.pull_errors(image);
         let (state, end) = self.puller.begin(image, auth).map_err(&explain)?;
         Ok(Pull { state, end: end.map(move |ended| ended.map_err(explain)).boxed() })
+    }
+
+    async fn push(
+        &self,
+        image: &str,
+        auth: Option<RegistryAuth>,
+    ) -> Result<BoxStream<'static, Result<PushStep, DriverError>>, DriverError> {
+        let exported = self.images.export(&[image.to_owned()]).map_err(|error| self.image_error(error))?;
+        let ((steps, mut taken), puller, images) = (mpsc::channel(STEPS_MAX), self.puller.clone(), self.images.clone());
+        tokio::spawn(async move {
+            let push = Push { registries: puller.registries(), images, auth, steps: steps.clone() };
+            let all = async {
+                for image in &exported {
+                    if let Err(error) = push.image(image).await {
+                        return drop(steps.send(Err(error)).await);
+                    }
+                }
+            };
+            tokio::select! {
+                () = all => {}
+                () = steps.closed() => {}
+            }
+        });
+        Ok(stream::poll_fn(move |context| taken.poll_recv(context)).boxed())
+    }
+
+    async fn save(&self, images: Vec<String>) -> Result<Files, DriverError> {
+        let (exported, store) =
+            (self.images.export(&images).map_err(|error| self.image_error(error))?, self.images.clone());
+        Ok(in_pieces(move |out| store.write_archive(&exported, out)))
+    }
+
+    async fn layer(&self, diff_id: &str) -> Option<Files> {
+        self.puller.sharing().send(diff_id).await
     }
 
     async fn tag(&self, image: &str, name: &str) -> Result<(), DriverError> {

@@ -4,12 +4,12 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use rustix::mount::{MountFlags, mount};
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use shoal_protocol::spec::mount::MountKind;
 
 pub use super::rootfs::Root;
 use super::rootfs::{self, in_own_mounts};
-use super::{SuperviseError, mounts};
+use super::{SuperviseError, lock, mounts};
 use crate::engine::bundle::{Bundle, BundleDir};
 
 /// Name of the directory in the container's own on which its files are put together.
@@ -34,6 +34,32 @@ pub fn with_root<T: Send>(
         bundle.plan.spec.mounts.retain(|mount| mount.kind != MountKind::Bind || Path::new(&mount.source).exists());
         mounts::mount_present(&place, &bundle, &root)?;
         Ok(work(&root))
+    })
+}
+
+/// Calls `work` with the root that a standalone container has or will start with. It cannot start meanwhile.
+pub fn with_lasting_root<T: Send>(
+    directory: &BundleDir,
+    bundle: &Bundle,
+    work: impl FnOnce(&Root) -> T + Send,
+) -> Result<T, SuperviseError> {
+    let failed = |error| SuperviseError::io("failed to open the root file system", error);
+    let _lock = match lock(directory, || Ok(of_running(directory)?.is_some())) {
+        Err(SuperviseError::AlreadyStarted) => {
+            let root = of_running(directory).and_then(|root| root.ok_or_else(|| io::Error::other("it has just ended")));
+            return Ok(work(&root.map_err(failed)?));
+        }
+        locked => locked?,
+    };
+    in_own_mounts(|| {
+        rootfs::mount_layers(&directory.0, &bundle.layers).map_err(failed)?;
+        let done = Root::open(&directory.0).map_err(failed).and_then(|root| {
+            root.create_dir_all(&bundle.dir).map_err(failed)?;
+            mounts::mount_all(directory, bundle, &root).map(|_| work(&root))
+        });
+        // The end of this thread would do it, but perhaps after the next mount.
+        let _ = unmount(directory.path("rootfs"), UnmountFlags::DETACH);
+        done
     })
 }
 

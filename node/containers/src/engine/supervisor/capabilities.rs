@@ -37,8 +37,19 @@ pub fn of(settings: &ContainerSpec, limited_devices: bool) -> Vec<&'static str> 
     if limited_devices {
         default.push("CAP_MKNOD");
     }
-    let known = known_to_kernel();
-    combine(settings, &default).into_iter().filter(|name| CAPABILITIES[..known].contains(name)).collect()
+    // As with Docker 23 and later, "all" are those that the daemon can have. A machine may be a container itself.
+    let has_all = settings.capability_add.iter().any(|name| capability(name) == Some(CAPABILITY_ALL));
+    let possible = if has_all { bounding_set() } else { u64::MAX };
+    let known = CAPABILITIES.into_iter().take(known_to_kernel()).zip(0..).filter(|(_, bit)| possible >> bit & 1 == 1);
+    let wanted = combine(settings, &default);
+    known.map(|(name, _)| name).filter(|name| wanted.contains(name)).collect()
+}
+
+/// Returns a bit for each capability that this process can pass on. Source: proc_pid_status(5).
+fn bounding_set() -> u64 {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let digits = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
+    digits.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok()).unwrap_or(u64::MAX)
 }
 
 fn combine(settings: &ContainerSpec, default: &[&'static str]) -> Vec<&'static str> {

@@ -16,7 +16,7 @@ use shoal_protocol::spec::container::Ulimit;
 
 use super::mounts::Mounted;
 use super::rootfs::User;
-use super::{SuperviseError, capabilities, network};
+use super::{SuperviseError, capabilities, network, privileged};
 use crate::engine::bundle::{Bundle, BundleDir, read_json};
 use crate::engine::cgroup;
 
@@ -141,13 +141,18 @@ fn linux(bundle: &Bundle, limited_devices: bool) -> Result<Linux> {
     }
     let namespaces = namespaces.into_iter().map(|kind| LinuxNamespaceBuilder::default().typ(kind).build());
     let sysctls = bundle.plan.spec.sysctls.iter().filter(|(name, _)| !network::is_network(name));
+    let (devices, masked, readonly) = match bundle.is_privileged() {
+        true => (privileged::devices()?, Vec::new(), Vec::new()),
+        false => (Vec::new(), masked_paths(), readonly_paths()),
+    };
     LinuxBuilder::default()
         .cgroups_path(format!("/{}", bundle.cgroup))
         .namespaces(namespaces.collect::<Result<Vec<_>>>()?)
         .resources(resources(bundle)?)
         .sysctl(sysctls.map(|(name, value)| (name.clone(), value.clone())).collect::<HashMap<_, _>>())
-        .masked_paths(masked_paths())
-        .readonly_paths(readonly_paths())
+        .devices(devices)
+        .masked_paths(masked)
+        .readonly_paths(readonly)
         .build()
 }
 
@@ -174,6 +179,7 @@ fn readonly_paths() -> Vec<String> {
 /// Returns the mounts that the runtime adds to the root file system, except those whose targets the service uses
 /// itself.
 fn mounts(directory: &Path, bundle: &Bundle, mounted: &Mounted) -> Result<Vec<Mount>> {
+    let of_kernel = if bundle.is_privileged() { "rw" } else { "ro" };
     let mut mounts = vec![
         mount("/proc", "proc", "proc", &["nosuid", "noexec", "nodev"])?,
         mount("/dev", "tmpfs", "tmpfs", &["nosuid", "strictatime", "mode=755", "size=65536k"])?,
@@ -183,8 +189,8 @@ fn mounts(directory: &Path, bundle: &Bundle, mounted: &Mounted) -> Result<Vec<Mo
             "devpts",
             &["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"],
         )?,
-        mount("/sys", "sysfs", "sysfs", &["nosuid", "noexec", "nodev", "ro"])?,
-        mount(CGROUP_ROOT, "cgroup", "cgroup", &["ro", "nosuid", "noexec", "nodev"])?,
+        mount("/sys", "sysfs", "sysfs", &["nosuid", "noexec", "nodev", of_kernel])?,
+        mount(CGROUP_ROOT, "cgroup", "cgroup", &[of_kernel, "nosuid", "noexec", "nodev"])?,
         mount("/dev/mqueue", "mqueue", "mqueue", &["nosuid", "noexec", "nodev"])?,
         mount("/dev/shm", "tmpfs", "shm", &["nosuid", "noexec", "nodev", "mode=1777", "size=67108864"])?,
     ];
@@ -216,8 +222,8 @@ fn rlimit(limit: &Ulimit) -> Result<PosixRlimit> {
 
 fn resources(bundle: &Bundle) -> Result<LinuxResources> {
     let limits = &bundle.plan.limits;
-    let no_devices = LinuxDeviceCgroupBuilder::default().allow(false).access("rwm").build()?;
-    let mut resources = LinuxResourcesBuilder::default().devices([no_devices]);
+    let devices = LinuxDeviceCgroupBuilder::default().allow(bundle.is_privileged()).access("rwm").build()?;
+    let mut resources = LinuxResourcesBuilder::default().devices([devices]);
     if limits.memory_bytes > 0 {
         let limit = i64::try_from(limits.memory_bytes).unwrap_or(i64::MAX);
         let mut memory = LinuxMemoryBuilder::default().limit(limit);
@@ -243,48 +249,17 @@ fn resources(bundle: &Bundle) -> Result<LinuxResources> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-    use std::net::Ipv4Addr;
-
     use libcontainer::oci_spec::runtime::Capability;
     use serde_json::{Value, json};
     use shoal_protocol::spec::container::{CAPABILITIES, ULIMITS};
-    use shoal_protocol::spec::{ContainerSpec, Limits, TaskTemplate};
-    use shoal_protocol::{ClusterId, ServiceId, TaskId};
+    use shoal_protocol::spec::{ContainerSpec, Limits};
 
     use super::*;
-    use crate::conformance::{plan_of, test_node};
-    use crate::engine::settings::LogLimits;
 
     fn bundle(spec: ContainerSpec, limits: Limits) -> Bundle {
-        let template = TaskTemplate { container_spec: spec, ..TaskTemplate::default() };
-        let mut plan = plan_of((ServiceId(1), TaskId(7)), &template, &test_node());
-        plan.limits = limits;
-        Bundle {
-            plan,
-            cluster: ClusterId(1),
-            container_id: "c".repeat(64),
-            image_id: String::new(),
-            layers: Vec::new(),
-            volumes: BTreeMap::new(),
-            args: vec!["sleep".to_owned(), "1".to_owned()],
-            env: vec!["A=1".to_owned()],
-            dir: "/srv".to_owned(),
-            user: String::new(),
-            hostname: "web".to_owned(),
-            exposed: Vec::new(),
-            health: None,
-            init: Some("/usr/bin/tini".into()),
-            log: LogLimits::default(),
-            stop_signal: 15,
-            is_behind_router: false,
-            address: Ipv4Addr::new(10, 0, 0, 2),
-            gateway: Ipv4Addr::new(10, 0, 0, 1),
-            prefix: 24,
-            cgroup: "shoal/n/t".to_owned(),
-            profile: Some("guard".to_owned()),
-            processes: 70,
-        }
+        let mut bundle = Bundle::for_test(spec);
+        bundle.plan.limits = limits;
+        bundle
     }
 
     fn user(uid: u32) -> User {
@@ -332,7 +307,7 @@ mod tests {
             "mounts": null,
             "annotations": {},
             "linux": {
-                "cgroupsPath": "/shoal/n/t",
+                "cgroupsPath": "/shoal/n/t", "devices": [],
                 "namespaces": [{"type": "pid"}, {"type": "ipc"}, {"type": "uts"}, {"type": "mount"}, {"type": "cgroup"}],
                 "resources": {
                     "devices": [{"allow": false, "access": "rwm"}],

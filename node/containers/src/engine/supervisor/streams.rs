@@ -17,6 +17,7 @@ use super::audience::Audience;
 use super::console::Console;
 use super::health::Monitor;
 use super::termination::Termination;
+use crate::driver::by_hand::Wish;
 use crate::engine::bundle::wall_now;
 use crate::engine::settings::LogLimits;
 
@@ -197,13 +198,14 @@ impl Streams {
         Ok(Self { outputs: [recorder("stdout", Some(stdout))?, recorder("stderr", stderr)?], console })
     }
 
-    /// Attaches a client. If that fails, the daemon sees its connection end.
+    /// Attaches the clients that wait. If that fails, the daemon sees its connection end.
     fn attach(&mut self) {
-        let _ = self.console.answer(|stream, wish| {
+        let mut copy = |stream: usize, wish: &Wish| {
             let Recorder { pipe: Some(_), line, audience, .. } = &mut self.outputs[stream] else { return Ok(None) };
             // The begun line, such as a prompt, is not stored yet.
             audience.add(if wish.from_start { line } else { &[] }).map(Some)
-        });
+        };
+        while self.console.answer(&mut copy).is_ok() {}
     }
 
     /// Stores output until `ended`, a handle of the container's first process, becomes readable, including everything

@@ -9,6 +9,7 @@ use rustix::fs::{major, minor};
 use tar::Header;
 
 use super::*;
+use crate::engine::recipe::assemble;
 
 mod trees;
 
@@ -107,7 +108,7 @@ fn unpacked(archive: &[u8]) -> Result<Vec<String>, String> {
     let target = outside.path().join("layer");
     fs::create_dir(&target).unwrap();
     fs::write(outside.path().join("victim"), "untouched").unwrap();
-    let result = unpack(archive, &target, BYTES_MAX);
+    let result = unpack(archive, &target, io::sink(), BYTES_MAX);
     assert_eq!(fs::read_to_string(outside.path().join("victim")).unwrap(), "untouched");
     assert_eq!(fs::metadata(outside.path().join("victim")).unwrap().nlink(), 1);
     assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 2, "something was created outside");
@@ -177,15 +178,15 @@ fn layers_that_docker_refuses_are_refused_with_a_reason() {
 fn a_layer_cannot_be_endless() {
     let target = tempfile::tempdir().unwrap();
     let big = "x".repeat(BYTES_MAX as usize);
-    let got = unpack(archive(&[file("a", &big)]).as_slice(), target.path(), BYTES_MAX).unwrap_err();
+    let got = unpack(archive(&[file("a", &big)]).as_slice(), target.path(), io::sink(), BYTES_MAX).unwrap_err();
     assert!(got.to_string().contains("exceeds"), "{got}");
     let mut endless = archive(&[file("a", "x")]);
     endless.truncate(1024);
-    let got = unpack(endless.as_slice().chain(std::io::repeat(0)), target.path(), BYTES_MAX).unwrap_err();
+    let got = unpack(endless.as_slice().chain(std::io::repeat(0)), target.path(), io::sink(), BYTES_MAX).unwrap_err();
     assert!(got.to_string().contains("exceeds"), "{got}");
     let size = (BYTES_MAX + 1).to_string();
     let holes = file("holes", "").record("GNU.sparse.map", "0,0").record("GNU.sparse.size", size);
-    let got = unpack(archive(&[holes]).as_slice(), target.path(), BYTES_MAX).unwrap_err();
+    let got = unpack(archive(&[holes]).as_slice(), target.path(), io::sink(), BYTES_MAX).unwrap_err();
     assert!(got.to_string().contains("exceeds"), "holes count as well: {got}");
 }
 
@@ -207,7 +208,7 @@ fn a_damaged_archive_is_refused() {
         [("garbage", vec![7; 4096]), ("cut short", whole[..520].to_vec()), ("cut in the header", whole[..100].to_vec())]
     {
         let target = tempfile::tempdir().unwrap();
-        let result = unpack(bytes.as_slice(), target.path(), BYTES_MAX);
+        let result = unpack(bytes.as_slice(), target.path(), io::sink(), BYTES_MAX);
         assert!(matches!(result, Err(ImageError::Invalid(_))), "{name}: {result:?}");
     }
 }
@@ -217,6 +218,31 @@ fn the_digest_covers_what_follows_the_last_entry() {
     let mut bytes = archive(&[file("a", "x")]);
     bytes.extend(b"garbage that Docker ignores");
     let target = tempfile::tempdir().unwrap();
-    let got = unpack(bytes.as_slice(), target.path(), BYTES_MAX).unwrap();
+    let got = unpack(bytes.as_slice(), target.path(), io::sink(), BYTES_MAX).unwrap();
     assert_eq!(got, Unpacked { diff_id: hex::encode(Sha256::digest(&bytes)), bytes: bytes.len() as u64 });
+}
+
+#[test]
+fn a_recipe_and_the_files_give_the_same_archive_or_an_error() {
+    let again = |bytes: &[u8], change: fn(&Path)| {
+        let (target, mut recipe, mut out) = (tempfile::tempdir().unwrap(), Vec::new(), Vec::new());
+        let diff_id = format!("sha256:{}", unpack(bytes, target.path(), &mut recipe, BYTES_MAX).unwrap().diff_id);
+        change(target.path());
+        assemble(&*recipe, target.path(), &diff_id, &mut out).map(|()| (out, recipe.len())).ok()
+    };
+    let noise: String = (0..2000).map(|number: u32| hex::encode(Sha256::digest(number.to_le_bytes()))).collect();
+    let mut bytes = archive(&[
+        dir("usr/lib"),
+        symlink("lib", "/usr/lib"),
+        file("./lib/noise", &noise).record("SCHILY.xattr.user.a", "b"),
+        file("empty", ""),
+        file("zeros", &"\0".repeat(300_000)),
+        file("usr/.wh.gone", "content of a whiteout"),
+    ]);
+    bytes.extend(b"garbage that Docker ignores");
+    let (out, recipe_bytes) = again(&bytes, |_| {}).unwrap();
+    assert!(out == bytes && recipe_bytes < 1000, "a recipe of {recipe_bytes} bytes");
+    assert_eq!(again(&bytes, |tree| fs::write(tree.join("usr/lib/noise"), "other").unwrap()), None);
+    assert_eq!(again(&archive(&[file("a", "first"), file("a", "later")]), |_| {}), None);
+    assert_eq!(again(&archive(&[file("a", "x"), symlink("a", "/etc/passwd")]), |_| {}), None);
 }

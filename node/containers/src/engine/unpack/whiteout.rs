@@ -7,7 +7,7 @@ use rustix::io::Errno;
 
 use super::parents::DIRECTORY;
 
-const PREFIX: &[u8] = b".wh.";
+pub(super) const PREFIX: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
 
 /// Unpacks an entry if its name makes it a whiteout. Returns false if it is none.

@@ -192,7 +192,7 @@ fn times_are_those_that_docker_can_set() {
         file("before", "").record("mtime", "-5.5"),
         file("after", "").record("mtime", "99999999999"),
     ];
-    unpack(archive(&items).as_slice(), target.path(), BYTES_MAX).unwrap();
+    unpack(archive(&items).as_slice(), target.path(), io::sink(), BYTES_MAX).unwrap();
     for (name, seconds, nanos) in [
         ("a", 1_000_000, 0),
         ("a/late", 5, 250_000_000),
@@ -239,7 +239,7 @@ fn attributes_arrive_unless_they_steer_this_machine() {
         };
         item.record(&format!("SCHILY.xattr.{attribute}"), value)
     });
-    unpack(archive(&items).as_slice(), target.path(), BYTES_MAX).unwrap();
+    unpack(archive(&items).as_slice(), target.path(), io::sink(), BYTES_MAX).unwrap();
     for (name, attribute, _, want) in rows {
         let mut value = [0; 64];
         let got = rustix::fs::lgetxattr(target.path().join(name), attribute, &mut value);
@@ -270,7 +270,7 @@ fn sparse_files_are_whole() {
         let packed = tar.stderr(Stdio::inherit()).output().expect("this test needs GNU tar");
         assert!(packed.status.success() && packed.stdout.len() < content.len() / 2, "{form}: no holes were found");
         fs::create_dir(&to).unwrap();
-        unpack(&*packed.stdout, &to, BYTES_MAX).unwrap();
+        unpack(&*packed.stdout, &to, io::sink(), BYTES_MAX).unwrap();
         assert!(fs::read(to.join("var/lastlog")).unwrap() == content, "{form}: the content differs");
         assert_eq!(fs::read_dir(to.join("var")).unwrap().count(), 1, "{form}");
         remove_tree(&to).unwrap();

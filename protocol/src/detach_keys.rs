@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 /// A sequence of keys, as the bytes that a terminal sends for them. Never empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct DetachKeys(Vec<u8>);
+pub struct DetachKeys(Vec<u8>);
 
 impl Default for DetachKeys {
     /// Returns ctrl-p, ctrl-q.
@@ -30,19 +30,20 @@ impl FromStr for DetachKeys {
 
 /// Searches the typed input for the detach keys.
 #[derive(Debug)]
-pub(crate) struct Watch {
+pub struct Watch {
     keys: Vec<u8>,
     /// Number of keys of the sequence that were typed last. They are held back until the next key.
     seen: usize,
 }
 
 impl Watch {
-    pub(crate) fn new(keys: DetachKeys) -> Self {
+    /// Begins with no key typed.
+    pub fn new(keys: DetachKeys) -> Self {
         Self { keys: keys.0, seen: 0 }
     }
 
     /// Returns the part of the input that has to be forwarded, and true if the detach keys followed it.
-    pub(crate) fn feed(&mut self, typed: &[u8]) -> (Vec<u8>, bool) {
+    pub fn feed(&mut self, typed: &[u8]) -> (Vec<u8>, bool) {
         let mut passed = Vec::with_capacity(typed.len() + self.seen);
         for byte in typed {
             let mut held = self.keys[..self.seen].to_vec();

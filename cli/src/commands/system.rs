@@ -1,0 +1,69 @@
+//! The commands `shoal system …`.
+
+use clap::Subcommand;
+use serde_json::{Value, json};
+use shoal_protocol::units::human_size;
+
+use super::image;
+use crate::client::Client;
+use crate::error::CliError;
+use crate::filter::{Filter, query};
+use crate::output::print;
+use crate::typed::is_confirmed;
+
+/// The subcommands of `shoal system`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum SystemCommand {
+    /// Remove this node's stopped containers, unused networks and images
+    Prune(PruneArgs),
+}
+
+/// Flags of `system prune`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct PruneArgs {
+    /// Remove all unused images, not just dangling ones
+    #[arg(short, long)]
+    all: bool,
+    /// Provide filter values (e.g. "label=<key>=<value>")
+    #[arg(long, value_name = "KEY=VALUE")]
+    filter: Vec<Filter>,
+    /// Do not prompt for confirmation
+    #[arg(short, long)]
+    force: bool,
+}
+
+impl SystemCommand {
+    /// Executes the command.
+    pub(crate) async fn run(self, client: &Client) -> Result<(), CliError> {
+        let Self::Prune(args) = self;
+        if !args.force && !is_confirmed(&warning(&args))? {
+            return Err(CliError::Failed("system prune has been cancelled".to_owned()));
+        }
+        let bytes = prune(client, "Containers", &args.filter).await?;
+        // With a time, the daemon spares the cluster's networks, which are not this node's to remove.
+        let mut local = args.filter.clone();
+        local.extend((!local.iter().any(|filter| filter.key == "until")).then(|| Filter::new("until", "0s")));
+        prune(client, "Networks", &local).await?;
+        let (images, of_images) = image::prune::prune(client, args.filter, args.all).await?;
+        print(&format!("{images}Total reclaimed space: {}\n", human_size(bytes + of_images)))
+    }
+}
+
+fn warning(args: &PruneArgs) -> String {
+    let images = if args.all { "images that no container uses" } else { "dangling images" };
+    format!(
+        "WARNING! This will remove from this node:\n  - all stopped containers\n  - all its own networks that no \
+         container uses\n  - all {images}\n"
+    )
+}
+
+/// Removes the unused objects of a kind, and lists them. Returns their size in bytes.
+async fn prune(client: &Client, kind: &str, filters: &[Filter]) -> Result<u64, CliError> {
+    let pruned: Value = client.post(&format!("/{}/prune?{}", kind.to_lowercase(), query(filters)), &json!({})).await?;
+    let names: Vec<&str> =
+        pruned[format!("{kind}Deleted")].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    if !names.is_empty() {
+        print(&format!("Deleted {kind}:\n{}\n\n", names.join("\n")))?;
+    }
+    Ok(pruned["SpaceReclaimed"].as_u64().unwrap_or_default())
+}

@@ -1,0 +1,79 @@
+//! Turns the many ways in which a request names mounts into one list. Source: moby, `volume/mounts`, `linuxParser`, and
+//! `daemon/volumes.go`, `registerMountPoints`.
+
+use shoal_protocol::spec::mount::{BindOptions, Mount, MountKind, TmpfsOptions, VolumeOptions, clean_path};
+use shoal_protocol::units::Bytes;
+
+use super::host_config::HostConfig;
+
+/// Size of `/dev/shm` in bytes if the request names none.
+const SHM_BYTES: u64 = 64 << 20;
+
+/// Returns a container's mounts. Its own take the place of those that it `inherited` from other containers, and both
+/// that of anonymous `volumes`.
+pub(super) fn mounts<'a>(
+    host: &HostConfig,
+    volumes: impl Iterator<Item = &'a String>,
+    inherited: Vec<Mount>,
+) -> Result<Vec<Mount>, String> {
+    let binds = host.binds.iter().map(|text| bind(text));
+    let in_memory = host.tmpfs.iter().map(|(target, options)| tmpfs(target, options));
+    let mut mounts: Vec<Mount> = binds.chain(in_memory).collect::<Result<_, _>>()?;
+    mounts.extend(host.mounts.iter().cloned());
+    let anonymous = volumes.map(|target| Mount { kind: MountKind::Volume, target: target.clone(), ..Mount::default() });
+    let shared =
+        (![0, SHM_BYTES].contains(&host.shm_size)).then(|| tmpfs("/dev/shm", &format!("size={}", host.shm_size)));
+    for mount in inherited.into_iter().chain(anonymous).chain(shared.transpose()?) {
+        if !mounts.iter().any(|known| clean_path(&known.target) == clean_path(&mount.target)) {
+            mounts.push(mount);
+        }
+    }
+    Ok(mounts)
+}
+
+/// Parses `[SOURCE:]TARGET[:OPTIONS]`. A source that is no absolute path is the name of a volume.
+fn bind(text: &str) -> Result<Mount, String> {
+    let (source, target, options) = match text.split(':').collect::<Vec<_>>()[..] {
+        [target] => ("", target, ""),
+        [source, target] if !source.is_empty() => (source, target, ""),
+        [source, target, options] if !source.is_empty() => (source, target, options),
+        _ => return Err(format!("invalid volume specification: '{text}'")),
+    };
+    let is_path = source.starts_with('/');
+    let kind = if is_path { MountKind::Bind } else { MountKind::Volume };
+    let mut mount = Mount { kind, source: source.to_owned(), target: target.to_owned(), ..Mount::default() };
+    let mut of_path = BindOptions { create_mountpoint: true, ..BindOptions::default() };
+    for option in options.split(',').filter(|option| !option.is_empty()) {
+        match option {
+            "ro" | "rw" => mount.read_only = option == "ro",
+            // Containers have no labels of SELinux, and the rest is for other systems.
+            "z" | "Z" | "cached" | "consistent" | "delegated" => {}
+            "nocopy" if !is_path => mount.volume_options = Some(VolumeOptions { no_copy: true, ..Default::default() }),
+            _ => {
+                let propagation = serde_json::from_value(option.into()).ok().filter(|_| is_path);
+                of_path.propagation = propagation.ok_or_else(|| format!("invalid mode: {options}"))?;
+            }
+        }
+    }
+    Ok(Mount { bind_options: is_path.then_some(of_path), ..mount })
+}
+
+fn tmpfs(target: &str, options: &str) -> Result<Mount, String> {
+    let mut mount = Mount { kind: MountKind::Tmpfs, target: target.to_owned(), ..Mount::default() };
+    let mut settings = TmpfsOptions::default();
+    for option in options.split(',').filter(|option| !option.is_empty()) {
+        let invalid = || format!("invalid tmpfs option {option:?}");
+        match option.split_once('=').unwrap_or((option, "")) {
+            ("ro" | "rw", "") => mount.read_only = option == "ro",
+            ("noexec" | "nosuid" | "nodev" | "defaults", "") => {}
+            ("size", size) => settings.size_bytes = size.parse::<Bytes>().map_err(|_| invalid())?.0,
+            ("mode", mode) => settings.mode = u32::from_str_radix(mode, 8).map_err(|_| invalid())?,
+            _ => {
+                return Err(format!(
+                    "the tmpfs option {option:?} needs a node with Docker Engine: others have ro, size and mode"
+                ));
+            }
+        }
+    }
+    Ok(Mount { tmpfs_options: Some(settings), ..mount })
+}

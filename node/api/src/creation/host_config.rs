@@ -1,0 +1,194 @@
+//! The settings of a standalone container that depend on its machine. Source: Docker Engine API v1.50, `HostConfig`.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde_json::{Map, Value};
+use shoal_containers::driver::keeper::Restart;
+use shoal_protocol::json::{self, Unsupported};
+use shoal_protocol::spec::container::{AppArmor, AppArmorMode, Privileges, Seccomp, SeccompMode, Ulimit};
+use shoal_protocol::spec::{Limits, LogDriver, Mount};
+
+use crate::ApiError;
+
+/// Settings without which a container works: weights, hints and finer limits.
+const IGNORED: [&str; 22] = [
+    "Annotations",
+    "BlkioDeviceReadBps",
+    "BlkioDeviceReadIOps",
+    "BlkioDeviceWriteBps",
+    "BlkioDeviceWriteIOps",
+    "BlkioWeight",
+    "BlkioWeightDevice",
+    "CgroupParent",
+    "CgroupnsMode",
+    "CpuRealtimePeriod",
+    "CpuRealtimeRuntime",
+    "CpuShares",
+    "CpusetCpus",
+    "CpusetMems",
+    "KernelMemory",
+    "MaskedPaths",
+    "MemoryReservation",
+    "MemorySwap",
+    "MemorySwappiness",
+    "OomKillDisable",
+    "ReadonlyPaths",
+    "StorageOpt",
+];
+
+/// The period of `CpuQuota` in microseconds if the request names none.
+const CPU_PERIOD_DEFAULT: u64 = 100_000;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct HostConfig {
+    pub(super) binds: Vec<String>,
+    pub(super) mounts: Vec<Mount>,
+    pub(super) tmpfs: BTreeMap<String, String>,
+    pub(super) shm_size: u64,
+    pub(super) volumes_from: Vec<String>,
+    pub(super) network_mode: String,
+    pub(super) links: Vec<String>,
+    pub(super) port_bindings: BTreeMap<String, Option<Vec<Binding>>>,
+    pub(super) publish_all_ports: bool,
+    pub(super) auto_remove: bool,
+    pub(super) privileged: bool,
+    pub(super) readonly_rootfs: bool,
+    pub(super) init: Option<bool>,
+    pub(super) cap_add: Vec<String>,
+    pub(super) cap_drop: Vec<String>,
+    pub(super) group_add: Vec<String>,
+    pub(super) dns: Vec<String>,
+    pub(super) dns_search: Vec<String>,
+    pub(super) dns_options: Vec<String>,
+    pub(super) sysctls: BTreeMap<String, String>,
+    pub(super) ulimits: Vec<Ulimit>,
+    pub(super) oom_score_adj: i32,
+    extra_hosts: Vec<String>,
+    security_opt: Vec<String>,
+    restart_policy: RestartPolicy,
+    log_config: LogConfig,
+    memory: u64,
+    nano_cpus: u64,
+    cpu_quota: i64,
+    cpu_period: u64,
+    pids_limit: i64,
+    ipc_mode: String,
+    runtime: String,
+    volume_driver: String,
+    pid_mode: Unsupported,
+    #[serde(rename = "UTSMode")]
+    uts_mode: Unsupported,
+    devices: Unsupported,
+    device_requests: Unsupported,
+    device_cgroup_rules: Unsupported,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Binding {
+    pub(super) host_ip: String,
+    pub(super) host_port: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct RestartPolicy {
+    name: String,
+    maximum_retry_count: u64,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct LogConfig {
+    r#type: String,
+    config: BTreeMap<String, String>,
+}
+
+impl HostConfig {
+    /// Refuses the settings without which a container would not do its job.
+    pub(super) fn refuse_unsupported(&self) -> Result<(), ApiError> {
+        let refused = [
+            (self.devices.is_given || self.device_cgroup_rules.is_given, "--device"),
+            (self.device_requests.is_given, "--gpus"),
+            (self.pid_mode.is_given, "--pid"),
+            (self.uts_mode.is_given, "--uts"),
+            (!matches!(&*self.ipc_mode, "" | "private" | "shareable"), "--ipc"),
+            (!matches!(&*self.runtime, "" | "runc"), "--runtime"),
+            (!matches!(&*self.volume_driver, "" | "local"), "--volume-driver"),
+        ];
+        let flag = refused.into_iter().find(|(is_given, _)| *is_given);
+        flag.map_or(Ok(()), |(_, flag)| Err(ApiError::meaningless(flag, "it needs a node with Docker Engine")))
+    }
+
+    /// Returns the names of the settings in a request that have no effect.
+    pub(super) fn ignored(&self, sent: &Map<String, Value>) -> Vec<&'static str> {
+        // Docker's client sends -1 for a swappiness that the user has not set.
+        let is_set = |value: &Value| !json::is_zero(value) && *value != -1;
+        let is_given = |name: &&str| sent.iter().any(|(key, value)| key.eq_ignore_ascii_case(name) && is_set(value));
+        IGNORED.into_iter().filter(is_given).collect()
+    }
+
+    pub(super) fn limits(&self) -> Limits {
+        let period = if self.cpu_period == 0 { CPU_PERIOD_DEFAULT } else { self.cpu_period };
+        let of_quota = u64::try_from(self.cpu_quota).unwrap_or(0).saturating_mul(1_000_000_000) / period;
+        let nano_cpus = if self.nano_cpus == 0 { of_quota } else { self.nano_cpus };
+        Limits { nano_cpus, memory_bytes: self.memory, pids: self.pids_limit.try_into().unwrap_or(0) }
+    }
+
+    pub(super) fn log_driver(&self) -> Option<LogDriver> {
+        let LogConfig { r#type: name, config } = &self.log_config;
+        Some(LogDriver { name: name.clone(), options: config.clone() }).filter(|driver| *driver != LogDriver::default())
+    }
+
+    pub(super) fn restart(&self) -> Result<Restart, String> {
+        let restart = match (&*self.restart_policy.name, self.restart_policy.maximum_retry_count) {
+            ("on-failure", most) => Restart::OnFailure(most),
+            ("" | "no", 0) => return Ok(Restart::Never),
+            ("always", 0) => Restart::Always,
+            ("unless-stopped", 0) => Restart::UnlessStopped,
+            (_, 1..) => {
+                return Err("invalid restart policy: maximum retry count can only be used with 'on-failure'".into());
+            }
+            (other, 0) => {
+                let known = "'no', 'always', 'on-failure', or 'unless-stopped'";
+                return Err(format!("invalid restart policy: unknown policy '{other}'; use one of {known}"));
+            }
+        };
+        if self.auto_remove {
+            Err("can't create 'AutoRemove' container with restart policy".into())
+        } else {
+            Ok(restart)
+        }
+    }
+
+    /// Returns the further lines of `/etc/hosts`. The request has them as `NAME:ADDRESS` or `NAME=ADDRESS`.
+    pub(super) fn hosts(&self) -> Vec<String> {
+        let line = |entry: &String| {
+            let (name, address) = entry.split_once('=').or_else(|| entry.split_once(':')).unwrap_or((entry, ""));
+            format!("{} {name}", address.trim_start_matches('[').trim_end_matches(']'))
+        };
+        self.extra_hosts.iter().map(line).collect()
+    }
+
+    pub(super) fn privileges(&self) -> Result<Privileges, ApiError> {
+        let mut privileges = Privileges::default();
+        let of_privileged = ["seccomp=unconfined", "apparmor=unconfined"].into_iter().filter(|_| self.privileged);
+        for option in self.security_opt.iter().map(String::as_str).chain(of_privileged) {
+            match option.split_once(['=', ':']).unwrap_or((option, "true")) {
+                ("no-new-privileges", value @ ("true" | "false")) => privileges.no_new_privileges = value == "true",
+                ("seccomp", "unconfined") => {
+                    privileges.seccomp = Some(Seccomp { mode: SeccompMode::Unconfined, ..Seccomp::default() });
+                }
+                ("apparmor", "unconfined") => privileges.app_armor = Some(AppArmor { mode: AppArmorMode::Disabled }),
+                ("seccomp", "builtin") | ("apparmor", "docker-default") | ("label", "disable") => {}
+                (kind, _) => {
+                    let what = format!("this --security-opt {kind}");
+                    return Err(ApiError::meaningless(&what, "it needs a node with Docker Engine"));
+                }
+            }
+        }
+        Ok(privileges)
+    }
+}

@@ -1,0 +1,70 @@
+//! Reads the ports that a standalone container publishes. Source: Docker Engine API v1.50, `PortMap`.
+
+use std::net::IpAddr;
+
+use shoal_containers::driver::keeper::WishedPort;
+use shoal_protocol::spec::Transport;
+
+use super::host_config::{Binding, HostConfig};
+
+/// Upper bound on the published ports of one container. Each takes a socket of the daemon.
+const PORTS_MAX: usize = 1024;
+
+/// Returns the ports to open. `exposed` are those that request and image declare, such as `80/tcp`.
+pub(super) fn read<'a>(
+    host: &HostConfig,
+    exposed: impl Iterator<Item = &'a String>,
+) -> Result<Vec<WishedPort>, String> {
+    let mut ports: Vec<WishedPort> = Vec::new();
+    for (inside, bindings) in &host.port_bindings {
+        for binding in bindings.iter().flatten() {
+            let port = port(inside, binding)?;
+            let is_any = |address: Option<IpAddr>| address.is_none_or(|address| address.is_unspecified());
+            let is_twin = |known: &&mut WishedPort| {
+                let is_same = WishedPort { address: port.address, ..(**known).clone() } == port;
+                is_same && known.address != port.address && is_any(known.address) && is_any(port.address)
+            };
+            // Clients name all addresses of IPv4 and of IPv6 apart, where one socket has both.
+            match ports.iter_mut().find(is_twin) {
+                Some(twin) => twin.address = None,
+                None => ports.push(port),
+            }
+            check_count(&ports)?;
+        }
+    }
+    for inside in exposed.filter(|_| host.publish_all_ports) {
+        let any = port(inside, &Binding::default())?;
+        if !ports.iter().any(|known| (known.transport, known.target) == (any.transport, any.target)) {
+            ports.push(any);
+        }
+        check_count(&ports)?;
+    }
+    Ok(ports)
+}
+
+fn check_count(ports: &[WishedPort]) -> Result<(), String> {
+    if ports.len() > PORTS_MAX {
+        return Err(format!("a container can publish {PORTS_MAX} ports at most: use --network host"));
+    }
+    Ok(())
+}
+
+fn port(inside: &str, Binding { host_ip, host_port }: &Binding) -> Result<WishedPort, String> {
+    let (target, transport) = match inside.split_once('/').unwrap_or((inside, "")) {
+        (target, "" | "tcp") => (target, Transport::Tcp),
+        (target, "udp") => (target, Transport::Udp),
+        _ => return Err(format!("cannot publish {inside}: ports have TCP or UDP")),
+    };
+    let number = |text: &str| text.parse::<u16>().map_err(|_| format!("invalid port specification: {text:?}"));
+    let numbers = match host_port.split_once('-') {
+        _ if host_port.is_empty() => 0..=0,
+        Some((first, last)) => number(first)?..=number(last)?,
+        None => number(host_port)?..=number(host_port)?,
+    };
+    if numbers.is_empty() {
+        return Err(format!("invalid port specification: {host_port:?}"));
+    }
+    let address = Some(host_ip).filter(|address| !address.is_empty()).map(|address| address.parse()).transpose();
+    let address = address.map_err(|_| format!("invalid host IP address: {host_ip:?}"))?;
+    Ok(WishedPort { transport, target: number(target)?, address, numbers })
+}

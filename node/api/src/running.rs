@@ -1,0 +1,116 @@
+//! `docker run`, `create`, `start`, `restart` and `rename`, where no Docker Engine answers them. Source: Docker Engine
+//! API v1.50.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use shoal_containers::driver::DriverError;
+use shoal_containers::driver::inventory::{ContainerInfo, ContainerState};
+use shoal_containers::driver::keeper::Keeper;
+use shoal_protocol::Kind;
+use shoal_protocol::spec::mount::{Mount, MountKind};
+
+use crate::creation::{self, Wished};
+use crate::{Api, ApiError, containers, names};
+
+#[derive(Debug, Deserialize)]
+pub(super) struct NameQuery {
+    #[serde(default)]
+    name: String,
+}
+
+/// `POST /containers/create`.
+pub(super) async fn create(
+    State(api): State<Api>,
+    Query(query): Query<NameQuery>,
+    body: String,
+) -> Result<(StatusCode, Json<Value>), ApiError> {
+    let wished = Wished::read(&body)?;
+    let name = if query.name.is_empty() { names::made_up(rand::random()) } else { creation::name(&query.name)? };
+    let (id, named) = (hex::encode(rand::random::<[u8; 32]>()), wished.networks()?);
+    api.keeper().await?;
+    let image = api.backend.inventory().await?.image(wished.image()).await?;
+    let mut new = wished.container((id.clone(), name), &named, (&image.config, api.inherited(&wished).await?))?;
+    let (endpoints, reserved) = api.places(&named.networks).await?;
+    new.endpoints = endpoints;
+    let created = api.keep(|keeper| async move { keeper.create(new).await }).await;
+    api.release_unless(created, reserved).await?;
+    Ok((StatusCode::CREATED, Json(json!({"Id": id, "Warnings": wished.warnings()}))))
+}
+
+/// `POST /containers/{id}/start`.
+pub(super) async fn start(State(api): State<Api>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
+    let container = api.container(&name).await?;
+    if matches!(container.state, ContainerState::Running { .. }) {
+        return Ok(StatusCode::NOT_MODIFIED);
+    }
+    let standing = container.standing.as_ref().ok_or_else(|| of_task(&container, "start"))?;
+    for (place, _) in container.plan.attachments.iter().zip(&standing.endpoints).filter(|(_, own)| !own.is_local) {
+        let network = api.object(Kind::Network, &place.network.to_string()).await;
+        network.map_err(|error| ApiError { message: format!("network {}: {}", place.name, error.message), ..error })?;
+    }
+    let has_started = api.keep(|keeper| async move { keeper.start(container.plan.task).await }).await?;
+    Ok(if has_started { StatusCode::NO_CONTENT } else { StatusCode::NOT_MODIFIED })
+}
+
+/// `POST /containers/{id}/rename`.
+pub(super) async fn rename(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    Query(query): Query<NameQuery>,
+) -> Result<StatusCode, ApiError> {
+    let (container, name) = (api.container(&name).await?, creation::name(&query.name)?);
+    container.standing.as_ref().ok_or_else(|| of_task(&container, "rename"))?;
+    if name == container.plan.name {
+        return Err(ApiError::invalid("Renaming a container with the same name as its current name"));
+    }
+    api.keep(|keeper| async move { keeper.rename(container.plan.task, &name).await }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Returns the error for something that only a service decides for the container of its task.
+pub(super) fn of_task(container: &ContainerInfo, verb: &str) -> ApiError {
+    let (name, service) = (&container.plan.name, &container.plan.service_name);
+    let text = format!("cannot {verb} the container {name}: it belongs to the service {service}, so update that");
+    ApiError::new(StatusCode::CONFLICT, text)
+}
+
+impl Api {
+    /// Returns the one container of this node that `name` means.
+    pub(super) async fn container(&self, name: &str) -> Result<ContainerInfo, ApiError> {
+        containers::find(self.backend.inventory().await?.containers(false).await?, name)
+    }
+
+    pub(super) async fn keeper(&self) -> Result<Arc<dyn Keeper>, ApiError> {
+        let text = "without Docker Engine a node runs containers only in a cluster: run 'shoal init', or join one";
+        let keeper = self.backend.keeper().await;
+        keeper.map_err(|error| if error == ApiError::not_in_cluster() { ApiError::unavailable(text) } else { error })
+    }
+
+    /// Makes a call of the keeper, which goes on if the client does not wait.
+    pub(super) async fn keep<T, F>(&self, call: impl FnOnce(Arc<dyn Keeper>) -> F) -> Result<T, ApiError>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, DriverError>> + Send + 'static,
+    {
+        let done = tokio::spawn(call(self.keeper().await?)).await;
+        Ok(done.map_err(|error| ApiError::internal(error.to_string()))??)
+    }
+
+    /// Returns the mounts that a new container gets from others.
+    async fn inherited(&self, wished: &Wished) -> Result<Vec<Mount>, ApiError> {
+        let mut mounts = Vec::new();
+        for (name, reads_only) in wished.volumes_from() {
+            let other = self.container(name).await?;
+            // The mounts of a task include its secrets, and volumes that go with it.
+            other.standing.as_ref().ok_or_else(|| of_task(&other, "take the volumes of"))?;
+            let shared = other.plan.spec.mounts.into_iter().filter(|mount| mount.kind != MountKind::Tmpfs);
+            mounts.extend(shared.map(|mount| Mount { read_only: mount.read_only || reads_only, ..mount }));
+        }
+        Ok(mounts)
+    }
+}

@@ -1,0 +1,68 @@
+//! Sends blobs and manifests to a repository. Source: OCI distribution specification 1.1, "Push".
+//!
+//! A blob goes in one request: every registry takes that, and some take no chunks.
+
+use bytes::Bytes;
+use futures::TryStreamExt;
+use http_body_util::{Full, StreamBody};
+use hyper::body::Frame;
+use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
+use hyper::{Method, Request, StatusCode};
+
+use super::connection::Answer;
+use super::retries::Patience;
+use super::{Descriptor, RegistryError, Repository};
+use crate::driver::PULL_MAX;
+use crate::pieces::Files;
+
+impl Repository<'_> {
+    /// Returns the repository for a user who wants to push.
+    pub fn for_pushing(self) -> Self {
+        Self { writes: true, ..self }
+    }
+
+    /// Returns true if the repository has a blob.
+    pub async fn has_blob(&mut self, digest: &str) -> Result<bool, RegistryError> {
+        let path = format!("/v2/{}/blobs/{digest}", self.name);
+        // Some registries refuse to say that of a repository that does not exist yet. An upload tells the reason.
+        Ok(self.tell(Method::HEAD, &path, None).await?.status.is_success())
+    }
+
+    pub async fn put_blob(&mut self, blob: &Descriptor, content: Files) -> Result<(), RegistryError> {
+        let path = format!("/v2/{}/blobs/uploads/", self.name);
+        let begun = self.tell(Method::POST, &path, None).await?;
+        let Some(location) = begun.header(LOCATION).filter(|_| begun.status == StatusCode::ACCEPTED) else {
+            return Err(self.refused(&path, begun).await);
+        };
+        let (place, target) = self.place.resolve(&location).map_err(|reason| self.invalid(reason))?;
+        let mark = if target.contains('?') { '&' } else { '?' };
+        let mut request = Request::put(format!("{target}{mark}digest={}", blob.digest.replace(':', "%3A")))
+            .header(CONTENT_TYPE, "application/octet-stream")
+            .header(CONTENT_LENGTH, blob.size);
+        if let Some(authorization) = self.authorization.as_ref().filter(|_| place.is_same(&self.place)) {
+            request = request.header(AUTHORIZATION, authorization);
+        }
+        let request = request.body(StreamBody::new(content.map_ok(Frame::data)));
+        let request = request.map_err(|error| self.invalid(error.to_string()))?;
+        // The answer comes after the last byte.
+        let answer = self.send(&place, request, Patience { answer_max: PULL_MAX, ..self.registries.layer }).await?;
+        if answer.status.is_success() { Ok(()) } else { Err(self.refused(&path, answer).await) }
+    }
+
+    pub async fn put_manifest(&mut self, tag: &str, media_type: &str, manifest: Bytes) -> Result<(), RegistryError> {
+        let path = format!("/v2/{}/manifests/{tag}", self.name);
+        let answer = self.tell(Method::PUT, &path, Some((media_type, manifest))).await?;
+        if answer.status.is_success() { Ok(()) } else { Err(self.refused(&path, answer).await) }
+    }
+
+    async fn tell(&mut self, method: Method, path: &str, body: Option<(&str, Bytes)>) -> Result<Answer, RegistryError> {
+        let request = Request::builder().method(&method).uri(path);
+        let request = match body {
+            Some((media_type, bytes)) => request.header(CONTENT_TYPE, media_type).body(Full::new(bytes)),
+            None if method == Method::POST => request.header(CONTENT_LENGTH, 0).body(Full::default()),
+            None => request.body(Full::default()),
+        };
+        let request = request.map_err(|error| self.invalid(error.to_string()))?;
+        self.call(request, self.registries.document).await
+    }
+}

@@ -1,0 +1,236 @@
+//! Standalone containers of the embedded driver: see [`crate::driver::keeper`].
+//!
+//! Each is a [`Bundle`] with a [`Standing`], in the directory of all containers. What a user does to one, and what
+//! follows from its end, happens one after the other in its *turn*. They stay when the node leaves its cluster, and
+//! can start again in the next one.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::future::join_all;
+use shoal_network::overlay::Overlay;
+use shoal_protocol::TaskId;
+use shoal_protocol::spec::Mount;
+use shoal_protocol::spec::container::STDIN_ONCE;
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
+
+use self::bridges::Bridges;
+use super::attaching::Early;
+use super::bundle::{self, Bundle, BundleDir, write_durably};
+use super::inventory::blocking;
+use super::life::{self, Life, look};
+use super::{EmbeddedConfig, failed, node_group};
+use crate::driver::keeper::{Happening, Standing, Surroundings};
+use crate::driver::{DriverError, Exit};
+
+mod addressing;
+mod bridges;
+mod making;
+mod orders;
+mod rewiring;
+mod runs;
+mod watching;
+
+/// Upper bound on the grace of a container whose node leaves its cluster.
+const CLOSE_GRACE_MAX: Duration = Duration::from_secs(30);
+
+/// The standalone containers and the local networks of a node.
+pub(super) struct Kept {
+    containers: Mutex<BTreeMap<TaskId, Arc<Own>>>,
+    bridges: Bridges,
+    overlay: Overlay,
+    /// `None` while nobody watches the containers.
+    surroundings: Mutex<Option<Arc<Surroundings>>>,
+    /// Held while a name or an address in a local network is chosen and stored.
+    choosing: tokio::sync::Mutex<()>,
+    /// Tells that containers, or their names or addresses, have changed.
+    changed: watch::Sender<()>,
+    /// Cancelled when the node leaves its cluster.
+    closed: CancellationToken,
+}
+
+/// One standalone container.
+struct Own {
+    directory: BundleDir,
+    /// What its file has. Changed only in its turn.
+    bundle: Mutex<Arc<Bundle>>,
+    /// The clients that wait for its next start. The holder of this lock has the container's turn.
+    turn: tokio::sync::Mutex<Vec<Early>>,
+    fate: watch::Sender<Fate>,
+    /// Tells its watcher to look at it again.
+    woken: Notify,
+}
+
+/// How far a container is in its life, as far as its watcher has dealt with it.
+#[derive(Debug, Clone)]
+struct Fate {
+    /// True from when it has its addresses and ports until it has given them back.
+    is_running: bool,
+    is_removed: bool,
+    /// Number of its ends since the daemon started.
+    exits: u64,
+    /// Its last end.
+    exit: Exit,
+    /// Number of restarts by users that are in progress. It does not remove itself meanwhile.
+    restarting: usize,
+}
+
+impl Own {
+    fn new(directory: BundleDir, bundle: Bundle, life: &Life) -> Arc<Self> {
+        let exit = match life {
+            Life::Ended(record) => Exit { code: record.code, error: record.error.clone() },
+            Life::Created | Life::Running(_) => Exit { code: 0, error: String::new() },
+        };
+        let fate =
+            Fate { is_running: matches!(life, Life::Running(_)), is_removed: false, exits: 0, exit, restarting: 0 };
+        let (bundle, fate) = (Mutex::new(Arc::new(bundle)), watch::Sender::new(fate));
+        Arc::new(Self { directory, bundle, turn: Default::default(), fate, woken: Notify::new() })
+    }
+
+    fn bundle(&self) -> Arc<Bundle> {
+        locked(&self.bundle).clone()
+    }
+
+    fn standing(&self) -> Standing {
+        self.bundle().standing.clone().unwrap_or_default()
+    }
+
+    fn is_running(&self) -> bool {
+        self.fate.borrow().is_running
+    }
+
+    fn life(&self) -> Result<Life, DriverError> {
+        look(&self.directory).map_err(failed("failed to look at container"))
+    }
+
+    /// Waits for the container's turn. Fails if it was removed meanwhile.
+    async fn turn(&self) -> Result<tokio::sync::MutexGuard<'_, Vec<Early>>, DriverError> {
+        let turn = self.turn.lock().await;
+        let is_removed = self.fate.borrow().is_removed;
+        if is_removed { Err(DriverError::NoSuchTask(self.bundle().plan.task)) } else { Ok(turn) }
+    }
+
+    /// Changes the bundle, on the disk first.
+    async fn change(&self, change: impl FnOnce(&mut Bundle, &mut Standing)) -> Result<Arc<Bundle>, DriverError> {
+        let before = self.bundle();
+        let mut bundle = Bundle::clone(&before);
+        let mut standing = bundle.standing.take().unwrap_or_default();
+        change(&mut bundle, &mut standing);
+        let bundle = Arc::new(Bundle { standing: Some(standing), ..bundle });
+        if bundle != before {
+            let (path, stored) = (self.directory.path("bundle.json"), bundle.clone());
+            let written = blocking("failed to store the container", move || write_durably(&path, &*stored)).await;
+            written.map_err(|error| error.or_full(&self.directory.0))?;
+            *locked(&self.bundle) = bundle.clone();
+        }
+        Ok(bundle)
+    }
+}
+
+impl Kept {
+    /// Finds the containers and networks. Containers from the node's time in another cluster lose that one's networks.
+    pub(super) async fn open(config: &EmbeddedConfig, directory: &Path) -> Result<Self, DriverError> {
+        let mut containers = BTreeMap::new();
+        let bundles = bundle::list(directory).map_err(failed("failed to list containers"))?;
+        for (directory, bundle) in bundles.into_iter().filter(|(_, bundle)| bundle.standing.is_some()) {
+            let look = || look(&directory).map_err(failed("failed to look at container"));
+            let (task, is_foreign) = (bundle.plan.task, !config.has_made(&bundle));
+            if let (Life::Running(state), true) = (look()?, is_foreign) {
+                life::stop(&bundle, &state).await?;
+            }
+            let own = Own::new(directory.clone(), bundle, &look()?);
+            let adopt = |bundle: &mut Bundle, standing: &mut Standing| {
+                (bundle.cluster, bundle.plan.node) = (config.cluster, config.node);
+                bundle.cgroup = format!("{}/{task}", node_group(config.node));
+                addressing::retain(bundle, standing, |_, endpoint| endpoint.is_local);
+            };
+            if is_foreign {
+                own.change(adopt).await?;
+            }
+            containers.insert(task, own);
+        }
+        let kept = Self {
+            containers: Mutex::new(containers),
+            bridges: Bridges::open(&config.data_dir)?,
+            overlay: config.overlay.clone(),
+            surroundings: Mutex::default(),
+            choosing: Default::default(),
+            changed: watch::Sender::default(),
+            closed: CancellationToken::new(),
+        };
+        kept.publish();
+        Ok(kept)
+    }
+
+    /// Stops all containers, because the node leaves its cluster. Their policies start them again in the next one.
+    pub(super) async fn close(&self) -> Result<(), DriverError> {
+        self.closed.cancel();
+        let stop = async |own: Arc<Own>| {
+            let Ok(_turn) = own.turn().await else { return Ok(()) };
+            let Life::Running(state) = own.life()? else { return Ok(()) };
+            let mut bundle = Bundle::clone(&own.bundle());
+            bundle.plan.stop_grace = bundle.plan.stop_grace.min(CLOSE_GRACE_MAX);
+            life::stop(&bundle, &state).await
+        };
+        join_all(self.all().into_iter().map(stop)).await.into_iter().collect()
+    }
+
+    pub(super) fn is_running(&self, task: TaskId) -> bool {
+        self.own(task).is_ok_and(|own| own.is_running())
+    }
+
+    fn own(&self, task: TaskId) -> Result<Arc<Own>, DriverError> {
+        locked(&self.containers).get(&task).cloned().ok_or(DriverError::NoSuchTask(task))
+    }
+
+    fn all(&self) -> Vec<Arc<Own>> {
+        locked(&self.containers).values().cloned().collect()
+    }
+
+    /// Returns the bundles of the containers that run.
+    fn running(&self) -> Vec<Arc<Bundle>> {
+        self.all().iter().filter(|own| own.is_running()).map(|own| own.bundle()).collect()
+    }
+
+    fn surroundings(&self) -> Result<Arc<Surroundings>, DriverError> {
+        let surroundings = locked(&self.surroundings).clone().filter(|_| !self.closed.is_cancelled());
+        surroundings.ok_or_else(|| DriverError::Refused("this node leaves its cluster or shuts down".to_owned()))
+    }
+
+    /// Keeps the named volumes among these mounts on this node, as long as the result exists.
+    async fn admit(&self, mounts: &[Mount]) -> Result<Box<dyn Send>, DriverError> {
+        let volumes = mounts.iter().filter(|mount| mount.is_named_volume()).map(|mount| mount.source.clone());
+        let admitting = (self.surroundings()?.admit)(volumes.collect());
+        admitting.await.map_err(DriverError::Refused)
+    }
+
+    /// Tells the router and the cluster which containers have which names and addresses.
+    fn publish(&self) {
+        // Under the lock of the channel, so that no older plan overtakes a newer one.
+        self.changed.send_modify(|()| self.overlay.apply_local(addressing::local_plan(&self.running())));
+    }
+
+    fn tell(&self, happening: Happening) {
+        if let Ok(surroundings) = self.surroundings() {
+            (surroundings.tell)(happening);
+        }
+    }
+
+    /// Publishes an event of a container, with further attributes.
+    fn tell_of(&self, own: &Own, action: &'static str, further: &[(&str, String)]) {
+        let bundle = own.bundle();
+        let mut attributes = bundle.plan.spec.labels.clone();
+        attributes.remove(STDIN_ONCE);
+        let names = [("image", bundle.plan.spec.image.clone()), ("name", bundle.plan.name.clone())];
+        attributes.extend(names.iter().chain(further).map(|(name, value)| ((*name).to_owned(), value.clone())));
+        self.tell(Happening { kind: "container", action, id: bundle.container_id.clone(), attributes });
+    }
+}
+
+/// No code leaves these values half changed, so they stay usable after a panic.
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

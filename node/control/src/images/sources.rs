@@ -1,0 +1,81 @@
+//! Chooses the nodes that a node asks for the layers of an image before it asks the registry.
+//!
+//! Nodes that need the same image at the same time form a tree, whose root alone asks the registry. They agree on it
+//! without a message: each asks only nodes with a lower identifier. So no two wait for each other, even if they know of
+//! different tasks, or pull different images with one base.
+
+use std::collections::BTreeSet;
+
+use shoal_protocol::image::Reference;
+use shoal_protocol::{NodeId, TaskState};
+
+use crate::store::Store;
+use crate::view::Health;
+
+/// Number of nodes that ask the same one.
+const CHILDREN: usize = 3;
+
+/// Returns the nodes that `me` asks for the layers of an image, the best one first.
+pub fn to_ask(store: &Store, me: NodeId, image: &str, health: impl Fn(NodeId) -> Health) -> Vec<NodeId> {
+    let (mut having, mut pulling) = (BTreeSet::new(), BTreeSet::new());
+    for (service, _, spec) in store.services() {
+        let named = &spec.task_template.container_spec.image;
+        if Reference::parse(named).is_none_or(|named| named.with_default_tag().to_string() != image) {
+            continue;
+        }
+        let quoted = format!("\"{named}\"");
+        for task in store.slots(service).flat_map(|(_, slot)| &slot.tasks) {
+            let Some(node) = task.node.filter(|node| *node != me && health(*node) == Health::Alive) else { continue };
+            // During an update, tasks have the image of an earlier spec.
+            if !store.template(service, task).is_some_and(|template| template.contains(&quoted)) {
+                continue;
+            }
+            match store.report(node, task.id) {
+                Some(report) if !report.container_id.is_empty() => having.insert(node),
+                Some(report) if report.state > TaskState::Preparing => false,
+                Some(_) | None => task.desired <= TaskState::Running && pulling.insert(node),
+            };
+        }
+    }
+    choose(me, &having, &(&pulling - &having))
+}
+
+/// Returns the parent of `me` in the tree, and then its root. Nodes that have the image come before those that pull it.
+fn choose(me: NodeId, having: &BTreeSet<NodeId>, pulling: &BTreeSet<NodeId>) -> Vec<NodeId> {
+    let mut order: Vec<NodeId> = having.iter().copied().collect();
+    // Each node has an order of its own for these, so that they share the work.
+    order.sort_by_key(|node| node.0 ^ me.0);
+    let before: Vec<NodeId> = pulling.range(..me).copied().collect();
+    let place = before.len().saturating_sub(usize::from(order.is_empty()));
+    order.extend(before);
+    let mut chosen: Vec<NodeId> = order.get(place / CHILDREN).into_iter().chain(order.first()).copied().collect();
+    chosen.dedup();
+    chosen
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    fn parents(having: u128, pulling: u128) -> BTreeMap<NodeId, Option<NodeId>> {
+        let (having, pulling) =
+            ((1..=having).map(NodeId).collect(), (100..100 + pulling).map(NodeId).collect::<BTreeSet<_>>());
+        let parent = |me: &NodeId| (*me, choose(*me, &having, &(&pulling - &[*me].into())).first().copied());
+        pulling.iter().map(parent).collect()
+    }
+
+    #[test]
+    fn one_node_asks_the_registry_and_none_has_more_than_three_that_ask_it() {
+        for (having, pulling, want_roots) in [(0, 1, 1), (0, 2, 1), (0, 40, 1), (1, 1, 0), (1, 40, 0)] {
+            let parents = parents(having, pulling);
+            assert_eq!(parents.values().filter(|parent| parent.is_none()).count(), want_roots, "{having} {pulling}");
+            for (node, parent) in &parents {
+                assert!(parent.is_none() || parents.values().filter(|other| *other == parent).count() <= CHILDREN);
+                let way = std::iter::successors(Some(*node), |node| *parents.get(node)?);
+                assert!(way.take(10).count() <= 5, "{having} {pulling}: a circle, or a long way");
+            }
+        }
+    }
+}

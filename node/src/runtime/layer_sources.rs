@@ -1,0 +1,40 @@
+//! Finds the nodes from which a pull takes the layers of an image, and asks them.
+
+use std::io;
+
+use async_trait::async_trait;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::header;
+use futures::{StreamExt, TryStreamExt};
+use shoal_containers::driver::images::Neighbours;
+use shoal_containers::moves::Files;
+use shoal_control::images::sources;
+use shoal_protocol::NodeId;
+
+use super::command::Loop;
+use super::peer_api::call_peer;
+
+pub(super) struct LayerSources(pub(super) Loop);
+
+#[async_trait]
+impl Neighbours for LayerSources {
+    async fn to_ask(&self, image: &str) -> Vec<NodeId> {
+        let image = image.to_owned();
+        let look = self.0.look(move |control, _| {
+            control.map(|control| {
+                sources::to_ask(control.store(), control.me(), &image, |node| control.nodes().health(node))
+            })
+        });
+        look.await.ok().flatten().unwrap_or_default()
+    }
+
+    async fn layer(&self, node: NodeId, diff_id: &str) -> Option<Files> {
+        let transport = self.0.read_member(|member| Ok(member.shells().transport)).await.ok()?;
+        let request =
+            Request::get(format!("/shoal/layers/{diff_id}")).header(header::HOST, "shoal").body(Body::empty());
+        let answer =
+            call_peer(&transport, node, request.ok()?).await.ok().filter(|answer| answer.status().is_success())?;
+        Some(answer.into_body().into_data_stream().map_err(io::Error::other).boxed())
+    }
+}

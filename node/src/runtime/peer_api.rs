@@ -1,0 +1,132 @@
+//! Requests between the APIs of nodes: sends them, and serves those that other nodes may send.
+
+use axum::Router;
+use axum::extract::Request;
+use axum::http::Method;
+use axum::response::{IntoResponse, Response};
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
+use shoal_api::{ApiError, FromPeer, listen};
+use shoal_protocol::NodeId;
+use shoal_protocol::token::Role;
+
+use crate::transport::{PeerStream, TransportHandle};
+
+/// Sends a request to the API of another node. Returns as soon as the response begins.
+pub(super) async fn call_peer(
+    transport: &TransportHandle,
+    node: NodeId,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let unreachable =
+        |error: &dyn std::fmt::Display| ApiError::unavailable(format!("node {node} cannot be reached: {error}"));
+    let stream = transport.open_api(node).await.map_err(|error| unreachable(&error))?;
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| unreachable(&error))?;
+    tokio::spawn(async move {
+        // A failure of the connection shows in the response's body.
+        let _ = connection.with_upgrades().await;
+    });
+    let response = sender.send_request(request).await.map_err(|error| unreachable(&error))?;
+    Ok(response.map(axum::body::Body::new))
+}
+
+/// Returns true if another node may send this request. All nodes may ask for the output of tasks here, of which a
+/// worker gets only that of its own services, for usage and network checks of tasks, for layers whose digests they
+/// know, for this node's volumes and for those that it offers to them. They may drain and resume themselves. Managers
+/// may also upload images, run programs in the containers of tasks, attach to them, copy their files and manage
+/// volumes. For everything else a node has the replicated state, or asks the holder of a lease.
+fn is_open_to_peers(method: &Method, path: &str, is_manager: bool) -> bool {
+    let of_task = path.strip_prefix("/tasks/").and_then(|rest| rest.split_once('/')).map(|(_, what)| what);
+    let is_exec = of_task.is_some_and(|what| matches!(what, "exec" | "attach" | "resize") || what.starts_with("exec/"));
+    let is_volume = path.starts_with("/shoal/volumes/") && !path.ends_with("/move");
+    let move_step = path.strip_prefix("/shoal/moves/").and_then(|rest| rest.split_once('/')).map(|(_, step)| step);
+    match *method {
+        Method::GET | Method::HEAD | Method::PUT if of_task == Some("archive") => is_manager,
+        Method::GET if matches!(path, "/shoal/networks/check" | "/shoal/stats" | "/shoal/volumes") => true,
+        Method::GET if path.starts_with("/shoal/layers/") => true,
+        Method::GET => of_task == Some("logs") || is_manager && (is_volume || is_exec),
+        Method::POST => {
+            matches!(path, "/shoal/self/drain" | "/shoal/self/resume")
+                || matches!(move_step, Some("files" | "give" | "confirm" | "decline"))
+                || is_manager && (path == "/images/load" || is_volume || is_exec || move_step == Some("finish"))
+        }
+        Method::DELETE => is_manager && is_volume,
+        _ => false,
+    }
+}
+
+/// Serves this node's API to another node over one connection.
+pub(super) async fn serve_peer(
+    stream: PeerStream,
+    router: Router,
+    from: NodeId,
+    role: Role,
+) -> Result<(), hyper::Error> {
+    let guard = axum::middleware::from_fn(move |mut request: Request, next: axum::middleware::Next| async move {
+        if is_open_to_peers(request.method(), request.uri().path(), role == Role::Manager) {
+            request.extensions_mut().insert(FromPeer(from, role));
+            next.run(request).await
+        } else {
+            ApiError::not_found("page", request.uri().path()).into_response()
+        }
+    });
+    let service = TowerToHyperService::new(router.layer(guard));
+    listen::http().serve_connection(TokioIo::new(stream), service).with_upgrades().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_nodes_may_ask_for_little() {
+        for (method, path, manager, want) in [
+            (Method::GET, "/tasks/abc/logs", false, true),
+            (Method::GET, "/shoal/networks/check", false, true),
+            (Method::GET, "/shoal/stats", false, true),
+            (Method::GET, "/shoal/layers/sha256:aa", false, true),
+            (Method::GET, "/images/get", true, false),
+            (Method::POST, "/containers/create", true, false),
+            (Method::GET, "/tasks/abc", true, false),
+            (Method::GET, "/tasks/a/b/logs", true, false),
+            (Method::GET, "/swarm", true, false),
+            (Method::POST, "/images/load", false, false),
+            (Method::POST, "/images/load", true, true),
+            (Method::POST, "/tasks/abc/exec", false, false),
+            (Method::POST, "/tasks/abc/exec", true, true),
+            (Method::POST, "/tasks/abc/exec/def/start", false, false),
+            (Method::POST, "/tasks/abc/exec/def/start", true, true),
+            (Method::POST, "/tasks/abc/exec/def/resize", true, true),
+            (Method::GET, "/tasks/abc/exec/def/json", false, false),
+            (Method::GET, "/tasks/abc/exec/def/json", true, true),
+            (Method::POST, "/tasks/abc/attach", true, true),
+            (Method::POST, "/tasks/abc/attach", false, false),
+            (Method::PUT, "/tasks/abc/archive", true, true),
+            (Method::PUT, "/tasks/abc/archive", false, false),
+            (Method::GET, "/tasks/abc/archive", false, false),
+            (Method::GET, "/containers/abc/archive", true, false),
+            (Method::POST, "/containers/abc/exec", true, false),
+            (Method::POST, "/exec/def/start", true, false),
+            (Method::POST, "/services/create", true, false),
+            (Method::POST, "/shoal/self/drain", false, true),
+            (Method::POST, "/shoal/self/resume", false, true),
+            (Method::POST, "/shoal/self/promote", true, false),
+            (Method::POST, "/nodes/abc/update", true, false),
+            (Method::GET, "/shoal/volumes", false, true),
+            (Method::GET, "/shoal/volumes/db/archive", false, false),
+            (Method::GET, "/shoal/volumes/db/archive", true, true),
+            (Method::POST, "/shoal/volumes/db/offer", false, false),
+            (Method::POST, "/shoal/volumes/db/take", false, false),
+            (Method::POST, "/shoal/volumes/db/move", true, false),
+            (Method::DELETE, "/shoal/volumes/db", false, false),
+            (Method::DELETE, "/shoal/volumes/db", true, true),
+            (Method::POST, "/shoal/moves/abc/files", false, true),
+            (Method::POST, "/shoal/moves/abc/finish", false, false),
+            (Method::POST, "/shoal/services/web/move", true, false),
+            (Method::DELETE, "/services/web", true, false),
+        ] {
+            assert_eq!(is_open_to_peers(&method, path, manager), want, "{method} {path} {manager}");
+        }
+    }
+}

@@ -108,6 +108,8 @@ def aiodocker(log, env, about):
         env = env | {"PATH": f"{directory}:{env['PATH']}"}
         # A connection that a test leaves open fails whichever test runs when it is found.
         flags = ["--override-ini=addopts=", "-Wignore::ResourceWarning", "-Wignore::pytest.PytestUnraisableExceptionWarning"]
+        # These remove the image of all later tests, to pull it from a public registry.
+        flags += ["-k", "not test_run_container_with_missing_image and not test_run_failing_start_container"]
         for path, word, name in pytest(log, env, "aiodocker", files, flags):
             yield path.name, word, name
 

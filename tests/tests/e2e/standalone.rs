@@ -38,6 +38,10 @@ const STREAMS: &[Step] = &[
         "1 /new 7 8 box",
     ),
     ("box $IMAGE busybox mount -t tmpfs none /tmp 2>/dev/null || echo denied", "denied"),
+    (
+        "docker create --name logs --log-opt max-size=1m $IMAGE sh >/dev/null; show logs .HostConfig.LogConfig.Type; docker rm logs",
+        "json-file logs",
+    ),
     ("?docker ps -aq | wc -l", "0"),
 ];
 

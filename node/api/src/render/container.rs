@@ -268,6 +268,11 @@ pub fn container(container: &ContainerInfo) -> Value {
             }
         }
     }
+    // Options without a driver are those of the default one.
+    let log_driver = &mut shown["HostConfig"]["LogConfig"]["Type"];
+    if json::is_zero(log_driver) {
+        *log_driver = json!("json-file");
+    }
     shown
 }
 

@@ -112,7 +112,7 @@ fn the_page_names_every_command_and_flag_of_docker_that_is_missing() {
 /// Checks that a page explains each difference in `tests/compat/differences.txt`.
 #[test]
 fn differences_that_are_listed_are_explained() {
-    let pages = read("docs/compatibility.md") + &read("docs/contributing.md");
+    let pages = read("docs/compatibility.md") + &read("docs/containers.md") + &read("docs/contributing.md");
     let document = pages.split_whitespace().collect::<Vec<_>>().join(" ");
     let list = read("tests/compat/differences.txt");
     let mut findings = Vec::new();
@@ -123,7 +123,7 @@ fn differences_that_are_listed_are_explained() {
             quotes += 1;
             let words = words.split_whitespace().collect::<Vec<_>>().join(" ");
             if !document.contains(&words) {
-                findings.push(format!("'{words}' is in neither page"));
+                findings.push(format!("'{words}' is in none of the pages"));
             }
         }
     }

@@ -4,7 +4,7 @@
 //! The list is `tests/compat/differences.txt`. Its entries have these lines:
 //!
 //! - `== TITLE`: begins an entry and tells in one line what differs;
-//! - `docs: TEXT`: quotes the explanation in docs/compatibility.md or docs/contributing.md;
+//! - `docs: TEXT`: quotes the explanation in docs/compatibility.md, docs/containers.md or docs/contributing.md;
 //! - `on: DRIVER...`: the drivers with which the difference occurs; both if absent;
 //! - `if: PATH`, `unless: PATH`: the difference occurs only on machines with, or without, that file;
 //! - `by: chance`: the difference does not occur in every run;

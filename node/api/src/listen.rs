@@ -29,7 +29,7 @@ use crate::caller::{Account, Caller, Who};
 use connection::Connection;
 pub use connection::Hangup;
 use serve::Client;
-pub use serve::http;
+pub use serve::serve_stream;
 pub use tcp::TcpSocket;
 pub use tls::{Tls, TlsError, TlsFiles};
 

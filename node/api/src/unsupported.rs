@@ -1,10 +1,9 @@
 //! Refuses the calls of Docker's API that shoal lacks with an explicit error, so that clients do not take them for
 //! successful.
 
-use axum::body::{Body, to_bytes};
 use axum::http::{Method, StatusCode, Uri};
 
-use super::{ApiError, BODY_BYTES_MAX};
+use super::ApiError;
 
 /// First segments of Docker's paths, with the feature that they belong to.
 const DOCKER: [(&str, &str); 18] = [
@@ -29,12 +28,7 @@ const DOCKER: [(&str, &str); 18] = [
 ];
 
 /// Answers the requests that no other handler accepts.
-///
-/// The body is read first, up to the general limit: a client that is still sending when its connection closes sees only
-/// the closed connection and not the error.
-pub(super) async fn fallback(method: Method, uri: Uri, body: Body) -> ApiError {
-    // The content of the body, or a failure to read it, does not change the answer.
-    let _ = to_bytes(body, BODY_BYTES_MAX).await;
+pub(super) async fn fallback(method: Method, uri: Uri) -> ApiError {
     let first = uri.path().split('/').nth(1).unwrap_or_default();
     match DOCKER.iter().find(|(part, _)| *part == first) {
         Some((_, what)) => {

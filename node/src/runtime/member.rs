@@ -285,12 +285,7 @@ impl Member {
         let peer = self.transport.peer(from);
         let is_manager = peer.is_some_and(|peer| self.control.roles().is_manager_by(from, peer.granted));
         let role = if is_manager { Role::Manager } else { Role::Worker };
-        let router = self.router.clone();
-        tokio::spawn(async move {
-            if let Err(error) = super::peer_api::serve_peer(stream, router, from, role).await {
-                tracing::debug!(node = %from, %error, "API connection of another node failed");
-            }
-        });
+        tokio::spawn(super::peer_api::serve_peer(stream, self.router.clone(), from, role));
     }
 
     fn refused(&mut self, address: SocketAddr, reason: &crate::transport::Refusal, by: Option<(NodeId, Role)>) {

@@ -5,7 +5,6 @@ use axum::extract::Request;
 use axum::http::Method;
 use axum::response::{IntoResponse, Response};
 use hyper_util::rt::TokioIo;
-use hyper_util::service::TowerToHyperService;
 use shoal_api::{ApiError, FromPeer, listen};
 use shoal_protocol::NodeId;
 use shoal_protocol::token::Role;
@@ -57,12 +56,7 @@ fn is_open_to_peers(method: &Method, path: &str, is_manager: bool) -> bool {
 }
 
 /// Serves this node's API to another node over one connection.
-pub(super) async fn serve_peer(
-    stream: PeerStream,
-    router: Router,
-    from: NodeId,
-    role: Role,
-) -> Result<(), hyper::Error> {
+pub(super) async fn serve_peer(stream: PeerStream, router: Router, from: NodeId, role: Role) {
     let guard = axum::middleware::from_fn(move |mut request: Request, next: axum::middleware::Next| async move {
         if is_open_to_peers(request.method(), request.uri().path(), role == Role::Manager) {
             request.extensions_mut().insert(FromPeer(from, role));
@@ -71,8 +65,7 @@ pub(super) async fn serve_peer(
             ApiError::not_found("page", request.uri().path()).into_response()
         }
     });
-    let service = TowerToHyperService::new(router.layer(guard));
-    listen::http().serve_connection(TokioIo::new(stream), service).with_upgrades().await
+    listen::serve_stream(stream, router.layer(guard)).await;
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! Only the wait for a request's head is limited here. The gate limits how long a body may take, a response lasts as
 //! long as the client stays, and an upgraded connection belongs to the handler that took it over.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use axum::Router;
@@ -14,7 +14,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -28,6 +28,9 @@ use crate::caller::Caller;
 /// connection that is being closed here.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Time in which a client may still send after the last response, as with nginx's `lingering_time`.
+const LINGER: Duration = Duration::from_secs(30);
+
 /// A connection whose client is known, and can be seen to go away.
 pub(super) trait Client: AsyncRead + AsyncWrite + Send + Unpin + 'static {
     /// Returns a handle that detects when the client closes the connection.
@@ -37,7 +40,7 @@ pub(super) trait Client: AsyncRead + AsyncWrite + Send + Unpin + 'static {
 }
 
 /// Returns the HTTP settings for connections of clients and other nodes.
-pub fn http() -> http1::Builder {
+fn http() -> http1::Builder {
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
     http
@@ -63,6 +66,11 @@ where
     connections.wait().await;
 }
 
+/// Answers the requests of another node on one stream until it ends.
+pub async fn serve_stream(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, router: Router) {
+    talk(http(), stream, None, router, CancellationToken::new()).await;
+}
+
 /// Answers the requests of one connection until it ends. Once `ending` is cancelled, only the request in progress is
 /// answered.
 async fn talk<S>(
@@ -82,23 +90,36 @@ async fn talk<S>(
         }
         router.call(request.map(Body::new))
     });
-    let mut connection = pin!(http.serve_connection(TokioIo::new(Lenient::new(stream)), service).with_upgrades());
+    let mut connection = http.serve_connection(TokioIo::new(Lenient::new(stream)), service).with_upgrades();
     let ended = tokio::select! {
-        ended = connection.as_mut() => ended,
+        ended = &mut connection => ended,
         () = ending.cancelled() => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
+            Pin::new(&mut connection).graceful_shutdown();
+            (&mut connection).await
         }
     };
     if let Err(error) = ended {
         tracing::debug!(%error, "API client connection failed");
     }
+    // A refusal may come before the end of the request. If its client cannot send the rest, it reports only that.
+    if let Some(parts) = connection.into_parts() {
+        ending.run_until_cancelled(linger(&mut parts.io.into_inner(), LINGER)).await;
+    }
+}
+
+/// Closes the sending side of a connection and drops what the client still sends, until it closes its own or `limit`
+/// has passed.
+pub(super) async fn linger(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), limit: Duration) {
+    let read_out = async {
+        stream.shutdown().await?;
+        tokio::io::copy(stream, &mut tokio::io::sink()).await
+    };
+    let _ = tokio::time::timeout(limit, read_out).await;
 }
 
 #[cfg(test)]
 mod tests {
     use std::future::Future;
-    use std::pin::Pin;
     use std::sync::{Arc, Mutex};
     use std::task::{Context, Poll};
     use std::time::Instant;
@@ -110,7 +131,7 @@ mod tests {
     use futures::{StreamExt, stream};
     use hyper::header::{self, HeaderName};
     use hyper::rt::{Sleep, Timer};
-    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+    use tokio::io::{AsyncReadExt, DuplexStream, duplex};
     use tokio::sync::watch;
     use tokio::time::timeout;
 
@@ -256,6 +277,16 @@ mod tests {
         }
         line.pass(Duration::from_secs(1)).await;
         line.end().await;
+    }
+
+    #[tokio::test]
+    async fn a_client_can_send_all_of_a_request_that_was_refused_early() {
+        let mut line = Line::open();
+        line.say(b"PUT /nosuch HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n").await;
+        line.hear("404 Not Found").await;
+        line.hear("\r\n\r\n").await;
+        line.end().await;
+        line.say(&vec![0; 1_000_000]).await;
     }
 
     #[tokio::test]

@@ -14,7 +14,7 @@ use shoal_control::connections::network;
 use shoal_control::quota::Limits;
 use shoal_network::room::{Place, Room};
 use shoal_protocol::endpoint::TcpEndpoint;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
@@ -22,7 +22,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
 use super::connection::{Connection, Hangup};
-use super::serve::{self, Client};
+use super::serve::{self, Client, linger};
 use super::tls::{Tls, may_serve, name_in};
 use super::{CONNECTIONS, ListenError, browser};
 use crate::caller::{Account, Caller, Who};
@@ -35,7 +35,7 @@ const HANDSHAKES: Limits = Limits::new(128, 16);
 /// Metrics requests that are answered at once: all, those of one client, and the part for this machine's own programs.
 /// Others wait.
 const METRICS: Limits = Limits { total: 4, each: 2, own: 1 };
-/// Time that a refused client has to read the reason.
+/// Time that a refused client has to read the reason. Closing with unread input would make the system discard it.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The response to a client that speaks HTTP on a TLS port. Source: Go's net/http, whose words Docker's client
 /// displays.
@@ -138,25 +138,16 @@ async fn shake_hands(
     // The first byte of TLS is not a letter (RFC 8446, section 5.1); HTTP begins with the name of a method.
     if stream.peek(&mut first).await? == 1 && first[0].is_ascii_uppercase() {
         stream.write_all(NOT_TLS).await?;
-        linger(&mut stream).await;
+        linger(&mut stream, REFUSAL_TIMEOUT).await;
         return Ok(None);
     }
     match tls.accept(Connection::new(stream, caller, place)).into_fallible().await {
         Ok(stream) => Ok(Some(stream)),
         Err((error, mut stream)) => {
-            linger(&mut stream).await;
+            linger(&mut stream, REFUSAL_TIMEOUT).await;
             Err(error)
         }
     }
-}
-
-/// Gives a client time to read the last message. Closing with unread input would make the system discard that message.
-async fn linger(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
-    let read_out = async {
-        stream.shutdown().await?;
-        tokio::io::copy(stream, &mut tokio::io::sink()).await
-    };
-    let _ = tokio::time::timeout(REFUSAL_TIMEOUT, read_out).await;
 }
 
 impl Listener for TcpSocket {

@@ -1,5 +1,6 @@
 //! The cluster's networks on one node: what a failed attempt, another program or a killed daemon has left of them.
 
+use std::io::ErrorKind::ConnectionRefused;
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -188,6 +189,37 @@ fn a_container_in_a_network_reaches_others_through_the_router() {
         drop(driver);
         let driver = node.open().await?;
         until("there is a way out again", || within(&open, &ping)).await?;
+        node.close(driver).await
+    });
+}
+
+#[test]
+fn the_dns_server_leaves_port_53_free_and_connections_untracked() {
+    with_own_mounts(async {
+        let (node, driver) = Node::new().await?;
+        let mut task = node.plan(1, "sleep 1000");
+        node.overlay.apply(plan(&[(2, task.task)]));
+        task.attachments = vec![place(2)];
+        let pid = start(&driver, &task).await?.pid;
+        let _own = socket_of(pid, || Ok((UdpSocket::bind("0.0.0.0:53")?, TcpListener::bind("0.0.0.0:53")?)))?;
+        let ask = || {
+            let client = UdpSocket::bind("0.0.0.0:0")?;
+            client.set_read_timeout(Some(PATIENCE))?;
+            client.connect("127.0.0.11:53")?;
+            // A query with the identifier 7 and without a question.
+            client.send(&[0, 7, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0])?;
+            let mut answer = [0; 512];
+            client.recv(&mut answer).map(|_| answer[1])
+        };
+        ensure!(tokio::task::block_in_place(|| socket_of(pid, ask))? == 7, "the answer is for another query");
+        socket_of(pid, || TcpStream::connect("127.0.0.11:53"))?;
+        let tracked = socket_of(pid, || fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count"))?;
+        ensure!(tracked.trim() == "0", "the kernel tracks {tracked} connections of the container");
+
+        node.overlay.release(task.task).await?;
+        let is_refused = || socket_of(pid, || Ok(ask().is_err_and(|error| error.kind() == ConnectionRefused)));
+        until("a query without a server is refused", || Ok(ensure!(is_refused()?))).await?;
+        ensure!(socket_of(pid, || TcpStream::connect("127.0.0.11:53")).is_err(), "the container's own server got it");
         node.close(driver).await
     });
 }

@@ -175,12 +175,12 @@ impl Table {
              snat to ip saddr . ip daddr map @own;\n\
              oifname \"{tunnel}\" snat to ip saddr map @gateways; }}\n\
              chain forward {{ type filter hook forward priority 0; policy drop; ip daddr @gone meta l4proto tcp reject with tcp reset;\n\
+             tcp flags syn / syn,rst tcp option maxseg size set rt mtu;\n\
              ct state established,related accept;\n\
              ct state new ct mark set ip daddr map @marks;\n\
              ip saddr . ip daddr @same accept;\n\
              iifname \"{machine}\" ct status dnat accept; oifname \"{machine}\" meta mark {LEAVING} accept; }}\n\
-             chain input {{ type filter hook input priority 0; ct state new ct mark set ip daddr map @marks; }}\n\
-             chain clamp {{ type filter hook forward priority -150; tcp flags syn / syn,rst tcp option maxseg size set rt mtu; }}\n}}\n",
+             chain input {{ type filter hook input priority 0; ct state new ct mark set ip daddr map @marks; }}\n}}\n",
         );
         text
     }

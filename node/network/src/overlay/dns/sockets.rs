@@ -17,9 +17,8 @@ use crate::overlay::namespace;
 /// Upper bound on TCP connections that wait to be accepted.
 const BACKLOG: i32 = 64;
 
-/// Port on which a container's DNS server listens, unless the container uses it. It is the same after a restart of the
-/// daemon, because the kernel goes on sending the datagrams of a client's socket to the port to which it sent the first
-/// one.
+/// Port on which a container's DNS server listens, unless the container uses it. It is below those that the kernel
+/// gives to clients, so none of them gets the queries while no daemon runs.
 const STEADY_PORT: u16 = 15_353;
 
 /// The sockets of one DNS server.
@@ -60,17 +59,21 @@ impl Sockets {
     }
 }
 
-/// Returns the commands that lead queries to these ports, and give late answers the port that they are expected from.
-/// The first rules that change an address win, so these come before those of Docker Engine.
+/// Returns the commands that lead queries to these ports, and give answers the port that they are expected from.
+///
+/// The rules overwrite ports in each packet. With NAT the kernel would track all of the container's connections, which
+/// makes every packet a tenth slower and limits their number. They come last for queries and first for answers, so a
+/// container's own firewall sees port 53 alone.
 fn rules(udp: u16, tcp: u16) -> String {
-    let (mut to, mut from) = (String::new(), String::new());
-    for (protocol, port) in [("udp", udp), ("tcp", tcp)] {
-        to += &format!("ip daddr {RESOLVER} {protocol} dport {PORT} dnat to {RESOLVER}:{port}\n");
-        from += &format!("ip saddr {RESOLVER} {protocol} sport {port} snat to {RESOLVER}:{PORT}\n");
-    }
+    // "Port unreachable" quotes the query, and its client finds it by the port at bit 240. `nft` does not correct the
+    // checksum after that, so a field that the message does not use gets the difference.
+    let refusal = format!("@th,240,16 {udp} @th,240,16 set {PORT} @th,48,16 set {}", udp.wrapping_sub(PORT));
     format!(
         "table ip shoal-dns {{}}\ndelete table ip shoal-dns\ntable ip shoal-dns {{\n\
-         chain output {{ type nat hook output priority -110;\n{to}}}\n\
-         chain postrouting {{ type nat hook postrouting priority 90;\n{from}}}\n}}\n"
+         chain queries {{ type filter hook input priority 400; ip daddr != {RESOLVER} accept;\n\
+         udp dport {PORT} udp dport set {udp}; tcp dport {PORT} tcp dport set {tcp}; }}\n\
+         chain answers {{ type filter hook output priority -400; ip saddr != {RESOLVER} accept;\n\
+         udp sport {udp} udp sport set {PORT}; tcp sport {tcp} tcp sport set {PORT};\n\
+         icmp type destination-unreachable {refusal}; }}\n}}\n"
     )
 }

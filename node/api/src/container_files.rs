@@ -1,8 +1,9 @@
-//! `docker cp` and `shoal cp`: the files of a container of this node, or of a task on any node. Source: Docker Engine
-//! API v1.50, `ContainerArchive`, `ContainerArchiveInfo` and `PutContainerArchive`.
+//! The files of a container of this node, for `docker cp`, `diff` and `export`, and of a task on any node, for `shoal
+//! cp`. Source: Docker Engine API v1.50, containers.
 
 use std::io;
 
+use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, Query, Request, State};
 use axum::http::{Method, StatusCode, header};
@@ -12,8 +13,8 @@ use base64::engine::general_purpose::STANDARD;
 use futures::{StreamExt, TryStreamExt};
 use rustix::fs::FileType;
 use serde::Deserialize;
-use serde_json::json;
-use shoal_containers::driver::by_hand::{PathStatus, Placing};
+use serde_json::{Value, json};
+use shoal_containers::driver::by_hand::{Change, PathStatus, Placing};
 
 use crate::query::is_on;
 use crate::snapshot::TaskView;
@@ -83,6 +84,20 @@ pub(super) async fn of_container(
             Ok((described, [(header::CONTENT_TYPE, "application/x-tar")], archive).into_response())
         }
     }
+}
+
+/// `GET /containers/{id}/changes`.
+pub(super) async fn changes(State(api): State<Api>, Path(name): Path<String>) -> Result<Json<Vec<Value>>, ApiError> {
+    let changes = api.backend.inventory().await?.changes(api.container(&name).await?.plan.task).await?;
+    let render =
+        |Change { path, kind }| json!({"Path": format!("/{}", String::from_utf8_lossy(&path)), "Kind": kind as u8});
+    Ok(Json(changes.into_iter().map(render).collect()))
+}
+
+/// `GET /containers/{id}/export`.
+pub(super) async fn export(State(api): State<Api>, Path(name): Path<String>) -> Result<Response, ApiError> {
+    let archive = api.backend.inventory().await?.export(api.container(&name).await?.plan.task).await?;
+    Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(archive)).into_response())
 }
 
 fn describe(status: &PathStatus) -> String {

@@ -18,7 +18,7 @@ use super::{Api, ApiError};
 const FILTERS: [&str; 12] = [
     "ancestor", "before", "exited", "health", "id", "is-task", "label", "name", "network", "since", "status", "volume",
 ];
-/// Docker's container states. Containers here only have four of them.
+/// Docker's container states. Containers here only have five of them.
 const STATES: [&str; 7] = ["created", "dead", "exited", "paused", "removing", "restarting", "running"];
 
 #[derive(Debug, Deserialize)]
@@ -48,7 +48,7 @@ pub(super) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>)
     let (before, since): (Result<Vec<_>, ApiError>, Result<Vec<_>, ApiError>) = (created("before"), created("since"));
     let (before, since) = (before?, since?);
     found.retain(|container| {
-        (all || matches!(render::container_state(container), "running" | "restarting"))
+        (all || matches!(render::container_state(container), "running" | "paused" | "restarting"))
             && before.iter().all(|time| container.created < *time)
             && since.iter().all(|time| container.created > *time)
             && fits(container, &filters)

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use shoal_containers::driver::keeper::{Endpoint, NewContainer, OwnSettings};
 use shoal_protocol::json::{self, Unsupported};
@@ -12,9 +12,11 @@ use shoal_protocol::spec::container::{CAPABILITY_ALL, Dns, STDIN_ONCE};
 use shoal_protocol::spec::validate::validate_standalone;
 use shoal_protocol::spec::{ContainerSpec, Healthcheck, Mount, NodeNetwork, STOP_GRACE_NANOS_DEFAULT};
 
-use self::host_config::HostConfig;
+pub(super) use self::amending::read_update;
+use self::host_config::{HostConfig, without_effect};
 use crate::ApiError;
 
+mod amending;
 mod binds;
 mod host_config;
 mod port_bindings;
@@ -29,9 +31,9 @@ const NAME_BYTES_MAX: usize = 253;
 const GRACE_ENDLESS: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// A command, which clients send as a list or as one word.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(untagged)]
-enum Words {
+pub(super) enum Words {
     One(String),
     Many(Vec<String>),
 }
@@ -154,7 +156,7 @@ impl Wished {
         let own = [(has_mac, "MacAddress"), (!self.config.domainname.is_empty(), "Domainname")];
         let ignored = own.into_iter().filter(|(is_given, _)| *is_given).map(|(_, name)| name);
         let ignored = ignored.chain(self.host.ignored(&self.sent));
-        ignored.map(|name| format!("{name} has no effect on a node without Docker Engine")).collect()
+        ignored.map(without_effect).collect()
     }
 
     pub(super) fn networks(&self) -> Result<Named, ApiError> {

@@ -94,6 +94,10 @@ async fn create_in(
     if !matches!(container.state, ContainerState::Running { .. }) {
         return Err(ApiError::new(StatusCode::CONFLICT, format!("container {} is not running", container.id)));
     }
+    if container.is_paused {
+        let text = format!("Container {name} is paused, unpause the container before exec");
+        return Err(ApiError::new(StatusCode::CONFLICT, text));
+    }
     if wanted.cmd.is_empty() {
         return Err(ApiError::invalid("No exec command specified"));
     }

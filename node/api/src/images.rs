@@ -1,5 +1,6 @@
 //! The images of this node, and uploads of images to all nodes at once.
 
+use std::cmp::Ordering;
 use std::io;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use futures::StreamExt;
 use futures::future::{join, join_all};
 use futures::stream::{self, BoxStream};
 use http_body_util::BodyExt;
+use regex::Regex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_containers::driver::{DriverError, ImageInfo, RemovedImage};
@@ -22,7 +24,9 @@ use tokio::sync::mpsc;
 use tokio_util::io::StreamReader;
 use tokio_util::sync::CancellationToken;
 
+use super::committing::{self, Wishes};
 use super::filters::Filters;
+use super::pulling::{self, CreateQuery};
 use super::query::is_on;
 use super::render;
 use super::snapshot::{NodeState, NodeView, Pick, Want};
@@ -42,19 +46,55 @@ pub(super) struct ListQuery {
 
 /// `GET /images/json`.
 pub(super) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Json<Vec<Image>>, ApiError> {
-    let filters = Filters::parse(query.filters.as_deref(), &["reference"])?;
-    let repository = |tag: &str| tag.rsplit_once(':').map_or(tag, |(repository, _)| repository).to_owned();
+    let filters = Filters::parse(query.filters.as_deref(), &["before", "dangling", "label", "reference", "since"])?;
+    let mut images = api.backend.images().await?;
+    for (key, order) in [("before", Ordering::Less), ("since", Ordering::Greater)] {
+        for name in filters.values(key) {
+            let other = api.backend.inventory().await?.image(&name).await?.info.created;
+            images.retain(|image| image.created.cmp(&other) == order);
+        }
+    }
+    if !filters.values("label").is_empty() {
+        let mut labelled = api.backend.inventory().await?.image_details().await?;
+        labelled.retain(|image| filters.labels("label", &image.labels()));
+        images.retain(|image| labelled.iter().any(|other| other.info.id == image.id));
+    }
     let fits = |image: &ImageInfo| {
-        filters.any("reference", |wanted| image.tags.iter().any(|tag| tag == wanted || repository(tag) == wanted))
+        filters.any("dangling", |wanted| is_on(Some(wanted)) == image.tags.is_empty())
+            && filters.any("reference", |wanted| image.tags.iter().any(|tag| is_named(tag, wanted)))
     };
-    let images = api.backend.images().await?;
     Ok(Json(images.iter().filter(|image| fits(image)).map(render::image_summary).collect()))
 }
 
-/// `GET /images/{name}/json` and `/get`.
+/// Returns true if a pattern fits a tag or its repository. As in Go's `path.Match`, `*` and `?` stand for no `/`.
+fn is_named(tag: &str, pattern: &str) -> bool {
+    let pattern = regex::escape(pattern).replace(r"\*", "[^/]*").replace(r"\?", "[^/]");
+    let repository = tag.rsplit_once(':').map_or(tag, |(repository, _)| repository);
+    Regex::new(&format!("^{pattern}$")).is_ok_and(|pattern| pattern.is_match(tag) || pattern.is_match(repository))
+}
+
+/// `POST /images/create`, which pulls an image or imports one.
+pub(super) async fn create(
+    State(api): State<Api>,
+    Query(pairs): Query<Vec<(String, String)>>,
+    Query(query): Query<CreateQuery>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, ApiError> {
+    query.check_platform()?;
+    if pairs.iter().any(|(name, value)| name == "fromSrc" && !value.is_empty()) {
+        return committing::import(&api, &Wishes(pairs), body).await;
+    }
+    pulling::pull(&api, &query, &headers).await
+}
+
+/// `GET /images/{name}/json`, `/history` and `/get`.
 pub(super) async fn inspect(State(api): State<Api>, Path(path): Path<String>) -> Result<Response, ApiError> {
     if let Some(name) = path.strip_suffix("/get") {
         return exporting::save(&api, vec![name.to_owned()]).await;
+    }
+    if let Some(name) = path.strip_suffix("/history") {
+        return Ok(Json(render::image_history(&api.backend.inventory().await?.image(name).await?)).into_response());
     }
     let Some(name) = path.strip_suffix("/json") else {
         return Err(ApiError::unsupported(&format!("this operation on images (GET /images/{path})")));

@@ -53,6 +53,7 @@ mod at_task;
 mod attach;
 mod caller;
 mod carry;
+mod committing;
 mod container_files;
 mod containers;
 mod creation;
@@ -401,7 +402,8 @@ fn engine_routes() -> Router<Api> {
     Router::new()
         .route("/images/json", get(images::list))
         .route("/images/load", post(images::load).layer(DefaultBodyLimit::disable()))
-        .route("/images/create", post(pulling::create))
+        .route("/images/create", post(images::create))
+        .route("/commit", post(committing::commit))
         .route("/images/get", get(exporting::save_all))
         .route("/images/prune", post(pruning::images))
         .route("/containers/prune", post(pruning::containers))
@@ -411,6 +413,11 @@ fn engine_routes() -> Router<Api> {
         .route("/containers/create", post(running::create))
         .route("/containers/{id}/start", post(running::start))
         .route("/containers/{id}/restart", post(ending::restart))
+        .route("/containers/{id}/pause", post(running::pause))
+        .route("/containers/{id}/unpause", post(running::unpause))
+        .route("/containers/{id}/update", post(running::update))
+        .route("/containers/{id}/changes", get(container_files::changes))
+        .route("/containers/{id}/export", get(container_files::export))
         .route("/containers/{id}/rename", post(running::rename))
         .route("/containers/{id}", delete(ending::remove))
         .route("/containers/{id}/attach", post(attach::attach))

@@ -82,10 +82,10 @@ impl Api {
     }
 
     /// Adds the standalone containers that run in a network to it.
-    pub(super) async fn add_standalone(&self, shown: &mut Network) {
-        let Ok(inventory) = self.backend.inventory().await else { return };
+    pub(super) async fn add_standalone(&self, shown: &mut Network) -> Result<(), ApiError> {
+        let Ok(inventory) = self.backend.inventory().await else { return Ok(()) };
         let mut found = BTreeMap::new();
-        for container in inventory.containers(false).await.unwrap_or_default() {
+        for container in inventory.containers(false).await? {
             let Some(standing) = &container.standing else { continue };
             let place = container.plan.attachments.iter().find(|place| place.network.to_string() == shown.id);
             let is_on_bridge = standing.settings.has_bridge && shown.name == NodeNetwork::Bridge.name();
@@ -105,6 +105,7 @@ impl Api {
         if !found.is_empty() || shown.scope == "local" {
             shown.containers.get_or_insert_default().extend(found);
         }
+        Ok(())
     }
 
     /// Finds the networks that a container is about to join, and reserves addresses in the cluster's.

@@ -88,7 +88,7 @@ pub(super) async fn inspect(
 ) -> Result<Response, ApiError> {
     if let Some(local) = api.local_network(&name).await.filter(|_| query.scope.as_deref() != Some("swarm")) {
         let mut shown = render::local_network(&local);
-        api.add_standalone(&mut shown).await;
+        api.add_standalone(&mut shown).await?;
         return Ok(Json(shown).into_response());
     }
     let found = match query.scope.as_deref() {
@@ -100,7 +100,7 @@ pub(super) async fn inspect(
     if let Some(own) = own.filter(|_| query.scope.as_deref() == Some("swarm") || api.engine_behind(&request).is_none())
     {
         let mut shown = render::node_network(own);
-        api.add_standalone(&mut shown).await;
+        api.add_standalone(&mut shown).await?;
         return Ok(Json(shown).into_response());
     }
     match found {
@@ -112,7 +112,7 @@ pub(super) async fn inspect(
                     shown.containers.get_or_insert_default().extend(standalone);
                 }
             }
-            api.add_standalone(&mut shown).await;
+            api.add_standalone(&mut shown).await?;
             Ok(Json(shown).into_response())
         }
         Err(error) => api.or_of_engine(error, request).await,

@@ -36,7 +36,7 @@ pub(super) async fn images(State(api): State<Api>, Query(query): Query<PruneQuer
     let inventory = api.backend.inventory().await?;
     let before = inventory.image_details().await?;
     let is_chosen = |image: &&ImageDetails| {
-        (takes_tagged || image.info.tags.is_empty()) && is_chosen(image.info.created, &labels(image))
+        (takes_tagged || image.info.tags.is_empty()) && is_chosen(image.info.created, &image.labels())
     };
     let mut deleted = Vec::new();
     for image in before.iter().filter(is_chosen) {
@@ -115,11 +115,6 @@ fn until(filters: &Filters, now: WallTime) -> Result<Option<WallTime>, ApiError>
     let time = WallTime::parse(text).or_else(seconds).or_else(age);
     let invalid = || ApiError::invalid(format!("invalid filter 'until={text}': expected a time or an age such as 24h"));
     time.map(Some).ok_or_else(invalid)
-}
-
-fn labels(image: &ImageDetails) -> BTreeMap<String, String> {
-    let config: Value = serde_json::from_str(&image.config).unwrap_or_default();
-    serde_json::from_value(config["config"]["Labels"].clone()).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{Query, State};
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use futures::stream::{self, Stream, StreamExt};
@@ -37,7 +36,6 @@ const BAR_CHARS: u64 = 50;
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct CreateQuery {
     from_image: String,
-    from_src: String,
     tag: String,
     platform: String,
 }
@@ -45,9 +43,6 @@ pub(super) struct CreateQuery {
 impl CreateQuery {
     /// Returns the wanted image. As in Docker's API, the tag may be a digest, and may be in the name.
     fn reference(&self) -> Result<Reference, ApiError> {
-        if !self.from_src.is_empty() {
-            return Err(ApiError::meaningless("importing a file system as an image", "load an archive of an image"));
-        }
         let mark = if self.tag.contains(':') { '@' } else { ':' };
         let text = if self.tag.is_empty() {
             self.from_image.clone()
@@ -63,7 +58,7 @@ impl CreateQuery {
     }
 
     /// Refuses other platforms than that of this machine, for which each node keeps its images.
-    fn check_platform(&self) -> Result<(), ApiError> {
+    pub(super) fn check_platform(&self) -> Result<(), ApiError> {
         let own = platform_architecture();
         let mut parts = self.platform.split('/');
         let is_own = matches!(parts.next(), Some("" | "linux")) && parts.next().is_none_or(|wanted| wanted == own);
@@ -72,15 +67,9 @@ impl CreateQuery {
     }
 }
 
-/// `POST /images/create`.
-pub(super) async fn create(
-    State(api): State<Api>,
-    Query(query): Query<CreateQuery>,
-    headers: HeaderMap,
-) -> Result<Response, ApiError> {
-    let reference = query.reference()?;
-    query.check_platform()?;
-    let login = login(&headers)?;
+/// `POST /images/create?fromImage=`.
+pub(super) async fn pull(api: &Api, query: &CreateQuery, headers: &HeaderMap) -> Result<Response, ApiError> {
+    let (reference, login) = (query.reference()?, login(headers)?);
     let inventory = api.backend.inventory().await?;
     let pull = inventory.pull(&reference.to_string(), login.auth.as_ref()).await?;
     let (sender, mut lines) = mpsc::channel(LINES_MAX);
@@ -210,8 +199,6 @@ mod tests {
         ] {
             assert_eq!(read(image, tag), want, "{image} {tag}");
         }
-        let import = CreateQuery { from_src: "-".to_owned(), ..CreateQuery::default() };
-        assert_eq!(import.reference().map_err(|error| error.status.as_u16()), Err(501));
     }
 
     #[test]

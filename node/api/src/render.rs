@@ -11,7 +11,8 @@ mod task;
 mod tls;
 
 pub use container::{
-    NEVER, container, container_networks, container_state, container_summary, image, image_summary, volume,
+    NEVER, container, container_networks, container_state, container_summary, image, image_history, image_summary,
+    volume,
 };
 pub use network::{
     ipv6_with_prefix, local_network, mac_address, network, network_fits, network_with_users, node_network, with_prefix,

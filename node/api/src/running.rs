@@ -1,5 +1,5 @@
-//! `docker run`, `create`, `start`, `restart` and `rename`, where no Docker Engine answers them. Source: Docker Engine
-//! API v1.50.
+//! `docker run`, `create`, `start`, `pause`, `update` and `rename`, where no Docker Engine answers them. Source: Docker
+//! Engine API v1.50.
 
 use std::sync::Arc;
 
@@ -45,6 +45,9 @@ pub(super) async fn create(
 /// `POST /containers/{id}/start`.
 pub(super) async fn start(State(api): State<Api>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
     let container = api.container(&name).await?;
+    if container.is_paused {
+        return Err(ApiError::new(StatusCode::CONFLICT, "cannot start a paused container, try unpause instead"));
+    }
     if matches!(container.state, ContainerState::Running { .. }) {
         return Ok(StatusCode::NOT_MODIFIED);
     }
@@ -55,6 +58,28 @@ pub(super) async fn start(State(api): State<Api>, Path(name): Path<String>) -> R
     }
     let has_started = api.keep(|keeper| async move { keeper.start(container.plan.task).await }).await?;
     Ok(if has_started { StatusCode::NO_CONTENT } else { StatusCode::NOT_MODIFIED })
+}
+
+/// `POST /containers/{id}/pause`.
+pub(super) async fn pause(State(api): State<Api>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
+    api.pause(&api.container(&name).await?, true).await.map(|()| StatusCode::NO_CONTENT)
+}
+
+/// `POST /containers/{id}/unpause`.
+pub(super) async fn unpause(State(api): State<Api>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
+    api.pause(&api.container(&name).await?, false).await.map(|()| StatusCode::NO_CONTENT)
+}
+
+/// `POST /containers/{id}/update`.
+pub(super) async fn update(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    body: String,
+) -> Result<Json<Value>, ApiError> {
+    let (container, (update, warnings)) = (api.container(&name).await?, creation::read_update(&body)?);
+    container.standing.as_ref().ok_or_else(|| of_task(&container, "update"))?;
+    api.keep(|keeper| async move { keeper.update(container.plan.task, update).await }).await?;
+    Ok(Json(json!({"Warnings": warnings})))
 }
 
 /// `POST /containers/{id}/rename`.
@@ -83,6 +108,15 @@ impl Api {
     /// Returns the one container of this node that `name` means.
     pub(super) async fn container(&self, name: &str) -> Result<ContainerInfo, ApiError> {
         containers::find(self.backend.inventory().await?.containers(false).await?, name)
+    }
+
+    /// Pauses a container, or lets it go on.
+    pub(super) async fn pause(&self, container: &ContainerInfo, is_paused: bool) -> Result<(), ApiError> {
+        let task = container.plan.task;
+        match container.standing {
+            Some(_) => self.keep(|keeper| async move { keeper.pause(task, is_paused).await }).await,
+            None => Ok(self.backend.inventory().await?.pause(task, is_paused).await?),
+        }
     }
 
     pub(super) async fn keeper(&self) -> Result<Arc<dyn Keeper>, ApiError> {

@@ -70,13 +70,19 @@ pub(super) async fn info(State(api): State<Api>) -> Json<Value> {
 /// Adds what an engine would say of itself, as far as this node can tell.
 async fn with_inventory(api: &Api, mut info: Value) -> Value {
     let Ok(inventory) = api.backend.inventory().await else { return info };
-    let containers = inventory.containers(false).await.unwrap_or_default();
+    let containers = inventory.containers(false).await.unwrap_or_else(|error| {
+        let mut warnings = info["Warnings"].as_array().cloned().unwrap_or_default();
+        warnings.push(format!("WARNING: containers are not counted: {error}").into());
+        info["Warnings"] = warnings.into();
+        Vec::new()
+    });
+    let paused = containers.iter().filter(|container| container.is_paused).count();
     let running =
         containers.iter().filter(|container| matches!(container.state, ContainerState::Running { .. })).count();
     for (name, value) in [
         ("Containers", json!(containers.len())),
-        ("ContainersRunning", json!(running)),
-        ("ContainersPaused", json!(0)),
+        ("ContainersRunning", json!(running - paused)),
+        ("ContainersPaused", json!(paused)),
         ("ContainersStopped", json!(containers.len() - running)),
         ("Images", json!(api.backend.images().await.map_or(0, |images| images.len()))),
         ("KernelVersion", json!(rustix::system::uname().release().to_string_lossy())),

@@ -6,9 +6,8 @@ use axum::http::{Method, StatusCode, Uri};
 use super::ApiError;
 
 /// First segments of Docker's paths, with the feature that they belong to.
-const DOCKER: [(&str, &str); 18] = [
+const DOCKER: [(&str, &str); 17] = [
     ("build", "image build"),
-    ("commit", "commit"),
     ("configs", "this operation on configs"),
     ("containers", "this operation on containers"),
     ("exec", "this operation on exec"),

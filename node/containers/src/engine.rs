@@ -59,6 +59,7 @@ mod copy;
 mod counters;
 mod descriptors;
 pub mod device;
+mod diff;
 mod exec;
 mod health;
 mod images;

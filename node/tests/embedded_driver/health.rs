@@ -54,6 +54,37 @@ fn checks_go_on_without_the_daemon() {
 }
 
 #[test]
+fn a_paused_container_keeps_its_health() {
+    isolated(async {
+        let (node, driver) = Node::new().await?;
+        let mut plans = [node.plan(1, "sleep 1000"), node.plan(2, "sleep 1000")];
+        let mut pids = Vec::new();
+        for plan in &mut plans {
+            plan.spec.healthcheck = check("echo >>/checks");
+            pids.push(start(&driver, plan).await?.pid);
+            ensure!(next_health(&driver, plan, HealthStatus::Starting).await?.status == HealthStatus::Healthy);
+        }
+        let checks = |of: usize| fs::read(format!("/proc/{}/root/checks", pids[of])).map(|lines| lines.len());
+        let goes_on = async |of: usize, by: usize| {
+            let before = checks(of)?;
+            host_ports::until("checks go on", || (checks(of)? >= before + by).then_some(()).context("too few")).await
+        };
+        let driver = std::sync::Arc::new(driver);
+        let inventory = driver.clone().inventory().context("the driver has no inventory")?;
+        inventory.pause(plans[0].task, true).await?;
+        let before = checks(0)?;
+        goes_on(1, 5).await?;
+        let found = inventory.containers(false).await?;
+        let paused = found.iter().find(|container| container.is_paused).context("none is paused")?;
+        let failures = paused.health.as_ref().map(|health| health.failures);
+        ensure!(paused.plan.task == plans[0].task && failures == Some(0) && checks(0)? == before, "{paused:?}");
+        inventory.pause(plans[0].task, false).await?;
+        goes_on(0, 2).await?;
+        node.close(std::sync::Arc::into_inner(driver).context("the driver is in use")?).await
+    });
+}
+
+#[test]
 fn a_check_that_hangs_is_killed_with_what_it_started() {
     isolated(async {
         let (node, driver) = Node::new().await?;

@@ -217,8 +217,11 @@ fn the_dns_server_leaves_port_53_free_and_connections_untracked() {
         ensure!(tracked.trim() == "0", "the kernel tracks {tracked} connections of the container");
 
         node.overlay.release(task.task).await?;
-        let is_refused = || socket_of(pid, || Ok(ask().is_err_and(|error| error.kind() == ConnectionRefused)));
-        until("a query without a server is refused", || Ok(ensure!(is_refused()?))).await?;
+        until("a query without a server is refused", || {
+            ensure!(socket_of(pid, || Ok(ask().is_err_and(|error| error.kind() == ConnectionRefused)))?);
+            Ok(())
+        })
+        .await?;
         ensure!(socket_of(pid, || TcpStream::connect("127.0.0.11:53")).is_err(), "the container's own server got it");
         node.close(driver).await
     });

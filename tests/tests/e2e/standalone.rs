@@ -13,7 +13,8 @@ use shoal_tests::wait::wait_until;
 use crate::{START_WAIT, WAIT, check, cluster};
 
 /// What every script can use: `box` runs a container and removes it, `serve NAME FLAGS…` starts one that answers with
-/// its name at port 80, `get URL` asks from the machine, and `show NAME FIELD` inspects.
+/// its name at port 80, `get URL` asks from the machine, `show NAME FIELD` inspects, and `limits NAME` prints those of
+/// memory and processes.
 const PRELUDE: &str = r#"
     box() { docker run --rm "$@"; }
     serve() {
@@ -21,6 +22,9 @@ const PRELUDE: &str = r#"
     }
     get() { busybox wget -q -O - "$1"; }
     show() { docker inspect -f "{{$2}}" "$1"; }
+    limits() {
+      docker exec "$1" sh -c 'cd /sys/fs/cgroup; cat memory.max pids.max 2>/dev/null || cat memory/memory.limit_in_bytes pids/pids.max'
+    }
     refused() { ! "$@" 2>error && grep -io "$WORDS" error | head -1; }
 "#;
 
@@ -71,6 +75,50 @@ const LIVES: &[Step] = &[
         "create start die start die start die",
     ),
     ("docker container prune -f | grep -c '^[0-9a-f]\\{64\\}'; docker ps -aq", "2"),
+];
+
+const CHANGES: &[Step] = &[
+    ("serve held -m 32m --health-cmd true --health-interval 100ms --health-timeout 1s --health-retries 1", ""),
+    ("?show held .State.Health.Status", "healthy"),
+    ("docker pause held; show held .State.Status; docker ps -qf status=paused | wc -l", "held paused 1"),
+    (
+        "WORDS=paused; refused docker exec held true; refused docker pause held; refused docker start held",
+        "paused paused paused",
+    ),
+    ("docker unpause held; docker exec held echo runs", "held runs"),
+    ("?show held .State.Health.Status", "healthy"),
+    (
+        "docker update -m 128m --memory-swap 256m --pids-limit 50 --restart always held >/dev/null; show held .HostConfig.Memory",
+        "134217728",
+    ),
+    ("limits held; docker restart held; limits held", "134217728 50 held 134217728 50"),
+    ("docker pause held; docker stop held; show held .State.Status", "held held exited"),
+    ("docker start held; docker pause held; docker rm -f held", "held held held"),
+];
+
+const IMAGES: &[Step] = &[
+    ("box -d --name seed $IMAGE sh -c 'mkdir -p /o/p /q; touch /o/p/a /q/a /r /s /u; exec sleep 99' >/dev/null", ""),
+    ("?docker exec seed ls /u", "/u"),
+    ("docker commit seed base >/dev/null; docker kill seed", "seed"),
+    (
+        "docker run -d --name work -e A=1 -v /v --stop-timeout 0 base sh -c \
+         'rm -r /o /r /s; mkdir /o /s; echo new >/o/n; ln /o/n /o/m; mv /q /t; chown 7 /u; touch /v/f; exec sleep 99' >/dev/null",
+        "",
+    ),
+    ("?docker exec work ls /v", "f"),
+    ("docker diff work | sort -k2 | grep ' /[n-rt-v]'", "C /o A /o/m A /o/n D /o/p D /q D /r A /t A /t/a C /u A /v"),
+    ("docker export work | tar -t | grep -c '^o/n\\|^v/f\\|^proc/1\\|^r$'", "1"),
+    ("docker commit -m why -c 'ENV B=2' -c 'CMD echo $A $B' work made:1 >/dev/null; box made:1", "1 2"),
+    ("show work .State.Status; docker history --format {{.Comment}} made:1 | head -1", "running why"),
+    ("docker stop work; docker commit work made:2 >/dev/null", "work"),
+    (
+        "for tag in 1 2; do box made:$tag sh -c 'cat /o/m; stat -c %u /u; find /[o-t] /v | grep -v ^/[ps][a-z] | sort'; done",
+        "new 7 /o /o/m /o/n /s /t /t/a /v new 7 /o /o/m /o/n /s /t /t/a /v",
+    ),
+    ("docker export work | gzip -1 | docker import -c 'LABEL a=b' - flat >/dev/null; box flat cat /o/n", "new"),
+    ("docker images -f label=a=b --format {{.Repository}}; docker images -q 'ma*' | wc -l", "flat 2"),
+    ("docker save made:1 >made.tar; docker rm -v work; docker rmi made:1 made:2 flat base >/dev/null", "work"),
+    ("docker load -q -i made.tar >/dev/null; box made:1 cat /o/n; docker images -qf dangling=true", "new"),
 ];
 
 const VOLUMES: &[Step] = &[
@@ -187,7 +235,7 @@ fn on_a_node(driver: Driver, then: impl FnOnce(Node<'_>) -> Result<()>) -> Resul
         let node = lab.node(1);
         fs::write(node.dir().join("busybox.tar"), TestImage::build()?.archive)?;
         follow(node, &[("docker load -q -i busybox.tar >/dev/null", "")])?;
-        [STREAMS, LIVES, VOLUMES, NETWORKS].into_iter().try_for_each(|steps| follow(node, steps))?;
+        [STREAMS, LIVES, CHANGES, IMAGES, VOLUMES, NETWORKS].into_iter().try_for_each(|steps| follow(node, steps))?;
         node.kill_daemon()?;
         node.start_and_wait(START_WAIT)?;
         follow(node, AFTER_THE_DAEMON)?;

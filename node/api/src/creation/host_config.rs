@@ -192,3 +192,8 @@ impl HostConfig {
         Ok(privileges)
     }
 }
+
+/// Returns the warning for a setting that has no effect.
+pub(super) fn without_effect(name: &str) -> String {
+    format!("{name} has no effect on a node without Docker Engine")
+}

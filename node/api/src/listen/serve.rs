@@ -91,9 +91,9 @@ async fn talk<S>(
         router.call(request.map(Body::new))
     });
     let mut connection = http.serve_connection(TokioIo::new(Lenient::new(stream)), service).with_upgrades();
-    let ended = tokio::select! {
-        ended = &mut connection => ended,
-        () = ending.cancelled() => {
+    let ended = match ending.run_until_cancelled(&mut connection).await {
+        Some(ended) => ended,
+        None => {
             Pin::new(&mut connection).graceful_shutdown();
             (&mut connection).await
         }

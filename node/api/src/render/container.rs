@@ -29,6 +29,7 @@ pub fn container_state(container: &ContainerInfo) -> &'static str {
     let restarts_after = |code| container.standing.as_ref().is_some_and(|standing| standing.restarts_after(code));
     match container.state {
         ContainerState::Created => "created",
+        ContainerState::Running { .. } if container.is_paused => "paused",
         ContainerState::Running { .. } => "running",
         ContainerState::Exited { code, .. } if restarts_after(code) => "restarting",
         ContainerState::Exited { .. } => "exited",
@@ -45,6 +46,7 @@ fn status(container: &ContainerInfo, now: WallTime) -> String {
     });
     match &container.state {
         ContainerState::Created => "Created".to_owned(),
+        ContainerState::Running { started, .. } if container.is_paused => format!("Up {} (Paused)", since(*started)),
         ContainerState::Running { started, .. } => format!("Up {}{}", since(*started), health.unwrap_or_default()),
         ContainerState::Exited { code, ended, .. } => {
             let word = if container_state(container) == "restarting" { "Restarting" } else { "Exited" };
@@ -286,8 +288,8 @@ fn state(container: &ContainerInfo) -> Value {
     let moment = |moment: Option<WallTime>| moment.map_or_else(|| NEVER.to_owned(), |moment| moment.to_string());
     let mut shown = json!({
         "Status": container_state(container),
-        "Running": matches!(container_state(container), "running" | "restarting"),
-        "Paused": false,
+        "Running": matches!(container_state(container), "running" | "paused" | "restarting"),
+        "Paused": container.is_paused,
         "Restarting": container_state(container) == "restarting",
         "OOMKilled": error == shoal_containers::engine::bundle::OUT_OF_MEMORY,
         "Dead": false,
@@ -423,7 +425,7 @@ pub fn image(image: &ImageDetails) -> Value {
         "RepoTags": image.info.tags,
         "RepoDigests": image.info.digests,
         "Parent": "",
-        "Comment": "",
+        "Comment": or_empty("comment"),
         "Created": or_empty("created"),
         "DockerVersion": "",
         "Author": or_empty("author"),
@@ -437,6 +439,29 @@ pub fn image(image: &ImageDetails) -> Value {
         "RootFS": {"Type": "layers", "Layers": layers},
         "Metadata": {"LastTagTime": NEVER},
     })
+}
+
+/// Renders the steps that made an image, the last one first. Source: OCI image specification 1.1, `history`.
+pub fn image_history(image: &ImageDetails) -> Vec<Value> {
+    let stored: Value = serde_json::from_str(&image.config).unwrap_or_default();
+    let mut sizes = image.layers.iter().map(|(_, bytes)| *bytes);
+    let render = |step: &Value| {
+        let text = |name: &str| step[name].as_str().unwrap_or_default();
+        json!({
+            "Id": "<missing>",
+            "Created": seconds(WallTime::parse(text("created")).unwrap_or_default()),
+            "CreatedBy": text("created_by"),
+            "Comment": text("comment"),
+            "Size": if step["empty_layer"] == true { 0 } else { sizes.next().unwrap_or(0) },
+            "Tags": null,
+        })
+    };
+    let mut steps: Vec<Value> = stored["history"].as_array().into_iter().flatten().map(render).collect();
+    steps.reverse();
+    if let Some(last) = steps.first_mut() {
+        (last["Id"], last["Tags"]) = (json!(image.info.id), json!(image.info.tags));
+    }
+    steps
 }
 
 /// Renders a volume. `users` is the number of containers that mount it; `None` if they were not counted.

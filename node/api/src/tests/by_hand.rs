@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use shoal_containers::driver::Exit;
-use shoal_containers::driver::by_hand::{Attached, ByHand, PathStatus, Placing, Wish};
+use shoal_containers::driver::by_hand::{Attached, ByHand, Change, PathStatus, Placing, Wish};
 use shoal_containers::pieces::Files;
 
 use super::containers::{Shelf, server};
@@ -29,6 +29,18 @@ impl ByHand for Shelf {
 
     async fn copy_in(&self, _: TaskId, directory: &str, _: Files, how: Placing) -> Result<(), DriverError> {
         Err(DriverError::Refused(format!("into {directory} {} {}", how.keeps_kinds, how.is_for_user)))
+    }
+
+    async fn changes(&self, _: TaskId) -> Result<Vec<Change>, DriverError> {
+        Ok(Vec::new())
+    }
+
+    async fn export(&self, _: TaskId) -> Result<Files, DriverError> {
+        Err(DriverError::Refused("export".to_owned()))
+    }
+
+    async fn pause(&self, _: TaskId, _: bool) -> Result<(), DriverError> {
+        Ok(())
     }
 
     async fn attach(&self, _: TaskId, wish: Wish) -> Result<Attached, DriverError> {

@@ -6,8 +6,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use futures::FutureExt;
 use futures::stream::BoxStream;
-use shoal_containers::driver::images::PushStep;
-use shoal_containers::driver::images::{Images, LayerStage, LayerState, Pull, PullState};
+use shoal_containers::driver::images::{Images, LayerStage, LayerState, NewImage, Pull, PullState, PushStep};
 use shoal_containers::driver::inventory::{
     CheckInfo, ContainerHealth, ContainerInfo, ContainerSizes, ContainerState, ImageDetails,
 };
@@ -91,6 +90,7 @@ fn container(number: u32, state: ContainerState, created: WallTime, sizes: bool)
             failures: 0,
             checks: vec![CheckInfo { began: at(4), ended: at(3), code: 0, output: "fine".to_owned() }],
         }),
+        is_paused: false,
         exposed: vec!["80/tcp".to_owned(), "90".to_owned()],
         state,
         sizes: sizes.then_some(ContainerSizes { written_bytes: 4096, image_bytes: 100 }),
@@ -170,6 +170,14 @@ impl Images for Shelf {
 
     async fn save(&self, images: Vec<String>) -> Result<Files, DriverError> {
         Err(DriverError::NoSuchImage { image: images.join(" "), node: "n1".to_owned() })
+    }
+
+    async fn commit(&self, _: TaskId, image: NewImage) -> Result<String, DriverError> {
+        Ok(Value::Object(image.config).to_string())
+    }
+
+    async fn import(&self, _: Files, image: NewImage) -> Result<String, DriverError> {
+        Err(DriverError::Refused(format!("import {:?}", image.name)))
     }
 
     async fn layer(&self, _: &str) -> Option<Files> {
@@ -435,11 +443,7 @@ async fn a_container_is_found_by_name_and_by_identifier() {
         let (status, message) = server.refused(Method::GET, path, "").await;
         assert!(status == 404 && message.starts_with("No such container: "), "{path}: {message}");
     }
-    for (method, path) in [
-        (Method::GET, "/containers/111/changes"),
-        (Method::GET, "/containers/111/export"),
-        (Method::POST, "/containers/111/pause"),
-    ] {
+    for (method, path) in [(Method::GET, "/containers/111/attach/ws"), (Method::POST, "/containers/111/checkpoints")] {
         let (status, message) = server.refused(method, path, "").await;
         assert!(
             status == 501 && message.starts_with("this operation on containers is not supported yet ("),
@@ -503,8 +507,6 @@ async fn images_volumes_and_what_they_take_are_shown() {
     );
     let (status, message) = server.refused(Method::GET, "/images/nosuch/json", "").await;
     assert_eq!((status, message.as_str()), (404, "no such image: nosuch: No such image: nosuch"));
-    let (status, _) = server.refused(Method::GET, "/images/lab/web:2/history", "").await;
-    assert_eq!(status, 501);
 
     let volumes = server.get("/volumes?filters=%7B%22name%22:%5B%22da%22%5D%7D").await;
     assert_eq!((volumes["Volumes"].as_array().unwrap().len(), &volumes["Volumes"][0]["Name"]), (1, &json!("data")));

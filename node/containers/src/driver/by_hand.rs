@@ -1,5 +1,5 @@
-//! What users do to a task's container by hand, where the driver has no engine: copy files, attach, send signals, and
-//! wait. An engine has an API of its own for that.
+//! What users do to a task's container by hand, where the driver has no engine: copy and compare files, attach,
+//! send signals, pause and wait. An engine has an API of its own for that.
 //!
 //! The task's agent learns of a container that was ended so as of any other end.
 
@@ -25,6 +25,22 @@ pub struct PathStatus {
     pub modified: WallTime,
     /// The path to which a symbolic link leads in the end; empty for everything else.
     pub link_target: String,
+}
+
+/// A file in which a container differs from its image.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Change {
+    /// From the root on, without a `/` at its beginning.
+    pub path: Vec<u8>,
+    pub kind: ChangeKind,
+}
+
+/// What has happened to a file, with Docker's number for it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChangeKind {
+    Modified = 0,
+    Added = 1,
+    Deleted = 2,
 }
 
 /// How files are put into a container.
@@ -71,11 +87,20 @@ pub trait ByHand: Send + Sync {
     /// Unpacks a tar archive, compressed or not, in a directory of a running container.
     async fn copy_in(&self, task: TaskId, directory: &str, archive: Files, how: Placing) -> Result<(), DriverError>;
 
+    /// Lists the files that differ from those of the container's image, each directory before its content.
+    async fn changes(&self, task: TaskId) -> Result<Vec<Change>, DriverError>;
+
+    /// Returns all files of a container as a tar archive, without what is mounted there.
+    async fn export(&self, task: TaskId) -> Result<Files, DriverError>;
+
     /// Connects to the streams of a running container's own program.
     async fn attach(&self, task: TaskId, wish: Wish) -> Result<Attached, DriverError>;
 
     /// Sends a signal to a running container. For SIGKILL it returns when the container has ended.
     async fn signal(&self, task: TaskId, signal: &str) -> Result<(), DriverError>;
+
+    /// Pauses all processes of a running container, or lets them go on. Fails if it is in that state already.
+    async fn pause(&self, task: TaskId, is_paused: bool) -> Result<(), DriverError>;
 
     /// Ends a container: by a signal, and by SIGKILL after a grace. `None` stands for what its service says.
     async fn end(&self, task: TaskId, signal: Option<&str>, grace: Option<Duration>) -> Result<(), DriverError>;

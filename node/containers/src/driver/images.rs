@@ -6,9 +6,10 @@ use std::collections::BTreeSet;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use serde_json::Value;
 use shoal_control::images::Rules;
-use shoal_protocol::NodeId;
 use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::{NodeId, TaskId};
 use tokio::sync::watch;
 
 use super::DriverError;
@@ -77,6 +78,15 @@ pub enum PushStep {
     },
 }
 
+/// An image that a user makes of files.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NewImage {
+    /// `NAME[:TAG]`; `None` if only its identifier finds it.
+    pub name: Option<String>,
+    /// Its configuration without `rootfs`. Source: OCI image specification 1.1, "Image Configuration".
+    pub config: serde_json::Map<String, Value>,
+}
+
 /// The other nodes of the cluster, from which a pull takes layers before it asks the registry.
 #[async_trait]
 pub trait Neighbours: Send + Sync {
@@ -110,6 +120,12 @@ pub trait Images: Send + Sync {
     /// Returns the layer whose content has this digest for another node, compressed in any way; also one that is still
     /// arriving here. `None` if this node lacks it, or sends too many.
     async fn layer(&self, diff_id: &str) -> Option<Files>;
+
+    /// Stores the layers of a container's image and its own changes as an image. Returns the identifier.
+    async fn commit(&self, task: TaskId, image: NewImage) -> Result<String, DriverError>;
+
+    /// Stores a tar archive, compressed or not, as an image of one layer. Returns the identifier.
+    async fn import(&self, files: Files, image: NewImage) -> Result<String, DriverError>;
 
     /// Gives an image another name, which no other image has afterwards.
     async fn tag(&self, image: &str, name: &str) -> Result<(), DriverError>;

@@ -64,6 +64,8 @@ pub struct ContainerInfo {
     pub volumes: BTreeMap<String, PathBuf>,
     pub created: WallTime,
     pub state: ContainerState,
+    /// True if it runs, but a user has paused its processes.
+    pub is_paused: bool,
     /// Results of its health checks; `None` if it has none.
     pub health: Option<ContainerHealth>,
     /// Ports that its image declares, such as `80/tcp`.
@@ -131,4 +133,11 @@ pub struct ImageDetails {
     pub config: String,
     /// Digest of the unpacked content and size in bytes of each layer, lowest first.
     pub layers: Vec<(String, u64)>,
+}
+
+impl ImageDetails {
+    pub fn labels(&self) -> BTreeMap<String, String> {
+        let config: serde_json::Value = serde_json::from_str(&self.config).unwrap_or_default();
+        serde_json::from_value(config["config"]["Labels"].clone()).unwrap_or_default()
+    }
 }

@@ -172,6 +172,9 @@ pub enum Move {
     Bridge(bool),
 }
 
+/// Changes what a container has at that moment, or says why it does not.
+pub type Update = Box<dyn FnOnce(&mut Limits, &mut OwnSettings) -> Result<(), String> + Send>;
+
 /// What a client waits for. Source: Docker Engine API v1.50, `ContainerWait`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
@@ -251,6 +254,12 @@ pub trait Keeper: Send + Sync {
 
     /// Removes a container, with `force` also a running one, and with `volumes` also its anonymous volumes.
     async fn remove(&self, task: TaskId, force: bool, volumes: bool) -> Result<(), DriverError>;
+
+    /// Pauses a running container, or lets it go on.
+    async fn pause(&self, task: TaskId, is_paused: bool) -> Result<(), DriverError>;
+
+    /// Changes the limits and the settings of a container, also while it runs.
+    async fn update(&self, task: TaskId, change: Update) -> Result<(), DriverError>;
 
     async fn rename(&self, task: TaskId, name: &str) -> Result<(), DriverError>;
 

@@ -28,6 +28,7 @@ use shoal_control::task::{ContainerPlan, Running};
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::{ClusterId, TaskId, WallTime};
 
+use super::cgroup::Bounds;
 use super::process;
 use super::settings::LogLimits;
 use super::volumes::VolumeDir;
@@ -303,6 +304,11 @@ impl Bundle {
     /// Returns true if the container has the machine's devices, and may change the kernel's settings.
     pub fn is_privileged(&self) -> bool {
         self.standing.as_ref().is_some_and(|standing| standing.settings.is_privileged)
+    }
+
+    /// Returns the limits of the container's control group.
+    pub fn bounds(&self) -> Bounds {
+        Bounds::new(&self.plan.limits, self.processes)
     }
 
     /// Returns the running container as the agent sees it.

@@ -7,11 +7,13 @@ use async_trait::async_trait;
 use shoal_protocol::TaskId;
 
 use super::bundle::{Bundle, BundleDir, State};
+use super::inventory::blocking;
 use super::life::{self, KILLED_CODE, Life, look};
+use super::pack::pack_directory;
 use super::process::{self, parse_signal};
-use super::supervisor::access::{Root, with_lasting_root, with_root};
-use super::{Storage, attaching, copy, failed};
-use crate::driver::by_hand::{Attached, ByHand, PathStatus, Placing, Wish};
+use super::supervisor::access::{Root, own_files, with_lasting_root, with_root};
+use super::{Storage, attaching, cgroup, copy, diff, failed};
+use crate::driver::by_hand::{Attached, ByHand, Change, PathStatus, Placing, Wish};
 use crate::driver::{DriverError, Exit};
 use crate::pieces::{Files, in_pieces, reader};
 
@@ -44,6 +46,16 @@ impl ByHand for Storage {
         in_root(container, move |root, bundle| copy::read(root, bundle, &path, archive, how)).await
     }
 
+    async fn changes(&self, task: TaskId) -> Result<Vec<Change>, DriverError> {
+        let (directory, bundle) = self.bundle(task)?;
+        blocking("failed to compare the container's files", move || diff::list(&directory, &bundle)).await
+    }
+
+    async fn export(&self, task: TaskId) -> Result<Files, DriverError> {
+        let (directory, bundle) = self.bundle(task)?;
+        Ok(in_pieces(move |out| pack_directory(own_files(&directory, &bundle)?, Vec::new(), out)))
+    }
+
     async fn attach(&self, task: TaskId, wish: Wish) -> Result<Attached, DriverError> {
         let container = self.bundle(task)?;
         let (state, what) = (running(&container)?, "failed to attach to the container");
@@ -66,7 +78,21 @@ impl ByHand for Storage {
         if signal == libc::SIGKILL {
             return life::kill(&container.1, &state).await;
         }
-        state.container.signal(process::signal(signal)).map(drop).map_err(failed("failed to signal container"))
+        let what = "failed to signal container";
+        state.container.signal(process::signal(signal)).map_err(failed(what))?;
+        if signal == container.1.stop_signal { cgroup::thaw(&container.1.cgroup).map_err(failed(what)) } else { Ok(()) }
+    }
+
+    async fn pause(&self, task: TaskId, is_paused: bool) -> Result<(), DriverError> {
+        let container = self.bundle(task)?;
+        running(&container)?;
+        let Bundle { cgroup: group, container_id: id, .. } = container.1;
+        match (cgroup::is_frozen(&group), is_paused) {
+            (true, true) => Err(DriverError::Refused(format!("container {id} is already paused"))),
+            (false, false) => Err(DriverError::Refused(format!("container {id} is not paused"))),
+            (false, true) => blocking("failed to pause the container", move || cgroup::freeze(&group)).await,
+            (true, false) => cgroup::thaw(&group).map_err(failed("failed to unpause the container")),
+        }
     }
 
     async fn end(&self, task: TaskId, signal: Option<&str>, grace: Option<Duration>) -> Result<(), DriverError> {

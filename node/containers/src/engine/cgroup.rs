@@ -12,6 +12,12 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
+mod freezer;
+mod limits;
+
+pub use freezer::{freeze, is_frozen, thaw};
+pub use limits::{Bounds, CPU_PERIOD_MICROS};
+
 /// Time limit for the kernel to empty a group whose processes were killed.
 const EMPTY_MAX: Duration = Duration::from_secs(5);
 

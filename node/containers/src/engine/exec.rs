@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::launch::START_MAX;
 use super::life::{Life, look};
-use super::{EmbeddedDriver, descriptors, failed, program};
+use super::{EmbeddedDriver, cgroup, descriptors, failed, program};
 use crate::driver::DriverError;
 use crate::driver::exec::{ANSWER_BYTES_MAX, Answer, End, Launched, Program};
 
@@ -26,6 +26,9 @@ impl EmbeddedDriver {
         let (directory, bundle) = self.bundle(task)?;
         if !matches!(look(&directory).map_err(failed("failed to look at container"))?, Life::Running(_)) {
             return Err(DriverError::Refused(format!("container {} is not running", bundle.container_id)));
+        }
+        if cgroup::is_frozen(&bundle.cgroup) {
+            return Err(DriverError::Refused(format!("container {} is paused: unpause it first", bundle.container_id)));
         }
         let what = "failed to enter the container";
         let (socket, theirs) = std::os::unix::net::UnixStream::pair().map_err(failed(what))?;

@@ -31,6 +31,7 @@ mod idle;
 mod image_config;
 mod removal;
 mod tags;
+mod top_layer;
 
 pub use export::Exported;
 pub use image_config::Config;
@@ -214,10 +215,20 @@ impl ImageStore {
         rewind(&source.file)?;
         let file = source.file.try_clone().map_err(ImageError::archive)?;
         let archive = Archive::open(file)?.with_members(&incoming.members);
+        self.store_or_discard(&archive, &archive.images()?, incoming.source.as_deref())
+    }
+
+    /// Stores images whose layers are in an archive or here, all or none. The caller has the lock for changes.
+    fn store_or_discard(
+        &self,
+        archive: &Archive,
+        images: &[ArchivedImage],
+        source: Option<&str>,
+    ) -> Result<Vec<String>, ImageError> {
         let mut fresh = Vec::new();
-        let stored = self.store_all(&archive, incoming.source.as_deref(), &mut fresh);
+        let stored = self.store_all(archive, images, source, &mut fresh);
         if stored.is_err() {
-            // No image names these layers, and none can begin to while this call holds the lock.
+            // No image names these layers, and none can begin to while the caller has the lock.
             for layer in fresh {
                 self.discard_layer(&layer);
             }
@@ -225,17 +236,18 @@ impl ImageStore {
         stored
     }
 
-    /// Stores the images of an archive. Adds the layers that did not exist before to `fresh`.
+    /// Stores images. Adds the layers that did not exist before to `fresh`.
     fn store_all(
         &self,
         archive: &Archive,
+        images: &[ArchivedImage],
         source: Option<&str>,
         fresh: &mut Vec<String>,
     ) -> Result<Vec<String>, ImageError> {
         let mut index = self.index().clone();
         let mut references = Vec::new();
-        for image in archive.images()? {
-            references.extend(self.store(archive, &image, source, &mut index, fresh)?);
+        for image in images {
+            references.extend(self.store(archive, image, source, &mut index, fresh)?);
         }
         // One flush is enough for all layers. The index must not name layers that a power loss can still remove.
         File::open(&self.layers)

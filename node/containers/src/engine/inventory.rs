@@ -13,7 +13,7 @@ use shoal_protocol::registry_auth::RegistryAuth;
 
 use super::bundle::{self, Bundle, BundleDir, CheckRecord, HealthRecord};
 use super::life::{Life, look};
-use super::{Storage, failed};
+use super::{Storage, cgroup, failed};
 use crate::driver::DriverError;
 use crate::driver::inventory::{
     CheckInfo, ContainerHealth, ContainerInfo, ContainerSizes, ContainerState, ImageDetails, Inventory,
@@ -85,6 +85,7 @@ fn info(directory: &BundleDir, bundle: Bundle, images: Option<&BTreeMap<String, 
     });
     let health = bundle.health.is_some().then(|| directory.health()).transpose()?;
     Ok(ContainerInfo {
+        is_paused: matches!(state, ContainerState::Running { .. }) && cgroup::is_frozen(&bundle.cgroup),
         id: bundle.container_id,
         image_id: bundle.image_id,
         args: bundle.args,

@@ -59,6 +59,7 @@ pub fn look(directory: &BundleDir) -> io::Result<Life> {
 pub async fn stop(bundle: &Bundle, state: &State) -> Result<(), DriverError> {
     let what = "failed to stop container";
     state.container.signal(process::signal(bundle.stop_signal)).map_err(failed(what))?;
+    cgroup::thaw(&bundle.cgroup).map_err(failed(what))?;
     if state.supervisor.ended_within(bundle.plan.stop_grace).await.map_err(failed(what))? {
         return Ok(());
     }

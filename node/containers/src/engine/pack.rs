@@ -23,6 +23,7 @@ use rustix::io::Errno;
 use tar::{EntryType, Header};
 
 use self::entries::Entries;
+use crate::driver::by_hand::{Change, ChangeKind};
 
 mod entries;
 
@@ -85,6 +86,25 @@ pub fn pack_changes(volume: &Path, sent: &Sent, out: impl Write) -> io::Result<S
     Packer::new(open(volume)?, Some(sent), Entries::new(out, Vec::new())).run()
 }
 
+/// Writes changed files of a container as a layer. Source: OCI image specification 1.1, "Whiteouts".
+pub fn pack_layer(root: OwnedFd, changes: &[Change], out: impl Write) -> io::Result<()> {
+    let mut packer = Packer::new(root, None, Entries::new(out, Vec::new()));
+    for change in changes {
+        match packer.change(change) {
+            Err(error) if is_gone(&error) => {}
+            other => other?,
+        }
+    }
+    packer.out.finish()
+}
+
+/// Opens a directory below another one, through no symbolic link. An empty path means that one itself.
+pub(super) fn open_below(root: &OwnedFd, path: &[u8]) -> io::Result<OwnedFd> {
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    Ok(openat2(root, if path.is_empty() { b"." } else { path }, flags, Mode::empty(), resolve)?)
+}
+
 fn open(volume: &Path) -> io::Result<OwnedFd> {
     Ok(openat(CWD, volume, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
 }
@@ -136,10 +156,7 @@ impl<'a, W: Write> Packer<'a, W> {
     }
 
     fn directory(&mut self, path: &[u8], left: &mut Vec<Vec<u8>>) -> io::Result<()> {
-        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let place = if path.is_empty() { b"." } else { path };
-        let directory = openat2(&self.root, place, flags, Mode::empty(), resolve)?;
+        let directory = open_below(&self.root, path)?;
         let mut names = Vec::new();
         // Those of the kernel are no files, and reading some has effects.
         let is_kernels = matches!(fstatfs(&directory)?.f_type, PROC_SUPER_MAGIC | libc::SYSFS_MAGIC);
@@ -164,6 +181,25 @@ impl<'a, W: Write> Packer<'a, W> {
                 Err(error) if is_gone(&error) => {}
                 other => other?,
             }
+        }
+        Ok(())
+    }
+
+    fn change(&mut self, Change { path, kind }: &Change) -> io::Result<()> {
+        let (parent, name) = path.split_at(path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1));
+        let directory = open_below(&self.root, parent)?;
+        if *kind == ChangeKind::Deleted {
+            let whiteout = header(&fstat(&directory)?, EntryType::Regular, 0);
+            return self.out.file(whiteout, &[parent, b".wh.", name].concat(), io::empty());
+        }
+        let mut directories = Vec::new();
+        self.entry(&directory, name, path.clone(), &mut directories)?;
+        // What has changed in a directory has entries of its own.
+        for path in directories {
+            let directory = open_below(&self.root, &path)?;
+            let status = fstat(&directory)?;
+            self.attributes(&status, Some(&directory))?;
+            self.out.directory(header(&status, EntryType::Directory, 0), &path, &[])?;
         }
         Ok(())
     }
@@ -332,7 +368,7 @@ fn is_settled(status: &Stat) -> bool {
 }
 
 /// Returns true if an error means that a name no longer exists, or names something else now.
-fn is_gone(error: &io::Error) -> bool {
+pub(super) fn is_gone(error: &io::Error) -> bool {
     let gone = [Errno::NOENT, Errno::NOTDIR, Errno::LOOP, Errno::NXIO];
     error.raw_os_error().is_some_and(|code| gone.iter().any(|gone| gone.raw_os_error() == code))
 }

@@ -147,7 +147,7 @@ fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
     };
     say(&Progress::Started);
     close_conversation();
-    let health = bundle.health.as_ref().map(|policy| health::Monitor::new(directory, policy));
+    let health = bundle.health.as_ref().map(|policy| health::Monitor::new(directory, &bundle.cgroup, policy));
     let recorded = match wait(pid, streams, &mut termination, health) {
         Ok(code) if cgroup::out_of_memory_kills(&bundle.cgroup) > 0 => directory.write_exit(code, OUT_OF_MEMORY),
         Ok(code) if termination.has_begun() => directory.write_interruption(code),

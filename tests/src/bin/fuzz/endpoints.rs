@@ -93,7 +93,7 @@ const fn engine(method: &'static str, path: &'static str, draw: fn(&mut StdRng) 
 }
 
 /// All endpoints. A test compares them with the daemon's routes.
-pub const ENDPOINTS: [Endpoint; 119] = [
+pub const ENDPOINTS: [Endpoint; 125] = [
     node("GET", "/", |_| plain(NO_NAMES)),
     node("GET", "/shoal/page", |_| plain(NO_NAMES)),
     node("GET", "/_ping", |_| plain(NO_NAMES)),
@@ -305,6 +305,17 @@ pub const ENDPOINTS: [Endpoint; 119] = [
     node("POST", "/containers/{id}/start", |_| plain(SPARE)),
     node("POST", "/containers/{id}/restart", |_| query(SPARE, vec![("t", json!(0))])),
     node("POST", "/containers/{id}/rename", |_| query(SPARE, vec![("name", json!("a"))])),
+    node("POST", "/containers/{id}/pause", |_| plain(SPARE)),
+    node("POST", "/containers/{id}/unpause", |_| plain(SPARE)),
+    node("POST", "/containers/{id}/update", |_| {
+        body(SPARE, json!({"Memory": 1 << 26, "NanoCpus": 1 << 29, "PidsLimit": 9, "RestartPolicy": {"Name": "no"}}))
+    }),
+    node("GET", "/containers/{id}/changes", |_| plain(CONTAINERS)),
+    node("GET", "/containers/{id}/export", |_| plain(SPARE)),
+    node("POST", "/commit", |_| Content {
+        query: vec![("container", json!("own")), ("repo", json!("fuzz")), ("changes", json!("ENV A=\"$PATH b\""))],
+        ..body(NO_NAMES, json!({"Cmd": ["a"], "Labels": {"a": "b"}}))
+    }),
     node("GET", "/images/get", |_| query(NO_NAMES, vec![("names", json!(IMAGE))])),
     Endpoint { method: "GET", ..peers("/shoal/layers/{digest}", |_| plain(&["sha256:00", "..", "a"])) },
     engine("POST", "/session", |_| hijacked(NO_NAMES, Vec::new())),

@@ -12,10 +12,12 @@ use tokio::sync::oneshot;
 
 use super::{Fate, Own};
 use crate::driver::by_hand::{Attached, ByHand, Wish};
-use crate::driver::keeper::{Condition, Keeper, LocalNetwork, Move, NewContainer, Stopping, Surroundings};
+use crate::driver::keeper::{Condition, Keeper, LocalNetwork, Move, NewContainer, Stopping, Surroundings, Update};
 use crate::driver::{DriverError, Exit};
 use crate::engine::bundle::{Bundle, State};
 use crate::engine::by_hand::number_of;
+use crate::engine::cgroup::Bounds;
+use crate::engine::inventory::blocking;
 use crate::engine::life::{self, Life};
 use crate::engine::{EmbeddedDriver, attaching};
 
@@ -107,6 +109,40 @@ impl Keeper for EmbeddedDriver {
         }
         turn.clear();
         self.destroy(&own, volumes || standing.settings.removes_itself).await
+    }
+
+    async fn pause(&self, task: TaskId, is_paused: bool) -> Result<(), DriverError> {
+        let own = self.kept.own(task)?;
+        let _turn = own.turn().await?;
+        self.storage.pause(task, is_paused).await?;
+        self.kept.tell_of(&own, if is_paused { "pause" } else { "unpause" }, &[]);
+        Ok(())
+    }
+
+    async fn update(&self, task: TaskId, change: Update) -> Result<(), DriverError> {
+        let own = self.kept.own(task)?;
+        let _turn = own.turn().await?;
+        let (life, before, mut standing) = (self.settle(&own).await?, own.bundle(), own.standing());
+        // A new policy holds from the next end on.
+        standing.is_stopped |= matches!(&life, Life::Ended(record) if !standing.restarts_after(record.code));
+        let mut limits = before.plan.limits.clone();
+        change(&mut limits, &mut standing.settings).map_err(DriverError::Invalid)?;
+        let (old, new) = (before.bounds(), Bounds::new(&limits, before.processes));
+        let set = async |to: Bounds, from: Bounds| {
+            let (group, runs) = (before.cgroup.clone(), matches!(life, Life::Running(_)));
+            blocking("failed to change the limits", move || if runs { to.set(&from, &group) } else { Ok(()) }).await
+        };
+        let changed = async {
+            set(new, old).await?;
+            own.change(|bundle, stored| (bundle.plan.limits, *stored) = (limits, standing)).await
+        };
+        if let Err(error) = changed.await {
+            let _ = set(old, new).await; // the first error is the useful one
+            return Err(error);
+        }
+        own.woken.notify_one();
+        self.kept.tell_of(&own, "update", &[]);
+        Ok(())
     }
 
     async fn rename(&self, task: TaskId, name: &str) -> Result<(), DriverError> {

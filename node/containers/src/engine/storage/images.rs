@@ -2,23 +2,27 @@
 //! removed.
 
 use std::collections::BTreeSet;
+use std::io::{self, Write};
+use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 
 use async_trait::async_trait;
 use futures::FutureExt;
 use futures::stream::{self, BoxStream, StreamExt};
 use shoal_control::images::{Reason, Rules};
+use shoal_protocol::TaskId;
 use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::sync::mpsc;
 
 use super::Storage;
 use crate::driver::DriverError;
-use crate::driver::images::{Images, Pull, PushStep};
+use crate::driver::images::{Images, NewImage, Pull, PushStep};
 use crate::engine::bundle::wall_now;
-use crate::engine::failed;
+use crate::engine::compression::decompress;
 use crate::engine::push::Push;
 use crate::engine::registry::RegistryError;
-use crate::pieces::{Files, in_pieces};
+use crate::engine::{diff, failed};
+use crate::pieces::{Files, in_pieces, reader};
 
 /// Upper bound on the steps of a push that wait for its client.
 const STEPS_MAX: usize = 16;
@@ -103,6 +107,17 @@ impl Images for Storage {
         self.puller.sharing().send(diff_id).await
     }
 
+    async fn commit(&self, task: TaskId, image: NewImage) -> Result<String, DriverError> {
+        let (directory, bundle) = self.bundle(task)?;
+        let below = bundle.layers.clone();
+        self.make_image(image, below, move |out| diff::write_layer(&directory, &bundle, out)).await
+    }
+
+    async fn import(&self, files: Files, image: NewImage) -> Result<String, DriverError> {
+        let files = reader(files);
+        self.make_image(image, Vec::new(), |out| io::copy(&mut decompress(files)?.1, out).map(drop)).await
+    }
+
     async fn tag(&self, image: &str, name: &str) -> Result<(), DriverError> {
         let changing = self.images.changing().await;
         let (images, image, name) = (Arc::clone(&self.images), image.to_owned(), name.to_owned());
@@ -116,6 +131,18 @@ impl Images for Storage {
 }
 
 impl Storage {
+    async fn make_image(
+        &self,
+        image: NewImage,
+        below: Vec<PathBuf>,
+        write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
+    ) -> Result<String, DriverError> {
+        let images = Arc::clone(&self.images);
+        let made = tokio::task::spawn_blocking(move || images.make(image, &below, write)).await;
+        made.map_err(failed("failed to make the image"))?
+            .map_err(|error| self.image_error(error).or_full(&self.data_dir))
+    }
+
     /// Returns true if an image is there for a task, and keeps it until the next but one cleaning.
     pub(in crate::engine) fn has_for_task(&self, image: &str) -> bool {
         self.note_asked(image);

@@ -2,13 +2,16 @@
 
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
 
-use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use rustix::fs::CWD;
+use rustix::mount::{MountFlags, OpenTreeFlags, UnmountFlags, mount, open_tree, unmount};
+use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
 use shoal_protocol::spec::mount::MountKind;
 
-pub use super::rootfs::Root;
 use super::rootfs::{self, in_own_mounts};
+pub use super::rootfs::{Root, is_place};
 use super::{SuperviseError, lock, mounts};
 use crate::engine::bundle::{Bundle, BundleDir};
 
@@ -28,7 +31,8 @@ pub fn with_root<T: Send>(
     }
     in_own_mounts(|| {
         let place = BundleDir(directory.path(DIRECTORY));
-        let root = mount_layers(&place.0, directory, bundle).map_err(failed)?;
+        stack(directory, bundle.layers.iter().cloned().chain(written(directory))).map_err(failed)?;
+        let root = Root::open(&place.0).map_err(failed)?;
         // Secrets are gone with the container.
         let mut bundle = bundle.clone();
         bundle.plan.spec.mounts.retain(|mount| mount.kind != MountKind::Bind || Path::new(&mount.source).exists());
@@ -63,6 +67,29 @@ pub fn with_lasting_root<T: Send>(
     })
 }
 
+/// Opens a container's own files, without what is mounted over them. They can be read as long as the handle is open.
+pub fn own_files(directory: &BundleDir, bundle: &Bundle) -> io::Result<OwnedFd> {
+    let running = directory.state()?.map(|state| state.container.open()).transpose()?.flatten();
+    detached(|| match &running {
+        Some(process) => {
+            move_into_thread_name_spaces(process.as_fd(), ThreadNameSpaceType::MOUNT)?;
+            Ok(PathBuf::from("/"))
+        }
+        None => stack(directory, bundle.layers.iter().cloned().chain(written(directory))),
+    })
+}
+
+/// Opens the files with which a container began, in the same way.
+pub fn first_files(directory: &BundleDir, bundle: &Bundle) -> io::Result<OwnedFd> {
+    detached(|| stack(directory, bundle.layers.iter().cloned()))
+}
+
+/// Returns a copy of one mount that belongs to no namespace. `find` returns its path, in a namespace of its own.
+fn detached(find: impl FnOnce() -> io::Result<PathBuf> + Send) -> io::Result<OwnedFd> {
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+    in_own_mounts(|| Ok(find().and_then(|path| Ok(open_tree(CWD, path, flags)?)))).map_err(io::Error::other)?
+}
+
 fn of_running(directory: &BundleDir) -> io::Result<Option<Root>> {
     let Some(state) = directory.state()? else { return Ok(None) };
     let root = Root::of_process(state.container.pid);
@@ -70,14 +97,19 @@ fn of_running(directory: &BundleDir) -> io::Result<Option<Root>> {
     Ok(root.ok().filter(|_| state.container.lives().unwrap_or(false)))
 }
 
-/// Mounts what the container has written as one more layer. The kernel allows each writable layer for one mount only,
-/// so every caller has its own, in memory.
-fn mount_layers(place: &Path, directory: &BundleDir, bundle: &Bundle) -> io::Result<Root> {
-    match fs::create_dir(place) {
+/// Returns the layer that the container has written, unless it never ran.
+fn written(directory: &BundleDir) -> Option<PathBuf> {
+    Some(directory.path("upper")).filter(|written| written.exists())
+}
+
+/// Mounts layers, lowest first, and returns their root. The kernel allows each writable layer for one mount only, so
+/// every caller has its own, in memory.
+fn stack(directory: &BundleDir, layers: impl Iterator<Item = PathBuf>) -> io::Result<PathBuf> {
+    let place = directory.path(DIRECTORY);
+    match fs::create_dir(&place) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-        Ok(()) | Err(_) => mount("tmpfs", place, "tmpfs", MountFlags::NODEV, None)?,
+        Ok(()) | Err(_) => mount("tmpfs", &place, "tmpfs", MountFlags::NODEV, None)?,
     }
-    let written = Some(directory.path("upper")).filter(|written| written.exists());
-    rootfs::mount_layers(place, &bundle.layers.iter().cloned().chain(written).collect::<Vec<_>>())?;
-    Root::open(place)
+    rootfs::mount_layers(&place, &layers.collect::<Vec<_>>())?;
+    Ok(place.join("rootfs"))
 }

@@ -14,14 +14,21 @@ use shoal_protocol::{Time, WallTime};
 
 use super::check;
 use crate::engine::bundle::{BundleDir, CHECKS_KEPT, CheckRecord, HealthRecord, wall_now, write_json};
+use crate::engine::cgroup;
 use crate::engine::program::{self, SealedProgram};
 
 /// Time after a check's own timeout at which its process is killed. Normally the process enforces the timeout itself.
 const EXTRA: Duration = Duration::from_secs(5);
 
+/// Time between two looks at a container that is paused.
+const PAUSED_LOOK: Duration = Duration::from_secs(1);
+
 /// The health checks of a running container.
 pub struct Monitor {
     directory: BundleDir,
+    cgroup: String,
+    /// No check begins before this time, as the container was paused.
+    put_off: Time,
     policy: Policy,
     checks: Checks,
     /// The instant from which [`Time`] counts here.
@@ -41,10 +48,11 @@ struct Running {
 
 impl Monitor {
     /// Starts the checks of a container that was just started.
-    pub fn new(directory: &BundleDir, policy: &Policy) -> Self {
+    pub fn new(directory: &BundleDir, cgroup: &str, policy: &Policy) -> Self {
         let checks = Checks::new(policy, Time(0));
-        let (directory, policy) = (directory.clone(), policy.clone());
-        Self { directory, policy, checks, origin: Instant::now(), running: None, record: HealthRecord::starting() }
+        let (directory, cgroup, policy) = (directory.clone(), cgroup.to_owned(), policy.clone());
+        let (origin, record) = (Instant::now(), HealthRecord::starting());
+        Self { directory, cgroup, put_off: Time(0), policy, checks, origin, running: None, record }
     }
 
     /// Returns a descriptor that becomes readable when [`Monitor::turn`] has something to do; `None` if no check runs.
@@ -54,7 +62,7 @@ impl Monitor {
 
     /// Returns the time after which [`Monitor::turn`] has something to do in any case.
     pub fn timeout(&self) -> Duration {
-        let due = self.running.as_ref().map_or(self.checks.due(), |running| self.latest(running));
+        let due = self.running.as_ref().map_or(self.due(), |running| self.latest(running));
         due.since(self.now())
     }
 
@@ -71,8 +79,15 @@ impl Monitor {
             let code = running.child.wait().ok().and_then(|status| status.code()).unwrap_or(-1);
             let output = String::from_utf8_lossy(&running.text).into_owned();
             let check = CheckRecord { began: running.began_wall, ended: wall_now(), code, output };
-            self.take_result(running.began, check);
-        } else if self.now() >= self.checks.due() {
+            // A check in a paused container says nothing about its program.
+            if !cgroup::is_frozen(&self.cgroup) {
+                self.take_result(running.began, check);
+            }
+        } else if self.now() >= self.due() {
+            if cgroup::is_frozen(&self.cgroup) {
+                self.put_off = self.now() + PAUSED_LOOK;
+                return;
+            }
             let began = self.now();
             match Running::begin(&self.directory, began) {
                 Ok(running) => self.running = Some(running),
@@ -82,6 +97,10 @@ impl Monitor {
                 }
             }
         }
+    }
+
+    fn due(&self) -> Time {
+        self.checks.due().max(self.put_off)
     }
 
     fn now(&self) -> Time {

@@ -16,6 +16,7 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
+pub use self::places::is_place;
 pub use self::users::User;
 use super::SuperviseError;
 use crate::driver::lookup;

@@ -54,9 +54,6 @@ pub const INIT: &str = "/sbin/docker-init";
 
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
-/// Period over which a CPU limit is enforced, in microseconds. Source: Docker, `--cpu-period`.
-const CPU_PERIOD_MICROS: u64 = 100_000;
-
 /// Builds the specification. It names no network namespace, because the container uses the supervisor's.
 pub fn build(bundle: &Bundle, directory: &Path, user: &User, mounted: &Mounted, limited_devices: bool) -> Result<Spec> {
     let settings = &bundle.plan.spec;
@@ -221,27 +218,21 @@ fn rlimit(limit: &Ulimit) -> Result<PosixRlimit> {
 }
 
 fn resources(bundle: &Bundle) -> Result<LinuxResources> {
-    let limits = &bundle.plan.limits;
+    let bounds = bundle.bounds();
     let devices = LinuxDeviceCgroupBuilder::default().allow(bundle.is_privileged()).access("rwm").build()?;
     let mut resources = LinuxResourcesBuilder::default().devices([devices]);
-    if limits.memory_bytes > 0 {
-        let limit = i64::try_from(limits.memory_bytes).unwrap_or(i64::MAX);
+    if let Some(limit) = bounds.memory {
         let mut memory = LinuxMemoryBuilder::default().limit(limit);
         if cgroup::limits_swap() {
-            // This limits memory and swap together. Docker's default is as much swap as memory.
+            // This limits memory and swap together.
             memory = memory.swap(limit.saturating_mul(2));
         }
         resources = resources.memory(memory.build()?);
     }
-    if limits.nano_cpus > 0 {
-        // The kernel refuses quotas under a millisecond.
-        let quota = (u128::from(limits.nano_cpus) * u128::from(CPU_PERIOD_MICROS) / 1_000_000_000).max(1000);
-        let quota = i64::try_from(quota).unwrap_or(i64::MAX);
-        resources = resources.cpu(LinuxCpuBuilder::default().quota(quota).period(CPU_PERIOD_MICROS).build()?);
+    if let Some(quota) = bounds.quota {
+        resources = resources.cpu(LinuxCpuBuilder::default().quota(quota).period(cgroup::CPU_PERIOD_MICROS).build()?);
     }
-    let pids = if limits.pids > 0 { limits.pids } else { bundle.processes };
-    if pids > 0 {
-        let limit = i64::try_from(pids).unwrap_or(i64::MAX);
+    if let Some(limit) = bounds.processes {
         resources = resources.pids(LinuxPidsBuilder::default().limit(limit).build()?);
     }
     resources.build()

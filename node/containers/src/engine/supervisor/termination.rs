@@ -66,6 +66,7 @@ impl Termination {
         if self.deadline.is_none() {
             self.deadline = Some(Instant::now() + self.stop_grace.min(GRACE_MAX));
             pidfd_send_signal(container, self.stop_signal)?;
+            cgroup::thaw(&self.cgroup)?;
         }
         Ok(())
     }

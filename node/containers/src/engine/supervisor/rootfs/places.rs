@@ -28,6 +28,11 @@ const PLACES: [(&str, Kind); 8] = [
     ("etc/mtab", Kind::Link("/proc/mounts")),
 ];
 
+/// Returns true if every container gets this path, so that it is no change of the container's own.
+pub fn is_place(path: &[u8]) -> bool {
+    PLACES.iter().any(|(place, _)| place.as_bytes() == path)
+}
+
 /// Creates all places below a container's root. Files and links in the way are removed, but not directories.
 pub fn make(root: impl AsFd) -> Result<()> {
     for (path, kind) in &PLACES {

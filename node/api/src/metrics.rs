@@ -17,10 +17,15 @@ use prometheus_client::registry::Registry;
 use shoal_protocol::TaskState;
 
 use super::snapshot::{NodeState, StatusReport, Want};
-use super::{Api, ApiError};
+use super::{Api, ApiError, system};
+use dashboards::Dashboards;
 use tasks::TaskMetrics;
 
+mod dashboards;
 mod tasks;
+
+/// Time that a request waits for an engine or the disk. After that it gets the last values about containers.
+const PATIENCE: Duration = Duration::from_secs(1);
 
 type Count = Gauge<u64, AtomicU64>;
 
@@ -46,6 +51,7 @@ pub struct Metrics {
     quarantined: Count,
     quorum: Count,
     usage: TaskMetrics,
+    dashboards: Dashboards,
 }
 
 impl Metrics {
@@ -85,8 +91,9 @@ impl Metrics {
         registry.register("shoal_quorum", "1 if a majority of the voters answers, else 0", quorum.clone());
         let usage = TaskMetrics::default();
         registry.register_collector(Box::new(usage.clone()));
+        let dashboards = Dashboards::register(&mut registry);
         let registry = Mutex::new(registry);
-        Self { registry, requests, latency, nodes, tasks, leases_held, quarantined, quorum, usage }
+        Self { registry, requests, latency, nodes, tasks, leases_held, quarantined, quorum, usage, dashboards }
     }
 
     pub fn count_request(&self, method: &Method, status: StatusCode, took: Duration) {
@@ -130,8 +137,20 @@ pub(super) async fn show(State(api): State<Api>) -> Result<impl IntoResponse, Ap
             let count = snapshot.states.get(&state).copied().unwrap_or(0);
             api.metrics.tasks.get_or_create(&StateLabels { state: state.name() }).set(count);
         }
-        api.metrics.usage.refresh(&api, snapshot.me).await;
+        let for_dashboards = tokio::time::timeout(PATIENCE, refresh_dashboards(&api, &status));
+        let ((), _) = tokio::join!(api.metrics.usage.refresh(&api, snapshot.me), for_dashboards);
     }
     let text = api.metrics.encode().map_err(|error| ApiError::internal(error.to_string()))?;
     Ok(([(header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text))
+}
+
+async fn refresh_dashboards(api: &Api, status: &StatusReport) -> Result<(), ApiError> {
+    api.metrics.dashboards.set(&system::info(State(api.clone())).await.0, status);
+    // An engine runs the checks itself, and has metrics of its own about them.
+    if api.backend.engine().is_none() {
+        let containers = api.backend.inventory().await?.containers(false).await?.into_iter();
+        let totals = containers.filter_map(|container| Some((container.id, container.health?.totals)));
+        api.metrics.dashboards.count_checks(totals.collect());
+    }
+    Ok(())
 }

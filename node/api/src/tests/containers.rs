@@ -88,6 +88,7 @@ fn container(number: u32, state: ContainerState, created: WallTime, sizes: bool)
         health: matches!(state, ContainerState::Running { .. }).then(|| ContainerHealth {
             status: HealthStatus::Healthy,
             failures: 0,
+            totals: Default::default(),
             checks: vec![CheckInfo { began: at(4), ended: at(3), code: 0, output: "fine".to_owned() }],
         }),
         is_paused: false,

@@ -289,6 +289,9 @@ async fn metrics_count_what_there_is() {
         &format!("shoal_task_memory_bytes{{service=\"web\",name=\"web.1\",task=\"{}\"}} 4000", TaskId(10_000_001)),
         "shoal_leases_held 1",
         "shoal_quorum 1",
+        "swarm_node_manager{} 1",
+        "swarm_manager_nodes{state=\"ready\"} 2",
+        "engine_daemon_engine_info{architecture=",
         "shoal_api_requests_total{method=\"GET\",status=\"200\"} 1",
     ] {
         assert!(text.contains(line), "{line}: {text}");

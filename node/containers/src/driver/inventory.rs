@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::health::HealthStatus;
 use shoal_protocol::WallTime;
@@ -80,8 +81,16 @@ pub struct ContainerHealth {
     pub status: HealthStatus,
     /// Number of consecutive failures up to now.
     pub failures: u64,
+    pub totals: CheckTotals,
     /// The most recent checks, newest last.
     pub checks: Vec<CheckInfo>,
+}
+
+/// The numbers of health checks since a container started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckTotals {
+    pub all: u64,
+    pub failed: u64,
 }
 
 /// The result of one health check.

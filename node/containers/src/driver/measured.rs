@@ -30,6 +30,9 @@ use super::{Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLin
 /// Bounds in seconds: starting a container takes milliseconds, pulling a large image up to half an hour.
 const BUCKETS: [f64; 10] = [0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0, 300.0, 1800.0];
 
+/// The calls that Docker Engine measures too, each with its name there.
+const ACTIONS: [(&str, &str); 3] = [("prepare", "create"), ("start", "start"), ("remove", "delete")];
+
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct CallLabels {
     call: &'static str,
@@ -41,23 +44,29 @@ struct OutcomeLabels {
     outcome: &'static str,
 }
 
+type Durations<L> = Family<L, Histogram, fn() -> Histogram>;
+
 /// The metrics of the calls of drivers. Clones share their counters.
 #[derive(Debug, Clone)]
 pub struct DriverMetrics {
     calls: Family<OutcomeLabels, Counter>,
-    seconds: Family<CallLabels, Histogram, fn() -> Histogram>,
+    seconds: Durations<CallLabels>,
+    /// A part of `seconds`, under the names that Docker Engine has for it.
+    actions: Durations<[(&'static str, &'static str); 1]>,
 }
 
 impl DriverMetrics {
     /// Creates the metrics and registers them.
     pub fn register(registry: &mut Registry) -> Self {
-        let (calls, seconds) =
-            (Family::default(), Family::new_with_constructor((|| Histogram::new(BUCKETS)) as fn() -> _));
-        let metrics = Self { calls, seconds };
+        let empty: fn() -> Histogram = || Histogram::new(BUCKETS);
+        let (seconds, actions) = (Family::new_with_constructor(empty), Family::new_with_constructor(empty));
+        let metrics = Self { calls: Family::default(), seconds, actions };
         let help = "Finished calls of the container driver, by call and outcome";
         registry.register("shoal_driver_calls", help, metrics.calls.clone());
         let help = "Duration of container driver calls, without those that last as long as a container";
         registry.register("shoal_driver_call_seconds", help, metrics.seconds.clone());
+        let help = "Time to create, start and delete the containers of tasks";
+        registry.register("engine_daemon_container_actions_seconds", help, metrics.actions.clone());
         metrics
     }
 }
@@ -102,6 +111,9 @@ impl Drop for Pending<'_> {
         self.metrics.calls.get_or_create(&OutcomeLabels { call, outcome }).inc();
         if !self.call.lasts {
             self.metrics.seconds.get_or_create(&CallLabels { call }).observe(seconds);
+        }
+        if let Some((_, action)) = ACTIONS.iter().find(|(name, _)| *name == call) {
+            self.metrics.actions.get_or_create(&[("action", action)]).observe(seconds);
         }
         tracing::debug!(outcome, seconds, "driver call ended");
     }

@@ -33,6 +33,7 @@ use super::process;
 use super::settings::LogLimits;
 use super::volumes::VolumeDir;
 use crate::driver::data::keeps_data;
+use crate::driver::inventory::CheckTotals;
 use crate::driver::keeper::Standing;
 use crate::trees::remove_tree;
 
@@ -143,6 +144,8 @@ pub struct HealthRecord {
     /// Number of consecutive failures up to now.
     #[serde(default)]
     pub failures: u64,
+    #[serde(default)]
+    pub totals: CheckTotals,
     /// The most recent checks, newest last, at most [`CHECKS_KEPT`].
     #[serde(default)]
     pub log: Vec<CheckRecord>,
@@ -164,7 +167,13 @@ pub struct CheckRecord {
 impl HealthRecord {
     /// Returns the record for a container whose first check has not ended yet.
     pub fn starting() -> Self {
-        Self { status: HealthStatus::Starting, output: String::new(), failures: 0, log: Vec::new() }
+        Self {
+            status: HealthStatus::Starting,
+            output: String::new(),
+            failures: 0,
+            totals: CheckTotals::default(),
+            log: Vec::new(),
+        }
     }
 }
 

@@ -116,6 +116,7 @@ fn health_info(record: HealthRecord) -> ContainerHealth {
     ContainerHealth {
         status: record.status,
         failures: record.failures,
+        totals: record.totals,
         checks: record.log.into_iter().map(check).collect(),
     }
 }

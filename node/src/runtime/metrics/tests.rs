@@ -131,6 +131,11 @@ fn families(text: &str) -> BTreeSet<Shown> {
     let mut families = BTreeSet::new();
     for line in text.lines() {
         let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|line| line.split_once(' ')) else { continue };
+        // The others have the names that Docker Engine has chosen.
+        if !name.starts_with("shoal_") {
+            assert!(name.starts_with("engine_daemon_") || name.starts_with("swarm_"), "{name}");
+            continue;
+        }
         let is_sample = |line: &&str| {
             let rest = line.strip_prefix(name);
             rest.is_some_and(|rest| ["{", " ", "_total", "_bucket", "_sum"].iter().any(|next| rest.starts_with(next)))
@@ -193,7 +198,6 @@ async fn names_follow_the_conventions() {
         let base = name.strip_suffix("_total").unwrap_or(&name);
         let help = text.lines().find_map(|line| line.strip_prefix(&format!("# HELP {base} ")));
         assert!(help.is_some_and(|help| !help.trim_matches(['.', ' ']).is_empty()), "{name} has no help");
-        assert!(name.starts_with("shoal_"), "{name}");
         assert!(name.chars().all(|c| c.is_ascii_lowercase() || c == '_'), "{name}");
         assert_eq!(name.ends_with("_total"), kind == "counter", "{name} is a {kind}");
         assert!(["_count", "_sum", "_bucket", "_info"].iter().all(|end| !base.ends_with(end)), "{name}");

@@ -119,6 +119,8 @@ impl Monitor {
             self.record.output = check.output.clone();
         }
         self.record.failures = self.checks.failures();
+        self.record.totals.all += 1;
+        self.record.totals.failed += u64::from(check.code != 0);
         self.record.log.push(check);
         let beyond = self.record.log.len().saturating_sub(CHECKS_KEPT);
         self.record.log.drain(..beyond);

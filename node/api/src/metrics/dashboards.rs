@@ -1,0 +1,134 @@
+//! The metrics that dashboards for Docker Swarm ask for, under the names that Docker Engine has for them. Sources:
+//! moby, `daemon/internal/metrics`; SwarmKit, `node/node.go` and `manager/metrics`.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
+use serde_json::Value;
+use shoal_containers::driver::inventory::CheckTotals;
+
+use super::Count;
+use crate::snapshot::{NodeState, StatusReport};
+
+type Labels = Vec<(&'static str, String)>;
+
+/// The gauges, each with its help.
+const GAUGES: [(&str, &str); 8] = [
+    ("engine_daemon_engine_info", "Always 1; the labels describe this node"),
+    ("engine_daemon_engine_cpus_cpus", "Processors of this node"),
+    ("engine_daemon_engine_memory_bytes", "Memory of this node"),
+    ("engine_daemon_container_states_containers", "Containers of this node, by state"),
+    ("swarm_node_info", "Always 1; the labels name this node and its cluster"),
+    ("swarm_node_manager", "1 on a manager, else 0"),
+    ("swarm_manager_leader", "1 on the holder of the catalog lease, else 0"),
+    ("swarm_manager_nodes", "Nodes by state on the holder of the catalog lease, else 0"),
+];
+
+/// The labels of `engine_daemon_engine_info`, each with its field in `/info`.
+const DESCRIPTION: [(&str, &str); 7] = [
+    ("architecture", "Architecture"),
+    ("daemon_id", "ID"),
+    ("graphdriver", "Driver"),
+    ("kernel", "KernelVersion"),
+    ("os", "OperatingSystem"),
+    ("os_type", "OSType"),
+    ("version", "ServerVersion"),
+];
+
+#[derive(Default)]
+pub(super) struct Dashboards {
+    /// In the order of [`GAUGES`].
+    gauges: [Family<Labels, Count>; GAUGES.len()],
+    checks: Counter,
+    failed_checks: Counter,
+    /// The checks of each container that are counted; `None` before the first look.
+    counted: Mutex<Option<BTreeMap<String, CheckTotals>>>,
+}
+
+impl Dashboards {
+    pub(super) fn register(registry: &mut Registry) -> Self {
+        let all = Self::default();
+        for ((name, help), gauge) in GAUGES.into_iter().zip(&all.gauges) {
+            registry.register(name, help, gauge.clone());
+        }
+        registry.register("engine_daemon_health_checks", "Health checks without an engine", all.checks.clone());
+        registry.register("engine_daemon_health_checks_failed", "Those that failed", all.failed_checks.clone());
+        all
+    }
+
+    /// Sets the gauges from the answers to `/info` and `/shoal/status`.
+    pub(super) fn set(&self, info: &Value, status: &StatusReport) {
+        let text = |field: &str| info[field].as_str().unwrap_or_default().to_owned();
+        let number = |field: &str| info[field].as_u64().unwrap_or(0);
+        let alone = |value: u64| vec![(Labels::new(), value)];
+        let by_state = |(state, value): (&str, u64)| (vec![("state", state.to_owned())], value);
+        let me = status.node.to_string();
+        let leads = status.leases.iter().any(|lease| lease.lease == "catalog" && lease.holder == me);
+        // Dashboards add up what all managers say.
+        let nodes =
+            |states: &[NodeState]| status.nodes.iter().filter(|node| leads && states.contains(&node.state)).count();
+        let nodes = [
+            ("ready", nodes(&[NodeState::Ready, NodeState::Suspect])),
+            ("down", nodes(&[NodeState::Down])),
+            ("unknown", nodes(&[NodeState::Unknown, NodeState::Incompatible])),
+        ];
+        let containers =
+            [("running", "ContainersRunning"), ("paused", "ContainersPaused"), ("stopped", "ContainersStopped")];
+        let series: [Vec<(Labels, u64)>; GAUGES.len()] = [
+            vec![(DESCRIPTION.map(|(label, field)| (label, text(field))).into(), 1)],
+            alone(number("NCPU")),
+            alone(number("MemTotal")),
+            containers.iter().filter_map(|(state, field)| Some(by_state((state, info[field].as_u64()?)))).collect(),
+            vec![(vec![("node_id", me), ("swarm_id", status.cluster.clone())], 1)],
+            alone(u64::from(info["Swarm"]["ControlAvailable"] == true)),
+            alone(u64::from(leads)),
+            nodes.map(|(state, count)| by_state((state, count as u64))).into(),
+        ];
+        for (gauge, series) in self.gauges.iter().zip(series) {
+            // Labels that describe the node may have changed.
+            if series.iter().any(|(labels, _)| gauge.get(labels).is_none()) {
+                gauge.clear();
+            }
+            for (labels, value) in series {
+                gauge.get_or_create(&labels).set(value);
+            }
+        }
+    }
+
+    /// Counts the health checks since the last call, from the totals of each container. Those before the first call may
+    /// be days old, and do not count.
+    pub(super) fn count_checks(&self, totals: BTreeMap<String, CheckTotals>) {
+        let mut counted = self.counted.lock().unwrap_or_else(PoisonError::into_inner);
+        for (container, now) in &totals {
+            let before = counted.as_ref().map_or(Some(now), |counted| counted.get(container));
+            // A container that has started again counts from 0.
+            let before = before.copied().filter(|before| before.all <= now.all).unwrap_or_default();
+            self.checks.inc_by(now.all - before.all);
+            self.failed_checks.inc_by(now.failed.saturating_sub(before.failed));
+        }
+        *counted = Some(totals);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_check_since_the_first_look_counts_once() {
+        let dashboards = Dashboards::default();
+        for (containers, want) in [
+            (&[("a", 100, 7)][..], (0, 0)),
+            (&[("a", 102, 8), ("b", 3, 0)], (5, 1)),
+            (&[("b", 3, 0)], (5, 1)),
+            (&[("b", 1, 1)], (6, 2)),
+        ] {
+            let totals = containers.iter().map(|&(name, all, failed)| (name.to_owned(), CheckTotals { all, failed }));
+            dashboards.count_checks(totals.collect());
+            assert_eq!((dashboards.checks.get(), dashboards.failed_checks.get()), want, "{containers:?}");
+        }
+    }
+}

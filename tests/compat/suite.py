@@ -70,7 +70,8 @@ def pytest(log, env, archive, files, flags=()):
     def run(tests):
         with tempfile.NamedTemporaryFile(suffix=".xml") as report:
             command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", f"--timeout={TEST_SECONDS}", *flags]
-            command += [f"--junitxml={report.name}", *tests]
+            # pytest's own tracebacks now and then crash Python 3.11.
+            command += ["--tb=native", f"--junitxml={report.name}", *tests]
             subprocess.run(command, cwd=directory, env=env, stdout=log, stderr=log, check=False)
             for case in xml.etree.ElementTree.parse(report.name).iter("testcase"):
                 ends = {child.tag for child in case}
@@ -109,7 +110,10 @@ def aiodocker(log, env, about):
         # A connection that a test leaves open fails whichever test runs when it is found.
         flags = ["--override-ini=addopts=", "-Wignore::ResourceWarning", "-Wignore::pytest.PytestUnraisableExceptionWarning"]
         # These remove the image of all later tests, to pull it from a public registry.
-        flags += ["-k", "not test_run_container_with_missing_image and not test_run_failing_start_container"]
+        left_out = ["test_run_container_with_missing_image", "test_run_failing_start_container"]
+        # These hang or race without Python, which the image lacks.
+        left_out += ["test_attach_nontty", "test_port"]
+        flags += ["-k", " and ".join(f"not {name}" for name in left_out)]
         for path, word, name in pytest(log, env, "aiodocker", files, flags):
             yield path.name, word, name
 

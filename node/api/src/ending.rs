@@ -147,7 +147,7 @@ pub(super) async fn remove(
     let container = containers::find(inventory.containers(false).await?, &name)?;
     if container.standing.is_some() {
         let [force, volumes] = [query.force, query.v].map(|value| is_on(value.as_deref()));
-        api.keep(|keeper| async move { keeper.remove(container.plan.task, force, volumes).await }).await?;
+        api.remove_standalone(container.plan.task, force, volumes).await?;
         return Ok(StatusCode::NO_CONTENT);
     }
     let refused = |why: &str| {

@@ -71,7 +71,7 @@ pub(super) async fn containers(
         if container.standing.is_none() || !has_ended || !is_chosen(container.created, &container.plan.spec.labels) {
             continue;
         }
-        match api.keep(|keeper| async move { keeper.remove(container.plan.task, false, false).await }).await {
+        match api.remove_standalone(container.plan.task, false, false).await {
             Ok(()) => {
                 bytes += container.sizes.map_or(0, |sizes| sizes.written_bytes);
                 deleted.push(container.id);

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use shoal_containers::driver::DriverError;
 use shoal_containers::driver::inventory::{ContainerInfo, ContainerState};
 use shoal_containers::driver::keeper::Keeper;
-use shoal_protocol::Kind;
 use shoal_protocol::spec::mount::{Mount, MountKind};
+use shoal_protocol::{Kind, TaskId};
 
 use crate::creation::{self, Wished};
 use crate::{Api, ApiError, containers, names};
@@ -108,6 +108,14 @@ impl Api {
     /// Returns the one container of this node that `name` means.
     pub(super) async fn container(&self, name: &str) -> Result<ContainerInfo, ApiError> {
         containers::find(self.backend.inventory().await?.containers(false).await?, name)
+    }
+
+    /// Removes a standalone container: with `force` also a running one, with `volumes` also its anonymous volumes.
+    pub(super) async fn remove_standalone(&self, task: TaskId, force: bool, volumes: bool) -> Result<(), ApiError> {
+        if self.backend.keeper().await.is_err_and(|error| error == ApiError::not_in_cluster()) {
+            return Ok(self.backend.inventory().await?.remove_left(task, volumes).await?);
+        }
+        self.keep(|keeper| async move { keeper.remove(task, force, volumes).await }).await
     }
 
     /// Pauses a container, or lets it go on.

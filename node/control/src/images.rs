@@ -73,6 +73,17 @@ impl Rules {
     pub fn keep_all(&self) -> bool {
         self.kept.is_none() && self.free_percent == 0
     }
+
+    /// Returns whether images go for lack of room.
+    pub fn is_short(&self, room: Room) -> bool {
+        room.free_percent() < self.free_percent
+    }
+
+    /// Returns the rules for a disk that an image did not fit on. Its size is not known before it is unpacked, so all
+    /// go that may, unless the room does not matter.
+    pub fn when_full(self) -> Self {
+        Self { free_percent: if self.free_percent == 0 { 0 } else { 100 }, ..self }
+    }
 }
 
 impl Room {
@@ -132,7 +143,7 @@ pub fn superfluous(
     let (unused, free) = (now.since(since), room.free_percent());
     if rules.kept.is_some_and(|kept| unused >= kept) {
         Some((id.clone(), Reason::Unused(unused)))
-    } else if free < rules.free_percent {
+    } else if rules.is_short(room) {
         Some((id.clone(), Reason::Room(free)))
     } else {
         None

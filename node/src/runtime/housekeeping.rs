@@ -13,7 +13,7 @@ use shoal_control::images::{Rules, ServiceImages};
 use super::clock;
 use super::command::Loop;
 
-/// Longest and shortest pause between two looks. The shortest is for tests, which keep images for seconds.
+/// Longest and shortest pause between two looks.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
@@ -25,13 +25,22 @@ pub(super) fn begin(event_loop: Loop, rules: Rules) {
     let pause = rules.kept.map_or(PAUSE_MAX, |kept| (kept / 4).clamp(PAUSE_MIN, PAUSE_MAX));
     tokio::spawn(async move {
         loop {
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(PAUSE_MIN).await;
+            let _ = tokio::time::timeout(pause - PAUSE_MIN, short_of_room(&event_loop, rules)).await;
             let Some((inventory, images)) = look(&event_loop).await else { continue };
             if let Err(error) = inventory.remove_idle(images, rules).await {
                 tracing::warn!(%error, "failed to remove images that nothing needs; this is tried again");
             }
         }
     });
+}
+
+/// Returns when pulls fill the disk faster than the looks come.
+async fn short_of_room(event_loop: &Loop, rules: Rules) {
+    match event_loop.read_member(|member| Ok(member.shells().driver.inventory())).await {
+        Ok(Some(inventory)) => inventory.short_of_room(rules).await,
+        Ok(None) | Err(_) => std::future::pending().await,
+    }
 }
 
 /// Returns who keeps the images, and which of them services need. `None` if that is another program, or if the node

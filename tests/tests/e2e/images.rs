@@ -1,8 +1,11 @@
 //! Images that operators pull and remove, and those that go by themselves once nothing needs them.
 
+use std::ffi::CString;
 use std::fs;
 
 use anyhow::{Result, bail, ensure};
+use rustix::fs::statvfs;
+use rustix::mount::{MountFlags, mount};
 use shoal_tests::lab::{Driver, IMAGE, Lab, Node};
 use shoal_tests::shoal::{run_with, text};
 use shoal_tests::wait::wait_until;
@@ -57,6 +60,55 @@ fn many_releases(lab: &Lab) -> Result<()> {
         if names == [IMAGE] { Ok(true) } else { bail!("{names:?}") }
     })
     .map(drop)
+}
+
+/// Releases faster than a node looks for old images, and at last an image that needs most of the disk. With
+/// `SHOAL_RELEASES=COUNT,MEGABYTES` this measures a larger case; the disk has room for 43 releases.
+#[test]
+fn old_releases_leave_a_small_disk_in_time() -> Result<()> {
+    let sizes = std::env::var("SHOAL_RELEASES").unwrap_or_else(|_| "50,5".to_owned());
+    let (count, megabytes) = sizes.split_once(',').unwrap_or_default();
+    let (count, bytes) = (count.parse::<u8>()?, megabytes.parse::<usize>()? * 1_000_000);
+    let lab = cluster(1, Driver::Embedded, |_| {})?;
+    let options = CString::new(format!("size={}", 43 * bytes))?;
+    // Taking the test cluster down unmounts it.
+    mount("tmpfs", lab.node(1).data_dir(), "tmpfs", MountFlags::empty(), options.as_c_str())?;
+    lab.form()?;
+    check(&lab, fill_with_releases(&lab, count, bytes))
+}
+
+fn fill_with_releases(lab: &Lab, count: u8, bytes: usize) -> Result<()> {
+    let (mut registry, node, mut least) = (Registry::of_cluster(lab)?, lab.node(1), u64::MAX);
+    let create = [
+        "service",
+        "create",
+        "--name=http",
+        "--update-monitor=100ms",
+        "--rollback-monitor=100ms",
+        "-p",
+        &format!("{PUBLISHED}:80"),
+    ];
+    for release in 1..=count {
+        let image = registry.image(&release.to_string());
+        registry.push_release(&release.to_string(), release, if release == count { 10 * bytes } else { bytes })?;
+        let words: &[&str] = if release == 1 { &create } else { &["service", "update", "http", "--image"] };
+        let words = [&words[..2], &["--with-registry-auth"], &words[2..], &[&image]].concat();
+        registry.shoal(node, MARKER, &words)?.success()?;
+        runs(lab, release)?;
+        let space = statvfs(node.data_dir())?;
+        least = least.min(space.f_bavail * space.f_frsize);
+        if release > 1 {
+            registry.stop()?;
+            for other in [release - 1, release] {
+                node.shoal().ok(&["service", "rollback", "http"])?;
+                runs(lab, other)?;
+            }
+            registry.forget()?;
+            registry.restore()?;
+        }
+    }
+    println!("{count} releases; at least {} MB were free after each", least / 1_000_000);
+    Ok(())
 }
 
 /// Waits until the service runs this release and no other.

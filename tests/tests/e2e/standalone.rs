@@ -209,6 +209,7 @@ const AFTER_POWER_LOSS: &[Step] = &[
     ("docker rm -f hidden; docker swarm leave --force >/dev/null", "hidden"),
     ("docker ps -a --format {{.State}}", "exited restarting exited"),
     ("WORDS='shoal init'; refused box $IMAGE echo", "shoal init"),
+    ("docker rm stopped; docker ps -aq | wc -l", "stopped 2"),
     ("docker swarm init >/dev/null", ""),
     ("?get $NODE:8082; box --network shop $IMAGE wget -qO- always", "always always"),
 ];

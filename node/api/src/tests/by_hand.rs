@@ -55,6 +55,10 @@ impl ByHand for Shelf {
         Err(DriverError::Refused(format!("end {signal:?} {:?}", grace.map(|grace| grace.as_secs().min(99)))))
     }
 
+    async fn remove_left(&self, task: TaskId, _: bool) -> Result<(), DriverError> {
+        Err(DriverError::NoSuchTask(task))
+    }
+
     async fn wait(&self, _: TaskId, is_removed: bool) -> Result<Exit, DriverError> {
         Ok(Exit { code: i32::from(is_removed), error: String::new() })
     }

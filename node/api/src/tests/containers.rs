@@ -189,6 +189,8 @@ impl Images for Shelf {
         Ok(())
     }
 
+    async fn short_of_room(&self, _: Rules) {}
+
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError> {
         let layer = |stage| LayerState { digest: "sha256:aabbccddeeff00".to_owned(), bytes: 9, stage };
         let state = move |stage| PullState { digest: Some("sha256:aa".to_owned()), layers: vec![layer(stage)] };

@@ -105,6 +105,10 @@ pub trait ByHand: Send + Sync {
     /// Ends a container: by a signal, and by SIGKILL after a grace. `None` stands for what its service says.
     async fn end(&self, task: TaskId, signal: Option<&str>, grace: Option<Duration>) -> Result<(), DriverError>;
 
+    /// Removes a standalone container from a node that is in no cluster, where nothing keeps or starts it. With
+    /// `volumes` its anonymous volumes go too.
+    async fn remove_left(&self, task: TaskId, volumes: bool) -> Result<(), DriverError>;
+
     /// Waits until a container has ended, also if it has yet to start. With `is_removed`, until it is gone.
     async fn wait(&self, task: TaskId, is_removed: bool) -> Result<Exit, DriverError>;
 }

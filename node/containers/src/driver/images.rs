@@ -104,6 +104,9 @@ pub trait Images: Send + Sync {
     /// services need. Pulls and new containers go on meanwhile.
     async fn remove_idle(&self, wanted: BTreeSet<String>, rules: Rules) -> Result<(), DriverError>;
 
+    /// Returns when a pull has left less room than the rules want, or waits for room.
+    async fn short_of_room(&self, rules: Rules);
+
     /// Begins to pull an image that a user asks for, with the user's credentials if there are any.
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError>;
 

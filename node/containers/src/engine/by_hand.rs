@@ -14,6 +14,8 @@ use super::process::{self, parse_signal};
 use super::supervisor::access::{Root, own_files, with_lasting_root, with_root};
 use super::{Storage, attaching, cgroup, copy, diff, failed};
 use crate::driver::by_hand::{Attached, ByHand, Change, PathStatus, Placing, Wish};
+use crate::driver::keeper::Standing;
+use crate::driver::volumes::Volumes;
 use crate::driver::{DriverError, Exit};
 use crate::pieces::{Files, in_pieces, reader};
 
@@ -108,6 +110,16 @@ impl ByHand for Storage {
             .map_err(failed("failed to stop container"))?
     }
 
+    async fn remove_left(&self, task: TaskId, volumes: bool) -> Result<(), DriverError> {
+        let container = self.bundle(task)?;
+        if let Ok(state) = running(&container) {
+            life::kill(&container.1, &state).await?;
+        }
+        life::remove_files(&container.0, &life::Remains::default()).await?;
+        self.remove_anonymous(&container.1.standing.unwrap_or_default(), volumes).await;
+        Ok(())
+    }
+
     async fn wait(&self, task: TaskId, is_removed: bool) -> Result<Exit, DriverError> {
         let (directory, _) = self.bundle(task)?;
         let mut exit = Exit { code: KILLED_CODE, error: String::new() };
@@ -130,6 +142,18 @@ impl ByHand for Storage {
             tokio::time::sleep(LOOK_EVERY).await;
         }
         Ok(exit)
+    }
+}
+
+impl Storage {
+    /// Removes the anonymous volumes of a container that is gone, if a user asks for it or it removes itself.
+    pub(super) async fn remove_anonymous(&self, standing: &Standing, is_asked: bool) {
+        for volume in standing.anonymous.iter().filter(|_| is_asked || standing.settings.removes_itself) {
+            // One that another container has stays.
+            if let Err(error) = self.remove_volume(volume).await {
+                tracing::warn!(volume, %error, "failed to remove the volume of a container");
+            }
+        }
     }
 }
 

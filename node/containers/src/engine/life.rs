@@ -102,6 +102,12 @@ pub async fn clear(directory: &BundleDir, network: &Network, remains: &Remains) 
         let removed = tokio::task::spawn_blocking(move || cgroup::remove(&group));
         removed.await.map_err(failed(what))?.map_err(failed("failed to remove the container's control group"))?;
     }
+    remove_files(directory, remains).await
+}
+
+/// Removes the directory of a container that has nothing else left. Returns false if another call was faster.
+pub async fn remove_files(directory: &BundleDir, remains: &Remains) -> Result<bool, DriverError> {
+    let what = "failed to remove container";
     let path = &directory.0;
     let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     // The directory is renamed first, so that half a container is not taken for a whole one.

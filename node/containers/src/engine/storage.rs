@@ -9,11 +9,12 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use shoal_protocol::TaskId;
 use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, watch};
 
 use super::bundle::{Bundle, BundleDir};
 use super::images::{ARCHIVE_BYTES_MAX, ImageError, ImageStore, Uses};
@@ -26,6 +27,9 @@ use crate::engine::registry::Insecure;
 
 mod images;
 
+/// Time that a pull waits for room. Nobody may be there to make any.
+const CLEANING_MAX: Duration = Duration::from_secs(20);
+
 /// The images and volumes of a node, and the directory of its containers.
 pub struct Storage {
     pub(super) data_dir: PathBuf,
@@ -37,6 +41,8 @@ pub struct Storage {
     pub(super) choosing: tokio::sync::Mutex<()>,
     /// Images that tasks have asked for since images were last cleaned up. They count as needed then.
     asked: Mutex<BTreeSet<String>>,
+    /// Tells that a pull for a task has ended. True while one that did not fit waits for a cleaning.
+    needs_room: watch::Sender<bool>,
     /// Host name of the node, for messages.
     hostname: String,
 }
@@ -104,6 +110,7 @@ impl Storage {
             puller,
             choosing: tokio::sync::Mutex::new(()),
             asked: Mutex::default(),
+            needs_room: watch::Sender::new(false),
             hostname: hostname.to_owned(),
         })
     }
@@ -174,11 +181,21 @@ impl Storage {
         loaded.await.map_err(failed("failed to load the image"))?.map_err(|error| self.image_error(error))
     }
 
-    /// Pulls an image from its registry for a task.
+    /// Pulls an image from its registry for a task. If it does not fit, tries once more after a cleaning.
     pub(super) async fn pull_image(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<(), DriverError> {
-        let pulled = self.puller.pull(image, auth).await;
+        let pull = async || self.puller.pull(image, auth).await.map_err(self.pull_errors(image));
+        let mut pulled = pull().await;
+        if let Err(DriverError::Full { .. }) = pulled {
+            self.needs_room.send_replace(true);
+            let mut needs_room = self.needs_room.subscribe();
+            if tokio::time::timeout(CLEANING_MAX, needs_room.wait_for(|needs| !needs)).await.is_err() {
+                self.needs_room.send_replace(false);
+            }
+            pulled = pull().await;
+        }
         self.note_asked(image);
-        pulled.map_err(|error| self.pull_errors(image)(error))
+        self.needs_room.send_modify(|_| ());
+        pulled
     }
 
     /// Returns what converts errors of pulling an image for callers of the driver.

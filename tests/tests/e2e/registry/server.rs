@@ -90,6 +90,11 @@ impl Registry {
         Ok(())
     }
 
+    /// Removes all images of a registry that is stopped.
+    pub fn forget(&self) -> Result<()> {
+        Ok(fs::remove_dir_all(self.directory.path().join("data"))?)
+    }
+
     /// Has the registry refuse the password from now on.
     pub fn refuse_password(&self) -> Result<()> {
         Ok(fs::write(self.directory.path().join("htpasswd"), HTPASSWD.replace(USER, "another"))?)

@@ -61,7 +61,7 @@ impl ImageStore {
     }
 
     /// Returns the room on the disk. If that is unknown, there is enough.
-    fn room(&self) -> Room {
+    pub fn room(&self) -> Room {
         let total = rustix::fs::statvfs(&self.layers).map_or(0, |space| space.f_blocks.saturating_mul(space.f_frsize));
         Room { free: self.free_bytes(), total }
     }

@@ -13,7 +13,7 @@ use super::{Own, locked};
 use crate::driver::DriverError;
 use crate::driver::files::give_socket;
 use crate::driver::keeper::{NewContainer, Standing};
-use crate::driver::volumes::{LABEL_ANONYMOUS, Volumes};
+use crate::driver::volumes::LABEL_ANONYMOUS;
 use crate::engine::bundle::{self, Bundle, BundleDir, wall_now};
 use crate::engine::inventory::blocking;
 use crate::engine::life::{Life, clear};
@@ -115,12 +115,7 @@ impl EmbeddedDriver {
         clear(&own.directory, &self.network, &self.remains).await?;
         locked(&self.kept.containers).remove(&own.bundle().plan.task);
         self.kept.publish();
-        for volume in own.standing().anonymous.iter().filter(|_| with_volumes) {
-            // One that another container has stays.
-            if let Err(error) = self.storage.remove_volume(volume).await {
-                tracing::warn!(volume, %error, "failed to remove the volume of a container");
-            }
-        }
+        self.storage.remove_anonymous(&own.standing(), with_volumes).await;
         self.kept.tell_of(own, "destroy", &[]);
         own.fate.send_modify(|fate| fate.is_removed = true);
         own.woken.notify_one();

@@ -108,7 +108,7 @@ impl Keeper for EmbeddedDriver {
             )));
         }
         turn.clear();
-        self.destroy(&own, volumes || standing.settings.removes_itself).await
+        self.destroy(&own, volumes).await
     }
 
     async fn pause(&self, task: TaskId, is_paused: bool) -> Result<(), DriverError> {

@@ -34,35 +34,19 @@ const ASKED_MAX: usize = 1024;
 #[async_trait]
 impl Images for Storage {
     async fn remove_idle(&self, wanted: BTreeSet<String>, rules: Rules) -> Result<(), DriverError> {
-        let what = "failed to remove images that nothing needs";
-        let asked = std::mem::take(&mut *self.asked.lock().unwrap_or_else(PoisonError::into_inner));
-        let wanted = Arc::new(wanted.into_iter().chain(asked).collect::<BTreeSet<_>>());
-        loop {
-            let changing = self.images.changing().await;
-            let choosing = self.choosing.lock().await;
-            let uses = self.uses().map_err(failed("failed to list containers"))?;
-            let (images, wanted) = (Arc::clone(&self.images), Arc::clone(&wanted));
-            let remove = move || images.remove_idle(&wanted, &uses, &rules, wall_now(), &changing);
-            let removed = tokio::task::spawn_blocking(remove).await.map_err(failed(what))?;
-            drop(choosing);
-            let Some(removed) = removed.map_err(|error| self.image_error(error))? else { return Ok(()) };
-            tokio::task::spawn_blocking(|| removed.layers.empty()).await.map_err(failed(what))?;
-            let image = removed.name;
-            match removed.reason {
-                Reason::Unused(time) => {
-                    tracing::info!(
-                        image,
-                        unused_hours = time.as_secs() / 3600,
-                        "removed an image that nothing has needed for long"
-                    );
-                }
-                Reason::Room(free_percent) => {
-                    tracing::info!(
-                        image,
-                        free_percent,
-                        "removed an image that nothing needs, as the disk is short of room"
-                    );
-                }
+        let is_full = *self.needs_room.borrow();
+        let removed = self.remove_each_idle(wanted, if is_full { rules.when_full() } else { rules }).await;
+        if is_full {
+            self.needs_room.send_replace(false);
+        }
+        removed
+    }
+
+    async fn short_of_room(&self, rules: Rules) {
+        let mut needs_room = self.needs_room.subscribe();
+        while !*needs_room.borrow_and_update() {
+            if needs_room.changed().await.is_err() || rules.is_short(self.images.room()) {
+                return;
             }
         }
     }
@@ -131,6 +115,40 @@ impl Images for Storage {
 }
 
 impl Storage {
+    async fn remove_each_idle(&self, wanted: BTreeSet<String>, rules: Rules) -> Result<(), DriverError> {
+        let what = "failed to remove images that nothing needs";
+        let asked = std::mem::take(&mut *self.asked.lock().unwrap_or_else(PoisonError::into_inner));
+        let wanted = Arc::new(wanted.into_iter().chain(asked).collect::<BTreeSet<_>>());
+        loop {
+            let changing = self.images.changing().await;
+            let choosing = self.choosing.lock().await;
+            let uses = self.uses().map_err(failed("failed to list containers"))?;
+            let (images, wanted) = (Arc::clone(&self.images), Arc::clone(&wanted));
+            let remove = move || images.remove_idle(&wanted, &uses, &rules, wall_now(), &changing);
+            let removed = tokio::task::spawn_blocking(remove).await.map_err(failed(what))?;
+            drop(choosing);
+            let Some(removed) = removed.map_err(|error| self.image_error(error))? else { return Ok(()) };
+            tokio::task::spawn_blocking(|| removed.layers.empty()).await.map_err(failed(what))?;
+            let image = removed.name;
+            match removed.reason {
+                Reason::Unused(time) => {
+                    tracing::info!(
+                        image,
+                        unused_hours = time.as_secs() / 3600,
+                        "removed an image that nothing has needed for long"
+                    );
+                }
+                Reason::Room(free_percent) => {
+                    tracing::info!(
+                        image,
+                        free_percent,
+                        "removed an image that nothing needs, as the disk is short of room"
+                    );
+                }
+            }
+        }
+    }
+
     async fn make_image(
         &self,
         image: NewImage,

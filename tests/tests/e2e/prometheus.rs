@@ -50,7 +50,7 @@ fn watch_with(driver: Driver) -> Result<()> {
     let cluster = cluster(3, driver, |_| {})?;
     cluster.form()?;
     cluster.load_image()?;
-    let image = cluster.load_packages("prometheus", &["prometheus"])?;
+    let image = cluster.load_packages("prometheus", &[])?;
     check(&cluster, finds_all(&cluster, &image))
 }
 
@@ -107,12 +107,12 @@ fn serve(lab: &Lab, image: &str) -> Result<()> {
         &[
             "--name=prometheus",
             "--network=watched",
+            "--user=root",
             "--publish=9090:9090",
             "--config=source=settings,target=/settings.yml",
             "--mount=type=bind,source=/var/run/docker.sock,target=/var/run/docker.sock",
             "--mount=type=tmpfs,target=/data",
             image,
-            "prometheus",
             "--config.file=/settings.yml",
             "--storage.tsdb.path=/data",
         ],

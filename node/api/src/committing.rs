@@ -107,8 +107,9 @@ fn has_ended_or_is_paused(error: ApiError) -> Result<bool, ApiError> {
 /// Returns the settings of a container that an image can have too.
 fn settings_of(container: &ContainerInfo) -> Value {
     let (mut settings, spec) = (render::container(container)["Config"].take(), &container.plan.spec);
-    // Those that it runs with include its host name.
-    settings["Env"] = json!(spec.env);
+    if container.standing.is_none() {
+        settings["Env"] = container.env.iter().filter(|variable| !variable.starts_with("HOSTNAME=")).cloned().collect();
+    }
     settings["Entrypoint"] = json!(Some(&spec.command).filter(|command| !command.is_empty()));
     settings
 }

@@ -12,8 +12,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::{StreamExt, TryStreamExt};
 use rustix::fs::FileType;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 use shoal_containers::driver::by_hand::{Change, PathStatus, Placing};
 
 use crate::query::is_on;
@@ -86,12 +86,22 @@ pub(super) async fn of_container(
     }
 }
 
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ShownChange {
+    path: String,
+    kind: u8,
+}
+
 /// `GET /containers/{id}/changes`.
-pub(super) async fn changes(State(api): State<Api>, Path(name): Path<String>) -> Result<Json<Vec<Value>>, ApiError> {
+pub(super) async fn changes(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<Json<Vec<ShownChange>>, ApiError> {
     let changes = api.backend.inventory().await?.changes(api.container(&name).await?.plan.task).await?;
-    let render =
-        |Change { path, kind }| json!({"Path": format!("/{}", String::from_utf8_lossy(&path)), "Kind": kind as u8});
-    Ok(Json(changes.into_iter().map(render).collect()))
+    let show =
+        |Change { path, kind }| ShownChange { path: format!("/{}", String::from_utf8_lossy(&path)), kind: kind as u8 };
+    Ok(Json(changes.into_iter().map(show).collect()))
 }
 
 /// `GET /containers/{id}/export`.

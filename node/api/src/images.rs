@@ -17,7 +17,7 @@ use http_body_util::BodyExt;
 use regex::Regex;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use shoal_containers::driver::{DriverError, ImageInfo, RemovedImage};
+use shoal_containers::driver::{DriverError, RemovedImage};
 use shoal_protocol::NodeId;
 use shoal_protocol::engine::Image;
 use tokio::sync::mpsc;
@@ -59,11 +59,13 @@ pub(super) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>)
         labelled.retain(|image| filters.labels("label", &image.labels()));
         images.retain(|image| labelled.iter().any(|other| other.info.id == image.id));
     }
-    let fits = |image: &ImageInfo| {
-        filters.any("dangling", |wanted| is_on(Some(wanted)) == image.tags.is_empty())
-            && filters.any("reference", |wanted| image.tags.iter().any(|tag| is_named(tag, wanted)))
-    };
-    Ok(Json(images.iter().filter(|image| fits(image)).map(render::image_summary).collect()))
+    images.retain(|image| filters.any("dangling", |wanted| is_on(Some(wanted)) == image.tags.is_empty()));
+    // Scripts remove what is listed, so other tags of an image are left out.
+    images.retain_mut(|image| {
+        image.tags.retain(|tag| filters.any("reference", |wanted| is_named(tag, wanted)));
+        !image.tags.is_empty() || filters.values("reference").is_empty()
+    });
+    Ok(Json(images.iter().map(render::image_summary).collect()))
 }
 
 /// Returns true if a pattern fits a tag or its repository. As in Go's `path.Match`, `*` and `?` stand for no `/`.

@@ -117,6 +117,7 @@ const IMAGES: &[Step] = &[
     ),
     ("docker export work | gzip -1 | docker import -c 'LABEL a=b' - flat >/dev/null; box flat cat /o/n", "new"),
     ("docker images -f label=a=b --format {{.Repository}}; docker images -q 'ma*' | wc -l", "flat 2"),
+    ("docker tag flat other; docker images 'fl*' --format {{.Repository}}; docker rmi other >/dev/null", "flat"),
     ("docker save made:1 >made.tar; docker rm -v work; docker rmi made:1 made:2 flat base >/dev/null", "work"),
     ("docker load -q -i made.tar >/dev/null; box made:1 cat /o/n; docker images -qf dangling=true", "new"),
 ];

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use shoal_protocol::json;
-use shoal_protocol::spec::Healthcheck;
 
 use crate::creation::Words;
 
@@ -24,7 +23,7 @@ pub(super) struct Defaults {
     pub(super) exposed_ports: Map<String, Value>,
     pub(super) volumes: Map<String, Value>,
     pub(super) on_build: Vec<String>,
-    healthcheck: Option<Healthcheck>,
+    healthcheck: Map<String, Value>,
     shell: Vec<String>,
 }
 
@@ -63,7 +62,7 @@ impl Defaults {
         self.exposed_ports.extend(newer.exposed_ports);
         self.volumes.extend(newer.volumes);
         self.on_build.extend(newer.on_build);
-        self.healthcheck = newer.healthcheck.or(self.healthcheck.take());
+        self.healthcheck.extend(newer.healthcheck.into_iter().filter(|(_, value)| !json::is_zero(value)));
         if !newer.shell.is_empty() {
             self.shell = newer.shell;
         }
@@ -77,5 +76,17 @@ impl From<Defaults> for Value {
         let is_set = |value: &Value| value.as_object().map_or(!json::is_zero(value), |members| !members.is_empty());
         all.as_object_mut().into_iter().for_each(|all| all.retain(|_, value| is_set(value)));
         all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_health_check_keeps_what_a_newer_one_leaves_out() {
+        let mut defaults = Defaults::read(json!({"Healthcheck": {"Test": ["CMD", "a"], "Retries": 9}})).unwrap();
+        defaults.merge(Defaults::read(json!({"Healthcheck": {"Test": null, "Interval": 5, "Retries": 0}})).unwrap());
+        assert_eq!(Value::from(defaults), json!({"Healthcheck": {"Test": ["CMD", "a"], "Interval": 5, "Retries": 9}}));
     }
 }

@@ -9,9 +9,8 @@ use shoal_protocol::TaskId;
 use super::bundle::{Bundle, BundleDir, State};
 use super::inventory::blocking;
 use super::life::{self, KILLED_CODE, Life, look};
-use super::pack::pack_directory;
 use super::process::{self, parse_signal};
-use super::supervisor::access::{Root, own_files, with_lasting_root, with_root};
+use super::supervisor::access::{Root, with_lasting_root, with_root};
 use super::{Storage, attaching, cgroup, copy, diff, failed};
 use crate::driver::by_hand::{Attached, ByHand, Change, PathStatus, Placing, Wish};
 use crate::driver::keeper::Standing;
@@ -55,7 +54,7 @@ impl ByHand for Storage {
 
     async fn export(&self, task: TaskId) -> Result<Files, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
-        Ok(in_pieces(move |out| pack_directory(own_files(&directory, &bundle)?, Vec::new(), out)))
+        Ok(in_pieces(move |out| diff::write_all(&directory, &bundle, out)))
     }
 
     async fn attach(&self, task: TaskId, wish: Wish) -> Result<Attached, DriverError> {
@@ -112,8 +111,11 @@ impl ByHand for Storage {
 
     async fn remove_left(&self, task: TaskId, volumes: bool) -> Result<(), DriverError> {
         let container = self.bundle(task)?;
-        if let Ok(state) = running(&container) {
-            life::kill(&container.1, &state).await?;
+        // Leaving the cluster has stopped all. So the daemon is ending, and the container goes on without it.
+        if running(&container).is_ok() {
+            return Err(DriverError::Refused(
+                "the container is running, and the daemon is not ready: try again".into(),
+            ));
         }
         life::remove_files(&container.0, &life::Remains::default()).await?;
         self.remove_anonymous(&container.1.standing.unwrap_or_default(), volumes).await;

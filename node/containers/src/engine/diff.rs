@@ -1,8 +1,8 @@
-//! Finds the files in which a container differs from its image, for `docker diff` and `docker commit`.
+//! Reads a container's own files, for `docker diff`, `commit` and `export`.
 //!
-//! This compares what the container sees with what it saw at first. Its writable layer alone would not tell: kernels
-//! note renamed directories and changed owners there in different ways. A file that nobody has changed is the same one
-//! in both views, with the same change time. So is a directory, unless something below it has changed.
+//! To find changes, this compares what the container sees with what it saw at first. Its writable layer alone would not
+//! tell: kernels note renamed directories and changed owners there in different ways. A file that nobody has changed is
+//! the same one in both views, with the same change time.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -11,76 +11,117 @@ use std::os::fd::OwnedFd;
 use rustix::fs::{AtFlags, Dir, FileType, Stat, statat};
 
 use super::bundle::{Bundle, BundleDir};
-use super::pack::{is_gone, open_below, pack_layer};
+use super::pack::{is_gone, open_below, pack_directory, pack_layer};
 use super::supervisor::access::{first_files, is_place, own_files};
 use crate::driver::by_hand::{Change, ChangeKind};
+
+/// Upper bound on the changes of a container, and on the entries of one directory.
+const ENTRIES_MAX: usize = 1_000_000;
 
 /// Upper bound on the bytes of all paths that have changed.
 const PATHS_BYTES_MAX: usize = 128 << 20;
 
+/// What tells a file from another one, and from itself before a change.
+#[derive(Debug, PartialEq, Eq)]
+struct Marks {
+    mode: u32,
+    owner: (u32, u32),
+    /// Its size, and the times of its last changes in nanoseconds.
+    version: (i64, i64, i64),
+}
+
 /// Lists the changes of a container, each directory before its content.
 pub(super) fn list(directory: &BundleDir, bundle: &Bundle) -> io::Result<Vec<Change>> {
-    compare(&first_files(directory, bundle)?, &own_files(directory, bundle)?)
+    let changes = compare(&first_files(directory, bundle)?, &own_files(directory, bundle)?)?;
+    is_still_there(directory).map(|()| changes)
 }
 
 /// Writes the changes of a container as a layer.
 pub(super) fn write_layer(directory: &BundleDir, bundle: &Bundle, out: impl Write) -> io::Result<()> {
     let now = own_files(directory, bundle)?;
     let changes = compare(&first_files(directory, bundle)?, &now)?;
-    pack_layer(now, &changes, out)
+    pack_layer(now, &changes, out).and_then(|()| is_still_there(directory))
+}
+
+/// Writes all files of a container as an archive.
+pub(super) fn write_all(directory: &BundleDir, bundle: &Bundle, out: impl Write) -> io::Result<()> {
+    pack_directory(own_files(directory, bundle)?, Vec::new(), out).and_then(|()| is_still_there(directory))
+}
+
+/// Fails if the container was removed, whose files vanish then as if it had deleted them.
+fn is_still_there(directory: &BundleDir) -> io::Result<()> {
+    if directory.0.exists() { Ok(()) } else { Err(io::Error::other("the container was removed meanwhile")) }
 }
 
 fn compare(first: &OwnedFd, now: &OwnedFd) -> io::Result<Vec<Change>> {
-    let (mut changes, mut bytes, mut left) = (Vec::new(), 0, vec![Vec::new()]);
+    let (mut changes, mut bytes, mut left) = (BTreeMap::new(), 0, vec![Vec::new()]);
     while let Some(directory) = left.pop() {
         let (before, after) = (entries(first, &directory)?, entries(now, &directory)?);
-        let deleted = before.keys().filter(|name| !after.contains_key(*name)).map(|name| (name, None));
-        for (name, status) in after.iter().map(|(name, status)| (name, Some(status))).chain(deleted) {
+        let deleted = before.keys().filter(|name| !after.contains_key(*name));
+        for name in after.keys().chain(deleted) {
             let path = if directory.is_empty() { name.clone() } else { [&directory[..], name].join(&b'/') };
-            let kind = match (before.get(name), status) {
-                _ if is_place(&path) => continue,
-                (Some(before), Some(after)) if is_same(before, after) => continue,
-                (Some(_), Some(_)) => ChangeKind::Modified,
-                (None, _) => ChangeKind::Added,
-                (Some(_), None) => ChangeKind::Deleted,
-            };
-            bytes += path.len();
-            if bytes > PATHS_BYTES_MAX {
-                return Err(io::Error::other(format!("the names of its changes exceed {PATHS_BYTES_MAX} bytes")));
+            if is_place(&path) {
+                continue;
             }
-            if status.is_some_and(|status| FileType::from_raw_mode(status.st_mode) == FileType::Directory) {
+            if after.get(name).is_some_and(|marks| FileType::from_raw_mode(marks.mode) == FileType::Directory) {
                 left.push(path.clone());
             }
-            changes.push(Change { path, kind });
+            let Some(kind) = change(&path, before.get(name), after.get(name)) else { continue };
+            bytes += path.len();
+            if changes.len() >= ENTRIES_MAX || bytes > PATHS_BYTES_MAX {
+                let limits = format!("{ENTRIES_MAX} changes, or {PATHS_BYTES_MAX} bytes of their names");
+                return Err(io::Error::other(format!("it has more than {limits}")));
+            }
+            // A layer needs the directories above a change, also those that look the same.
+            for end in (0..path.len()).rev().filter(|end| path[*end] == b'/') {
+                if changes.contains_key(&path[..end]) {
+                    break;
+                }
+                changes.insert(path[..end].to_vec(), ChangeKind::Modified);
+            }
+            changes.insert(path, kind);
         }
     }
-    // Places are made in this directory, which so differs in every container.
-    if !changes.iter().any(|change| change.path.starts_with(b"etc/")) {
-        changes.retain(|change| change.path != b"etc" || change.kind != ChangeKind::Modified);
+    Ok(changes.into_iter().map(|(path, kind)| Change { path, kind }).collect())
+}
+
+fn change(path: &[u8], before: Option<&Marks>, after: Option<&Marks>) -> Option<ChangeKind> {
+    match (before, after) {
+        (None, _) => Some(ChangeKind::Added),
+        (_, None) => Some(ChangeKind::Deleted),
+        (Some(before), Some(after)) => {
+            // Places are made in `/etc`, whose times so differ in every container.
+            let is_same_version = before.version == after.version || path == b"etc";
+            let is_same = is_same_version && (before.mode, before.owner) == (after.mode, after.owner);
+            (!is_same).then_some(ChangeKind::Modified)
+        }
     }
-    changes.sort_by(|one, other| one.path.cmp(&other.path));
-    Ok(changes)
 }
 
 /// Returns the entries of a directory by name; none if something else has this path, or nothing.
-fn entries(root: &OwnedFd, path: &[u8]) -> io::Result<BTreeMap<Vec<u8>, Stat>> {
+fn entries(root: &OwnedFd, path: &[u8]) -> io::Result<BTreeMap<Vec<u8>, Marks>> {
     let mut entries = BTreeMap::new();
     let directory = match open_below(root, path) {
         Err(error) if is_gone(&error) => return Ok(entries),
         opened => opened?,
     };
     for entry in Dir::read_from(&directory)? {
+        if entries.len() >= ENTRIES_MAX {
+            return Err(io::Error::other(format!("a directory has more than {ENTRIES_MAX} entries")));
+        }
         let name = entry?.file_name().to_bytes().to_vec();
         match statat(&directory, &*name, AtFlags::SYMLINK_NOFOLLOW).map_err(io::Error::from) {
             _ if matches!(&*name, b"." | b"..") => {}
             Err(error) if is_gone(&error) => {}
-            status => drop(entries.insert(name, status?)),
+            status => drop(entries.insert(name, marks(&status?))),
         }
     }
     Ok(entries)
 }
 
-fn is_same(one: &Stat, other: &Stat) -> bool {
-    let marks = |of: &Stat| (of.st_ctime, of.st_ctime_nsec, of.st_mtime, of.st_mtime_nsec, of.st_mode, of.st_size);
-    marks(one) == marks(other)
+fn marks(status: &Stat) -> Marks {
+    let time = |seconds: i64, nanos: u64| seconds.wrapping_mul(1_000_000_000).wrapping_add_unsigned(nanos);
+    let (changed, modified) =
+        (time(status.st_ctime, status.st_ctime_nsec), time(status.st_mtime, status.st_mtime_nsec));
+    Marks { mode: status.st_mode, owner: (status.st_uid, status.st_gid), version: (status.st_size, changed, modified) }
 }

@@ -92,7 +92,7 @@ impl Registry {
 
     /// Removes all images of a registry that is stopped.
     pub fn forget(&self) -> Result<()> {
-        Ok(fs::remove_dir_all(self.directory.path().join("data"))?)
+        Ok(shoal_containers::trees::remove_tree(&self.directory.path().join("data"))?)
     }
 
     /// Has the registry refuse the password from now on.

@@ -87,7 +87,12 @@ pub fn first_files(directory: &BundleDir, bundle: &Bundle) -> io::Result<OwnedFd
 /// Returns a copy of one mount that belongs to no namespace. `find` returns its path, in a namespace of its own.
 fn detached(find: impl FnOnce() -> io::Result<PathBuf> + Send) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-    in_own_mounts(|| Ok(find().and_then(|path| Ok(open_tree(CWD, path, flags)?)))).map_err(io::Error::other)?
+    let open = || {
+        let tree = open_tree(CWD, find()?, flags)?;
+        // The container may put a device in the place of a file that the daemon is about to open.
+        mounts::set_attributes(&tree, libc::MOUNT_ATTR_NODEV, 0, 0).map(|()| tree)
+    };
+    in_own_mounts(|| Ok(open())).map_err(io::Error::other)?
 }
 
 fn of_running(directory: &BundleDir) -> io::Result<Option<Root>> {

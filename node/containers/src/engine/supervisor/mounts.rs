@@ -195,7 +195,7 @@ fn clone_tree(source: &Path, recursive: bool, read_only: bool, propagation: Prop
 }
 
 /// Sets attributes and propagation of a mount. Source: mount_setattr(2).
-fn set_attributes(tree: &OwnedFd, set: u64, propagation: u64, flags: libc::c_int) -> io::Result<()> {
+pub(super) fn set_attributes(tree: &OwnedFd, set: u64, propagation: u64, flags: libc::c_int) -> io::Result<()> {
     #[repr(C)]
     struct Attributes {
         set: u64,

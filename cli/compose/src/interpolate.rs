@@ -90,7 +90,7 @@ impl Variables<'_> {
         let mut chars = rest.chars();
         match (chars.next(), value) {
             (Some('-' | '?'), Some(value)) => Ok(value),
-            (Some('-'), None) | (Some('+'), Some(_)) if has_variable(chars.as_str()) => {
+            (Some('-'), None) | (Some('+'), Some(_)) if self.has_variable(chars.as_str()) => {
                 self.substitute(chars.as_str(), depth + 1)
             }
             // `docker stack` takes defaults as they are, `$$` too.
@@ -105,6 +105,13 @@ impl Variables<'_> {
         }
     }
 
+    /// Returns true if a default uses a variable. `$$` is none, and neither is `$NAME` without a value, as in the hash
+    /// of a password.
+    fn has_variable(&self, default: &str) -> bool {
+        let plain = default.replace("$$", "");
+        plain.split('$').skip(1).any(|rest| rest.starts_with('{') || self.known.contains_key(name_of(rest)))
+    }
+
     fn value(&mut self, name: &str) -> String {
         self.known.get(name).cloned().unwrap_or_else(|| {
             self.missing.insert(name.to_owned());
@@ -117,12 +124,6 @@ impl Variables<'_> {
 fn name_of(text: &str) -> &str {
     let end = text.find(|char: char| !char.is_ascii_alphanumeric() && char != '_').unwrap_or(text.len());
     if text.starts_with(|first: char| first.is_ascii_digit()) { "" } else { &text[..end] }
-}
-
-/// Returns true if a text uses a variable; `$$` is none.
-fn has_variable(text: &str) -> bool {
-    let plain = text.replace("$$", "");
-    plain.split('$').skip(1).any(|rest| rest.starts_with('{') || !name_of(rest).is_empty())
 }
 
 /// Returns the place of the brace that ends a variable. Pairs of braces belong to its default, such as other variables
@@ -171,6 +172,7 @@ mod tests {
             ("${NO:-{\"a\":1}}${A:-{}}", "{\"a\":1}1"),
             ("${NO:-{}", "{"),
             ("${NO:-$$apr1$$x}|${NO:-$$$A}", "$$apr1$$x|$1"),
+            ("${NO:-$2y$05$oZc/3V}", "$2y$05$oZc/3V"),
         ] {
             assert_eq!(fill(text).as_deref(), Ok(want), "{text}");
         }

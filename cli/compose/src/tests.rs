@@ -237,7 +237,7 @@ fn errors_say_where_and_what_to_do() {
         ),
         (&web("networks: [back]"), "services.web.networks: undefined network 'back'"),
         (&web("secrets: [s]"), "services.web.secrets[0]: undefined secret 's'"),
-        (&web("cpu_shares: 5"), "services.web.cpu_shares: this key is not supported: set limits with deploy.resources"),
+        (&web("cpu_quota: 5"), "services.web.cpu_quota: this key is not supported: set limits with deploy.resources"),
         (&web("credential_spec: {file: x}"), "services.web: credential specs are not supported yet"),
         (
             &web("volumes: [{type: image, source: a, target: /b}]"),

@@ -83,6 +83,7 @@ pub(super) struct EndpointConfig {
     addresses: Addresses,
     aliases: Vec<String>,
     links: Vec<String>,
+    driver_opts: Unsupported,
     mac_address: Unsupported,
 }
 
@@ -93,6 +94,8 @@ struct Addresses {
     ipv4: String,
     #[serde(rename = "IPv6Address")]
     ipv6: Unsupported,
+    #[serde(rename = "LinkLocalIPs")]
+    link_local: Unsupported,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -292,7 +295,8 @@ impl Config {
 impl EndpointConfig {
     /// Returns the membership in a network of this node, or in one of the cluster.
     pub(super) fn endpoint(&self, is_local: bool) -> Result<Endpoint, ApiError> {
-        let Addresses { ipv4, ipv6 } = &self.addresses;
+        self.refuse_unsupported()?;
+        let Addresses { ipv4, ipv6, .. } = &self.addresses;
         if ipv6.is_given {
             return Err(ApiError::meaningless("choosing an IPv6 address", "it follows from the IPv4 address"));
         }
@@ -318,8 +322,15 @@ impl EndpointConfig {
         match self {
             _ if !self.aliases.is_empty() => only("network-scoped alias"),
             _ if !self.addresses.ipv4.is_empty() || self.addresses.ipv6.is_given => only("user specified IP address"),
-            _ => Ok(()),
+            _ => self.refuse_unsupported(),
         }
+    }
+
+    /// Refuses what would give the interface further addresses, another name or other settings.
+    fn refuse_unsupported(&self) -> Result<(), ApiError> {
+        let given = [(self.addresses.link_local, "--link-local-ip"), (self.driver_opts, "--driver-opt")];
+        let flag = given.into_iter().find(|(setting, _)| setting.is_given);
+        flag.map_or(Ok(()), |(_, flag)| Err(ApiError::meaningless(flag, "it needs a node with Docker Engine")))
     }
 }
 

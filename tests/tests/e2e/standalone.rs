@@ -184,6 +184,7 @@ const BEFORE_POWER_LOSS: &[Step] = &[
         "docker network rm old; docker network create old >/dev/null; docker network connect old late; docker start -a late; docker rm late",
         "old eth0 lo late",
     ),
+    ("WORDS=link-local-ip; refused box --network shop --link-local-ip 169.254.1.1 $IMAGE echo", "link-local-ip"),
     ("serve stopped --restart unless-stopped; docker stop stopped", "stopped"),
 ];
 

@@ -111,10 +111,12 @@ pub fn entrances(group: &str) -> io::Result<Vec<File>> {
 pub struct Visit(Vec<File>);
 
 impl Visit {
-    /// Moves this process into the group. With the unified hierarchy alone there is nothing to do.
+    /// Moves this process into the group. With the unified hierarchy alone, it only creates the group's parents.
     pub fn begin(group: &str) -> io::Result<Self> {
         let mut visit = Self(Vec::new());
         if is_unified() {
+            // libcontainer fails if another container creates one of them at the same moment.
+            Path::new("/sys/fs/cgroup").join(group).parent().map_or(Ok(()), fs::create_dir_all)?;
             return Ok(visit);
         }
         let (mounts, own) = (fs::read_to_string("/proc/self/mountinfo")?, fs::read_to_string("/proc/self/cgroup")?);

@@ -116,7 +116,7 @@ struct Parts {
     own: BTreeSet<String>,
     /// First three bytes of the networks to which the router has routes.
     routes: BTreeSet<String>,
-    /// Number of the router's interfaces, without the two that it always has.
+    /// Number of the router's interfaces, without the two that it always has and that to its machine.
     links: usize,
     /// Number of the router's ports in bridges of a Docker Engine.
     ports: usize,
@@ -173,7 +173,7 @@ fn found(node: Node<'_>) -> Result<Parts> {
         tasks: elements.split(',').filter_map(|way| Some(way.trim().split_once(" . ")?.0.to_owned())).collect(),
         own: own.lines().filter_map(|line| line.split_whitespace().nth(3)).map(without_prefix).collect(),
         routes: routes.lines().map(destination).collect(),
-        links: links.lines().count().saturating_sub(2),
+        links: links.lines().filter(|link| !link.starts_with("machine@")).count().saturating_sub(2),
         ports: links_of_machine(node)?.iter().filter(|name| name.starts_with("shu")).count(),
     })
 }

@@ -193,14 +193,21 @@ impl Machine {
         Ok(())
     }
 
-    /// Removes the rules. The interfaces vanish with the router.
+    /// Removes the rules and the router's interface to the machine, which the kernel would remove only some time after
+    /// the router.
     pub(super) async fn close(&self, node: NodeId) -> io::Result<()> {
-        self.run(super::rules::without_bridges(node)).await.map(drop)
+        let rules = self.run(super::rules::without_bridges(node)).await;
+        delete_link(&self.handle, &way_out(node)).await.and(rules).map(drop)
     }
 
     async fn run(&self, rules: String) -> io::Result<String> {
         self.runtime.spawn(async move { nft(&rules).await }).await.map_err(io::Error::other)?
     }
+}
+
+/// Returns the name of the machine's interface to a node's router.
+pub(super) fn way_out(node: NodeId) -> String {
+    format!("shm{}", &kernel::digest(&node.to_string())[..12])
 }
 
 /// Returns the IPv6 addresses for which the router answers, each with the index of the port: virtual addresses, and

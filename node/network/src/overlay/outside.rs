@@ -15,10 +15,10 @@ use rtnetlink::packet_route::rule::RuleAction;
 use rtnetlink::{LinkBridgePort, LinkUnspec, RouteMessageBuilder};
 use shoal_protocol::NodeId;
 
-use super::bridge::Machine;
+use super::bridge::{Machine, way_out};
 use super::router::Router;
 use crate::interfaces::disable_ipv6;
-use crate::kernel::{self, EEXIST, link_index, unless};
+use crate::kernel::{EEXIST, link_index, unless};
 
 /// The router's interface to the machine.
 pub(super) const INTERFACE: &str = "machine";
@@ -46,7 +46,7 @@ pub struct WayOut {
 impl Machine {
     /// Connects the router to the node's bridge, or finishes and repairs the connection that there is.
     pub(super) async fn lead_out(&self, router: &Router, node: NodeId, way: &WayOut) -> io::Result<()> {
-        let outer = format!("shm{}", &kernel::digest(&node.to_string())[..12]);
+        let outer = way_out(node);
         let bridge = link_index(&self.handle, &way.bridge).await?;
         let bridge = bridge.ok_or_else(|| io::Error::other(format!("the bridge {} is gone", way.bridge)))?;
         let is_there = link_index(router.handle(), INTERFACE).await?.is_some();

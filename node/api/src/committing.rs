@@ -123,5 +123,6 @@ pub(super) async fn import(api: &Api, wishes: &Wishes, body: Body) -> Result<Res
     let image = wishes.image(&Value::Null, Defaults::default(), comment, api.backend.now())?;
     let files = body.into_data_stream().map_err(io::Error::other).boxed();
     let id = api.backend.inventory().await?.import(files, image).await?;
+    api.tell_of_image("import", &id, &id);
     Ok(in_lines(stream::iter([json!({"status": id})])))
 }

@@ -27,6 +27,7 @@ pub mod difference;
 mod event_message;
 mod hub;
 
+pub(crate) use event_message::without_version;
 pub use event_message::{Event, Scope};
 pub use hub::Hub;
 
@@ -78,6 +79,33 @@ impl Wanted {
     /// Returns true if the filters allow events that concern this node alone.
     fn may_be_local(&self) -> bool {
         self.filters.any("scope", |scope| scope == Scope::Local.name())
+    }
+}
+
+impl Api {
+    /// Reports what a user has done with an image.
+    pub(crate) fn tell_of_image(&self, action: &'static str, id: &str, name: &str) {
+        self.tell("image", action, id, ("name", name));
+    }
+
+    /// Reports what a user has done with a volume.
+    pub(crate) fn tell_of_volume(&self, action: &'static str, name: &str) {
+        self.tell("volume", action, name, ("driver", "local"));
+    }
+
+    fn tell(&self, kind: &'static str, action: &'static str, id: &str, (key, value): (&str, &str)) {
+        // An engine has events of its own for these.
+        if self.backend.engine().is_none() {
+            let (id, attributes) = (id.to_owned(), [(key.to_owned(), value.to_owned())].into());
+            self.backend.events().tell(Event {
+                kind,
+                action,
+                id,
+                attributes,
+                scope: Scope::Local,
+                time: self.backend.now(),
+            });
+        }
     }
 }
 

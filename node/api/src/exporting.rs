@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use shoal_containers::driver::images::PushStep;
 use shoal_protocol::image::Reference;
 
+use crate::events::without_version;
 use crate::pulling::{bar, failure, in_lines, short};
 use crate::registry::login;
 use crate::{Api, ApiError};
@@ -39,6 +40,13 @@ pub(super) async fn push(api: &Api, (name, tag): (&str, &str), headers: &HeaderM
         reference.ok_or_else(|| ApiError::invalid(format!("invalid reference format: '{image}' is no NAME[:TAG]")))?;
     let steps = api.backend.inventory().await?.push(&image, login(headers)?.auth).await?;
     let first = format!("The push refers to repository [{}/{}]", reference.registry(), reference.repository());
+    let (api, name) = (api.clone(), name.to_owned());
+    let steps = steps.inspect(move |step| {
+        if let Ok(PushStep::Tagged { tag, .. }) = step {
+            let name = without_version(&name);
+            api.tell_of_image("push", &format!("{name}:{tag}"), name);
+        }
+    });
     let steps = steps.flat_map(|step| stream::iter(step.map_or_else(|error| vec![failure(&error)], lines)));
     Ok(in_lines(stream::iter([json!({"status": first})]).chain(steps)))
 }

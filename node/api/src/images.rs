@@ -98,6 +98,9 @@ pub(super) async fn inspect(State(api): State<Api>, Path(path): Path<String>) ->
     if let Some(name) = path.strip_suffix("/history") {
         return Ok(Json(render::image_history(&api.backend.inventory().await?.image(name).await?)).into_response());
     }
+    if path == "search" {
+        return Err(ApiError::meaningless("searching a registry without Docker Engine", "use the registry's web page"));
+    }
     let Some(name) = path.strip_suffix("/json") else {
         return Err(ApiError::unsupported(&format!("this operation on images (GET /images/{path})")));
     };
@@ -133,6 +136,7 @@ pub(super) async fn tag(
     };
     let name = if tag.is_empty() { repo } else { format!("{repo}:{tag}") };
     api.backend.inventory().await?.tag(image, &name).await?;
+    api.tell_of_image("tag", &api.image_id(&name).await, &name);
     Ok(StatusCode::CREATED.into_response())
 }
 
@@ -147,7 +151,7 @@ pub(super) async fn remove(
     Path(name): Path<String>,
     Query(query): Query<RemoveQuery>,
 ) -> Result<Json<Value>, ApiError> {
-    let removed = api.backend.remove_image(&name, is_on(query.force.as_deref())).await?;
+    let removed = api.remove_image(&name, is_on(query.force.as_deref())).await?;
     Ok(Json(removal(&removed).collect()))
 }
 
@@ -202,7 +206,26 @@ pub(super) async fn load(
 
 impl Api {
     async fn load_here(&self, pieces: Pieces) -> Result<Vec<String>, ApiError> {
-        Ok(self.backend.load_image(Box::new(StreamReader::new(pieces))).await?)
+        let references = self.backend.load_image(Box::new(StreamReader::new(pieces))).await?;
+        for reference in &references {
+            let id = self.image_id(reference).await;
+            self.tell_of_image("load", &id, &id);
+        }
+        Ok(references)
+    }
+
+    pub(super) async fn remove_image(&self, name: &str, force: bool) -> Result<RemovedImage, DriverError> {
+        let id = self.image_id(name).await;
+        let removed = self.backend.remove_image(name, force).await?;
+        let actions = removed.untagged.iter().map(|_| "untag").chain(removed.deleted.iter().map(|_| "delete"));
+        actions.for_each(|action| self.tell_of_image(action, &id, &id));
+        Ok(removed)
+    }
+
+    /// Returns the identifier of an image, for an event; the name if somebody has removed it meanwhile.
+    async fn image_id(&self, name: &str) -> String {
+        let found = async { self.backend.inventory().await.ok()?.image(name).await.ok() };
+        found.await.map_or_else(|| name.to_owned(), |image| image.info.id)
     }
 
     async fn load_on(&self, me: NodeId, node: NodeId, pieces: Pieces) -> Result<Vec<String>, ApiError> {

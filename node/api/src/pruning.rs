@@ -40,7 +40,7 @@ pub(super) async fn images(State(api): State<Api>, Query(query): Query<PruneQuer
     };
     let mut deleted = Vec::new();
     for image in before.iter().filter(is_chosen) {
-        match api.backend.remove_image(&image.info.id, false).await {
+        match api.remove_image(&image.info.id, false).await {
             Ok(removed) => deleted.extend(removal(&removed)),
             // A container uses it, or somebody else has removed it meanwhile.
             Err(DriverError::Refused(_) | DriverError::NoSuchImage { .. }) => {}

@@ -11,13 +11,15 @@ use futures::stream::{self, Stream, StreamExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_containers::driver::DriverError;
-use shoal_containers::driver::images::{LayerStage, LayerState, Pull, PullState};
+use shoal_containers::driver::images::{LayerStage, LayerState, PullState};
 use shoal_containers::driver::inventory::Inventory;
 use shoal_containers::engine::platform_architecture;
 use shoal_protocol::image::Reference;
+use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::units::human_size;
 use tokio::sync::mpsc;
 
+use super::events::without_version;
 use super::registry::login;
 use super::{Api, ApiError};
 
@@ -49,12 +51,7 @@ impl CreateQuery {
         } else {
             format!("{}{mark}{}", self.from_image, self.tag)
         };
-        let reference =
-            Reference::parse(&text).ok_or_else(|| ApiError::invalid(format!("invalid reference format: '{text}'")))?;
-        if reference == reference.clone().with_default_tag() {
-            return Ok(reference);
-        }
-        Err(ApiError::meaningless("pulling all tags of a repository", "name one, such as tag=latest"))
+        Reference::parse(&text).ok_or_else(|| ApiError::invalid(format!("invalid reference format: '{text}'")))
     }
 
     /// Refuses other platforms than that of this machine, for which each node keeps its images.
@@ -67,13 +64,15 @@ impl CreateQuery {
     }
 }
 
-/// `POST /images/create?fromImage=`.
+/// `POST /images/create?fromImage=`. As with Docker, a name without a tag stands for all tags of its repository.
 pub(super) async fn pull(api: &Api, query: &CreateQuery, headers: &HeaderMap) -> Result<Response, ApiError> {
-    let (reference, login) = (query.reference()?, login(headers)?);
+    let (name, auth) = (query.reference()?, login(headers)?.auth);
     let inventory = api.backend.inventory().await?;
-    let pull = inventory.pull(&reference.to_string(), login.auth.as_ref()).await?;
+    let is_one = name == name.clone().with_default_tag();
+    let images = if is_one { vec![name.clone()] } else { inventory.tags(&name, auth.as_ref()).await? };
     let (sender, mut lines) = mpsc::channel(LINES_MAX);
-    tokio::spawn(tell(pull, inventory, reference, sender));
+    let pulling = Pulling { inventory, auth, lines: sender };
+    tokio::spawn(pulling.all(api.clone(), name, images));
     let first = match tokio::time::timeout(REFUSAL_MAX, lines.recv()).await {
         Ok(Some(Err(error))) => return Err(error.into()),
         Ok(Some(Ok(line))) => Some(line),
@@ -98,45 +97,60 @@ pub(super) fn short(digest: &str) -> String {
     digest.trim_start_matches("sha256:").chars().take(SHORT_DIGITS).collect()
 }
 
-/// Sends what a pull does, line by line. Gives it up when the client is gone.
-async fn tell(
-    mut pull: Pull,
+/// The pulls of one request, which tell its client what they do.
+struct Pulling {
     inventory: Arc<dyn Inventory>,
-    reference: Reference,
+    auth: Option<RegistryAuth>,
     lines: mpsc::Sender<Result<Value, DriverError>>,
-) {
-    let name = reference.to_string();
-    let id = async || inventory.image(&name).await.ok().map(|image| image.info.id);
-    let (before, mut told) = (id().await, PullState::default());
-    let ended = loop {
-        tokio::select! {
-            ended = &mut pull.end => break ended,
-            Ok(()) = pull.state.changed() => {}
-            () = lines.closed() => return,
-        }
-        let state = pull.state.borrow_and_update().clone();
-        for line in news(&reference, &told, &state) {
-            if lines.send(Ok(line)).await.is_err() {
-                return;
+}
+
+impl Pulling {
+    /// Pulls the images that a name stands for, up to the first failure. Gives up when the client is gone.
+    async fn all(self, api: Api, name: Reference, images: Vec<Reference>) {
+        let pull_each = async {
+            let mut is_new = false;
+            for image in &images {
+                is_new |= self.one(image).await?;
             }
+            let (name, status) =
+                (name.to_string(), if is_new { "Downloaded newer image for" } else { "Image is up to date for" });
+            api.tell_of_image("pull", &name, without_version(&name));
+            Ok(json!({"status": format!("Status: {status} {name}")}))
+        };
+        tokio::select! {
+            last = pull_each => drop(self.lines.send(last).await),
+            () = self.lines.closed() => {}
         }
-        told = state;
-        tokio::time::sleep(PAUSE).await;
-    };
-    let state = pull.state.borrow().clone();
-    let last = match ended {
-        Err(error) => vec![Err(error)],
-        Ok(()) => {
-            let is_new = id().await != before;
-            let status = if is_new { "Downloaded newer image for" } else { "Image is up to date for" };
-            let digest = state.digest.as_ref().map(|digest| json!({"status": format!("Digest: {digest}")}));
-            let status = json!({"status": format!("Status: {status} {name}")});
-            news(&reference, &told, &state).into_iter().chain(digest).chain([status]).map(Ok).collect()
+    }
+
+    /// Pulls an image. Returns true if its name has led to another one before, or to none.
+    async fn one(&self, reference: &Reference) -> Result<bool, DriverError> {
+        let name = reference.to_string();
+        let id = async || self.inventory.image(&name).await.ok().map(|image| image.info.id);
+        let (before, mut told) = (id().await, PullState::default());
+        let mut pull = self.inventory.pull(&name, self.auth.as_ref()).await?;
+        loop {
+            tokio::select! {
+                ended = &mut pull.end => break ended?,
+                Ok(()) = pull.state.changed() => {}
+            }
+            let state = pull.state.borrow_and_update().clone();
+            self.tell(news(reference, &told, &state)).await;
+            told = state;
+            tokio::time::sleep(PAUSE).await;
         }
-    };
-    for line in last {
-        // The client may be gone, and the pull is over.
-        let _ = lines.send(line).await;
+        let state = pull.state.borrow().clone();
+        let mut last = news(reference, &told, &state);
+        last.extend(state.digest.map(|digest| json!({"status": format!("Digest: {digest}")})));
+        self.tell(last).await;
+        Ok(id().await != before)
+    }
+
+    async fn tell(&self, lines: Vec<Value>) {
+        for line in lines {
+            // `all` notices a client that is gone.
+            let _ = self.lines.send(Ok(line)).await;
+        }
     }
 }
 
@@ -193,7 +207,7 @@ mod tests {
             ("r:5000/a", "1", Ok("r:5000/a:1".to_owned())),
             ("r:5000/a", &digest, Ok(format!("r:5000/a@{digest}"))),
             ("r:5000/a:1", "", Ok("r:5000/a:1".to_owned())),
-            ("r:5000/a", "", Err(501)),
+            ("r:5000/a", "", Ok("r:5000/a".to_owned())),
             ("A B", "1", Err(400)),
             ("", "", Err(400)),
         ] {

@@ -77,7 +77,10 @@ pub(super) async fn remove(
 
 async fn remove_here(api: &Api, name: &str, may_be_missing: bool) -> Result<StatusCode, ApiError> {
     match api.backend.volumes().await?.remove_volume(name).await? {
-        VolumeRemoval::Removed => Ok(StatusCode::NO_CONTENT),
+        VolumeRemoval::Removed => {
+            api.tell_of_volume("destroy", name);
+            Ok(StatusCode::NO_CONTENT)
+        }
         VolumeRemoval::Missing if may_be_missing => Ok(StatusCode::NO_CONTENT),
         VolumeRemoval::Missing => Err(ApiError::new(StatusCode::NOT_FOUND, format!("get {name}: no such volume"))),
         VolumeRemoval::InUse(containers) => {
@@ -109,6 +112,7 @@ pub(super) async fn create(State(api): State<Api>, body: String) -> Result<(Stat
     let made_up = || hex::encode(rand::random::<[u8; 32]>());
     let name = if wanted.name.is_empty() { made_up() } else { wanted.name };
     let volume = api.backend.volumes().await?.create_volume(&name, &settings).await?;
+    api.tell_of_volume("create", &name);
     Ok((StatusCode::CREATED, Json(render::volume(&volume, None))))
 }
 
@@ -127,6 +131,7 @@ pub(super) async fn prune(State(api): State<Api>, Query(query): Query<ListQuery>
         let (name, measured) = (volume.name.clone(), tokio::task::spawn_blocking(|| volume.measured()).await);
         if volumes.remove_volume(&name).await? == VolumeRemoval::Removed {
             bytes += measured.ok().and_then(|volume| volume.ok()?.bytes).unwrap_or_default();
+            api.tell_of_volume("destroy", &name);
             removed.push(name);
         }
     }

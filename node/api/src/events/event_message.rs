@@ -54,10 +54,12 @@ impl Event {
             "time": self.time.0 / 1_000_000_000,
             "timeNano": self.time.0,
         });
-        if self.kind == "container" {
+        if matches!(self.kind, "container" | "image") {
             // Clients of old API versions read these fields.
             event["status"] = json!(self.action);
             event["id"] = json!(self.id);
+        }
+        if self.kind == "container" {
             event["from"] = json!(self.attributes.get("image"));
         }
         format!("{event}\n")
@@ -79,13 +81,26 @@ impl Event {
                 filters
                     .any(kind, |wanted| *kind == self.kind && (self.id.starts_with(wanted) || name.starts_with(wanted)))
             })
+            && filters.any("image", |wanted| self.concerns_image(wanted))
             && filters.labels("label", &self.attributes)
+    }
+
+    /// Returns true for an event of this image, or of a container of it. A name without a tag means all tags.
+    fn concerns_image(&self, wanted: &str) -> bool {
+        let name = self.attributes.get(if self.kind == "image" { "name" } else { "image" });
+        name.into_iter().chain([&self.id]).any(|known| known == wanted || without_version(known) == wanted)
     }
 }
 
+/// Returns a reference to an image without its tag and digest.
+pub fn without_version(reference: &str) -> &str {
+    let name = reference.split_once('@').map_or(reference, |(name, _)| name);
+    name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name)
+}
+
 /// Filter keys that select objects of this kind by name or ID.
-const OBJECTS: [&str; 10] =
-    ["config", "container", "daemon", "image", "network", "node", "plugin", "secret", "service", "volume"];
+const OBJECTS: [&str; 9] =
+    ["config", "container", "daemon", "network", "node", "plugin", "secret", "service", "volume"];
 
 /// All supported filter keys.
 pub const FILTERS: [&str; 14] = [
@@ -108,6 +123,19 @@ pub const FILTERS: [&str; 14] = [
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_filter_of_an_image_finds_its_containers() {
+        for (kind, key) in [("container", "image"), ("image", "name")] {
+            let attributes = [(key.to_owned(), "r:5000/web:1".to_owned())].into();
+            let event =
+                Event { kind, action: "x", id: "abc".to_owned(), attributes, scope: Scope::Local, time: WallTime(0) };
+            for (image, want) in [("r:5000/web:1", true), ("r:5000/web", true), ("r:5000/web:2", false), ("r", false)] {
+                let filters = Filters::parse(Some(&json!({"image": [image]}).to_string()), &FILTERS).unwrap();
+                assert_eq!(event.fits(&filters), want, "{kind} {image}");
+            }
+        }
+    }
 
     #[test]
     fn filters_are_dockers() {

@@ -16,6 +16,7 @@ use shoal_containers::moves::Files;
 use shoal_control::images::Rules;
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::health::HealthStatus;
+use shoal_protocol::image::Reference;
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::spec::mount::MountKind;
 use shoal_protocol::spec::templates::TaskContext;
@@ -127,7 +128,7 @@ impl Inventory for Shelf {
                 tags: vec![tag.to_owned()],
                 digests: vec![format!("lab/web@{id}")],
                 size: layers.iter().map(|(_, bytes)| bytes).sum(),
-                created: WallTime(7_000_000_000),
+                created: WallTime(7_000_000_000 + layers.len() as u64 - 1),
             },
             config:
                 r#"{"created":"1970-01-01T00:00:07Z","architecture":"amd64","os":"linux","config":{"Cmd":["/web"]}}"#
@@ -167,6 +168,10 @@ impl Images for Shelf {
         _: Option<RegistryAuth>,
     ) -> Result<BoxStream<'static, Result<PushStep, DriverError>>, DriverError> {
         Err(DriverError::NoSuchImage { image: image.to_owned(), node: "n1".to_owned() })
+    }
+
+    async fn tags(&self, name: &Reference, _: Option<&RegistryAuth>) -> Result<Vec<Reference>, RegistryError> {
+        Ok(["1", "broken", "3"].iter().filter_map(|tag| Reference::parse(&format!("{name}:{tag}"))).collect())
     }
 
     async fn save(&self, images: Vec<String>) -> Result<Files, DriverError> {
@@ -305,6 +310,57 @@ async fn a_login_is_checked_and_never_repeated() {
         let (got, message) = server.refused(Method::POST, "/auth", body).await;
         assert!(got == status && message.starts_with(want) && !message.contains("hidden"), "{message}");
     }
+}
+
+#[tokio::test]
+async fn a_pull_without_a_tag_takes_all_up_to_a_failure() {
+    let auth = base64::engine::general_purpose::URL_SAFE.encode(r#"{"username":"u","password":"p"}"#);
+    let (_, body) = server().send_as(&auth, Method::POST, "/images/create?fromImage=web", "").await;
+    let lines: Vec<Value> = serde_json::Deserializer::from_slice(&body).into_iter().collect::<Result<_, _>>().unwrap();
+    let begun = lines.iter().filter(|line| line["status"] == "Pulling from library/web");
+    assert_eq!(begun.map(|line| &line["id"]).collect::<Vec<_>>(), ["1", "broken"]);
+    assert!(lines.last().unwrap()["error"].is_string(), "{lines:?}");
+}
+
+#[tokio::test]
+async fn changes_of_images_and_volumes_are_events() {
+    let server = server();
+    let auth = base64::engine::general_purpose::URL_SAFE.encode(r#"{"username":"u","password":"p"}"#);
+    for (method, path, body) in [
+        (Method::POST, "/images/create?fromImage=lab/web&tag=1", ""),
+        (Method::POST, "/images/create?fromImage=lab/web&tag=broken", ""),
+        (Method::POST, "/images/load", "archive"),
+        (Method::DELETE, "/images/sha256:7e", ""),
+        (Method::DELETE, "/images/sha256:6d", ""),
+        (Method::POST, "/volumes/create", r#"{"Name":"new"}"#),
+        (Method::DELETE, "/volumes/idle", ""),
+        (Method::DELETE, "/volumes/data", ""),
+    ] {
+        server.send_as(&auth, method, path, body).await;
+    }
+    let events = server.fake.events.listen().before;
+    let told: Vec<_> = events.iter().map(|event| format!("{} {} {}", event.kind, event.action, event.id)).collect();
+    let want = [
+        "image pull lab/web:1",
+        "image load sha256:6d",
+        "image untag sha256:7e",
+        "image delete sha256:7e",
+        "volume create new",
+        "volume destroy idle",
+    ];
+    assert_eq!(told, want);
+}
+
+#[tokio::test]
+async fn images_are_listed_by_their_age_beside_another() {
+    let server = server();
+    let count = async |key: &str, other: &str| {
+        let filters = format!("%7B%22{key}%22:%5B%22{other}%22%5D%7D");
+        server.get(&format!("/images/json?filters={filters}")).await.as_array().unwrap().len()
+    };
+    // The one image that is listed is as old as `lab/web:1`, and older than `lab/web:2`.
+    assert_eq!((count("before", "lab/web:1").await, count("before", "lab/web:2").await), (0, 1));
+    assert_eq!((count("since", "lab/web:1").await, count("since", "lab/web:2").await), (0, 0));
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use serde_json::Value;
 use shoal_control::images::Rules;
+use shoal_protocol::image::Reference;
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::{NodeId, TaskId};
 use tokio::sync::watch;
@@ -109,6 +110,9 @@ pub trait Images: Send + Sync {
 
     /// Begins to pull an image that a user asks for, with the user's credentials if there are any.
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError>;
+
+    /// Asks a registry for the tags of a repository. Takes a bounded time.
+    async fn tags(&self, name: &Reference, auth: Option<&RegistryAuth>) -> Result<Vec<Reference>, RegistryError>;
 
     /// Begins to push an image, or all tags of a repository. The push ends early if the stream is dropped.
     async fn push(

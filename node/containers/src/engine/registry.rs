@@ -36,6 +36,7 @@ mod place;
 mod proxies;
 mod retries;
 mod silence;
+mod tags;
 mod tls;
 mod upload;
 

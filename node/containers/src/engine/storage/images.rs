@@ -11,6 +11,7 @@ use futures::FutureExt;
 use futures::stream::{self, BoxStream, StreamExt};
 use shoal_control::images::{Reason, Rules};
 use shoal_protocol::TaskId;
+use shoal_protocol::image::Reference;
 use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::sync::mpsc;
 
@@ -55,6 +56,10 @@ impl Images for Storage {
         let explain = self.pull_errors(image);
         let (state, end) = self.puller.begin(image, auth).map_err(&explain)?;
         Ok(Pull { state, end: end.map(move |ended| ended.map_err(explain)).boxed() })
+    }
+
+    async fn tags(&self, name: &Reference, auth: Option<&RegistryAuth>) -> Result<Vec<Reference>, RegistryError> {
+        self.puller.registries().tags(name, auth).await
     }
 
     async fn push(

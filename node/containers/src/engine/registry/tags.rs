@@ -1,0 +1,106 @@
+//! Lists the tags of a repository, for a pull that names none. Source: OCI distribution specification 1.1, "Listing
+//! Tags".
+
+use std::io;
+
+use hyper::header::LINK;
+use serde::Deserialize;
+use shoal_protocol::image::Reference;
+use shoal_protocol::registry_auth::RegistryAuth;
+
+use super::{DOCUMENT_BYTES_MAX, RESOLVE_MAX, Registries, RegistryError, Repository};
+
+/// Upper bound on the tags of a repository that is pulled as a whole; one with more is refused.
+const TAGS_MAX: usize = 1000;
+
+#[derive(Deserialize)]
+struct Page {
+    tags: Option<Vec<String>>,
+}
+
+impl Registries {
+    /// Returns a reference for each tag of a repository, of which there is at least one.
+    pub async fn tags(&self, name: &Reference, auth: Option<&RegistryAuth>) -> Result<Vec<Reference>, RegistryError> {
+        let mut repository = self.repository(name, auth);
+        let tags = tokio::time::timeout(RESOLVE_MAX, repository.tags()).await.unwrap_or_else(|_| {
+            let (registry, source) = (name.registry().to_owned(), io::ErrorKind::TimedOut.into());
+            Err(RegistryError::Unreachable { registry, source })
+        })?;
+        if tags.is_empty() {
+            return Err(RegistryError::Missing(format!("repository {name} has no tags")));
+        }
+        // A slash would turn the name into that of a registry.
+        let tagged = |tag: String| Reference::parse(&format!("{name}:{tag}")).filter(|found| found.version() == tag);
+        let references: Option<_> = tags.into_iter().map(tagged).collect();
+        references.ok_or_else(|| repository.invalid("it lists a tag that is invalid".to_owned()))
+    }
+}
+
+impl Repository<'_> {
+    async fn tags(&mut self) -> Result<Vec<String>, RegistryError> {
+        let (path, mut query, mut tags) = (format!("/v2/{}/tags/list", self.name), String::new(), Vec::new());
+        loop {
+            let answer = self.ask(&format!("{path}{query}"), "application/json", 0, self.registries.document).await?;
+            let next = answer.header(LINK).and_then(|link| next_query(&link));
+            let bytes = answer.whole(DOCUMENT_BYTES_MAX).await.map_err(|error| self.broken(error))?;
+            let page: Page = serde_json::from_slice(&bytes)
+                .map_err(|error| self.invalid(format!("cannot read the list of tags: {error}")))?;
+            let page = page.tags.unwrap_or_default();
+            let next = next.filter(|_| !page.is_empty());
+            tags.extend(page);
+            if tags.len() > TAGS_MAX {
+                let reason = format!("{} has more than {TAGS_MAX} tags: name the one to pull", self.name);
+                return Err(self.invalid(reason));
+            }
+            let Some(next) = next else { return Ok(tags) };
+            query = next;
+        }
+    }
+}
+
+/// Returns the query of the next page, which a header such as `</v2/a/tags/list?last=x>; rel="next"` names. Its host
+/// and path are not used, so that credentials stay with the registry.
+fn next_query(link: &str) -> Option<String> {
+    let (address, _) = link.split_once('>')?;
+    address.find('?').map(|start| address[start..].to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{Fake, Reply, hasty, ok};
+    use super::*;
+
+    fn with_next(body: &str) -> Reply {
+        let link = "link: <https://other.example/x?last=1&n=1>; rel=\"next\"\r\n";
+        Reply::Plain(200, link.to_owned(), body.as_bytes().to_vec())
+    }
+
+    async fn listed(reply: Reply) -> (Result<Vec<String>, String>, Fake) {
+        let fake = Fake::start([("/v2/a/tags/list", reply)]).await;
+        let tags = hasty().tags(&Reference::parse(&format!("{}/a", fake.host)).unwrap(), None).await;
+        let tags = tags.map(|tags| tags.iter().map(|tag| tag.version().to_owned()).collect());
+        (tags.map_err(|error| error.to_string()), fake)
+    }
+
+    #[tokio::test]
+    async fn all_pages_of_tags_come_from_the_registry_itself() {
+        let (tags, fake) = listed(Reply::Each(vec![with_next(r#"{"tags":["1"]}"#), ok(br#"{"tags":["2"]}"#)])).await;
+        assert_eq!(tags.unwrap(), ["1", "2"]);
+        assert!(fake.asked.lock().unwrap()[1].starts_with("GET /v2/a/tags/list?last=1&n=1 "));
+    }
+
+    #[tokio::test]
+    async fn malformed_lists_of_tags_are_refused() {
+        let endless = serde_json::json!({"tags": vec!["1"; 400]}).to_string();
+        for (reply, want) in [
+            (with_next(&endless), "more than 1000 tags: name the one to pull"),
+            (with_next(r#"{"tags":null}"#), "has no tags"),
+            (ok(br#"{"tags":["5000/b"]}"#), "a tag that is invalid"),
+            (ok(b"<html>"), "cannot read the list of tags"),
+            (Reply::Endless, "larger than 4194304 bytes"),
+        ] {
+            let error = listed(reply).await.0.unwrap_err();
+            assert!(error.contains(want), "{error}");
+        }
+    }
+}

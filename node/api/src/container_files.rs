@@ -93,15 +93,15 @@ pub(super) struct ShownChange {
     kind: u8,
 }
 
-/// `GET /containers/{id}/changes`.
+/// `GET /containers/{id}/changes`. Docker says `null` for none.
 pub(super) async fn changes(
     State(api): State<Api>,
     Path(name): Path<String>,
-) -> Result<Json<Vec<ShownChange>>, ApiError> {
+) -> Result<Json<Option<Vec<ShownChange>>>, ApiError> {
     let changes = api.backend.inventory().await?.changes(api.container(&name).await?.plan.task).await?;
     let show =
         |Change { path, kind }| ShownChange { path: format!("/{}", String::from_utf8_lossy(&path)), kind: kind as u8 };
-    Ok(Json(changes.into_iter().map(show).collect()))
+    Ok(Json((!changes.is_empty()).then(|| changes.into_iter().map(show).collect())))
 }
 
 /// `GET /containers/{id}/export`.

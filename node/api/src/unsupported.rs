@@ -6,19 +6,16 @@ use axum::http::{Method, StatusCode, Uri};
 use super::ApiError;
 
 /// First segments of Docker's paths, with the feature that they belong to.
-const DOCKER: [(&str, &str); 17] = [
-    ("build", "image build"),
+const DOCKER: [(&str, &str); 14] = [
     ("configs", "this operation on configs"),
     ("containers", "this operation on containers"),
     ("exec", "this operation on exec"),
-    ("grpc", "grpc"),
     ("images", "this operation on images"),
     ("networks", "this operation on networks"),
     ("nodes", "this operation on nodes"),
     ("plugins", "plugin"),
     ("secrets", "this operation on secrets"),
     ("services", "this operation on services"),
-    ("session", "session"),
     ("swarm", "this operation on the swarm"),
     ("system", "system"),
     ("tasks", "this operation on tasks"),
@@ -29,6 +26,10 @@ const DOCKER: [(&str, &str); 17] = [
 /// Answers the requests that no other handler accepts.
 pub(super) async fn fallback(method: Method, uri: Uri) -> ApiError {
     let first = uri.path().split('/').nth(1).unwrap_or_default();
+    if matches!(first, "build" | "grpc" | "session") {
+        let instead = "build the image elsewhere, then push it or use 'shoal image load --all'";
+        return ApiError::meaningless("building images without Docker Engine", instead);
+    }
     match DOCKER.iter().find(|(part, _)| *part == first) {
         Some((_, what)) => {
             let message = format!("{what} is not supported yet ({method} {})", uri.path());

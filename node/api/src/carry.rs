@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::ApiError;
 use crate::frames::{content_type, frame};
-use crate::relay::drain;
+use crate::relay::{CLOSE_MAX, drain};
 
 /// Bytes that are read at once, and the most that wait here for the slower side.
 const BUFFER_BYTES: usize = 32 * 1024;
@@ -137,7 +137,7 @@ pub(super) async fn carry(ends: Ends, client: impl AsyncRead + AsyncWrite, raw: 
         () = inbound => {}
         () = outbound => {}
     }
-    drain(&mut from_client).await;
+    drain(&mut from_client, CLOSE_MAX).await;
 }
 
 /// Copies the client's input to the program, as fast as the program reads it. The end of the input closes the

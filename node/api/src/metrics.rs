@@ -138,7 +138,11 @@ pub(super) async fn show(State(api): State<Api>) -> Result<impl IntoResponse, Ap
             api.metrics.tasks.get_or_create(&StateLabels { state: state.name() }).set(count);
         }
         let for_dashboards = tokio::time::timeout(PATIENCE, refresh_dashboards(&api, &status));
-        let ((), _) = tokio::join!(api.metrics.usage.refresh(&api, snapshot.me), for_dashboards);
+        match tokio::join!(api.metrics.usage.refresh(&api, snapshot.me), for_dashboards).1 {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::warn!(%error, "failed to count containers; metrics show the last numbers"),
+            Err(_) => tracing::warn!(?PATIENCE, "counting containers takes too long; metrics show the last numbers"),
+        }
     }
     let text = api.metrics.encode().map_err(|error| ApiError::internal(error.to_string()))?;
     Ok(([(header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text))

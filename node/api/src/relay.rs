@@ -26,7 +26,7 @@ const HOP_BY_HOP: [HeaderName; 8] = [
 ];
 
 /// Time that a client has to close its end after the other side has closed.
-const CLOSE_MAX: Duration = Duration::from_secs(2);
+pub(super) const CLOSE_MAX: Duration = Duration::from_secs(2);
 
 /// Removes the headers that concern a single connection.
 pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap) {
@@ -114,14 +114,14 @@ where
         () = inbound => {}
         () = outbound => {}
     }
-    drain(&mut from_client).await;
+    drain(&mut from_client, CLOSE_MAX).await;
 }
 
 /// Reads and drops what a client still sends after the last data to it. Closing with unread input would reset the
 /// connection, and the client could lose data that it has not read yet.
-pub(super) async fn drain(client: &mut (impl AsyncRead + Unpin)) {
+pub(super) async fn drain(client: &mut (impl AsyncRead + Unpin), limit: Duration) {
     let rest = async { tokio::io::copy(client, &mut tokio::io::sink()).await };
-    let _ = tokio::time::timeout(CLOSE_MAX, rest).await;
+    let _ = tokio::time::timeout(limit, rest).await;
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use tokio_util::task::TaskTracker;
 use super::connection::Hangup;
 use super::request_target::Lenient;
 use crate::caller::Caller;
+use crate::relay::drain;
 
 /// Timeout for the head of a request, the first one on a connection or a later one; then the connection is closed.
 ///
@@ -110,11 +111,9 @@ async fn talk<S>(
 /// Closes the sending side of a connection and drops what the client still sends, until it closes its own or `limit`
 /// has passed.
 pub(super) async fn linger(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), limit: Duration) {
-    let read_out = async {
-        stream.shutdown().await?;
-        tokio::io::copy(stream, &mut tokio::io::sink()).await
-    };
-    let _ = tokio::time::timeout(limit, read_out).await;
+    if let Ok(Ok(())) = tokio::time::timeout(limit, stream.shutdown()).await {
+        drain(stream, limit).await;
+    }
 }
 
 #[cfg(test)]

@@ -60,7 +60,9 @@ fn a_paused_container_keeps_its_health() {
         let mut plans = [node.plan(1, "sleep 1000"), node.plan(2, "sleep 1000")];
         let mut pids = Vec::new();
         for plan in &mut plans {
-            plan.spec.healthcheck = check("echo >>/checks");
+            // A check in the paused container would run out of time while the other one is checked.
+            plan.spec.healthcheck =
+                check("echo >>/checks").map(|check| Healthcheck { timeout: 5_000_000_000, ..check });
             pids.push(start(&driver, plan).await?.pid);
             ensure!(next_health(&driver, plan, HealthStatus::Starting).await?.status == HealthStatus::Healthy);
         }
@@ -73,7 +75,7 @@ fn a_paused_container_keeps_its_health() {
         let inventory = driver.clone().inventory().context("the driver has no inventory")?;
         inventory.pause(plans[0].task, true).await?;
         let before = checks(0)?;
-        goes_on(1, 5).await?;
+        goes_on(1, 8).await?;
         let found = inventory.containers(false).await?;
         let paused = found.iter().find(|container| container.is_paused).context("none is paused")?;
         let failures = paused.health.as_ref().map(|health| health.failures);

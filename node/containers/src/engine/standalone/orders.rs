@@ -168,6 +168,7 @@ impl Keeper for EmbeddedDriver {
     async fn attach(&self, task: TaskId, wish: Wish) -> Result<BoxFuture<'static, Option<Attached>>, DriverError> {
         let own = self.kept.own(task)?;
         let mut turn = own.turn().await?;
+        self.kept.tell_of(&own, "attach", &[]);
         if let Life::Running(_) = self.settle(&own).await? {
             let attached = self.storage.attach(task, wish).await?;
             return Ok(std::future::ready(Some(attached)).boxed());

@@ -36,7 +36,7 @@ mod place;
 mod proxies;
 mod retries;
 mod silence;
-mod tags;
+mod tag_list;
 mod tls;
 mod upload;
 

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use shoal_protocol::NodeId;
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::Mount;
+use shoal_protocol::spec::node_loss::OnNodeLoss;
 use shoal_protocol::spec::templates::{TaskContext, volume_names};
+use shoal_protocol::spec::{ModeKind, Mount};
 use shoal_protocol::value::{Slot, SlotTask};
 
 use super::Reconciler;
@@ -85,21 +86,26 @@ impl Reconciler<'_, '_> {
             };
         }
         let holders = volumes.holders;
+        let is_up = |id: &NodeId| self.cluster.nodes.get(id).is_some_and(|node| node.ready);
+        let may_run_there =
+            |id: &NodeId| self.cluster.nodes.get(id).is_some_and(|node| self.request.is_wanted_on(*id, node));
         let last = slot.tasks.iter().find(|task| self.keeps_data(task)).and_then(|task| task.node);
-        let last = last.filter(|id| holders.is_empty() || holders.contains(id));
+        let last = match last.filter(|id| holders.is_empty() || holders.contains(id)) {
+            None => self.one_of_several(slot, &holders.iter().copied().filter(may_run_there).collect())?,
+            known => known,
+        };
         if let Some(last) = last {
             self.wait_for(last)?;
             if takes(&last) {
                 return Ok(Some(last));
             }
         }
-        if let Some(holder) = holders.iter().find(|id| takes(id)) {
+        // A node that is there keeps the task's data, even if it takes no task now: it is drained, or full. Another
+        // node's volume of the same name has other data.
+        let stays = last.is_some_and(|last| is_up(&last) && may_run_there(&last)) && !may_leave_data;
+        if let Some(holder) = holders.iter().find(|id| takes(id)).filter(|_| !stays) {
             return Ok(Some(*holder));
         }
-        let is_up = |id: &NodeId| self.cluster.nodes.get(id).is_some_and(|node| node.ready);
-        // A node that is there keeps the task's data, even if it takes no task now: it is drained, or full.
-        let may_run_there =
-            |id: &NodeId| self.cluster.nodes.get(id).is_some_and(|node| self.request.is_wanted_on(*id, node));
         let own = last.filter(|_| !holders.is_empty());
         let own = own.or_else(|| holders.iter().copied().find(|id| may_run_there(id)));
         match own {
@@ -112,6 +118,23 @@ impl Reconciler<'_, '_> {
             Some(holder) if last.is_none() && !holders.iter().any(is_up) => self.wait_for(holder).map(|()| None),
             _ => Ok(None),
         }
+    }
+
+    /// Chooses among several nodes with volumes of the same names, for a service that must never start with other data
+    /// than its own: the node of its last task. Returns an error if there is none, as only the user knows then.
+    fn one_of_several(&self, slot: &Slot, holders: &BTreeSet<NodeId>) -> Result<Option<NodeId>, String> {
+        let spec = &self.desired.spec;
+        let writes =
+            spec.task_template.container_spec.mounts.iter().any(|mount| mount.is_kept_by_node() && !mount.read_only);
+        let is_single = self.mode == ModeKind::Replicated { replicas: 1 };
+        if holders.len() < 2 || !writes || !is_single || spec.on_node_loss() != OnNodeLoss::Wait {
+            return Ok(None);
+        }
+        let last = slot.tasks.iter().find_map(|task| task.node).filter(|id| holders.contains(id));
+        last.or(self.first_node.filter(|id| holders.contains(id))).map(Some).ok_or_else(|| {
+            let names: Vec<&str> = holders.iter().map(|id| &*self.cluster.nodes[id].hostname).collect();
+            format!("several nodes have its volumes: {}; choose one with 'shoal service move'", names.join(", "))
+        })
     }
 
     /// Returns an error while a node that has the task's data is away and may return.

@@ -220,6 +220,49 @@ fn data_on_a_live_node_is_not_left_behind() {
 }
 
 #[test]
+fn a_drain_leads_no_task_to_an_older_volume_of_its_name() {
+    let mut world = World::new(3, &with_volume(1, "a", "db", ""));
+    world.keeps_data = true;
+    world.set_volumes(3, &["db"]);
+    world.settle();
+    world.set_volumes(2, &["db"]);
+    world.set_availability(3, Availability::Drain);
+    world.settle_and_wait(10);
+    assert!(!world.nodes_used().contains(&2), "{:?}", world.current());
+    world.set_availability(3, Availability::Active);
+    world.settle_and_wait(3);
+    assert_eq!(world.nodes_used(), [3]);
+}
+
+#[test]
+fn a_database_starts_on_one_of_two_volumes_only_when_its_user_has_chosen() {
+    let waiting = |replicas, node: &str| {
+        with_volume(replicas, "a", "db", node).replace(r#""Labels":{"#, r#""Labels":{"shoal.on-node-loss":"wait","#)
+    };
+    let with_two = |spec: &str| {
+        let mut world = World::new(3, spec);
+        world.set_volumes(2, &["db"]);
+        world.set_volumes(3, &["db"]);
+        world.settle_and_wait(3);
+        world
+    };
+    assert_eq!(with_two(&with_volume(1, "a", "db", "")).nodes_used(), [2], "others take any");
+    assert_eq!(with_two(&waiting(2, "")).nodes_used(), [2, 3], "each replica has one");
+    let mut world = with_two(&waiting(1, ""));
+    let task = world.current()[0].1.clone();
+    let why = "several nodes have its volumes: n2, n3; choose one with 'shoal service move'";
+    assert_eq!((task.node, &*task.note), (None, why));
+    world.set(&waiting(1, "n3"));
+    world.settle_and_wait(10);
+    assert_eq!(world.nodes_used(), [3]);
+    // A deployment removes the label, and the task fails before it has told of its data.
+    world.set(&waiting(1, ""));
+    world.end(1, TaskState::Failed, "exit 1");
+    world.settle_and_wait(10);
+    assert_eq!(world.nodes_used(), [3]);
+}
+
+#[test]
 fn a_task_does_not_begin_beside_a_part_of_its_data() {
     let mut world = World::new(3, &with_volumes(1, "a", &["db", "wal"], "n1"));
     world.set_volumes(2, &["db"]);

@@ -235,7 +235,9 @@ impl Shared {
             },
             DriverCall::Start(task) => {
                 let started = self.start(task).await;
-                self.files.remove(task);
+                if started.is_err() || !self.driver.needs_mount_sources() {
+                    self.files.remove(task);
+                }
                 match started {
                     Ok(running) => {
                         self.moves.iter().for_each(|moves| moves.look_again());
@@ -345,6 +347,7 @@ impl Shared {
                         exit = shared.wait(task) => exit,
                         never = shared.follow_health(task) => match never {},
                     };
+                    shared.files.remove(task);
                     shared.report(task, DriverReport::Exited { code, error }).await;
                     sender.send_replace(true);
                 })

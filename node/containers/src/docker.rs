@@ -370,6 +370,10 @@ impl Driver for DockerDriver {
         }
     }
 
+    fn needs_mount_sources(&self) -> bool {
+        true
+    }
+
     fn has_ended(&self, task: TaskId) -> bool {
         // The directory is that of the one process, and empty once it is gone, whatever process has its number then.
         self.processes().get(&task).is_some_and(|process| statat(process, "stat", AtFlags::empty()).is_err())

@@ -289,6 +289,12 @@ pub trait Driver: Send + Sync + 'static {
     /// Waits until a started container has ended. Returns at once if it has ended already.
     async fn wait(&self, task: TaskId) -> Result<Exit, DriverError>;
 
+    /// Returns true if the sources of a container's mounts have to stay while it runs. An engine mounts them again for
+    /// each `docker cp`.
+    fn needs_mount_sources(&self) -> bool {
+        false
+    }
+
     /// Returns true if a started container has surely ended. Says so even while its engine does not answer.
     fn has_ended(&self, _task: TaskId) -> bool {
         false

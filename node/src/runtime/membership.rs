@@ -166,7 +166,7 @@ impl Daemon {
         self.note_membership(&start, is_new).await?;
         let (driver, overlay) = self.open_driver(node, cluster, &start.records).await?;
         let status = self.node_status(driver.as_ref(), reported_volumes(&start.records, node)).await?;
-        let found = standalone::find_all(&driver).await?;
+        let found = standalone::find_all(node, &driver).await?;
 
         let expires = expiry(&start.membership, &start.key.public_key())?;
         let opened = self.open_transport(start.key.clone(), &start.membership, start.transport).await;

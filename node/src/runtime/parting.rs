@@ -1,8 +1,9 @@
 //! The end of a membership. Containers get their time to end, which may take minutes; the daemon answers meanwhile.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use shoal_containers::driver::files;
 use shoal_protocol::token::Role;
 use tokio::task::JoinHandle;
 
@@ -82,6 +83,7 @@ impl Daemon {
         let containers = tokio::spawn(async move {
             member.agent.finish().await;
             shells::stop_all(&member.shells.driver).await;
+            files::clear(member.shells.node, &BTreeSet::new());
             member.close().await;
         });
         self.parting = Some(Parting { containers, reply });

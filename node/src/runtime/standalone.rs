@@ -10,14 +10,15 @@ use anyhow::Context;
 use futures::{FutureExt, StreamExt};
 use shoal_api::events::{self, Scope};
 use shoal_api::{ApiError, Hub, Reserved};
-use shoal_containers::driver::Driver;
 use shoal_containers::driver::keeper::{Happening, Surroundings};
 use shoal_containers::driver::standalone::StandaloneContainers;
+use shoal_containers::driver::{Driver, files};
 use shoal_containers::moves::Moves;
 use shoal_control::core::Event;
 use shoal_control::overlay::Attachment;
+use shoal_control::task::FoundState;
 use shoal_network::overlay::ipv6_of;
-use shoal_protocol::{ObjectId, TaskId};
+use shoal_protocol::{NodeId, ObjectId, TaskId};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -40,9 +41,12 @@ const RETRY_AFTER: Duration = Duration::from_secs(2);
 const ADDRESS_MAX: Duration = Duration::from_secs(10);
 const ADDRESS_POLL: Duration = Duration::from_millis(20);
 
-/// Returns the first events of a daemon that starts: the containers that exist.
-pub(super) async fn find_all(driver: &Arc<dyn Driver>) -> anyhow::Result<[Event; 2]> {
+/// Returns the first events of a daemon that starts: the containers that exist. Removes the secrets and configs that an
+/// earlier daemon has left for other tasks than those that run, as these are prepared again.
+pub(super) async fn find_all(node: NodeId, driver: &Arc<dyn Driver>) -> anyhow::Result<[Event; 2]> {
     let tasks = driver.list().await.context("failed to list this node's containers")?;
+    let running = tasks.iter().filter(|found| matches!(found.state, FoundState::Running(_)));
+    files::clear(node, &running.filter(|_| driver.needs_mount_sources()).map(|found| found.task).collect());
     let standalone = match driver.clone().standalone() {
         Some(engine) => engine.standalone().await.context("failed to list containers in the cluster's networks")?,
         None => BTreeMap::new(),

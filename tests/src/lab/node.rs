@@ -286,7 +286,7 @@ impl Node<'_> {
             left.is_empty() && killed && process::have_ended(&held)
         })?;
         if !id.is_empty() {
-            remove_router(&id)?;
+            remove_from_memory(&id)?;
         }
         Ok(killed_at)
     }
@@ -308,7 +308,7 @@ impl Node<'_> {
     pub(super) fn remove_traces(self) -> Result<()> {
         let Ok(id) = self.id() else { return Ok(()) };
         process::remove_cgroups(&id);
-        remove_router(&id)?;
+        remove_from_memory(&id)?;
         if self.lab.config.layout == Layout::Loopback {
             let short = id.get(..8).unwrap_or(&id);
             let quietly = |program: &str, arguments: &[&str]| {
@@ -326,8 +326,15 @@ impl Node<'_> {
     }
 }
 
-/// Removes a node's router: a network namespace that a mount keeps alive.
-fn remove_router(id: &str) -> Result<()> {
+/// Removes what a node has in `/run`: the secrets of its tasks, and its router, a network namespace that a mount keeps
+/// alive.
+fn remove_from_memory(id: &str) -> Result<()> {
+    let entries = ["/run/shoal", "/dev/shm"].into_iter().filter_map(|place| fs::read_dir(place).ok()).flatten();
+    for entry in
+        entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(&format!("shoal-{id}-")))
+    {
+        fs::remove_dir_all(entry.path())?;
+    }
     let place = Path::new("/run/shoal").join(format!("router-{}", id.get(..8).unwrap_or(id)));
     if !place.exists() {
         return Ok(());

@@ -8,11 +8,12 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use shoal_containers::conformance::TestImage;
+use shoal_containers::driver::files;
 use shoal_tests::lab::{Driver, Lab};
 use shoal_tests::shoal::{self, Output};
 use shoal_tests::wait::wait_until;
 
-use crate::{WAIT, check, cluster};
+use crate::{START_WAIT, WAIT, check, cluster};
 
 /// Much more than the buffers of sockets and pipes hold.
 const LARGE_BYTES: usize = 4 << 20;
@@ -40,6 +41,7 @@ fn by_hand(driver: Driver) -> Result<()> {
         copy(&lab, "docker", &running(&lab)?, &|args| docker(&lab, args))?;
         copy(&lab, "shoal", "box.1", &|args| manager.command(args))?;
         end(&lab)?;
+        copy_beside_a_config(&lab, &image.reference)?;
         tag(&lab, &image.reference)
     };
     check(&lab, work())
@@ -114,6 +116,24 @@ fn copy(lab: &Lab, client: &str, container: &str, command: &dyn Fn(&[&str]) -> C
         ensure!(refused.code == 1 && refused.stderr.contains(want), "{client} cp {line}: {refused:?}");
     }
     Ok(())
+}
+
+/// An engine mounts all files of a container again for a copy, also those that an earlier daemon has made.
+fn copy_beside_a_config(lab: &Lab, image: &str) -> Result<()> {
+    let (manager, worker, file) = (lab.node(1).shoal(), lab.node(2), lab.node(1).dir().join("config"));
+    fs::write(&file, "a=1\n")?;
+    manager.ok(&["config", "create", "conf", &file.to_string_lossy()])?;
+    let flags = ["--name=configured", "--constraint=node.hostname==n2", "--config=conf", "--patience=1m"];
+    let quick = ["--update-monitor=1ms", "--stop-grace-period=0s", image, "sleep", "1000"];
+    manager.ok(&[&["service", "create"][..], &flags, &quick].concat())?;
+    worker.kill_daemon()?;
+    worker.start_and_wait(START_WAIT)?;
+    wait_until("the config is copied", WAIT, || {
+        Ok(manager.run(&["cp", "configured.1:/conf", "-"])?.stdout.contains("a=1\n"))
+    })?;
+    manager.ok(&["service", "rm", "configured"])?;
+    let id = worker.id()?;
+    wait_until("no file is left in memory", WAIT, || Ok(files::directories(&id).is_empty())).map(drop)
 }
 
 fn end(lab: &Lab) -> Result<()> {

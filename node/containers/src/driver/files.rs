@@ -2,10 +2,10 @@
 //!
 //! A task's files are in a directory of their own in a tmpfs, from before its container is created until it has
 //! started. Then they can be removed: the container's mounts keep the content, which disappears with the container.
-//! Nothing is ever written to a disk. The directory has a new name with each daemon, so that other users, who may write
-//! there too, cannot create it first.
+//! With a Docker Engine they stay until it has ended. Nothing is ever written to a disk. The directory has a new name
+//! with each daemon, so that other users, who may write there too, cannot create it first.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
@@ -119,14 +119,24 @@ pub fn directories(node: &str) -> Vec<PathBuf> {
     of_node.map(|entry| entry.path()).collect()
 }
 
+/// Removes the files that daemons of a node have made, except those of some tasks.
+pub fn clear(node: NodeId, except: &BTreeSet<TaskId>) {
+    let except: BTreeSet<String> = except.iter().map(TaskId::to_string).collect();
+    for directory in directories(&node.to_string()) {
+        let tasks = fs::read_dir(&directory).into_iter().flatten().flatten();
+        for task in tasks.filter(|task| !except.contains(&*task.file_name().to_string_lossy())) {
+            discard(&task.path());
+        }
+        // This fails, as it should, while files are left.
+        let _ = fs::remove_dir(directory);
+    }
+}
+
 impl TaskFiles {
-    /// Creates the files of a node, of which there are none yet. Removes those of an earlier daemon: tasks that had not
-    /// started by then are prepared again.
+    /// Creates the files of a node, of which there are none yet.
     pub fn new(node: NodeId, source: Arc<dyn FileSource>) -> Self {
         let fetches = Semaphore::new(FETCHED_AT_ONCE);
-        let files = Self { source, node, fetches, directory: Mutex::default(), socket: None };
-        files.clear();
-        files
+        Self { source, node, fetches, directory: Mutex::default(), socket: None }
     }
 
     /// Sets the node's own API socket. Tasks that mount an engine's socket get this one, because the cluster is not
@@ -134,12 +144,6 @@ impl TaskFiles {
     pub fn with_socket(mut self, socket: Option<PathBuf>) -> Self {
         self.socket = socket;
         self
-    }
-
-    fn clear(&self) {
-        for directory in directories(&self.node.to_string()) {
-            discard(&directory);
-        }
     }
 
     /// Fetches the files of a plan, stores them in memory and returns the plan with mounts of them. Replaces files of
@@ -173,14 +177,15 @@ impl TaskFiles {
         })
     }
 
-    /// Removes the files of a task that has started or never will.
+    /// Removes the files of a task, also those that an earlier daemon has made.
     pub fn remove(&self, task: TaskId) {
         let mut place = self.directory.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(directory) = &*place else { return };
-        discard(&directory.join(task.to_string()));
-        // This fails, as it should, while there are files of other tasks.
-        if fs::remove_dir(directory).is_ok() {
-            *place = None;
+        for directory in directories(&self.node.to_string()) {
+            discard(&directory.join(task.to_string()));
+            // This fails, as it should, while there are files of other tasks.
+            if fs::remove_dir(&directory).is_ok() {
+                place.take_if(|own| *own == directory);
+            }
         }
     }
 
@@ -210,12 +215,6 @@ impl TaskFiles {
             });
         }
         Ok(mounts)
-    }
-}
-
-impl Drop for TaskFiles {
-    fn drop(&mut self) {
-        self.clear();
     }
 }
 

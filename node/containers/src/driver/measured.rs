@@ -168,6 +168,10 @@ impl Driver for Measured {
         self.driver.publishes_host_ports()
     }
 
+    fn needs_mount_sources(&self) -> bool {
+        self.driver.needs_mount_sources()
+    }
+
     fn has_ended(&self, task: TaskId) -> bool {
         self.driver.has_ended(task)
     }

@@ -82,6 +82,7 @@ async fn templates_are_filled_in_from_the_tasks_other_files() {
     let want = "secret sec3: failed to expand templated data: template: expansion:1:2: executing \"expansion\" at <secret>: \
                 error calling secret: secret target x not found";
     assert_eq!(error.to_string(), want);
+    files.remove(TaskId(1));
 }
 
 #[tokio::test]
@@ -96,15 +97,18 @@ async fn nothing_is_written_unless_all_is_there() {
 }
 
 #[tokio::test]
-async fn a_daemon_that_begins_removes_what_an_earlier_one_left() {
+async fn files_of_an_earlier_daemon_stay_only_for_tasks_that_need_them() {
     let node = node();
     let first = TaskFiles::new(node.id, known(&[1]));
-    let source = first.provide(&plan(&node, &[(1, 0o400)])).await.unwrap().spec.mounts[0].source.clone();
-    let second = TaskFiles::new(node.id, known(&[1]));
-    assert!(!Path::new(&source).exists());
-    second.provide(&plan(&node, &[(1, 0o400)])).await.unwrap();
-    drop(second);
-    assert!(!Path::new(&source).exists(), "and what it made itself when it ends");
+    let mut sources = Vec::new();
+    for task in [TaskId(1), TaskId(2)] {
+        let plan = ContainerPlan { task, ..plan(&node, &[(1, 0o400)]) };
+        sources.push(PathBuf::from(&first.provide(&plan).await.unwrap().spec.mounts[0].source));
+    }
+    clear(node.id, &[TaskId(2)].into());
+    assert_eq!((sources[0].exists(), sources[1].exists()), (false, true));
+    TaskFiles::new(node.id, known(&[1])).remove(TaskId(2));
+    assert!(directories(&node.id.to_string()).is_empty());
 }
 
 #[tokio::test]
@@ -118,7 +122,7 @@ async fn files_of_another_user_are_neither_used_nor_touched() {
     chown(&taken, Some(65534), Some(65534)).unwrap();
     let files = TaskFiles::new(node.id, known(&[1]));
     let mounts = files.provide(&plan(&node, &[(1, 0o400)])).await.map(|plan| plan.spec.mounts);
-    drop(files);
+    clear(node.id, &BTreeSet::new());
     let is_kept = taken.join("theirs").exists();
     remove_tree(&taken).unwrap();
     assert!(!Path::new(&mounts.unwrap()[0].source).starts_with(&taken) && is_kept);

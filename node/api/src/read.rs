@@ -53,14 +53,14 @@ impl Source<'_> {
         };
         let mut services = self.picked_services(&want.services);
         services.extend(tasks.iter().map(|task| task.service));
-        let down = if want.counts { self.down() } else { BTreeSet::new() };
+        let up = if want.counts { self.up() } else { BTreeSet::new() };
         let services = services.into_iter().filter_map(|id| {
             let (object, spec, unreadable) = match (self.store.service(id), self.store.service_spec(id)) {
                 (Some(object), Some(spec)) => (object.clone(), spec.clone(), None),
                 _ => self.unreadable_service(id).map(|(object, spec, reason)| (object, spec, Some(reason)))?,
             };
             let progress = self.store.progress(id).cloned();
-            let counts = if want.counts { self.counts(id, &object, &spec.mode, &down) } else { Counts::default() };
+            let counts = if want.counts { self.counts(id, &object, &spec.mode, &up) } else { Counts::default() };
             let addresses = self.virtual_addresses(id);
             Some(ServiceView { id, object, spec, unreadable, addresses, progress, counts })
         });
@@ -84,10 +84,10 @@ impl Source<'_> {
     }
 
     fn states(&self) -> (BTreeMap<TaskState, u64>, BTreeMap<NodeId, u64>) {
-        let down = self.down();
+        let up = self.up();
         let (mut states, mut running) = (BTreeMap::new(), BTreeMap::new());
         for (_, _, task) in self.all_tasks() {
-            let state = self.state_of(task, &down);
+            let state = self.state_of(task, &up);
             *states.entry(state).or_default() += 1;
             if let (TaskState::Running, Some(node)) = (state, task.node) {
                 *running.entry(node).or_default() += 1;
@@ -96,19 +96,19 @@ impl Source<'_> {
         (states, running)
     }
 
-    fn state_of(&self, task: &SlotTask, down: &BTreeSet<NodeId>) -> TaskState {
+    fn state_of(&self, task: &SlotTask, up: &BTreeSet<NodeId>) -> TaskState {
         let report = task.node.and_then(|node| self.store.report(node, task.id));
-        let node_down = task.node.is_some_and(|node| down.contains(&node));
+        let node_down = task.node.is_some_and(|node| !up.contains(&node));
         effective_state(task, report, node_down)
     }
 
     /// Returns at most `most` tasks, the most important first, and the number of those left out. Copies only the
     /// returned ones.
     fn foremost(&self, most: usize) -> (Vec<TaskView>, usize) {
-        let down = self.down();
+        let up = self.up();
         let mut ranked: [Vec<FoundTask<'_>>; 3] = Default::default();
         for found in self.all_tasks() {
-            if let Some(rank) = rank(found.2, self.state_of(found.2, &down)) {
+            if let Some(rank) = rank(found.2, self.state_of(found.2, &up)) {
                 ranked[rank].push(found);
             }
         }
@@ -238,8 +238,9 @@ impl Source<'_> {
         self.store.hostname(node).unwrap_or("")
     }
 
-    fn down(&self) -> BTreeSet<NodeId> {
-        self.store.listed().filter(|id| (self.state)(*id) == NodeState::Down).collect()
+    /// Returns the members that have not failed.
+    fn up(&self) -> BTreeSet<NodeId> {
+        self.store.listed().filter(|id| (self.state)(*id) != NodeState::Down).collect()
     }
 
     /// Returns true for a node that has failed or is no longer a member.
@@ -247,13 +248,13 @@ impl Source<'_> {
         !self.store.is_listed(node) || (self.state)(node) == NodeState::Down
     }
 
-    fn counts(&self, service: ServiceId, object: &ServiceObject, mode: &Mode, down: &BTreeSet<NodeId>) -> Counts {
+    fn counts(&self, service: ServiceId, object: &ServiceObject, mode: &Mode, up: &BTreeSet<NodeId>) -> Counts {
         let mut counts = Counts::default();
         for (_, slot) in self.store.slots(service) {
             let mut is_done = false;
             for task in &slot.tasks {
                 let report = task.node.and_then(|node| self.store.report(node, task.id));
-                let state = self.state_of(task, down);
+                let state = self.state_of(task, up);
                 let wanted = task.desired <= TaskState::Running;
                 if mode.is_job() {
                     is_done |= is_complete(task, report, object.index);

@@ -24,9 +24,9 @@ const CREATION_MAX: Duration = Duration::from_secs(5);
 impl Source<'_> {
     /// Returns the services that have fewer running tasks than they should, by identifier. `now` is the time of day.
     pub(super) fn lacking(&self, now: WallTime) -> Vec<LackingService> {
-        let down = self.down();
+        let up = self.up();
         let services = self.store.services();
-        services.filter_map(|(id, object, spec)| self.lack_of(id, object, spec, &down, now)).collect()
+        services.filter_map(|(id, object, spec)| self.lack_of(id, object, spec, &up, now)).collect()
     }
 
     fn lack_of(
@@ -34,13 +34,13 @@ impl Source<'_> {
         id: ServiceId,
         object: &ServiceObject,
         spec: &ServiceSpec,
-        down: &BTreeSet<NodeId>,
+        up: &BTreeSet<NodeId>,
         now: WallTime,
     ) -> Option<LackingService> {
-        let counts = self.counts(id, object, &spec.mode, down);
+        let counts = self.counts(id, object, &spec.mode, up);
         let slots =
             || self.store.slots(id).filter(|(_, slot)| slot.tasks.iter().any(|task| task.desired != TaskState::Remove));
-        let lack = slots().find_map(|(name, slot)| Some((name, self.lack_of_slot(slot, spec, down, now)?)));
+        let lack = slots().find_map(|(name, slot)| Some((name, self.lack_of_slot(slot, spec, up, now)?)));
         let reason = match lack {
             Some((SlotName::Replica(number), reason)) => format!("{}.{number}: {reason}", spec.name),
             Some((SlotName::Node(node), reason)) => format!("on {}: {reason}", self.hostname(node)),
@@ -58,8 +58,8 @@ impl Source<'_> {
     }
 
     /// Returns the reason why no task of a slot runs; `None` if one does, has done its work, or may be on its way.
-    fn lack_of_slot(&self, slot: &Slot, spec: &ServiceSpec, down: &BTreeSet<NodeId>, now: WallTime) -> Option<String> {
-        let state = |task: &SlotTask| self.state_of(task, down);
+    fn lack_of_slot(&self, slot: &Slot, spec: &ServiceSpec, up: &BTreeSet<NodeId>, now: WallTime) -> Option<String> {
+        let state = |task: &SlotTask| self.state_of(task, up);
         let is_well = |task: &SlotTask| matches!(state(task), TaskState::Running | TaskState::Complete);
         let newest = slot.tasks.first()?;
         let is_wanted = newest.desired <= TaskState::Running;

@@ -32,8 +32,8 @@ impl Source<'_> {
         let mut found: Vec<FoundTask<'_>> =
             ways.into_iter().filter(|(way, _)| Some(*way) == best).map(|(_, found)| found).collect();
         if best == Some(Way::Name) {
-            let down = self.down();
-            let runs = |found: &FoundTask<'_>| self.state_of(found.2, &down) == TaskState::Running;
+            let up = self.up();
+            let runs = |found: &FoundTask<'_>| self.state_of(found.2, &up) == TaskState::Running;
             if found.iter().any(runs) {
                 found.retain(runs);
             }

@@ -192,8 +192,10 @@ async fn the_tasks_of_a_lost_node_are_orphaned() {
 }
 
 #[tokio::test]
-async fn tasks_of_a_removed_node_still_say_its_name() {
+async fn tasks_of_a_removed_node_say_its_name_and_do_not_run() {
     let server = Server::start(Fake::new());
+    let running = async || server.get("/services?status=true").await[0]["ServiceStatus"]["RunningTasks"].as_u64();
+    let before = running().await;
     {
         let mut store = server.fake.store.lock().unwrap();
         store.put(Key::Node(OTHER), Stamp { lineage: 0, epoch: 1, seq: 9 }, ME, None).unwrap();
@@ -203,6 +205,7 @@ async fn tasks_of_a_removed_node_still_say_its_name() {
     assert_eq!(server.send(Method::GET, "/nodes/n2", "").await.0, StatusCode::NOT_FOUND);
     let task = &server.get("/tasks").await[1];
     assert_eq!((&task["NodeHostname"], &task["Status"]["State"]), (&json!("n2"), &json!("orphaned")));
+    assert!(running().await < before);
 }
 
 #[tokio::test]

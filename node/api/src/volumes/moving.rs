@@ -72,6 +72,7 @@ pub(crate) async fn move_service(
     let wanted: Destination = query::body(&body)?;
     let (_, service) = api.service(&name, false).await?;
     let view = View::of(&api, &wanted.to).await?;
+    view.check_takes(&service)?;
     let found = view.missing(service.id);
     if wanted.leave_data {
         // Tasks start where their volumes are, so the destination needs volumes of these names.
@@ -208,13 +209,15 @@ impl View {
         Some(volume_names(&template.container_spec.mounts, &context))
     }
 
-    /// Returns why the destination would not get the tasks of a service, if so.
-    fn refusal(&self, service: &ServiceView) -> Option<String> {
+    /// Fails if the destination would not get the tasks of a service.
+    fn check_takes(&self, service: &ServiceView) -> Result<(), ApiError> {
         let node = scheduler::Node::of(&self.to.spec, self.to.status.as_ref());
         let cluster = scheduler::Cluster::new([(self.to.id, node)].into());
-        let refusal =
-            scheduler::Request::new(service.id, &service.spec.template(), &[]).refusal(self.to.id, &cluster)?;
-        Some(scheduler::Refusals::from(refusal).to_string())
+        let template = service.spec.template();
+        let request = scheduler::Request::new(service.id, &template, &[]);
+        let Some(refusal) = request.refusal(self.to.id, &cluster) else { return Ok(()) };
+        let (name, to, reason) = (&service.spec.name, self.to.hostname(), scheduler::Refusals::from(refusal));
+        Err(ApiError::invalid(format!("node {to} does not take the tasks of service {name}: {reason}")))
     }
 
     /// Adds the other volumes of services that have no running task now and use one of `volumes`, as far as the
@@ -270,14 +273,7 @@ impl View {
                 )));
             }
         }
-        for service in moved {
-            if let Some(reason) = self.refusal(service) {
-                let (name, to) = (&service.spec.name, self.to.hostname());
-                return Err(ApiError::invalid(format!(
-                    "node {to} does not take the tasks of service {name}: {reason}"
-                )));
-            }
-        }
+        moved.into_iter().try_for_each(|service| self.check_takes(service))?;
         Ok(Route { volumes, from, to: self.to.id, me: self.snapshot.me })
     }
 }

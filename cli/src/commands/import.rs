@@ -83,7 +83,6 @@ async fn read(swarm: &Client) -> Result<Source, CliError> {
         networks: swarm.get("/networks").await?,
         configs: swarm.get("/configs").await?,
         secrets: swarm.get("/secrets").await?,
-        engine_root: text(&swarm.get::<Value>("/info").await?["DockerRootDir"]).to_owned(),
     };
     // Services name `host` and `bridge` by identifiers of the swarm, which no list has.
     for id in source.unlisted_networks() {

@@ -58,8 +58,10 @@ pub(super) async fn list(
             let path = request.uri().path_and_query().map_or("/networks", |path| path.as_str());
             let theirs = engine.ask(path).await?.as_array().cloned().unwrap_or_default();
             // Each of the cluster's networks has a bridge in the engine, which is left out: the network itself is in
-            // the list.
-            list.extend(theirs.into_iter().filter(|network| network["Labels"].get(LABEL_CLUSTER).is_none()));
+            // the list. So are those of a swarm, which the engine keeps for some seconds after it has left that.
+            let is_own =
+                |network: &Value| network["Labels"].get(LABEL_CLUSTER).is_none() && network["Scope"] != "swarm";
+            list.extend(theirs.into_iter().filter(is_own));
         }
         None => {
             let filters = Filters::parse(query.filters.as_deref(), &[&FILTERS[..], &LOCAL_FILTERS].concat())?;

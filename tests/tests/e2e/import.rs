@@ -75,12 +75,15 @@ fn import(lab: &Lab, dir: &Path) -> Result<()> {
     shell("shoal secret create --label com.docker.stack.namespace=shop shop_key text")?;
     let second = shoal.ok(&import)?;
     let steps: Vec<&str> = second.lines().filter(|line| line.starts_with("  ")).collect();
-    ensure!(steps.len() == 3, "{second}");
+    ensure!(steps.len() == 4, "{second}");
     shell(&steps.join("\n"))?;
     all_run("shoal")?;
     ensure!(fs::read_to_string(lab.node(1).data_dir().join("volumes/shop_data/_data/table"))? == "row\n");
     ensure!(shoal.ok(&import)?.is_empty(), "something is left to do");
     let changes = shell("shoal stack deploy --dry-run --resolve-image never -c stack.yml shop")?;
-    ensure!(changes == "nothing to change\n", "the stack is not as its file says: {changes}");
+    let want = "update service shop_db: Labels.shoal.on-node-loss: \"wait\" -> null\n";
+    ensure!(changes == want, "the stack is not as its file says: {changes}");
+    let warned = shell("shoal stack deploy --resolve-image never -c stack.yml shop 2>&1")?;
+    ensure!(warned.contains("shop_db no longer waits for a lost node"), "{warned}");
     Ok(())
 }

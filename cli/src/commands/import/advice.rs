@@ -6,9 +6,6 @@ use serde_json::Value;
 
 use super::clusters::{Existing, Source, data_mounts, list, text};
 
-/// Data directory of an engine that does not tell its own.
-const ENGINE_ROOT: &str = "/var/lib/docker";
-
 /// Returns the commands that create secrets. Only a container that has a secret can tell its data.
 pub(super) fn secrets(source: &Source, secrets: &[&Value]) -> Option<String> {
     let command = |secret: &&Value| {
@@ -64,7 +61,8 @@ pub(super) fn move_data(source: &Source, service: &Value, replicas: u64) -> Stri
     let (name, copies) = (text(&service["Spec"]["Name"]), copies(source, service));
     format!(
         "Service {name} keeps data, so it has no replicas here yet. To move it:\n  \
-         docker service scale {name}=0    # on the swarm; wait until 'docker service ps {name}' shows no running task\n\
+         shoal service update -d --on-node-loss wait {name}    # for a database; say so in its stack file, too\n  \
+         docker service scale -d {name}=0    # on a manager of the swarm\n\
          {copies}  shoal service scale {name}={replicas}\n"
     )
 }
@@ -77,13 +75,17 @@ pub(super) fn left_out(source: &Source, service: &Value, is_job: bool) -> String
     format!("Service {name} {why}. To import it:\n{}  shoal import --from URL {name}\n", copies(source, service))
 }
 
-/// Returns the commands that bring a service's data from the nodes on which it runs, or ran last.
+/// Returns the commands that bring a service's data from the nodes on which it runs, or ran last. Each waits until no
+/// container uses its volume, and lets the next command run only if it succeeds.
 fn copies(source: &Source, service: &Value) -> String {
     let tasks = || source.tasks.iter().filter(|task| task["ServiceID"] == service["ID"]);
     let is_running = tasks().any(runs);
-    let nodes: BTreeSet<&str> =
+    let mut nodes: BTreeSet<&str> =
         tasks().filter(|task| runs(task) || !is_running).filter_map(|task| host_of(source, task)).collect();
-    let root = if source.engine_root.is_empty() { ENGINE_ROOT } else { &source.engine_root };
+    if nodes.is_empty() {
+        // Swarm forgets the tasks of a service that is scaled down.
+        nodes.insert("OLD_NODE");
+    }
     let mut commands = String::new();
     for mount in data_mounts(&service["Spec"]) {
         let (name, driver) = (text(&mount["Source"]), &mount["VolumeOptions"]["DriverConfig"]);
@@ -96,10 +98,13 @@ fn copies(source: &Source, service: &Value) -> String {
             commands +=
                 &format!("  # bring each volume of the template {} with 'shoal volume restore'\n", quoted(name));
         } else {
-            let pack = format!("tar -C {} --numeric-owner -c .", quoted(&format!("{root}/volumes/{name}/_data")));
+            let name = quoted(name);
+            let pack = format!(
+                "docker ps -qf volume={name} | xargs -r docker wait >&2; \
+                 tar -C \"$(docker volume inspect -f {{{{.Mountpoint}}}} {name})\" --numeric-owner -c ."
+            );
             for node in &nodes {
-                commands +=
-                    &format!("  {} | shoal volume restore --node NODE {}\n", remotely(node, &pack), quoted(name));
+                commands += &format!("  {} | shoal volume restore --node NODE {name} &&\n", remotely(node, &pack));
             }
         }
     }

@@ -15,8 +15,6 @@ pub(super) struct Source {
     pub(super) networks: Vec<Value>,
     pub(super) configs: Vec<Value>,
     pub(super) secrets: Vec<Value>,
-    /// Data directory of the manager's engine.
-    pub(super) engine_root: String,
 }
 
 /// The objects of this cluster, by name.

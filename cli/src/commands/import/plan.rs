@@ -83,7 +83,10 @@ impl Plan {
         let replicas = spec["Mode"]["Replicated"].is_object().then(|| spec["Mode"]["Replicated"]["Replicas"].as_u64());
         let replicas = replicas.map(|count| count.unwrap_or(1));
         let has_data = data_mounts(&spec).next().is_some();
-        let moves_later = replicas.filter(|count| has_data && *count > 0);
+        // The first step of a move scales the service down, and the others are still to be told then.
+        let before = service["PreviousSpec"]["Mode"]["Replicated"]["Replicas"].as_u64().unwrap_or(0);
+        let moves_later = replicas.map(|count| if count == 0 { before } else { count });
+        let moves_later = moves_later.filter(|count| has_data && *count > 0);
         if let Some(here) = existing.services.get(&name) {
             let is_idle = here["Spec"]["Mode"]["Replicated"]["Replicas"] == 0;
             self.advice.extend(moves_later.filter(|_| is_idle).map(|count| advice::move_data(source, service, count)));

@@ -38,7 +38,6 @@ fn swarm() -> Source {
         ],
         configs: vec![json!({"ID": "c1", "Spec": {"Name": "site", "Data": "eA=="}})],
         secrets: vec![json!({"ID": "s1", "Spec": {"Name": "key", "Labels": {"a": "b"}}})],
-        engine_root: "/var/lib/docker".to_owned(),
     }
 }
 
@@ -81,14 +80,21 @@ fn a_service_with_data_never_starts_beside_the_swarms() {
     assert_eq!(db["Mode"]["Replicated"]["Replicas"], 0);
     existing.fill_ids(&mut db).unwrap();
     assert_eq!(db["TaskTemplate"]["ContainerSpec"]["Secrets"][0]["SecretID"], "new");
-    let steps = "ssh root@old 'tar -C /var/lib/docker/volumes/data/_data --numeric-owner -c .' | \
-                 shoal volume restore --node NODE data\n  shoal service scale shop_db=1\n";
+    let steps = "ssh root@old 'docker ps -qf volume=data | xargs -r docker wait >&2; \
+                 tar -C \"$(docker volume inspect -f {{.Mountpoint}} data)\" --numeric-owner -c .' | \
+                 shoal volume restore --node NODE data &&\n  shoal service scale shop_db=1\n";
     assert!(plan.advice.concat().ends_with(steps), "{:?}", plan.advice);
 
     existing.networks.insert("back".to_owned(), json!({}));
     existing.services.insert("shop_db".to_owned(), json!({"Spec": db}));
     let again = make(&swarm(), &existing, &["shop_db".to_owned()]).unwrap();
     assert_eq!((created(&again), again.advice), (Vec::new(), plan.advice), "the steps are told until they are done");
+
+    let mut scaled_down = Source { tasks: Vec::new(), ..swarm() };
+    scaled_down.services[1]["PreviousSpec"] = scaled_down.services[1]["Spec"].clone();
+    scaled_down.services[1]["Spec"]["Mode"]["Replicated"]["Replicas"] = json!(0);
+    let advice = make(&scaled_down, &existing, &["shop_db".to_owned()]).unwrap().advice.concat();
+    assert!(advice.ends_with(&steps.replace("@old", "@OLD_NODE")), "{advice}");
 }
 
 #[test]

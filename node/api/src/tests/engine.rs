@@ -152,7 +152,7 @@ async fn start_as(fake: Fake) -> (Server, Arc<Asked>, tempfile::TempDir) {
         .route("/containers/x/attach", post(attach))
         .route("/build", post(build))
         .route("/images/load", post("{\"stream\":\"Loaded image: behind:1\\n\"}\n"))
-        .route("/networks", get(Json(json!([{"Name": "bridge", "Driver": "bridge", "Scope": "local"}]))))
+        .route("/networks", get(Json(json!([{"Name": "bridge", "Driver": "bridge", "Scope": "local"}, {"Name": "of a former swarm", "Scope": "swarm"}]))))
         .route(
             "/networks/bridge",
             get(Json(json!({"Name": "bridge"})))

@@ -82,7 +82,8 @@ pub(crate) async fn pin(
         }
         // If the daemon cannot be reached, the next request would fail as well.
         Err(error @ CliError::Unreachable { .. }) => Err(error),
-        Err(_) => Ok(Some(warning(&reference.to_string()))),
+        Err(_) if auth.is_some() && is_loaded(client, &reference).await => Ok(None),
+        Err(error) => Ok(Some(format!("{}The cause: {error}\n", warning(&reference.to_string())))),
     }
 }
 

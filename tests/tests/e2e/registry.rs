@@ -47,6 +47,7 @@ fn private_image(lab: &Lab) -> Result<()> {
     ensure!(text(&shown[0], "Image") == image, "{shown:?}");
     ensure!(versions(lab)? == BTreeMap::from([(1, "1".to_owned()), (2, "1".to_owned())]), "{:?}", versions(lab)?);
     nowhere(lab)?;
+    stack(lab, &registry, &format!("{image}@{first}"))?;
 
     // The tag now leads to another image, and the key that encrypted the registry credentials is gone. The service must
     // still have both: the digest and the credentials.
@@ -79,6 +80,26 @@ fn private_image(lab: &Lab) -> Result<()> {
     ensure!(versions(lab)? == BTreeMap::from([(3, "1".to_owned())]), "{:?}", versions(lab)?);
     nowhere(lab)?;
     check_wire(lab, capture, &[1, 2, 3])
+}
+
+/// A stack that lacks a secret creates nothing, and one whose registry refuses keeps its digest.
+fn stack(lab: &Lab, registry: &Registry, pinned: &str) -> Result<()> {
+    let (node, file) = (lab.node(2), lab.node(2).dir().join("stack.yml"));
+    let deploy = ["stack", "deploy", "-c", &file.to_string_lossy(), "shop"].map(str::to_owned);
+    let deploy = deploy.each_ref().map(String::as_str);
+    let service = format!("image: '{}', deploy: {{replicas: 0}}", registry.image("1"));
+
+    fs::write(&file, format!("services: {{a: {{{service}, secrets: [s]}}}}\nsecrets: {{s: {{external: true}}}}"))?;
+    let refused = node.shoal().run(&deploy)?;
+    ensure!(refused.stderr.contains("secret not found: s") && refused.stdout.is_empty(), "{refused:?}");
+
+    fs::write(&file, format!("services: {{a: {{{service}}}}}"))?;
+    registry.shoal(node, MARKER, &[&deploy[..], &["--with-registry-auth"]].concat())?.success()?;
+    let again = node.shoal().run(&deploy)?;
+    let image =
+        node.shoal().ok(&["service", "inspect", "-f", "{{.Spec.TaskTemplate.ContainerSpec.Image}}", "shop_a"])?;
+    ensure!(image.trim() == pinned && again.stderr.contains("keeps its digest"), "{image} {again:?}");
+    node.shoal().ok(&["stack", "rm", "shop"]).map(drop)
 }
 
 /// Checks that each kind of failure is explained to the user.

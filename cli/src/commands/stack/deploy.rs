@@ -6,6 +6,7 @@ use clap::ValueEnum;
 use shoal_compose::{Condition, IMAGE_LABEL, Stack, StackService};
 use shoal_protocol::engine::{Created, Network, Service, Updated};
 use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, OnNodeLoss, WAIT};
 
 use super::files::{FileArgs, Files};
 use super::objects;
@@ -66,6 +67,10 @@ pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliErro
     let gone = old.values().filter(|service| args.prune && !is_left(&service.spec.name));
     let gone: Vec<_> = gone.map(|service| ("service", service.spec.name.clone(), service.id.clone())).collect();
     objects::check_external(client, &stack.external_networks).await?;
+    objects::check_external_files(client, &stack).await?;
+    for StackService { spec, .. } in services {
+        warn(old.get(&spec.name).and_then(|old| lost_guard(spec, &old.spec)).as_slice());
+    }
     if args.dry_run {
         return show(client, &args, stack, &old, &gone).await;
     }
@@ -100,6 +105,17 @@ pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliErro
         }
     }
     if failures.is_empty() { Ok(()) } else { Err(CliError::Failed(failures.join("\n"))) }
+}
+
+/// Returns a warning if a file undoes `--on-node-loss wait` by its silence.
+fn lost_guard(spec: &ServiceSpec, old: &ServiceSpec) -> Option<String> {
+    (old.on_node_loss() == OnNodeLoss::Wait && !spec.labels.contains_key(ON_NODE_LOSS)).then(|| {
+        let remedy = format!("to keep that, add 'deploy: {{labels: {{{ON_NODE_LOSS}: {WAIT}}}}}' to it");
+        format!(
+            "with this file, {} no longer waits for a lost node and may start without its data; {remedy}",
+            spec.name
+        )
+    })
 }
 
 /// Creates a service or updates the old one. Returns its identifier, and what to wait for.
@@ -141,13 +157,17 @@ async fn pin(
         no_resolve_image: args.resolve_image == ResolveImage::Never,
     };
     let auth = registry::header(&named, registry).await?;
-    match old {
-        Some(old) if is_same && args.resolve_image != ResolveImage::Always => {
-            let (template, old) = (&mut spec.task_template, &old.spec.task_template);
-            template.container_spec.image.clone_from(&old.container_spec.image);
-            template.placement.platforms.clone_from(&old.placement.platforms);
-        }
-        _ => warn(registry::pin(client, &mut spec.task_template, registry, auth.as_deref()).await?.as_slice()),
+    let mut kept = old.filter(|_| is_same).map(|old| &old.spec.task_template);
+    if kept.is_none() || args.resolve_image == ResolveImage::Always {
+        let warning = registry::pin(client, &mut spec.task_template, registry, auth.as_deref()).await?;
+        // A registry that does not answer is no reason to replace tasks.
+        kept = kept.filter(|old| warning.is_some() && old.container_spec.image.contains('@'));
+        let keeps = || format!("image {named} could not be accessed on a registry; {} keeps its digest", spec.name);
+        warn(kept.map(|_| keeps()).or(warning).as_slice());
+    }
+    if let Some(kept) = kept {
+        spec.task_template.container_spec.image.clone_from(&kept.container_spec.image);
+        spec.task_template.placement.platforms.clone_from(&kept.placement.platforms);
     }
     if let Some(old) = old {
         spec.task_template.force_update = old.spec.task_template.force_update;

@@ -74,6 +74,21 @@ pub(super) async fn check_external(client: &Client, names: &[String]) -> Result<
     Ok(())
 }
 
+/// Fails if a secret or config is missing that has to exist before the stack.
+pub(super) async fn check_external_files(client: &Client, stack: &Stack) -> Result<(), CliError> {
+    let found = find(client, stack).await?;
+    for file in stack.services.iter().flat_map(|service| service.spec.task_template.container_spec.files()) {
+        let (own, word, name) =
+            (if file.kind == Kind::Secret { &stack.secrets } else { &stack.configs }, file.kind.name(), file.name);
+        if !own.iter().any(|own| own.name == name) && !found.contains_key(&(file.kind, name.to_owned())) {
+            return Err(CliError::Failed(format!(
+                "{word} not found: {name}; create it first, with shoal {word} create {name} FILE"
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Returns the networks of a stack that do not exist yet.
 pub(super) async fn missing_networks<'a>(
     client: &Client,

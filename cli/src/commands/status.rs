@@ -1,6 +1,8 @@
 //! The command `shoal status`.
 
-use serde_json::Value;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
 use shoal_protocol::natural::sort_by_name;
 
 use crate::client::Client;
@@ -12,6 +14,10 @@ use crate::table;
 
 /// Exit status if the cluster is well, but a service is not.
 const SERVICE_LACKS_TASKS: u8 = 3;
+
+/// Time that nodes get to reach the same state, and the interval at which that is checked.
+const SYNC_MAX: Duration = Duration::from_secs(5);
+const SYNC_POLL: Duration = Duration::from_millis(100);
 
 /// Flags of `status`.
 #[derive(Debug, clap::Args)]
@@ -29,7 +35,7 @@ pub(crate) struct StatusArgs {
 
 /// Prints the state of the cluster. Fails if there is a problem.
 pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<(), CliError> {
-    let value: Value = client.get("/shoal/status").await?;
+    let value = ask(client).await?;
     let text = match args.format.as_str() {
         TABLE => String::new(),
         format => inspect::render::<Status>(std::slice::from_ref(&value), Some(format))?,
@@ -49,6 +55,18 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<(), CliErro
         }
         (true, Some(lacking)) if args.services && !lacking.is_empty() => Err(CliError::Ended(SERVICE_LACKS_TASKS)),
         (true, _) => Ok(()),
+    }
+}
+
+/// Asks for the status. Nodes differ for a moment after each change, which is no problem, so that is waited out.
+async fn ask(client: &Client) -> Result<Value, CliError> {
+    let began = Instant::now();
+    loop {
+        let value: Value = client.get("/shoal/status").await?;
+        if value["Agree"] != false || value["Warnings"] != json!([]) || began.elapsed() >= SYNC_MAX {
+            return Ok(value);
+        }
+        tokio::time::sleep(SYNC_POLL).await;
     }
 }
 
@@ -127,7 +145,6 @@ fn link(node: &Node, asked: &str) -> (String, String) {
 mod tests {
     use super::*;
     use crate::snapshot;
-    use serde_json::json;
 
     #[test]
     fn a_cluster_is_well_only_without_warnings() {

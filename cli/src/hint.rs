@@ -35,16 +35,28 @@ pub(crate) async fn find(client: &Client, error: &CliError) -> Option<String> {
     closest(name, &names).map(|meant| format!("Did you mean '{meant}'?"))
 }
 
-/// Returns what to type in the place of a command of Docker's client that shoal lacks.
-pub(crate) fn instead_of(command: &str) -> Option<&'static str> {
-    Some(match command {
-        "inspect" => "use 'shoal service inspect SERVICE'; nodes, networks and volumes have it too",
-        "rollback" => "use 'shoal service rollback SERVICE'",
-        "compose" => "use 'shoal stack deploy -c FILE NAME'",
-        "build" => "use Docker or another builder; 'shoal image load --all' takes its archive",
-        "info" | "version" => "use 'shoal status', or 'shoal upgrade' for the versions of all nodes",
+/// Returns what to type in the place of a command that shoal lacks; `parent` is the command before it, or empty.
+pub(crate) fn instead_of(parent: &str, command: &str) -> Option<String> {
+    let advice = match (parent, command) {
+        ("", "inspect") => "use 'shoal service inspect SERVICE'; nodes, networks and volumes have it too",
+        ("", "rollback" | "scale") => return Some(format!("use 'shoal service {command}'")),
+        ("service", "exec" | "restart" | "cp") => return Some(format!("use 'shoal {command}'")),
+        ("", "stop" | "kill") => "use 'shoal service scale SERVICE=0', or Docker's client for one container",
+        ("", "load") => "use 'shoal image load'",
+        ("", "rmi") => "use 'shoal image rm'",
+        ("", "compose") => "use 'shoal stack deploy -c FILE NAME'",
+        ("" | "image", "build") => "use Docker or another builder; 'shoal image load --all' takes its archive",
+        ("", "info" | "version") => "use 'shoal status', or 'shoal upgrade' for the versions of all nodes",
+        ("system", "df") => "use 'shoal images' and 'shoal volume ls', or 'docker system df'",
         _ => return None,
-    })
+    };
+    Some(advice.to_owned())
+}
+
+/// Adds shoal's own commands to the daemon's error outside a cluster, which has Docker's words.
+pub(crate) fn outside_a_cluster(error: CliError) -> CliError {
+    let is_outside = error.to_string().contains("Use \"docker swarm init\"");
+    if is_outside { error.with("With this client: 'shoal init', or 'shoal join'.") } else { error }
 }
 
 /// Extracts the missing object from an error text of the daemon or of a command.

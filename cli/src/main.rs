@@ -76,9 +76,9 @@ fn main() -> ExitCode {
 /// Replaces clap's advice for an unknown flag, which is to pass it as a value, by a reference to the list of Docker's
 /// flags. For a command of Docker's client it says what to type, not which name looks alike.
 fn explain(mut error: clap::Error, words: &[OsString]) -> clap::Error {
-    let is_first = || words.iter().all(|word| Cli::command().find_subcommand(word).is_none());
+    let parent = words.iter().find(|word| Cli::command().find_subcommand(word).is_some());
     if let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand)
-        && let Some(advice) = hint::instead_of(typed).filter(|_| is_first())
+        && let Some(advice) = hint::instead_of(parent.and_then(|word| word.to_str()).unwrap_or(""), typed)
     {
         error.remove(ContextKind::SuggestedSubcommand);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![advice.into()]));
@@ -114,7 +114,7 @@ fn run(cli: Cli) -> Result<(), CliError> {
     });
     // Reading standard input blocks a thread that cannot be interrupted. The process must not wait for it.
     runtime.shutdown_background();
-    result
+    result.map_err(hint::outside_a_cluster)
 }
 
 #[cfg(test)]
@@ -131,6 +131,9 @@ mod tests {
         for (line, want, unwanted) in [
             ("shoal build .", "use Docker or another builder", "similar"),
             ("shoal -H unix:///s compose up", "use 'shoal stack deploy", "'completion'"),
+            ("shoal service exec web sh", "use 'shoal exec'", "similar"),
+            ("shoal scale web=2", "use 'shoal service scale'", "'secret'"),
+            ("shoal system df", "'shoal volume ls'", "similar"),
             ("shoal node build", "unrecognized subcommand 'build'", "builder"),
         ] {
             let words: Vec<_> = line.split(' ').map(Into::into).collect();

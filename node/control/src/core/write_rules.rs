@@ -183,7 +183,7 @@ fn update_service(
         (true, None) => {
             // These are Docker's words, from which people find out what to do.
             let text = format!("service {id} does not have a previous spec");
-            let why = "it is back at the one that ran before the last update, which did not run well";
+            let why = "its last update was rolled back already; to try that again, use 'service update'";
             return Err(WriteError::Precondition(if current.rolled_back { format!("{text}: {why}") } else { text }));
         }
     };

@@ -127,7 +127,7 @@ fn a_rollback_returns_to_what_ran_well() {
                 credentials: CredentialsChange::Keep,
             };
             let refused = plan_write(&write, &store, |_| false, Moment { index: 9, wall: WallTime(7) }).unwrap_err();
-            let want = "does not have a previous spec: it is back at the one that ran before the last update";
+            let want = "does not have a previous spec: its last update was rolled back already";
             assert!(refused.to_string().contains(want), "{name}: {refused}");
         }
         report(&mut store, 3, RollbackCompleted);

@@ -194,7 +194,10 @@ impl Site<'_> {
         };
         wait_until("the user is told why", WAIT, || Ok(told()?.is_some()))
             .with_context(|| format!("{output:?} {:?}", self.story()))?;
-        ensure!(self.home().tasks() == before, "the running task was replaced: {:?}", self.story());
+        let mut after = self.home().tasks();
+        // A further replica may end up beside the first one.
+        after.retain(|task, _| operation != Scale || before.contains_key(task));
+        ensure!(after == before, "the running task was replaced: {:?}", self.story());
         drop(held);
         Ok(format!("exit {}; {}", output.code, told()?.unwrap_or_default()))
     }

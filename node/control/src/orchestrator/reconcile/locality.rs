@@ -102,18 +102,24 @@ impl Reconciler<'_, '_> {
         }
         // A node that is there keeps the task's data, even if it takes no task now: it is drained, or full. Another
         // node's volume of the same name has other data.
-        let stays = last.is_some_and(|last| is_up(&last) && may_run_there(&last)) && !may_leave_data;
-        if let Some(holder) = holders.iter().find(|id| takes(id)).filter(|_| !stays) {
-            return Ok(Some(*holder));
+        let waits = self.desired.spec.on_node_loss() == OnNodeLoss::Wait;
+        let stays = last.is_some_and(|last| is_up(&last) && (waits || may_run_there(&last)));
+        let other = holders.iter().copied().find(|id| takes(id));
+        if other.is_some() && (may_leave_data || !stays || !self.writes_volumes()) {
+            return Ok(other);
         }
         let own = last.filter(|_| !holders.is_empty());
         let own = own.or_else(|| holders.iter().copied().find(|id| may_run_there(id)));
         match own {
             Some(holder) if is_up(&holder) && !may_leave_data => {
                 let hostname = &self.cluster.nodes[&holder].hostname;
-                Err(format!(
-                    "its data is on node {hostname}, which does not take it now; move it with 'shoal volume move'"
-                ))
+                let remedy = match other {
+                    None => "move it with 'shoal volume move'",
+                    Some(_) => {
+                        "remove the other volumes of its name and move it, or use one of those by 'shoal service move'"
+                    }
+                };
+                Err(format!("its data is on node {hostname}, which does not take it now; {remedy}"))
             }
             Some(holder) if last.is_none() && !holders.iter().any(is_up) => self.wait_for(holder).map(|()| None),
             _ => Ok(None),
@@ -123,11 +129,9 @@ impl Reconciler<'_, '_> {
     /// Chooses among several nodes with volumes of the same names, for a service that must never start with other data
     /// than its own: the node of its last task. Returns an error if there is none, as only the user knows then.
     fn one_of_several(&self, slot: &Slot, holders: &BTreeSet<NodeId>) -> Result<Option<NodeId>, String> {
-        let spec = &self.desired.spec;
-        let writes =
-            spec.task_template.container_spec.mounts.iter().any(|mount| mount.is_kept_by_node() && !mount.read_only);
         let is_single = self.mode == ModeKind::Replicated { replicas: 1 };
-        if holders.len() < 2 || !writes || !is_single || spec.on_node_loss() != OnNodeLoss::Wait {
+        let waits = self.desired.spec.on_node_loss() == OnNodeLoss::Wait;
+        if holders.len() < 2 || !is_single || !waits || !self.writes_volumes() {
             return Ok(None);
         }
         let last = slot.tasks.iter().find_map(|task| task.node).filter(|id| holders.contains(id));
@@ -135,6 +139,12 @@ impl Reconciler<'_, '_> {
             let names: Vec<&str> = holders.iter().map(|id| &*self.cluster.nodes[id].hostname).collect();
             format!("several nodes have its volumes: {}; choose one with 'shoal service move'", names.join(", "))
         })
+    }
+
+    /// Returns false if tasks only read their named volumes, so that one copy is as good as another.
+    fn writes_volumes(&self) -> bool {
+        let mounts = &self.desired.spec.task_template.container_spec.mounts;
+        mounts.iter().any(|mount| mount.is_kept_by_node() && !mount.read_only)
     }
 
     /// Returns an error while a node that has the task's data is away and may return.

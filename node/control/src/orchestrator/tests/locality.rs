@@ -220,18 +220,32 @@ fn data_on_a_live_node_is_not_left_behind() {
 }
 
 #[test]
-fn a_drain_leads_no_task_to_an_older_volume_of_its_name() {
-    let mut world = World::new(3, &with_volume(1, "a", "db", ""));
-    world.keeps_data = true;
-    world.set_volumes(3, &["db"]);
-    world.settle();
-    world.set_volumes(2, &["db"]);
-    world.set_availability(3, Availability::Drain);
-    world.settle_and_wait(10);
-    assert!(!world.nodes_used().contains(&2), "{:?}", world.current());
-    world.set_availability(3, Availability::Active);
-    world.settle_and_wait(3);
-    assert_eq!(world.nodes_used(), [3]);
+fn a_task_does_not_slip_to_an_older_volume_of_its_name() {
+    let plain = with_volume(1, "a", "db", "");
+    let waits = plain.replace(r#""Labels":{"#, r#""Labels":{"shoal.on-node-loss":"wait","#);
+    let reads = plain.replace(r#""Type":"volume""#, r#""Type":"volume","ReadOnly":true"#);
+    let barred = |spec: &str| {
+        spec.replace(r#""ContainerSpec""#, r#""Placement":{"Constraints":["node.hostname!=n3"]},"ContainerSpec""#)
+    };
+    for (name, spec, is_drained, want) in [
+        ("drained", &plain, true, false),
+        ("drained, and only reads", &reads, true, true),
+        ("sent away", &plain, false, true),
+        ("a database that is sent away", &waits, false, false),
+    ] {
+        let mut world = World::new(3, spec);
+        world.keeps_data = true;
+        world.set_volumes(3, &["db"]);
+        world.settle();
+        world.set_volumes(2, &["db"]);
+        if is_drained {
+            world.set_availability(3, Availability::Drain)
+        } else {
+            world.set(&barred(spec))
+        }
+        world.settle_and_wait(10);
+        assert_eq!(world.nodes_used().contains(&2), want, "{name}: {:?}", world.current());
+    }
 }
 
 #[test]

@@ -3,9 +3,11 @@
 //! Without its keys, the node cannot prove its identity: it has no connections and the other nodes see it as down. Its
 //! tasks keep running as if the daemon were stopped, and its published ports are closed.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use shoal_containers::driver::files;
 use shoal_identity::{AtRest, IdentityError, UnlockKey};
 use shoal_protocol::value::Value;
 use shoal_protocol::{ClusterId, Key};
@@ -104,6 +106,7 @@ impl Daemon {
                 "failed to find this cluster's containers while leaving it; remove them by hand"
             ),
         }
+        files::clear(node, &BTreeSet::new());
         self.forget().await.map_err(|error| failed(error.into()))?;
         self.locked.set(None);
         Ok(())

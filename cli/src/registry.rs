@@ -59,6 +59,9 @@ struct StoredImage {
     repo_digests: Vec<String>,
 }
 
+/// The words before the error of a registry in the warning of [`pin`].
+pub(crate) const CAUSE: &str = "The cause: ";
+
 /// Adds the tag `latest` to a spec's image if it has none, and pins it by digest and platforms unless flags disable
 /// that. Returns a warning if the image could not be pinned.
 pub(crate) async fn pin(
@@ -82,8 +85,7 @@ pub(crate) async fn pin(
         }
         // If the daemon cannot be reached, the next request would fail as well.
         Err(error @ CliError::Unreachable { .. }) => Err(error),
-        Err(_) if auth.is_some() && is_loaded(client, &reference).await => Ok(None),
-        Err(error) => Ok(Some(format!("{}The cause: {error}\n", warning(&reference.to_string())))),
+        Err(error) => Ok(Some(format!("{}{CAUSE}{error}\n", warning(&reference.to_string())))),
     }
 }
 

@@ -161,9 +161,15 @@ async fn pin(
     if kept.is_none() || args.resolve_image == ResolveImage::Always {
         let warning = registry::pin(client, &mut spec.task_template, registry, auth.as_deref()).await?;
         // A registry that does not answer is no reason to replace tasks.
-        kept = kept.filter(|old| warning.is_some() && old.container_spec.image.contains('@'));
-        let keeps = || format!("image {named} could not be accessed on a registry; {} keeps its digest", spec.name);
-        warn(kept.map(|_| keeps()).or(warning).as_slice());
+        let pinned = format!("{}@", spec.task_template.container_spec.image);
+        kept = kept.filter(|old| warning.is_some() && old.container_spec.image.starts_with(&pinned));
+        let keeps = |warning: String| match warning.split_once(registry::CAUSE).filter(|_| kept.is_some()) {
+            Some((_, cause)) => {
+                format!("{} keeps its digest, as image {named} could not be accessed: {cause}", spec.name)
+            }
+            None => warning,
+        };
+        warn(warning.map(keeps).as_slice());
     }
     if let Some(kept) = kept {
         spec.task_template.container_spec.image.clone_from(&kept.container_spec.image);

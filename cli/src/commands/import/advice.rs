@@ -58,12 +58,12 @@ pub(super) fn constraints(spec: &Value) -> Option<String> {
 
 /// Returns the steps that move a replicated service with its data.
 pub(super) fn move_data(source: &Source, service: &Value, replicas: u64) -> String {
-    let (name, copies) = (text(&service["Spec"]["Name"]), copies(source, service));
+    let name = text(&service["Spec"]["Name"]);
     format!(
         "Service {name} keeps data, so it has no replicas here yet. To move it:\n  \
          shoal service update -d --on-node-loss wait {name}    # for a database; say so in its stack file, too\n  \
-         docker service scale -d {name}=0    # on a manager of the swarm\n\
-         {copies}  shoal service scale {name}={replicas}\n"
+         docker service scale -d {name}=0    # on a manager of the swarm\n{}",
+        copies(source, service, &format!("shoal service scale {name}={replicas}"))
     )
 }
 
@@ -72,12 +72,13 @@ pub(super) fn left_out(source: &Source, service: &Value, is_job: bool) -> String
     let name = text(&service["Spec"]["Name"]);
     let why =
         if is_job { "is a job, which would run again" } else { "is global and keeps data, and would start at once" };
-    format!("Service {name} {why}. To import it:\n{}  shoal import --from URL {name}\n", copies(source, service))
+    let steps = copies(source, service, &format!("shoal import --from URL {name}"));
+    format!("Service {name} {why}. To import it:\n{steps}")
 }
 
-/// Returns the commands that bring a service's data from the nodes on which it runs, or ran last. Each waits until no
-/// container uses its volume, and lets the next command run only if it succeeds.
-fn copies(source: &Source, service: &Value) -> String {
+/// Returns the commands that bring a service's data from the nodes on which it runs, or ran last, and then `start` it.
+/// Each waits until no container uses its volume. Pasting them starts nothing that lacks a part of its data.
+fn copies(source: &Source, service: &Value, start: &str) -> String {
     let tasks = || source.tasks.iter().filter(|task| task["ServiceID"] == service["ID"]);
     let is_running = tasks().any(runs);
     let mut nodes: BTreeSet<&str> =
@@ -86,17 +87,16 @@ fn copies(source: &Source, service: &Value) -> String {
         // Swarm forgets the tasks of a service that is scaled down.
         nodes.insert("OLD_NODE");
     }
-    let mut commands = String::new();
+    let (mut by_hand, mut commands) = (String::new(), Vec::new());
     for mount in data_mounts(&service["Spec"]) {
         let (name, driver) = (text(&mount["Source"]), &mount["VolumeOptions"]["DriverConfig"]);
         let has_options = driver["Options"].as_object().is_some_and(|options| !options.is_empty());
         if mount["Type"] == "bind" {
-            commands += &format!("  # copy {} to the nodes here, unless they share it\n", quoted(name));
+            by_hand += &format!("  # copy {} to the nodes here, unless they share it\n", quoted(name));
         } else if has_options || !matches!(text(&driver["Name"]), "" | "local") {
-            commands += &format!("  # the volume {} is on other storage, which the nodes here need\n", quoted(name));
+            by_hand += &format!("  # the volume {} is on other storage, which the nodes here need\n", quoted(name));
         } else if name.contains("{{") {
-            commands +=
-                &format!("  # bring each volume of the template {} with 'shoal volume restore'\n", quoted(name));
+            by_hand += &format!("  # bring each volume of the template {} with 'shoal volume restore'\n", quoted(name));
         } else {
             let name = quoted(name);
             let pack = format!(
@@ -104,11 +104,18 @@ fn copies(source: &Source, service: &Value) -> String {
                  tar -C \"$(docker volume inspect -f {{{{.Mountpoint}}}} {name})\" --numeric-owner -c ."
             );
             for node in &nodes {
-                commands += &format!("  {} | shoal volume restore --node NODE {name} &&\n", remotely(node, &pack));
+                let copy = format!("{} | shoal volume restore --node NODE {name}", remotely(node, &pack));
+                commands.push(format!("  (set -o pipefail; {copy})"));
             }
         }
     }
-    commands
+    if by_hand.is_empty() {
+        commands.push(format!("  {start}"));
+    } else {
+        by_hand += &format!("  # then, once no task of it runs in the swarm: {start}\n");
+    }
+    let end = if commands.is_empty() { "" } else { "\n" };
+    format!("{}{end}{by_hand}", commands.join(" &&\n"))
 }
 
 fn runs(task: &Value) -> bool {

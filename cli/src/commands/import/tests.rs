@@ -80,9 +80,9 @@ fn a_service_with_data_never_starts_beside_the_swarms() {
     assert_eq!(db["Mode"]["Replicated"]["Replicas"], 0);
     existing.fill_ids(&mut db).unwrap();
     assert_eq!(db["TaskTemplate"]["ContainerSpec"]["Secrets"][0]["SecretID"], "new");
-    let steps = "ssh root@old 'docker ps -qf volume=data | xargs -r docker wait >&2; \
+    let steps = "(set -o pipefail; ssh root@old 'docker ps -qf volume=data | xargs -r docker wait >&2; \
                  tar -C \"$(docker volume inspect -f {{.Mountpoint}} data)\" --numeric-owner -c .' | \
-                 shoal volume restore --node NODE data &&\n  shoal service scale shop_db=1\n";
+                 shoal volume restore --node NODE data) &&\n  shoal service scale shop_db=1\n";
     assert!(plan.advice.concat().ends_with(steps), "{:?}", plan.advice);
 
     existing.networks.insert("back".to_owned(), json!({}));
@@ -95,6 +95,16 @@ fn a_service_with_data_never_starts_beside_the_swarms() {
     scaled_down.services[1]["Spec"]["Mode"]["Replicated"]["Replicas"] = json!(0);
     let advice = make(&scaled_down, &existing, &["shop_db".to_owned()]).unwrap().advice.concat();
     assert!(advice.ends_with(&steps.replace("@old", "@OLD_NODE")), "{advice}");
+}
+
+#[test]
+fn pasted_steps_start_no_service_whose_data_the_user_has_to_bring() {
+    let mut swarm = swarm();
+    swarm.services[1]["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+        json!([{"Type": "bind", "Source": "/srv/db"}]);
+    let advice = make(&swarm, &with_secret(), &["shop_db".to_owned()]).unwrap().advice.concat();
+    let last = "share it\n  # then, once no task of it runs in the swarm: shoal service scale shop_db=1\n";
+    assert!(advice.ends_with(last), "{advice}");
 }
 
 #[test]

@@ -161,7 +161,7 @@ async fn run(api: &Api, request: Request, next: Next) -> Result<Response, ApiErr
         return Err(ApiError::waiting(&missing));
     }
     let path = request.uri().path();
-    let is_long = matches!(path, "/images/load" | "/images/create" | "/commit")
+    let is_long = matches!(path, "/images/load" | "/images/create" | "/commit" | "/swarm/leave")
         || ["/archive", "/changes", "/stop", "/restart"].iter().any(|end| path.ends_with(end));
     let limit = if is_long { LOAD_TIMEOUT } else { ANSWER_TIMEOUT };
     within(limit, request, |request| next.run(request)).await

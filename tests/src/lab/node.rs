@@ -333,7 +333,7 @@ fn remove_from_memory(id: &str) -> Result<()> {
     for entry in
         entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(&format!("shoal-{id}-")))
     {
-        fs::remove_dir_all(entry.path())?;
+        process::remove_directory(&entry.path())?;
     }
     let place = Path::new("/run/shoal").join(format!("router-{}", id.get(..8).unwrap_or(id)));
     if !place.exists() {

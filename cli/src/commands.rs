@@ -91,7 +91,7 @@ pub(crate) enum Command {
     Login(login::LoginArgs),
     /// Log out from a registry
     Logout(logout::LogoutArgs),
-    /// List the images of this node
+    /// List the images of all nodes
     Images(image::ls::LsArgs),
     /// Download an image from a registry
     Pull(image::pull::PullArgs),
@@ -193,7 +193,7 @@ impl Command {
             Self::Volume(command) => command.run(client).await,
             Self::Login(args) => login::run(client, args).await,
             Self::Logout(args) => logout::run(args).await,
-            Self::Images(args) => image::ls::run(client, args).await,
+            Self::Images(args) => image::ls::everywhere(client, args).await,
             Self::Pull(args) => image::pull::run(client, args).await,
             Self::Push(args) => image::push::run(client, args).await,
             Self::Save(args) => image::save::run(client, args).await,

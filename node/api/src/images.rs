@@ -44,7 +44,7 @@ pub(super) struct ListQuery {
     filters: Option<String>,
 }
 
-/// `GET /images/json`.
+/// `GET /images/json`, and `GET /shoal/images?node=NODE`.
 pub(super) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Json<Vec<Image>>, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &["before", "dangling", "label", "reference", "since"])?;
     let mut images = api.backend.images().await?;

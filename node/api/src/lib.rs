@@ -438,6 +438,7 @@ fn engine_routes() -> Router<Api> {
 
 fn volume_routes(api: &Api) -> Router<Api> {
     let at_node = Router::new()
+        .route("/shoal/images", get(images::list))
         .route("/shoal/volumes/create", post(volumes::create_on))
         .route("/shoal/volumes/{name}", delete(volumes::remove_on))
         .route(

@@ -11,8 +11,9 @@ use crate::ApiError;
 /// which has any number.
 ///
 /// Secrets have names and labels here, and never data, as in the whole API. The tokens in `/swarm` are left out.
-const OPEN: [&str; 39] = [
+const OPEN: [&str; 40] = [
     "/",
+    "/shoal/images",
     "/shoal/page",
     "/shoal/page/log/*",
     "/shoal/stats",

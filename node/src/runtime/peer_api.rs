@@ -33,8 +33,8 @@ pub(super) async fn call_peer(
 /// Returns true if another node may send this request. All nodes may ask for the output of tasks here, of which a
 /// worker gets only that of its own services, for usage and network checks of tasks, for layers whose digests they
 /// know, for this node's volumes and for those that it offers to them. They may drain and resume themselves. Managers
-/// may also upload images, run programs in the containers of tasks, attach to them, copy their files and manage
-/// volumes. For everything else a node has the replicated state, or asks the holder of a lease.
+/// may also list and upload images, run programs in the containers of tasks, attach to them, copy their files and
+/// manage volumes. For everything else a node has the replicated state, or asks the holder of a lease.
 fn is_open_to_peers(method: &Method, path: &str, is_manager: bool) -> bool {
     let of_task = path.strip_prefix("/tasks/").and_then(|rest| rest.split_once('/')).map(|(_, what)| what);
     let is_exec = of_task.is_some_and(|what| matches!(what, "exec" | "attach" | "resize") || what.starts_with("exec/"));
@@ -44,7 +44,7 @@ fn is_open_to_peers(method: &Method, path: &str, is_manager: bool) -> bool {
         Method::GET | Method::HEAD | Method::PUT if of_task == Some("archive") => is_manager,
         Method::GET if matches!(path, "/shoal/networks/check" | "/shoal/stats" | "/shoal/volumes") => true,
         Method::GET if path.starts_with("/shoal/layers/") => true,
-        Method::GET => of_task == Some("logs") || is_manager && (is_volume || is_exec),
+        Method::GET => of_task == Some("logs") || is_manager && (is_volume || is_exec || path == "/shoal/images"),
         Method::POST => {
             matches!(path, "/shoal/self/drain" | "/shoal/self/resume")
                 || matches!(move_step, Some("files" | "give" | "confirm" | "decline"))
@@ -80,6 +80,8 @@ mod tests {
             (Method::GET, "/shoal/stats", false, true),
             (Method::GET, "/shoal/layers/sha256:aa", false, true),
             (Method::GET, "/images/get", true, false),
+            (Method::GET, "/shoal/images", true, true),
+            (Method::GET, "/shoal/images", false, false),
             (Method::POST, "/containers/create", true, false),
             (Method::GET, "/tasks/abc", true, false),
             (Method::GET, "/tasks/a/b/logs", true, false),

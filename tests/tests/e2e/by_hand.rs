@@ -175,6 +175,8 @@ fn tag(lab: &Lab, image: &str) -> Result<()> {
     run_docker(lab, &["tag", "reg.example:5000/web", "web:2"])?.success()?;
     let id = |image: &str| run_docker(lab, &["image", "inspect", "--format", "{{.Id}}", image])?.success();
     ensure!(id("web:2")? == id(image)? && id("reg.example:5000/web:latest")? == id(image)?);
+    let listed = lab.node(1).shoal().ok(&["images", "--filter=reference=web", "--format={{.Tag}} {{.Node}}"])?;
+    ensure!(listed == "2 n2\n", "{listed}");
     for wrong in [["tag", image, "web:a b"], ["tag", "nosuch", "web"]] {
         ensure!(worker.run(&wrong)?.code == 1, "{wrong:?}");
     }

@@ -29,7 +29,7 @@ fn share(lab: &Lab, bytes: usize) -> Result<()> {
     fs::write(&archive, TestImage::from_layer(IMAGE, &layer(bytes)?)?.archive)?;
     two.shoal().ok(&["image", "load", "-i", &archive])?;
     two.shoal().ok(&["tag", IMAGE, &image])?;
-    let id = |node: usize| lab.node(node).shoal().ok(&["images", "-q", "--no-trunc"]);
+    let id = |node: usize| lab.node(node).shoal().ok(&["image", "ls", "-q", "--no-trunc"]);
     let made = id(2)?.lines().next().unwrap_or_default().to_owned();
 
     two.shoal().ok(&["save", "-o", &archive, &image])?;

@@ -1,11 +1,14 @@
-//! The command `shoal image ls`.
+//! The commands `shoal image ls` and `shoal images`.
 
 use std::collections::BTreeSet;
 
 use serde::Serialize;
-use shoal_protocol::engine::Image;
+use serde_json::Value;
+use shoal_protocol::engine::{Image, Node, NodeState};
+use shoal_protocol::natural::sort_by_name;
 
-use crate::client::Client;
+use crate::client::{Client, escape};
+use crate::commands::service::warn;
 use crate::error::CliError;
 use crate::filter::query;
 use crate::output::{ListArgs, Listing, print, short_id};
@@ -30,6 +33,9 @@ struct Row {
     digest: String,
     #[serde(rename = "ID")]
     id: String,
+    /// Only `shoal images` has it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    node: Option<String>,
     repository: String,
     shared_size: &'static str,
     size: String,
@@ -41,6 +47,7 @@ const LISTING: Listing = Listing {
     table: r"{{.Repository}}\t{{.Tag}}\t{{.ID}}\t{{.CreatedSince}}\t{{.Size}}",
     headings: &[
         ("ID", "IMAGE ID"),
+        ("Node", "NODE"),
         ("Repository", "REPOSITORY"),
         ("Tag", "TAG"),
         ("Digest", "DIGEST"),
@@ -53,6 +60,9 @@ const LISTING: Listing = Listing {
     ],
 };
 
+const OF_NODES: Listing =
+    Listing { table: r"{{.Repository}}\t{{.Tag}}\t{{.ID}}\t{{.CreatedSince}}\t{{.Size}}\t{{.Node}}", ..LISTING };
+
 /// Text for an unknown value.
 const NOT_KNOWN: &str = "N/A";
 
@@ -62,14 +72,49 @@ pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
     print(&render(images, &args.list, time::now_nanos())?)
 }
 
-fn render(mut images: Vec<Image>, args: &ListArgs, now: i128) -> Result<String, CliError> {
-    images.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.repo_tags.cmp(&b.repo_tags)));
+/// Lists the images of all nodes that answer. A worker, and a node in no cluster, know only their own.
+pub(crate) async fn everywhere(client: &Client, args: LsArgs) -> Result<(), CliError> {
+    if client.get::<Value>("/info").await?["Swarm"]["ControlAvailable"] != true {
+        return run(client, args).await;
+    }
+    let mut nodes: Vec<Node> = client.get("/nodes").await?;
+    sort_by_name(&mut nodes, |node| &node.description.hostname);
+    let mut images = Vec::new();
+    for Node { id, description, .. } in nodes.into_iter().filter(|node| node.status.state == NodeState::Ready) {
+        let path = format!("/shoal/images?node={}&{}", escape(&id), query(&args.list.filter));
+        match client.get::<Vec<Image>>(&path).await {
+            Ok(found) => images.extend(found.into_iter().map(|image| (image, Some(description.hostname.clone())))),
+            Err(error @ (CliError::Unreachable { .. } | CliError::Daemon { status: 400, .. })) => return Err(error),
+            Err(error) => {
+                warn(&[format!("WARNING: failed to list the images of node {}: {error}", description.hostname)])
+            }
+        }
+    }
+    print(&render_as(&OF_NODES, images, &args.list, time::now_nanos())?)
+}
+
+fn render(images: Vec<Image>, args: &ListArgs, now: i128) -> Result<String, CliError> {
+    render_as(&LISTING, images.into_iter().map(|image| (image, None)).collect(), args, now)
+}
+
+fn render_as(
+    listing: &Listing,
+    mut images: Vec<(Image, Option<String>)>,
+    args: &ListArgs,
+    now: i128,
+) -> Result<String, CliError> {
+    images.sort_by(|(a, _), (b, _)| b.created.cmp(&a.created).then_with(|| a.repo_tags.cmp(&b.repo_tags)));
     let id_of = |image: &Image| if args.no_trunc { image.id.clone() } else { short_id(&image.id).to_owned() };
     if args.is_quiet() {
-        return Ok(images.iter().map(|image| id_of(image) + "\n").collect());
+        let mut seen = BTreeSet::new();
+        return Ok(images
+            .iter()
+            .filter(|(image, _)| seen.insert(&image.id))
+            .map(|(image, _)| id_of(image) + "\n")
+            .collect());
     }
     let mut rows = Vec::new();
-    for image in &images {
+    for (image, node) in &images {
         for reference in names(image) {
             let (repository, tag) = reference.rsplit_once(':').unwrap_or((&reference, "<none>"));
             let age = now - i128::from(image.created) * time::SECOND_NANOS;
@@ -86,13 +131,14 @@ fn render(mut images: Vec<Image>, args: &ListArgs, now: i128) -> Result<String, 
                 unique_size: NOT_KNOWN,
                 created_since: format!("{} ago", time::human_duration(age)),
                 id: id_of(image),
+                node: node.clone(),
                 repository: repository.to_owned(),
                 size: human_size(image.size),
                 tag: tag.to_owned(),
             });
         }
     }
-    LISTING.render(&rows, &args.format)
+    listing.render(&rows, &args.format)
 }
 
 /// Returns the tags of an image. One that was pulled by its digest alone has the name of its repository there.

@@ -93,7 +93,7 @@ const fn engine(method: &'static str, path: &'static str, draw: fn(&mut StdRng) 
 }
 
 /// All endpoints. A test compares them with the daemon's routes.
-pub const ENDPOINTS: [Endpoint; 125] = [
+pub const ENDPOINTS: [Endpoint; 126] = [
     node("GET", "/", |_| plain(NO_NAMES)),
     node("GET", "/shoal/page", |_| plain(NO_NAMES)),
     node("GET", "/_ping", |_| plain(NO_NAMES)),
@@ -103,6 +103,7 @@ pub const ENDPOINTS: [Endpoint; 125] = [
     node("GET", "/metrics", |_| plain(NO_NAMES)),
     node("GET", "/shoal/status", |_| plain(NO_NAMES)),
     node("GET", "/shoal/networks/check", |_| plain(NO_NAMES)),
+    node("GET", "/shoal/images", |_| query(NO_NAMES, vec![("node", json!("self"))])),
     node("GET", "/shoal/stats", |_| plain(NO_NAMES)),
     node("GET", "/shoal/volumes", |_| query(NO_NAMES, vec![("size", json!("1"))])),
     node("POST", "/shoal/volumes/create", |_| {

@@ -203,8 +203,14 @@ fn look(service: &Service, tasks: &[Task]) -> Look {
     };
     let running = by_slot.values().filter(|task| task.status.state == TaskState::Running).count() as u64;
     let sums = vec![format!("overall progress: {running} out of {total} tasks")];
-    let shown = |task: &Task| (slot_name(task), (task.status.state, task.status.err.clone()));
+    let shown = |task: &Task| (slot_name(task), (task.status.state, remark(task).to_owned()));
     Look { sums, total, running, slots: by_slot.into_values().map(shown).collect() }
+}
+
+/// Returns what a user who waits for a task wants to know: its error, or how far its image is.
+pub(crate) fn remark(task: &Task) -> &str {
+    let is_pulled = task.status.state == TaskState::Preparing && task.status.message != TaskState::Preparing.name();
+    if task.status.err.is_empty() && is_pulled { &task.status.message } else { &task.status.err }
 }
 
 /// Returns a key that identifies a slot and sorts slots by number.

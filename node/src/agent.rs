@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use shoal_containers::driver::files::{FileError, TaskFiles};
-use shoal_containers::driver::{Driver, DriverError, Exit, HealthReport, told};
+use shoal_containers::driver::{Arrived, Driver, DriverError, Exit, HealthReport, told};
 use shoal_containers::moves::Moves;
 use shoal_control::core::Withheld;
 use shoal_control::task::{ContainerPlan, DriverCall, DriverReport, Farewell, Running};
@@ -60,6 +60,9 @@ const WAIT_AGAIN_MIN: Duration = Duration::from_millis(100);
 const WAIT_AGAIN_MAX: Duration = Duration::from_millis(500);
 /// Interval at which the processes of containers are looked at while their engine does not answer.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
+
+/// Interval at which a pull is looked at. Quicker ones are not reported.
+const PULL_LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Exit code of a container that disappeared. It was probably killed.
 const VANISHED_CODE: i32 = 137;
@@ -302,7 +305,11 @@ impl Shared {
             // tasks whose images are there.
             let pull = async {
                 let auth = self.files.credentials(*task).await?;
-                Ok::<_, FileError>(self.driver.pull(&plan.spec.image, auth.as_ref()).await?)
+                let arrived = Arrived::default();
+                tokio::select! {
+                    pulled = self.driver.pull(&plan.spec.image, auth.as_ref(), &arrived) => Ok::<_, FileError>(pulled?),
+                    never = self.follow_pull(*task, &arrived) => match never {},
+                }
             };
             let given_up = || DriverError::Refused("the task is not wanted any more".to_owned());
             unwanted.run_until_cancelled(pull).await.unwrap_or_else(|| Err(given_up().into()))?;
@@ -315,6 +322,20 @@ impl Shared {
         let plan = self.files.provide(plan).await?;
         let _permit = self.prepares.acquire().await.map_err(leaving)?;
         Ok(within(self.deadlines.prepare, "prepare", self.driver.prepare(&plan)).await?)
+    }
+
+    /// Reports each tenth of a pull, and no more, as all nodes hear of it. Never returns.
+    async fn follow_pull(&self, task: TaskId, arrived: &Arrived) -> Infallible {
+        let mut told = None;
+        loop {
+            tokio::time::sleep(PULL_LOOK_EVERY).await;
+            let (received, total) = *arrived.borrow();
+            let tenths = received.saturating_mul(10).checked_div(total);
+            if tenths.is_some() && tenths != told {
+                told = tenths;
+                self.report(task, DriverReport::Pulling { received, total }).await;
+            }
+        }
     }
 
     async fn start(&self, task: TaskId) -> Result<Running, DriverError> {

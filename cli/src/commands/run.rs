@@ -18,6 +18,7 @@ use crate::filter::{Filter, query};
 use crate::mounts::{self, MountFlag};
 use crate::networks::{self, NetworkFlag};
 use crate::output::print;
+use crate::progress::remark;
 use crate::registry::{self, RegistryArgs};
 use crate::table::printable;
 use crate::terminal::signalled;
@@ -161,15 +162,15 @@ async fn attend(client: &Client, job: &str, args: &RunArgs) -> Result<Outcome, C
     Attended::new(client, &task, args.tty, keys).join_from_start().await
 }
 
-/// Waits until the first task of a job runs or has ended. Says why, if it waits for a node.
+/// Waits until the first task of a job runs or has ended. Says why, if it waits for a node or an image.
 async fn started(client: &Client, job: &str) -> Result<Task, CliError> {
     let (path, mut said) = (format!("/tasks?{}", query(&[Filter::new("service", job)])), String::new());
     loop {
         let tasks: Vec<Task> = client.get(&path).await?;
         match tasks.into_iter().min_by_key(|task| shoal_protocol::WallTime::parse(&task.created_at)) {
             Some(task) if task.status.state >= TaskState::Running => return Ok(task),
-            Some(task) if !task.status.err.is_empty() && task.status.err != said => {
-                said = task.status.err;
+            Some(task) if !remark(&task).is_empty() && remark(&task) != said => {
+                said = remark(&task).to_owned();
                 eprintln!("waiting: {}", printable(&said));
             }
             Some(_) | None => {}

@@ -61,7 +61,7 @@ pub(super) fn look(service: &Service, tasks: &[Task]) -> (Look, Stand) {
     let may_be_over = total > 0 || matches!(service.spec.mode.kind(), ModeKind::ReplicatedJob { .. });
     let told = |task: &Task| {
         let number = task.slot.map_or_else(|| task.node_id.clone(), |slot| (slot + 1).to_string());
-        (number, (task.status.state, task.status.err.clone()))
+        (number, (task.status.state, super::remark(task).to_owned()))
     };
     let stand = match failures.first() {
         _ if may_be_over && completed >= total => Stand::Done,

@@ -36,7 +36,7 @@ use tokio::sync::OnceCell;
 use crate::driver::standalone::StandaloneContainers;
 use crate::driver::volumes::Volumes;
 use crate::driver::{
-    Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, RemovedImage, remove_all,
+    Arrived, Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, RemovedImage, remove_all,
 };
 
 use self::egress::Outside;
@@ -288,8 +288,8 @@ impl Driver for DockerDriver {
         image::is_there(&self.docker, image).await
     }
 
-    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<(), DriverError> {
-        image::pull(&self.patient, image, auth, &self.config.hostname).await
+    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>, arrived: &Arrived) -> Result<(), DriverError> {
+        image::pull(&self.patient, image, auth, &self.config.hostname, arrived).await
     }
 
     async fn prepare(&self, plan: &ContainerPlan) -> Result<String, DriverError> {

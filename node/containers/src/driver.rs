@@ -193,6 +193,9 @@ pub struct RemovedImage {
     pub deleted: Option<String>,
 }
 
+/// Takes the bytes of a pull that have arrived, and those that it is known to need.
+pub type Arrived = tokio::sync::watch::Sender<(u64, u64)>;
+
 /// The stream that a line of output came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogStream {
@@ -270,7 +273,7 @@ pub trait Driver: Send + Sync + 'static {
 
     /// Pulls an image from its registry, with the user's credentials if there are any. A failed pull leaves nothing
     /// behind. The driver sets the time limit.
-    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<(), DriverError>;
+    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>, arrived: &Arrived) -> Result<(), DriverError>;
 
     /// Checks image and settings and creates the container without starting it. Returns the container's identifier. A
     /// repeated call for the same task returns the same container.

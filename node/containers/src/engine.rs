@@ -41,7 +41,7 @@ use crate::driver::keeper::Keeper;
 use crate::driver::standalone::StandaloneContainers;
 use crate::driver::volumes::Volumes;
 use crate::driver::{
-    Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, Processes, RemovedImage,
+    Arrived, Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, Processes, RemovedImage,
     remove_all,
 };
 use crate::engine::registry::Insecure;
@@ -284,8 +284,8 @@ impl Driver for EmbeddedDriver {
         Ok(self.storage.has_for_task(image))
     }
 
-    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<(), DriverError> {
-        self.storage.pull_image(image, auth).await
+    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>, arrived: &Arrived) -> Result<(), DriverError> {
+        self.storage.pull_image(image, auth, arrived).await
     }
 
     async fn prepare(&self, plan: &ContainerPlan) -> Result<String, DriverError> {

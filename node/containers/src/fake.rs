@@ -19,7 +19,8 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{mpsc, watch};
 
 use crate::driver::{
-    Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, RemovedImage, make_sources,
+    Arrived, Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, RemovedImage,
+    make_sources,
 };
 use output::Output;
 use script::{Process, Signal};
@@ -201,8 +202,9 @@ impl Driver for FakeDriver {
         Ok(!matches!(self.behaviour(image), Behaviour::Missing | Behaviour::Far))
     }
 
-    async fn pull(&self, image: &str, _: Option<&RegistryAuth>) -> Result<(), DriverError> {
+    async fn pull(&self, image: &str, _: Option<&RegistryAuth>, arrived: &Arrived) -> Result<(), DriverError> {
         if self.behaviour(image) == Behaviour::Far {
+            arrived.send_replace((1, 4));
             return std::future::pending().await;
         }
         Err(DriverError::NotPulled {

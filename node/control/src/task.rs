@@ -154,7 +154,8 @@ pub struct Running {
 }
 
 /// A report of a driver about one task. Every call but [`DriverCall::GiveUp`] is answered by exactly one report.
-/// [`DriverReport::Exited`] and [`DriverReport::Health`] answer no call and may arrive at any time.
+/// [`DriverReport::Pulling`], [`DriverReport::Exited`] and [`DriverReport::Health`] answer no call and may arrive at
+/// any time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DriverReport {
     /// The image is there, and nothing speaks against the container.
@@ -163,6 +164,13 @@ pub enum DriverReport {
     Prepared {
         /// ID that the driver gave the container.
         container_id: String,
+    },
+    /// The image is on its way. The call goes on.
+    Pulling {
+        /// Bytes that have arrived.
+        received: u64,
+        /// Bytes of the layers that the node lacks, as far as they are known.
+        total: u64,
     },
     /// The container could not be prepared yet, because something it needs is not available. The call has to be
     /// repeated.

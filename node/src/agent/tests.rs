@@ -69,6 +69,7 @@ fn kind(report: &DriverReport) -> String {
     match report {
         DriverReport::Checked => "checked".to_owned(),
         DriverReport::Prepared { .. } => "prepared".to_owned(),
+        DriverReport::Pulling { received, total } => format!("pulling {received} of {total}"),
         DriverReport::NotYet { reason } => format!("not yet: {reason}"),
         DriverReport::Rejected { error } => format!("rejected: {error}"),
         DriverReport::Failed { error } => format!("failed: {error}"),
@@ -104,6 +105,7 @@ async fn a_pull_ends_when_its_task_is_not_wanted_any_more() {
     let mut bench = Bench::new();
     let task = TaskId(1);
     bench.prepare(task, "fake/far");
+    bench.expect("pulling 1 of 4").await;
     bench.agent.call(task, DriverCall::GiveUp(task));
     bench.expect("rejected: the task is not wanted any more").await;
     bench.agent.call(task, DriverCall::Remove(task));

@@ -1,5 +1,6 @@
 //! Pulls, loads, lists and removes images of the engine.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use bollard::Docker;
@@ -17,7 +18,8 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::mpsc;
 
 use super::{create, failed, message, status};
-use crate::driver::{DriverError, ImageInfo, PULL_MAX, RemovedImage};
+use crate::driver::images::sum;
+use crate::driver::{Arrived, DriverError, ImageInfo, PULL_MAX, RemovedImage};
 
 /// Size in bytes of the pieces in which an archive is read, and upper bound on the pieces that wait for the engine.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -38,6 +40,7 @@ pub(super) async fn pull(
     image: &str,
     auth: Option<&RegistryAuth>,
     hostname: &str,
+    arrived: &Arrived,
 ) -> Result<(), DriverError> {
     let missing = |reason| DriverError::NotPulled { image: image.to_owned(), node: hostname.to_owned(), reason };
     let (name, tag) = create::name_and_tag(image);
@@ -52,7 +55,20 @@ pub(super) async fn pull(
         registrytoken: given(&auth.registrytoken),
         ..DockerCredentials::default()
     });
-    let pull = docker.create_image(Some(options), None, credentials).try_for_each(|_| async { Ok(()) });
+    // The engine tells the size of a layer only once that begins to arrive.
+    let mut layers: BTreeMap<String, (u64, u64)> = BTreeMap::new();
+    let pull = docker.create_image(Some(options), None, credentials).try_for_each(|line| {
+        let bytes = |count: Option<i64>| count.and_then(|count| count.try_into().ok()).unwrap_or(0);
+        match (line.status.as_deref(), line.id, line.progress_detail) {
+            (Some("Downloading"), Some(id), Some(step)) => {
+                *layers.entry(id).or_default() = (bytes(step.current), bytes(step.total));
+            }
+            (Some("Download complete"), Some(id), _) => drop(layers.entry(id).and_modify(|layer| layer.0 = layer.1)),
+            _ => {}
+        }
+        arrived.send_replace(sum(layers.values().copied()));
+        std::future::ready(Ok(()))
+    });
     match tokio::time::timeout(PULL_MAX, pull).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(Error::DockerStreamError { error })) => Err(missing(error)),

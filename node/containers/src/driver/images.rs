@@ -26,6 +26,23 @@ pub struct PullState {
     pub layers: Vec<LayerState>,
 }
 
+impl PullState {
+    /// Returns the bytes that have arrived, and those of all layers that the node lacked.
+    pub fn arrived(&self) -> (u64, u64) {
+        sum(self.layers.iter().map(|layer| match layer.stage {
+            LayerStage::Present => (0, 0),
+            LayerStage::Waiting => (0, layer.bytes),
+            LayerStage::Receiving(bytes) => (bytes, layer.bytes),
+            LayerStage::Received | LayerStage::Stored => (layer.bytes, layer.bytes),
+        }))
+    }
+}
+
+/// Adds up the bytes that have arrived of layers, and their sizes, which a registry may have made up.
+pub(crate) fn sum(layers: impl Iterator<Item = (u64, u64)>) -> (u64, u64) {
+    layers.fold((0, 0), |all, layer| (all.0.saturating_add(layer.0), all.1.saturating_add(layer.1)))
+}
+
 /// What a pull has done with a layer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LayerState {

@@ -25,7 +25,9 @@ use super::inventory::Inventory;
 use super::keeper::Keeper;
 use super::standalone::StandaloneContainers;
 use super::volumes::Volumes;
-use super::{Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, Processes, RemovedImage};
+use super::{
+    Arrived, Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, Processes, RemovedImage,
+};
 
 /// Bounds in seconds: starting a container takes milliseconds, pulling a large image up to half an hour.
 const BUCKETS: [f64; 10] = [0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0, 300.0, 1800.0];
@@ -196,8 +198,8 @@ impl Driver for Measured {
         self.measure(Call::short("has_image"), None, Some(image), self.driver.has_image(image)).await
     }
 
-    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<(), DriverError> {
-        self.measure(Call::short("pull"), None, Some(image), self.driver.pull(image, auth)).await
+    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>, arrived: &Arrived) -> Result<(), DriverError> {
+        self.measure(Call::short("pull"), None, Some(image), self.driver.pull(image, auth, arrived)).await
     }
 
     async fn prepare(&self, plan: &ContainerPlan) -> Result<String, DriverError> {
@@ -328,7 +330,7 @@ mod tests {
         driver.prepare(&plan("fake/app")).await.unwrap();
         driver.start(TaskId(7)).await.unwrap();
         driver.prepare(&plan("fake/invalid")).await.unwrap_err();
-        driver.pull("fake/missing", None).await.unwrap_err();
+        driver.pull("fake/missing", None, &Arrived::default()).await.unwrap_err();
         driver.start(TaskId(8)).await.unwrap_err();
         fake.fail_next(FakeCall::Stop, 1);
         driver.stop(TaskId(7)).await.unwrap_err();

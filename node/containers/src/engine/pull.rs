@@ -127,6 +127,7 @@ impl Puller {
     }
 
     /// Pulls an image, or waits for the pull of it that is in progress.
+    #[cfg(test)]
     pub async fn pull(self: &Arc<Self>, image: &str, auth: Option<&RegistryAuth>) -> Result<(), PullError> {
         let (_, end) = self.begin(image, auth)?;
         end.await

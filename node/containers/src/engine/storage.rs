@@ -22,7 +22,7 @@ use super::life::{Life, look};
 use super::pull::{PullError, Puller};
 use super::{bundle, failed, volumes};
 use crate::driver::images::Neighbours;
-use crate::driver::{DriverError, ImageInfo, RemovedImage};
+use crate::driver::{Arrived, DriverError, ImageInfo, RemovedImage};
 use crate::engine::registry::Insecure;
 
 mod images;
@@ -182,8 +182,21 @@ impl Storage {
     }
 
     /// Pulls an image from its registry for a task. If it does not fit, tries once more after a cleaning.
-    pub(super) async fn pull_image(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<(), DriverError> {
-        let pull = async || self.puller.pull(image, auth).await.map_err(self.pull_errors(image));
+    pub(super) async fn pull_image(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+        arrived: &Arrived,
+    ) -> Result<(), DriverError> {
+        let pull = async || {
+            let (mut state, mut end) = self.puller.begin(image, auth).map_err(self.pull_errors(image))?;
+            loop {
+                tokio::select! {
+                    ended = &mut end => return ended.map_err(self.pull_errors(image)),
+                    Ok(()) = state.changed() => drop(arrived.send_replace(state.borrow_and_update().arrived())),
+                }
+            }
+        };
         let mut pulled = pull().await;
         if let Err(DriverError::Full { .. }) = pulled {
             self.needs_room.send_replace(true);

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
+use shoal_protocol::units::human_size;
 use shoal_protocol::value::TaskReport;
 use shoal_protocol::{Now, ServiceId, TaskState, Time, WallTime};
 
@@ -195,6 +196,12 @@ impl Life {
                     }
                     self.status.container_id = container_id;
                     self.advance(TaskState::Ready, "prepared", now.wall);
+                }
+            }
+            DriverReport::Pulling { received, total } => {
+                if self.status.state == TaskState::Preparing {
+                    self.status.message =
+                        format!("pulling its image: {} of {}", human_size(received), human_size(total));
                 }
             }
             DriverReport::NotYet { reason } => {

@@ -392,6 +392,14 @@ fn found_containers_are_taken_for_what_they_are() {
 }
 
 #[test]
+fn a_pull_is_told_and_answers_no_call() {
+    let pulling = DriverReport::Pulling { received: 1_000_000, total: 4_000_000 };
+    let waiting = life(TaskState::Preparing, Container::Created, Some(Call::Prepare));
+    let (told, call) = step(waiting, Goal::Run, Some(pulling), NOW);
+    assert_eq!((&*told.status.message, told.call, call), ("pulling its image: 1MB of 4MB", Some(Call::Prepare), None));
+}
+
+#[test]
 fn long_errors_are_cut_between_characters() {
     let text = shorten(&"é".repeat(ERROR_BYTES_MAX), ERROR_BYTES_MAX);
     assert!(text.len() <= ERROR_BYTES_MAX + '…'.len_utf8());

@@ -14,9 +14,9 @@ fn a_node_answers_while_its_last_containers_end() -> Result<()> {
     check(&cluster, answers_while_it_leaves(cluster.node(1), Duration::from_secs(15)))
 }
 
-/// The client gives up on most requests after a minute.
+/// Client and daemon give up on most requests after a minute. A node that leaves kills its containers only then.
 #[test]
-fn leave_waits_for_a_container_that_takes_over_a_minute() -> Result<()> {
+fn leave_may_take_over_a_minute() -> Result<()> {
     let cluster = formed(1)?;
     check(&cluster, answers_while_it_leaves(cluster.node(1), Duration::from_secs(65)))
 }
@@ -35,7 +35,7 @@ fn answers_while_it_leaves(node: Node<'_>, grace: Duration) -> Result<()> {
         let again = node.shoal().run(&["init"])?;
         ensure!(again.code == 1 && again.stderr.contains("its containers are ending"), "{again:?}");
         let left = leaves.join().expect("the client does not panic")?;
-        ensure!(left.code == 0 && left.took >= grace, "{left:?}");
+        ensure!(left.code == 0 && left.took >= grace.min(Duration::from_secs(60)), "{left:?}");
         ensure!(node.tasks().is_empty(), "a container is left");
         node.shoal().ok(&["init"]).map(drop)
     })

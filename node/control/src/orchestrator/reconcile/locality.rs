@@ -27,8 +27,8 @@ struct Whereabouts {
     holders: BTreeSet<NodeId>,
     /// The node to which volumes of a holder are being moved, if any, and whether these are all that exist.
     moving: Option<(NodeId, bool)>,
-    /// The nodes that have some of the volumes, if none has all of them.
-    scattered: BTreeMap<NodeId, BTreeSet<String>>,
+    /// The volumes on each node that has any.
+    parts: BTreeMap<NodeId, BTreeSet<String>>,
 }
 
 /// Finds the node, by host name or ID, on which a service's user wants its tasks to start. Returns `None` if no node
@@ -60,8 +60,7 @@ impl Reconciler<'_, '_> {
     /// Returns the node that the service's user chose, unless other nodes have the slot's volumes and it has not: the
     /// choice may be older than a move of the volumes.
     fn called_to(&self, volumes: &Whereabouts) -> Option<NodeId> {
-        let is_new = volumes.holders.is_empty() && volumes.scattered.is_empty();
-        self.first_node.filter(|first| is_new || volumes.holders.contains(first))
+        self.first_node.filter(|first| volumes.parts.is_empty() || volumes.holders.contains(first))
     }
 
     /// Returns the node on which a slot's next task has to start, or `None` if the scheduler is free to choose. Returns
@@ -74,8 +73,8 @@ impl Reconciler<'_, '_> {
             return Ok(Some(first));
         }
         let may_leave_data = self.desired.spec.on_node_loss().patience(true) == Some(Duration::ZERO);
-        if !volumes.scattered.is_empty() && !may_leave_data {
-            return Err(self.tell_scattered(&volumes.scattered));
+        if volumes.holders.is_empty() && !volumes.parts.is_empty() && !may_leave_data {
+            return Err(self.tell_scattered(&volumes.parts));
         }
         if let Some((to, is_all)) = volumes.moving {
             let hostname = self.cluster.nodes.get(&to).map_or("", |node| &node.hostname);
@@ -90,6 +89,14 @@ impl Reconciler<'_, '_> {
         let may_run_there =
             |id: &NodeId| self.cluster.nodes.get(id).is_some_and(|node| self.request.is_wanted_on(*id, node));
         let last = slot.tasks.iter().find(|task| self.keeps_data(task)).and_then(|task| task.node);
+        // An update has added a volume that only another node has, beside its own copies of the others.
+        let has_part = |id: &NodeId| volumes.parts.contains_key(id) && !holders.contains(id);
+        if let Some(last) = last.filter(|id| has_part(id) && !may_leave_data && self.writes_volumes()) {
+            self.wait_for(last)?;
+            if is_up(&last) {
+                return Err(self.tell_scattered(&volumes.parts));
+            }
+        }
         let last = match last.filter(|id| holders.is_empty() || holders.contains(id)) {
             None => self.one_of_several(slot, &holders.iter().copied().filter(may_run_there).collect())?,
             known => known,
@@ -195,7 +202,7 @@ impl Reconciler<'_, '_> {
             let to = own[id].iter().find_map(goes_to)?;
             Some((to, own[id].iter().all(|volume| goes_to(volume) == Some(to))))
         });
-        Whereabouts { scattered: if holders.is_empty() { own } else { BTreeMap::new() }, holders, moving }
+        Whereabouts { holders, moving, parts: own }
     }
 
     /// Returns the other slots that have a task on each node.

@@ -294,6 +294,26 @@ fn a_task_does_not_begin_beside_a_part_of_its_data() {
     assert_eq!(world.nodes_used(), [2]);
 }
 
+#[test]
+fn an_added_volume_does_not_lead_a_task_to_an_older_copy_of_its_data() {
+    let mut world = World::new(3, &with_volume(1, "a", "db", ""));
+    world.keeps_data = true;
+    world.set_volumes(3, &["db"]);
+    world.settle();
+    world.set_volumes(2, &["db", "wal"]);
+    world.set(&with_volumes(1, "b", &["db", "wal"], ""));
+    world.settle_and_wait(10);
+    assert_eq!(world.nodes_used(), [3]);
+    let why = "its volumes are on several nodes: db, wal on n2; db on n3";
+    assert!(world.current().iter().any(|(_, task)| task.note.contains(why)), "{:?}", world.current());
+    world.set_volumes(2, &["db"]);
+    world.set_volumes(3, &["db", "wal"]);
+    world.settle_and_wait(10);
+    let tasks = world.current();
+    assert_eq!((tasks.len(), tasks[0].1.node), (1, Some(NodeId(3))));
+    assert_eq!(template_of(tasks[0].1).unwrap().container_spec.image, "b");
+}
+
 /// What may happen to a service with data, and to its volumes.
 #[derive(Debug, Clone, Copy)]
 enum Incident {

@@ -62,7 +62,22 @@ fn moved(lab: &Lab) -> Result<()> {
     ensure!(holder(lab)? == first && rows(lab, first)? >= count);
     let refused = shoal.run(&["volume", "move", "rows", "n1"])?;
     ensure!(refused.stderr.contains("does not take the tasks of service db"), "{refused:?}");
+    refused_by_a_full_node(lab, &to)?;
     copied(lab, first)
+}
+
+/// Another service has the port of the machine that the task needs.
+fn refused_by_a_full_node(lab: &Lab, to: &str) -> Result<()> {
+    let (shoal, port) = (lab.node(1).shoal(), "--publish=mode=host,published=9090,target=80");
+    let image = shoal.ok(&["service", "inspect", "-f", "{{.Spec.TaskTemplate.ContainerSpec.Image}}", "db"])?;
+    let create = |name: &str, place: &str| {
+        shoal.ok(&[&CREATE[..], &["--name", name, "--constraint", place, port, image.trim(), "sleep", "1000"]].concat())
+    };
+    create("there", &format!("node.hostname=={to}"))?;
+    create("elsewhere", "node.platform.os==linux")?;
+    let refused = shoal.run(&["service", "move", "elsewhere", to])?;
+    ensure!(refused.code == 1 && refused.stderr.contains("host-mode port already in use"), "{refused:?}");
+    shoal.ok(&["service", "rm", "there", "elsewhere"]).map(drop)
 }
 
 /// Backs the volume up while its task runs, and restores it under another name.

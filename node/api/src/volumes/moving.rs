@@ -209,12 +209,20 @@ impl View {
         Some(volume_names(&template.container_spec.mounts, &context))
     }
 
-    /// Fails if the destination would not get the tasks of a service.
+    /// Fails if the destination would not get the tasks of a service, or other services leave no room for one.
     fn check_takes(&self, service: &ServiceView) -> Result<(), ApiError> {
         let node = scheduler::Node::of(&self.to.spec, self.to.status.as_ref());
-        let cluster = scheduler::Cluster::new([(self.to.id, node)].into());
+        let mut cluster = scheduler::Cluster::new([(self.to.id, node)].into());
+        let is_there = |task: &&TaskView| task.task.node == Some(self.to.id) && !task.state().is_terminal();
+        for view in self.snapshot.tasks.iter().filter(is_there).filter(|task| task.service != service.id) {
+            let TaskView { service, task, .. } = view;
+            let Some(template) = task.template.json().and_then(|json| read_template(json).ok()) else { continue };
+            let reservations = &template.resources.reservations;
+            let resources = scheduler::TaskResources { reservations, ports: &task.ports, generic: &task.generic };
+            cluster.occupy(self.to.id, *service, resources);
+        }
         let template = service.spec.template();
-        let request = scheduler::Request::new(service.id, &template, &[]);
+        let request = scheduler::Request::new(service.id, &template, &service.object.ports);
         let Some(refusal) = request.refusal(self.to.id, &cluster) else { return Ok(()) };
         let (name, to, reason) = (&service.spec.name, self.to.hostname(), scheduler::Refusals::from(refusal));
         Err(ApiError::invalid(format!("node {to} does not take the tasks of service {name}: {reason}")))

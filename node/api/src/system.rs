@@ -7,10 +7,11 @@ use serde_json::{Value, json};
 use shoal_containers::driver::inventory::ContainerState;
 use shoal_protocol::engine::LocalNodeState;
 use shoal_protocol::token::Role;
+use shoal_protocol::value::UpdateState;
 
 use super::error::LOCKED;
 use super::gate::announced;
-use super::snapshot::{LeaseReport, Pick, Want};
+use super::snapshot::{LeaseReport, Pick, ServiceView, Want};
 use super::{Api, ApiError, StatusReport, render};
 
 /// `GET` and `HEAD /_ping`, with Docker's headers.
@@ -102,7 +103,16 @@ pub(super) async fn status(State(api): State<Api>) -> Result<Json<StatusReport>,
     // Version 0.1 began with another name for the catalog lease, which programs may look for.
     let catalog = report.leases.iter().find(|lease| lease.lease == "catalog").cloned();
     report.leases.extend(catalog.map(|lease| LeaseReport { lease: "registry".to_owned(), ..lease }));
-    let want = Want { lacking: Some(api.backend.now()), ..Want::default() };
-    report.services = api.backend.snapshot(want).await?.lacking;
+    let want = Want { lacking: Some(api.backend.now()), services: Pick::All, ..Want::default() };
+    let snapshot = api.backend.snapshot(want).await?;
+    report.notes.extend(snapshot.services.iter().filter_map(paused));
+    report.services = snapshot.lacking;
     Ok(Json(report))
+}
+
+/// Returns a note if the update of a service is paused. Its old tasks go on, so it lacks none.
+fn paused(service: &ServiceView) -> Option<String> {
+    let status = service.object.progress_of_update(service.progress.as_ref())?;
+    let is_paused = matches!(status.state, UpdateState::Paused | UpdateState::RollbackPaused);
+    is_paused.then(|| format!("service {}: {}", service.spec.name, status.message))
 }

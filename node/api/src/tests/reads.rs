@@ -136,8 +136,10 @@ async fn the_status_of_an_update_is_that_of_the_present_spec() {
     assert_eq!(found["UpdateStatus"]["State"], "paused");
     assert_eq!(found["UpdateStatus"]["Message"], "task failed");
     assert_eq!(found["PreviousSpec"]["Name"], "web");
+    assert_eq!(server.get("/shoal/status").await["Notes"], json!(["service web: task failed"]));
     service(&mut server.fake.store.lock().unwrap(), WEB, SPEC, 3);
     assert_eq!(server.get("/services/web").await["UpdateStatus"], Value::Null);
+    assert_eq!(server.get("/shoal/status").await["Notes"], json!([]));
     {
         let mut store = server.fake.store.lock().unwrap();
         let scaled = ServiceObject { update: Some(2), ..store.service(WEB).unwrap().clone() };

@@ -1,13 +1,12 @@
 //! Waits until a service has converged and shows the progress. Source: docker/cli, `command/service/progress`.
 
 use std::collections::BTreeMap;
-use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use futures::future::join_all;
 use shoal_protocol::TaskState;
 use shoal_protocol::engine::{Service, Task};
-use shoal_protocol::spec::{ModeKind, ServiceSpec};
+use shoal_protocol::spec::{ModeKind, RestartCondition, ServiceSpec};
 use shoal_protocol::value::UpdateState;
 
 use crate::client::{Client, escape};
@@ -15,16 +14,17 @@ use crate::commands::tasks::slot_name;
 use crate::error::CliError;
 use crate::filter::{Filter, query};
 
+mod display;
 mod jobs;
 
+use display::Display;
 pub(crate) use jobs::Stand;
 
 /// Time between two requests for the service's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Default time for which all tasks have to run before the service counts as converged.
 const MONITOR_DEFAULT: Duration = Duration::from_secs(5);
-/// Upper bound on the slots that are shown individually; with more, only the total is shown.
-const BARS_MAX: u64 = 20;
+
 /// The state of a service's tasks at one point in time.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Look {
@@ -32,8 +32,10 @@ struct Look {
     sums: Vec<String>,
     /// Number of desired tasks.
     total: u64,
-    /// Number of running tasks.
+    /// Number of tasks that run, or have done their work and are not started again.
     running: u64,
+    /// The error of a task that has failed and is not started again.
+    given_up: Option<String>,
     /// State and error of each slot, by its name.
     slots: BTreeMap<String, (TaskState, String)>,
 }
@@ -76,6 +78,38 @@ pub(crate) async fn wait(client: &Client, id: &str, name: &str, asked: Asked, qu
     };
     display.finish();
     result
+}
+
+/// A service that was created or changed.
+pub(crate) struct Changed {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) asked: Asked,
+}
+
+/// Waits for the services of a stack as [`wait`] does, for all at the same time. The error names each that failed.
+pub(crate) async fn wait_for_stack(
+    client: &Client,
+    stack: &str,
+    services: &[Changed],
+    quiet: bool,
+) -> Result<(), CliError> {
+    let names: Vec<&str> = services.iter().map(|service| &*service.name).collect();
+    let mut displays = if quiet { names.iter().map(|_| Display::Silent).collect() } else { Display::of_each(&names) };
+    let each = services.iter().zip(&mut displays).map(async |(Changed { id, name, asked }, display)| {
+        converge(client, id, name, *asked, display).await.err().map(|error| format!("{name}: {error}"))
+    });
+    let failures: Option<Vec<String>> = tokio::select! {
+        failures = join_all(each) => Some(failures.into_iter().flatten().collect()),
+        _ = tokio::signal::ctrl_c() => None,
+    };
+    displays.iter_mut().for_each(Display::finish);
+    match failures {
+        None => eprintln!("Operation continuing in background.\nUse `shoal stack ps {stack}` to check progress."),
+        Some(failures) if failures.is_empty() => {}
+        Some(failures) => return Err(CliError::Failed(failures.join("\n"))),
+    }
+    Ok(())
 }
 
 async fn converge(client: &Client, id: &str, name: &str, asked: Asked, display: &mut Display) -> Result<(), CliError> {
@@ -132,6 +166,11 @@ async fn converge(client: &Client, id: &str, name: &str, asked: Asked, display: 
                 return converged(name, failure.or_else(|| rolled_back(state, asked, message)), display);
             }
             _ => {}
+        }
+        if let Some(error) = look.given_up.filter(|_| !is_under_way) {
+            return Err(CliError::Failed(format!(
+                "a task has failed, and its restart policy starts no other: {error}"
+            )));
         }
         if all_run {
             let since = *converged_since.get_or_insert_with(Instant::now);
@@ -194,6 +233,9 @@ fn look(service: &Service, tasks: &[Task]) -> Look {
             *best = task;
         }
     }
+    for task in last_tasks(tasks) {
+        by_slot.entry(slot_key(task)).or_insert(task);
+    }
     let total = match service.spec.mode.kind() {
         ModeKind::Replicated { replicas } => replicas,
         ModeKind::Global | ModeKind::ReplicatedJob { .. } | ModeKind::GlobalJob => {
@@ -201,10 +243,31 @@ fn look(service: &Service, tasks: &[Task]) -> Look {
             counted.max(by_slot.len() as u64)
         }
     };
-    let running = by_slot.values().filter(|task| task.status.state == TaskState::Running).count() as u64;
+    let is_over = |task: &Task| task.desired_state > TaskState::Running;
+    let is_done = |task: &Task| is_over(task) && task.status.state == TaskState::Complete;
+    let running =
+        by_slot.values().filter(|task| task.status.state == TaskState::Running || is_done(task)).count() as u64;
+    let given_up = by_slot.values().find(|task| is_over(task) && !is_done(task)).map(|task| task.status.err.clone());
     let sums = vec![format!("overall progress: {running} out of {total} tasks")];
     let shown = |task: &Task| (slot_name(task), (task.status.state, remark(task).to_owned()));
-    Look { sums, total, running, slots: by_slot.into_values().map(shown).collect() }
+    Look { sums, total, running, given_up, slots: by_slot.into_values().map(shown).collect() }
+}
+
+/// Returns the newest task of each slot if it has ended by itself, and its restart policy may let it be the last one.
+fn last_tasks(tasks: &[Task]) -> impl Iterator<Item = &Task> {
+    let mut newest: BTreeMap<String, &Task> = BTreeMap::new();
+    for task in tasks {
+        let known = newest.entry(slot_key(task)).or_insert(task);
+        if task.created_at > known.created_at {
+            *known = task;
+        }
+    }
+    newest.into_values().filter(|task| {
+        let policy = &task.spec.restart_policy;
+        task.desired_state == TaskState::Shutdown
+            && matches!(task.status.state, TaskState::Complete | TaskState::Failed | TaskState::Rejected)
+            && (policy.condition != RestartCondition::Any || policy.max_attempts > 0)
+    })
 }
 
 /// Returns what a user who waits for a task wants to know: its error, or how far its image is.
@@ -216,104 +279,6 @@ pub(crate) fn remark(task: &Task) -> &str {
 /// Returns a key that identifies a slot and sorts slots by number.
 fn slot_key(task: &Task) -> String {
     task.slot.map_or_else(|| task.node_id.clone(), |slot| format!("{slot:09}"))
-}
-
-/// The display of the progress. Always on standard error, so that standard output only has the service's identifier.
-enum Display {
-    Silent,
-    Lines { overall: Vec<String>, reasons: BTreeMap<String, String>, verify: String },
-    Bars { all: MultiProgress, overall: Vec<ProgressBar>, slots: BTreeMap<String, ProgressBar>, verify: ProgressBar },
-}
-
-impl Display {
-    fn new() -> Self {
-        if !io::stderr().is_terminal() {
-            return Self::Lines { overall: Vec::new(), reasons: BTreeMap::new(), verify: String::new() };
-        }
-        let all = MultiProgress::new();
-        let verify = all.add(line());
-        Self::Bars { all, overall: Vec::new(), slots: BTreeMap::new(), verify }
-    }
-
-    fn show(&mut self, look: &Look) {
-        match self {
-            Self::Silent => {}
-            Self::Lines { overall, reasons, .. } => {
-                look.sums.iter().filter(|sum| !overall.contains(*sum)).for_each(|sum| say(sum));
-                overall.clone_from(&look.sums);
-                for (slot, (state, reason)) in &look.slots {
-                    if !reason.is_empty() && reasons.insert(slot.clone(), reason.clone()).as_ref() != Some(reason) {
-                        say(&format!("{}: {}: {reason}", position(slot, look), state.name()));
-                    }
-                }
-            }
-            Self::Bars { all, overall, slots, verify } => {
-                while overall.len() < look.sums.len() {
-                    overall.push(all.insert(overall.len(), line()));
-                }
-                overall.iter().zip(&look.sums).for_each(|(bar, sum)| bar.set_message(sum.clone()));
-                if look.total > BARS_MAX {
-                    return;
-                }
-                slots.retain(|slot, bar| {
-                    let wanted = look.slots.contains_key(slot);
-                    if !wanted {
-                        all.remove(bar);
-                    }
-                    wanted
-                });
-                for (slot, (state, reason)) in &look.slots {
-                    let bar = slots.entry(slot.clone()).or_insert_with(|| all.insert_before(verify, line()));
-                    let reason = if reason.is_empty() { String::new() } else { format!("  {reason}") };
-                    let (position, name) = (position(slot, look), state.name());
-                    bar.set_message(format!("{position}: {name:<10} [{}]{reason}", arrow(*state)));
-                }
-            }
-        }
-    }
-
-    fn verify(&mut self, text: &str) {
-        match self {
-            Self::Silent => {}
-            Self::Lines { verify, .. } => {
-                // The countdown would print a line each second. Only its first line and the result are printed.
-                let kind: String = text.chars().filter(|char| !char.is_ascii_digit()).collect();
-                if *verify != kind {
-                    say(&format!("verify: {text}"));
-                    *verify = kind;
-                }
-            }
-            Self::Bars { verify, .. } => verify.set_message(format!("verify: {text}")),
-        }
-    }
-
-    fn finish(&mut self) {
-        if let Self::Bars { overall, slots, verify, .. } = self {
-            for bar in overall.iter().chain(slots.values()).chain([&*verify]) {
-                bar.abandon();
-            }
-        }
-    }
-}
-
-fn line() -> ProgressBar {
-    let style = ProgressStyle::with_template("{wide_msg}").expect("the template is constant and valid");
-    ProgressBar::new_spinner().with_style(style)
-}
-
-fn position(slot: &str, look: &Look) -> String {
-    if slot.len() < 10 { format!("{slot}/{}", look.total) } else { crate::output::short_id(slot).to_owned() }
-}
-
-/// Returns the progress bar of a slot, which grows with each state up to running.
-fn arrow(state: TaskState) -> String {
-    let steps = 6 * TaskState::ALL.iter().filter(|before| **before < state.min(TaskState::Running)).count();
-    format!("{:<43}", format!("{}>", "=".repeat(steps)))
-}
-
-fn say(text: &str) {
-    // A failure to show the progress must not stop the command.
-    let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
 #[cfg(test)]
@@ -362,5 +327,27 @@ mod tests {
         assert_eq!((look.running, look.total), (1, 3));
         assert_eq!(look.slots["2"].1, "no suitable node");
         assert_eq!(look.slots.len(), 2);
+    }
+
+    #[test]
+    fn a_task_that_is_not_started_again_ends_the_wait() {
+        let service = read_value(json!({"ID": "s", "Spec": {"Mode": {"Replicated": {"Replicas": 1}}}})).unwrap();
+        for (condition, states, want) in [
+            ("none", &[("shutdown", "complete")][..], (1, false)),
+            ("none", &[("shutdown", "failed")], (0, true)),
+            ("on-failure", &[("shutdown", "failed"), ("shutdown", "complete")], (1, false)),
+            ("on-failure", &[("shutdown", "failed"), ("ready", "preparing")], (0, false)),
+            ("on-failure", &[("shutdown", "failed"), ("shutdown", "shutdown")], (0, false)),
+            ("none", &[("remove", "complete")], (0, false)),
+            ("any", &[("shutdown", "complete")], (0, false)),
+        ] {
+            let of = |(second, (desired, state)): (usize, &(&str, &str))| Task {
+                created_at: format!("2026-01-01T00:00:0{second}.000000000Z"),
+                spec: read_value(json!({"RestartPolicy": {"Condition": condition}})).unwrap(),
+                ..task(1, desired, state, "")
+            };
+            let look = look(&service, &states.iter().enumerate().map(of).collect::<Vec<_>>());
+            assert_eq!((look.running, look.given_up.is_some()), want, "{condition}: {states:?}");
+        }
     }
 }

@@ -59,17 +59,25 @@ struct StoredImage {
     repo_digests: Vec<String>,
 }
 
-/// The words before the error of a registry in the warning of [`pin`].
-pub(crate) const CAUSE: &str = "The cause: ";
+/// An image that its registry did not tell the digest of. It prints as the warning of Docker's client, with the cause.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "image {image} could not be accessed on a registry to record\nits digest. Each node will access {image} \
+     independently,\npossibly leading to different nodes running different\nversions of the image.\nThe cause: {cause}\n"
+)]
+pub(crate) struct Unpinned {
+    image: String,
+    pub(crate) cause: String,
+}
 
 /// Adds the tag `latest` to a spec's image if it has none, and pins it by digest and platforms unless flags disable
-/// that. Returns a warning if the image could not be pinned.
+/// that. Returns the reason if the image could not be pinned.
 pub(crate) async fn pin(
     client: &Client,
     template: &mut TaskTemplate,
     args: RegistryArgs,
     auth: Option<&str>,
-) -> Result<Option<String>, CliError> {
+) -> Result<Option<Unpinned>, CliError> {
     let image = &mut template.container_spec.image;
     // The daemon refuses an invalid reference.
     let Some(reference) = Reference::parse(image) else { return Ok(None) };
@@ -85,7 +93,7 @@ pub(crate) async fn pin(
         }
         // If the daemon cannot be reached, the next request would fail as well.
         Err(error @ CliError::Unreachable { .. }) => Err(error),
-        Err(error) => Ok(Some(format!("{}{CAUSE}{error}\n", warning(&reference.to_string())))),
+        Err(error) => Ok(Some(Unpinned { image: reference.to_string(), cause: error.to_string() })),
     }
 }
 
@@ -115,13 +123,6 @@ fn write(template: &mut TaskTemplate, mut reference: Reference, answer: Distribu
             }
         }
     }
-}
-
-fn warning(image: &str) -> String {
-    format!(
-        "image {image} could not be accessed on a registry to record\nits digest. Each node will access {image} \
-         independently,\npossibly leading to different nodes running different\nversions of the image.\n"
-    )
 }
 
 /// Returns the user's credentials for the registry of an image in the form of the API; empty credentials if the user

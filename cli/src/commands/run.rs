@@ -123,7 +123,7 @@ async fn create(client: &Client, args: &RunArgs) -> Result<String, CliError> {
     let auth = registry::header(&args.image, args.registry).await?;
     let unpinned = registry::pin(client, template, args.registry, auth.as_deref()).await?;
     let created: Created = client.post_as(auth.as_deref(), "/services/create", &spec).await?;
-    warn(&unpinned.into_iter().chain(created.warnings).collect::<Vec<_>>());
+    warn(&unpinned.iter().map(ToString::to_string).chain(created.warnings).collect::<Vec<_>>());
     Ok(created.id)
 }
 

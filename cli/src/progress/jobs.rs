@@ -71,7 +71,7 @@ pub(super) fn look(service: &Service, tasks: &[Task]) -> (Look, Stand) {
         }
         Some(_) | None => Stand::UnderWay,
     };
-    let look = Look { sums, total, running: active, slots: by_slot.into_values().map(told).collect() };
+    let look = Look { sums, total, running: active, given_up: None, slots: by_slot.into_values().map(told).collect() };
     (look, stand)
 }
 

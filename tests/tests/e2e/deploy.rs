@@ -74,7 +74,7 @@ fn take_turns(lab: &Lab) -> Result<()> {
         let planned = shoal.ok(&["stack", "deploy", "--dry-run", "-c", &file, "st"])?;
         ensure!(planned == "nothing to change\n", "after {turn}: {planned}");
         if turn == "docker" {
-            shoal.ok(&["stack", "deploy", "-c", &file, "st"])?;
+            shoal.ok(&["stack", "deploy", "-d", "-c", &file, "st"])?;
         } else {
             docker()?;
         }
@@ -99,7 +99,7 @@ fn walk(lab: &Lab) -> Result<()> {
     let planned = deploy(&["--dry-run"])?;
     ensure!(planned.contains("create service st_web from shoal/whoami:latest"), "{planned}");
     ensure!(shoal.ok(&["stack", "ls", "--format", "{{.Name}}"])?.is_empty(), "a dry run creates nothing");
-    let said = deploy(&["--detach=false"])?;
+    let said = deploy(&[])?;
     let lines: Vec<&str> = said.lines().collect();
     let want = [
         "network st_default",
@@ -127,7 +127,7 @@ fn walk(lab: &Lab) -> Result<()> {
         planned == "remove service st_late\nupdate service st_web: Mode.Replicated.Replicas: 2 -> 3\n",
         "{planned}"
     );
-    deploy(&["--detach=false", "--prune"])?;
+    deploy(&["--prune"])?;
     let services = shoal.ok(&["stack", "services", "st", "--format", "{{.Name}} {{.Replicas}}"])?;
     ensure!(services.contains("st_web 3/3") && !services.contains("st_late"), "{services}");
     ensure!(before.intersection(&tasks()?).count() >= 2, "tasks were replaced by a change of their number");
@@ -137,6 +137,17 @@ fn walk(lab: &Lab) -> Result<()> {
     fs::write(dir.path().join("conf"), "other")?;
     let refused = shoal.run(&["stack", "deploy", "-c", &file, "st"])?;
     ensure!(refused.code == 1 && refused.stderr.contains("give the new one another name"), "{refused:?}");
+
+    // Programs that end are waited for until they have, and a failure is named.
+    let once = |command: &str| {
+        format!(
+            "{{image: 'shoal/whoami:latest', command: {command}, deploy: {{restart_policy: {{condition: none}}, update_config: {{monitor: 1s}}}}}}"
+        )
+    };
+    fs::write(&path, format!("services: {{good: {}, bad: {}}}", once("[work, '0']"), once("[check]")))?;
+    let ended = shoal.run(&["stack", "deploy", "-c", &file, "st"])?;
+    let told = ["st_good: verify: Service st_good converged", "st_bad: a task has failed"];
+    ensure!(ended.code == 1 && told.iter().all(|line| ended.stderr.contains(line)), "{ended:?}");
 
     shoal.ok(&["stack", "rm", "--detach=false", "st"])?;
     ensure!(shoal.ok(&["stack", "rm", "st"])?.is_empty(), "nothing is left");

@@ -101,7 +101,7 @@ pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliErro
     let auth = registry::header(&template.container_spec.image, registry).await?;
     let unpinned = registry::pin(client, template, registry, auth.as_deref()).await?;
     let created: Created = client.post_as(auth.as_deref(), "/services/create", &spec).await?;
-    warn(&unpinned.into_iter().chain(created.warnings).collect::<Vec<_>>());
+    warn(&unpinned.iter().map(ToString::to_string).chain(created.warnings).collect::<Vec<_>>());
     print(&format!("{}\n", created.id))?;
     if wait.detach {
         return Ok(());

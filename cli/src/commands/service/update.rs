@@ -175,7 +175,7 @@ pub(super) struct Sent {
     /// Credentials for the image's registry that replace those of the service; `None` keeps them.
     pub(super) auth: Option<String>,
     /// Warning about an image that could not be pinned by its digest.
-    pub(super) unpinned: Option<String>,
+    pub(super) unpinned: Option<registry::Unpinned>,
 }
 
 pub(super) async fn send(client: &Client, sent: Sent, name: &str, wait: WaitArgs) -> Result<(), CliError> {
@@ -188,7 +188,7 @@ pub(super) async fn send(client: &Client, sent: Sent, name: &str, wait: WaitArgs
     };
     let path = format!("/services/{}/update?version={}{query}", escape(id), service.version.index);
     let updated: Updated = client.post_as(auth.as_deref(), &path, &service.spec).await?;
-    warn(&unpinned.into_iter().chain(updated.warnings.into_iter().flatten()).collect::<Vec<_>>());
+    warn(&unpinned.iter().map(ToString::to_string).chain(updated.warnings.into_iter().flatten()).collect::<Vec<_>>());
     print(&format!("{name}\n"))?;
     if wait.detach { Ok(()) } else { progress::wait(client, id, name, asked, wait.quiet).await }
 }

@@ -17,7 +17,7 @@ use crate::commands::service::warn;
 use crate::error::CliError;
 use crate::filter::query;
 use crate::output::print;
-use crate::progress::{self, Asked};
+use crate::progress::{self, Asked, Changed};
 use crate::registry::{self, RegistryArgs};
 
 /// Flags of `stack deploy`.
@@ -26,7 +26,7 @@ pub(crate) struct DeployArgs {
     #[command(flatten)]
     files: FileArgs,
     /// Exit immediately instead of waiting for the stack services to converge
-    #[arg(short, long, num_args = 0..=1, require_equals = true, default_value = "true", default_missing_value = "true")]
+    #[arg(short, long, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     detach: bool,
     /// Show what would change, and change nothing
     #[arg(long)]
@@ -93,18 +93,13 @@ pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliErro
         ids.fill(&mut spec)?;
         let name = spec.name.clone();
         let (id, asked) = send(client, &args, spec, old.get(&name)).await?;
-        sent.push((id, name, asked));
+        sent.push(Changed { id, name, asked });
     }
     if args.detach {
         return Ok(());
     }
-    let mut failures = Vec::new();
-    for (id, name, asked) in sent.into_iter().filter(|(_, name, _)| !jobs.contains(name)) {
-        if let Err(error) = progress::wait(client, &id, &name, asked, args.quiet).await {
-            failures.push(format!("{name}: {error}"));
-        }
-    }
-    if failures.is_empty() { Ok(()) } else { Err(CliError::Failed(failures.join("\n"))) }
+    sent.retain(|service| !jobs.contains(&service.name));
+    progress::wait_for_stack(client, &args.stack, &sent, args.quiet).await
 }
 
 /// Returns a warning if a file undoes `--on-node-loss wait` by its silence.
@@ -159,17 +154,17 @@ async fn pin(
     let auth = registry::header(&named, registry).await?;
     let mut kept = old.filter(|_| is_same).map(|old| &old.spec.task_template);
     if kept.is_none() || args.resolve_image == ResolveImage::Always {
-        let warning = registry::pin(client, &mut spec.task_template, registry, auth.as_deref()).await?;
+        let unpinned = registry::pin(client, &mut spec.task_template, registry, auth.as_deref()).await?;
         // A registry that does not answer is no reason to replace tasks.
         let pinned = format!("{}@", spec.task_template.container_spec.image);
-        kept = kept.filter(|old| warning.is_some() && old.container_spec.image.starts_with(&pinned));
-        let keeps = |warning: String| match warning.split_once(registry::CAUSE).filter(|_| kept.is_some()) {
-            Some((_, cause)) => {
-                format!("{} keeps its digest, as image {named} could not be accessed: {cause}", spec.name)
+        kept = kept.filter(|old| unpinned.is_some() && old.container_spec.image.starts_with(&pinned));
+        let warning = unpinned.map(|unpinned| match kept {
+            Some(_) => {
+                format!("{} keeps its digest, as image {named} could not be accessed: {}", spec.name, unpinned.cause)
             }
-            None => warning,
-        };
-        warn(warning.map(keeps).as_slice());
+            None => unpinned.to_string(),
+        });
+        warn(warning.as_slice());
     }
     if let Some(kept) = kept {
         spec.task_template.container_spec.image.clone_from(&kept.container_spec.image);

@@ -1,0 +1,159 @@
+//! Shows the progress of services. Always on standard error, so that standard output only has their identifiers.
+
+use std::collections::BTreeMap;
+use std::io::{self, IsTerminal, Write};
+
+use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use shoal_protocol::TaskState;
+
+use super::Look;
+
+/// Upper bound on the slots that are shown individually; with more, only the total is shown.
+const BARS_MAX: u64 = 20;
+
+/// The display of one service's progress.
+pub(super) enum Display {
+    Silent,
+    /// A line for each change, where there is no terminal.
+    Lines {
+        prefix: String,
+        overall: Vec<String>,
+        reasons: BTreeMap<String, String>,
+        verify: String,
+    },
+    /// A line of the terminal for each slot.
+    Bars {
+        all: MultiProgress,
+        overall: Vec<ProgressBar>,
+        slots: BTreeMap<String, ProgressBar>,
+        verify: ProgressBar,
+    },
+    /// One line of the terminal, among those of other services.
+    Row {
+        prefix: String,
+        bar: ProgressBar,
+        look: String,
+    },
+}
+
+impl Display {
+    /// Returns the display of a service that is waited for alone.
+    pub(super) fn new() -> Self {
+        if !io::stderr().is_terminal() {
+            return Self::lines(String::new());
+        }
+        let all = MultiProgress::new();
+        let verify = all.add(line());
+        Self::Bars { all, overall: Vec::new(), slots: BTreeMap::new(), verify }
+    }
+
+    /// Returns a display for each of several services.
+    pub(super) fn of_each(names: &[&str]) -> Vec<Self> {
+        let (all, width) = (MultiProgress::new(), names.iter().map(|name| name.len()).max().unwrap_or(0));
+        let of = |name: &&str| match io::stderr().is_terminal() {
+            true => Self::Row { prefix: format!("{name:<width$}  "), bar: all.add(line()), look: String::new() },
+            false => Self::lines(format!("{name}: ")),
+        };
+        names.iter().map(of).collect()
+    }
+
+    fn lines(prefix: String) -> Self {
+        Self::Lines { prefix, overall: Vec::new(), reasons: BTreeMap::new(), verify: String::new() }
+    }
+
+    pub(super) fn show(&mut self, look: &Look) {
+        match self {
+            Self::Silent => {}
+            Self::Row { prefix, bar, look: shown } => {
+                let text = in_one_line(look);
+                if *shown != text {
+                    bar.set_message(format!("{prefix}{text}"));
+                    *shown = text;
+                }
+            }
+            Self::Lines { prefix, overall, reasons, .. } => {
+                look.sums.iter().filter(|sum| !overall.contains(*sum)).for_each(|sum| say(&format!("{prefix}{sum}")));
+                overall.clone_from(&look.sums);
+                for (slot, (state, reason)) in &look.slots {
+                    if !reason.is_empty() && reasons.insert(slot.clone(), reason.clone()).as_ref() != Some(reason) {
+                        say(&format!("{prefix}{}: {}: {reason}", position(slot, look), state.name()));
+                    }
+                }
+            }
+            Self::Bars { all, overall, slots, verify } => {
+                while overall.len() < look.sums.len() {
+                    overall.push(all.insert(overall.len(), line()));
+                }
+                overall.iter().zip(&look.sums).for_each(|(bar, sum)| bar.set_message(sum.clone()));
+                if look.total > BARS_MAX {
+                    return;
+                }
+                slots.retain(|slot, bar| {
+                    let wanted = look.slots.contains_key(slot);
+                    if !wanted {
+                        all.remove(bar);
+                    }
+                    wanted
+                });
+                for (slot, (state, reason)) in &look.slots {
+                    let bar = slots.entry(slot.clone()).or_insert_with(|| all.insert_before(verify, line()));
+                    let reason = if reason.is_empty() { String::new() } else { format!("  {reason}") };
+                    let (position, name) = (position(slot, look), state.name());
+                    bar.set_message(format!("{position}: {name:<10} [{}]{reason}", arrow(*state)));
+                }
+            }
+        }
+    }
+
+    pub(super) fn verify(&mut self, text: &str) {
+        match self {
+            Self::Silent => {}
+            Self::Row { prefix, bar, .. } => bar.set_message(format!("{prefix}{text}")),
+            Self::Lines { prefix, verify, .. } => {
+                // The countdown would print a line each second. Only its first line and the result are printed.
+                let kind: String = text.chars().filter(|char| !char.is_ascii_digit()).collect();
+                if *verify != kind {
+                    say(&format!("{prefix}verify: {text}"));
+                    *verify = kind;
+                }
+            }
+            Self::Bars { verify, .. } => verify.set_message(format!("verify: {text}")),
+        }
+    }
+
+    pub(super) fn finish(&mut self) {
+        match self {
+            Self::Silent | Self::Lines { .. } => {}
+            Self::Row { bar, .. } => bar.abandon(),
+            Self::Bars { overall, slots, verify, .. } => {
+                overall.iter().chain(slots.values()).chain([&*verify]).for_each(ProgressBar::abandon);
+            }
+        }
+    }
+}
+
+/// Sums a service up, with the first reason why a task does not run.
+fn in_one_line(look: &Look) -> String {
+    let reason = look.slots.values().map(|(_, reason)| reason).find(|reason| !reason.is_empty());
+    look.sums.iter().take(1).chain(reason).map(String::as_str).collect::<Vec<_>>().join("; ")
+}
+
+fn line() -> ProgressBar {
+    let style = ProgressStyle::with_template("{wide_msg}").expect("the template is constant and valid");
+    ProgressBar::new_spinner().with_style(style)
+}
+
+fn position(slot: &str, look: &Look) -> String {
+    if slot.len() < 10 { format!("{slot}/{}", look.total) } else { crate::output::short_id(slot).to_owned() }
+}
+
+/// Returns the progress bar of a slot, which grows with each state up to running.
+fn arrow(state: TaskState) -> String {
+    let steps = 6 * TaskState::ALL.iter().filter(|before| **before < state.min(TaskState::Running)).count();
+    format!("{:<43}", format!("{}>", "=".repeat(steps)))
+}
+
+fn say(text: &str) {
+    // A failure to show the progress must not stop the command.
+    let _ = writeln!(io::stderr().lock(), "{text}");
+}

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use futures::{StreamExt, stream};
 use serde::Serialize;
 use serde_json::Value;
 use shoal_protocol::engine::{Image, Node, NodeState};
@@ -63,6 +64,9 @@ const LISTING: Listing = Listing {
 const OF_NODES: Listing =
     Listing { table: r"{{.Repository}}\t{{.Tag}}\t{{.ID}}\t{{.CreatedSince}}\t{{.Size}}\t{{.Node}}", ..LISTING };
 
+/// Upper bound on the nodes that are asked at the same time.
+const NODES_AT_ONCE: usize = 16;
+
 /// Text for an unknown value.
 const NOT_KNOWN: &str = "N/A";
 
@@ -79,15 +83,20 @@ pub(crate) async fn everywhere(client: &Client, args: LsArgs) -> Result<(), CliE
     }
     let mut nodes: Vec<Node> = client.get("/nodes").await?;
     sort_by_name(&mut nodes, |node| &node.description.hostname);
+    let filters = query(&args.list.filter);
+    let ask = async |node: &Node| match node.status.state {
+        NodeState::Ready => {
+            client.get::<Vec<Image>>(&format!("/shoal/images?node={}&{filters}", escape(&node.id))).await
+        }
+        _ => Err(CliError::Failed("it is not ready".to_owned())),
+    };
+    let answers: Vec<_> = stream::iter(&nodes).map(ask).buffered(NODES_AT_ONCE).collect().await;
     let mut images = Vec::new();
-    for Node { id, description, .. } in nodes.into_iter().filter(|node| node.status.state == NodeState::Ready) {
-        let path = format!("/shoal/images?node={}&{}", escape(&id), query(&args.list.filter));
-        match client.get::<Vec<Image>>(&path).await {
-            Ok(found) => images.extend(found.into_iter().map(|image| (image, Some(description.hostname.clone())))),
+    for (name, answer) in nodes.iter().map(|node| &node.description.hostname).zip(answers) {
+        match answer {
+            Ok(found) => images.extend(found.into_iter().map(|image| (image, Some(name.clone())))),
             Err(error @ (CliError::Unreachable { .. } | CliError::Daemon { status: 400, .. })) => return Err(error),
-            Err(error) => {
-                warn(&[format!("WARNING: failed to list the images of node {}: {error}", description.hostname)])
-            }
+            Err(error) => warn(&[format!("WARNING: failed to list the images of node {name}: {error}")]),
         }
     }
     print(&render_as(&OF_NODES, images, &args.list, time::now_nanos())?)

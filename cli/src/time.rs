@@ -40,6 +40,11 @@ pub(crate) fn api_moment(text: &str) -> Result<String, String> {
     Ok(format!("{}.{:09}", nanos / SECOND_NANOS, nanos % SECOND_NANOS))
 }
 
+/// Parses the value of `--since` as [`api_moment`] does. As with Docker, `0` is the first moment, and not no time back.
+pub(crate) fn api_since(text: &str) -> Result<String, String> {
+    api_moment(if text == "0" { "1970-01-01T00:00:00Z" } else { text })
+}
+
 /// Converts RFC 3339 to the format in which Docker's client prints times for people.
 pub(crate) fn go_time(moment: &str) -> String {
     moment.trim_end_matches('Z').replacen('T', " ", 1) + " +0000 utc"
@@ -77,6 +82,7 @@ mod tests {
         assert_eq!(api_moment("2026-11-23T01:51:42.5Z").unwrap(), "1795398702.500000000");
         assert_eq!(api_moment("1795398702").unwrap(), "1795398702.000000000");
         assert!(api_moment("10m").is_ok());
+        assert_eq!(api_since("0").unwrap(), "0.000000000");
         assert!(api_moment("yesterday").is_err());
     }
 

@@ -22,7 +22,7 @@ pub(crate) struct EventsArgs {
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
     /// Show all events created since timestamp
-    #[arg(long, value_parser = time::api_moment, value_name = "TIME")]
+    #[arg(long, value_parser = time::api_since, value_name = "TIME")]
     since: Option<String>,
     /// Stream events until this timestamp
     #[arg(long, value_parser = time::api_moment, value_name = "TIME")]

@@ -8,10 +8,11 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use shoal_containers::conformance::TestImage;
 use shoal_tests::lab::{Driver, IMAGE, Lab};
+use shoal_tests::wait::wait_until;
 
 use crate::registry::Registry;
 use crate::watch::MARKER;
-use crate::{CREATE, check, cluster};
+use crate::{CREATE, WAIT, check, cluster};
 
 /// With `SHOAL_SHARING=NODES,MEGABYTES` this measures a larger case.
 #[test]
@@ -40,6 +41,8 @@ fn share(lab: &Lab, bytes: usize) -> Result<()> {
         let pushed = registry.shoal(one, MARKER, &["push", &image])?;
         ensure!(pushed.code == 0 && pushed.stderr.contains(want), "{pushed:?}");
     }
+    let pushes = ["events", "--since=0", "--until=0s", "--filter=event=push", "--format={{.Actor.ID}}"];
+    wait_until("both pushes are events", WAIT, || Ok(one.shoal().ok(&pushes)?.lines().eq([&image, &image])))?;
     for node in [one, two] {
         node.shoal().ok(&["system", "prune", "--all", "--force"])?;
         ensure!(id(node.index)?.is_empty(), "the image is still there");

@@ -57,6 +57,7 @@ const LIVES: &[Step] = &[
     ("mkdir in; echo copied >in/note; docker cp in once:/ && docker start -a once", "copied run"),
     ("docker start -a once; docker logs once | wc -l; docker cp once:/runs - | tar -xO", "copied run run 5 run run"),
     ("WORDS='already in use'; refused docker create --name once $IMAGE", "already in use"),
+    ("?docker events --since 0 --until 0s -f container=once -f event=attach --format {{.Action}}", "attach attach"),
     ("docker rename once twice; docker ps -a --format {{.Names}}; docker wait twice; docker rm twice", "twice 0 twice"),
     ("docker run -d --name fails --restart on-failure:2 $IMAGE sh -c 'echo run; exit 1' >/dev/null", ""),
     ("?show fails .State.Status; show fails .RestartCount; docker logs fails", "exited 2 run run run"),
@@ -118,6 +119,11 @@ const IMAGES: &[Step] = &[
     ("docker export work | gzip -1 | docker import -c 'LABEL a=b' - flat >/dev/null; box flat cat /o/n", "new"),
     ("docker images -f label=a=b --format {{.Repository}}; docker images -q 'ma*' | wc -l", "flat 2"),
     ("docker tag flat other; docker images 'fl*' --format {{.Repository}}; docker rmi other >/dev/null", "flat"),
+    ("for side in since before; do docker images -f $side=made:2 'fl*' --format $side; done", "since"),
+    (
+        "?docker events --since 0 --until 0s -f type=image -f event=import -f event=tag --format {{.Action}} | tail -2",
+        "import tag",
+    ),
     ("docker save made:1 >made.tar; docker rm -v work; docker rmi made:1 made:2 flat base >/dev/null", "work"),
     ("docker load -q -i made.tar >/dev/null; box made:1 cat /o/n; docker images -qf dangling=true", "new"),
 ];

@@ -27,7 +27,7 @@ pub(crate) struct LogsArgs {
     #[arg(short = 'n', long, default_value = "all", value_parser = tail, value_name = "N")]
     tail: String,
     /// Show logs since timestamp (e.g. 2013-01-02T13:23:37Z) or relative (e.g. 42m for 42 minutes)
-    #[arg(long, value_parser = time::api_moment, value_name = "TIME")]
+    #[arg(long, value_parser = time::api_since, value_name = "TIME")]
     since: Option<String>,
     /// Do not include task IDs in output
     #[arg(long)]

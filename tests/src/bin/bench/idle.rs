@@ -39,6 +39,8 @@ struct Usage {
 /// The average cost of daemons over some time, with one value per node. Traffic is in kB per second.
 pub(crate) struct Cost {
     rss_mb: Vec<f64>,
+    /// The part of the resident memory that is no file's, so that the kernel can neither share nor drop it.
+    private_mb: Vec<f64>,
     cpu_percent: Vec<f64>,
     received_kb: Vec<f64>,
     sent_kb: Vec<f64>,
@@ -67,6 +69,7 @@ impl Cost {
         };
         Ok(Self {
             rss_mb: rss_mb.iter().map(|samples| samples.iter().sum::<f64>() / samples.len() as f64).collect(),
+            private_mb: nodes.iter().map(|node| memory_of(*node, "RssAnon:")).collect::<Result<_>>()?,
             cpu_percent: per_second(|usage| usage.cpu_s, 100.0),
             received_kb: per_second(|usage| usage.received, 1e-3),
             sent_kb: per_second(|usage| usage.sent, 1e-3),
@@ -76,6 +79,7 @@ impl Cost {
     /// Prints all figures, with `name` as the first part of their names.
     pub(crate) fn print(&self, printer: &Printer, name: &str) {
         printer.spread(&format!("{name}-rss"), &self.rss_mb, "MB", &[]);
+        printer.spread(&format!("{name}-private"), &self.private_mb, "MB", &[]);
         printer.spread(&format!("{name}-cpu"), &self.cpu_percent, "% of a core", &[]);
         printer.spread(&format!("{name}-received"), &self.received_kb, "kB/s", &[]);
         printer.spread(&format!("{name}-sent"), &self.sent_kb, "kB/s", &[]);
@@ -145,9 +149,14 @@ fn usage(node: Node<'_>) -> Result<Usage> {
 }
 
 fn rss_of(node: Node<'_>) -> Result<f64> {
+    memory_of(node, "VmRSS:")
+}
+
+/// Reads a line of a daemon's `/proc/PID/status`, in MB.
+fn memory_of(node: Node<'_>, key: &str) -> Result<f64> {
     let pid = node.daemon().context("a daemon ended")?;
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
+    let line = status.lines().find_map(|line| line.strip_prefix(key)).with_context(|| format!("no {key}"))?;
     let kib: f64 = line.trim().trim_end_matches("kB").trim().parse()?;
     Ok(kib * 1024.0 / 1e6)
 }

@@ -304,6 +304,8 @@ fn services_come_after_what_they_depend_on() {
     assert!(stack.services[1].after.is_empty(), "the short form only orders");
     let policy = &json!(stack.services[1].spec)["TaskTemplate"]["RestartPolicy"];
     assert_eq!(policy["Condition"], "none", "it would never complete otherwise");
+    let actions = stack.services.iter().map(|service| json!(service.spec)["UpdateConfig"]["FailureAction"].clone());
+    assert!(actions.take(2).eq([Json::Null, json!("continue")]), "its end would pause its update otherwise");
 }
 
 #[test]

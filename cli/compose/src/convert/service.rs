@@ -42,7 +42,7 @@ pub(super) fn convert(space: &Namespace<'_>, tree: &Json, name: &str) -> Result<
         "Labels": service_labels(space, service),
         "TaskTemplate": template,
         "Mode": mode(service)?,
-        "UpdateConfig": update(&deploy["update_config"])?,
+        "UpdateConfig": update(&update_config(tree, name, deploy))?,
         "RollbackConfig": update(&deploy["rollback_config"])?,
         "EndpointSpec": endpoint(service),
     });
@@ -211,6 +211,16 @@ fn restart(tree: &Json, service: &Json, name: &str) -> Result<Json, Fault> {
         "on-failure" => Ok(json!({"Condition": "on-failure", "MaxAttempts": attempts})),
         other => Err(fault(format!("unknown policy '{other}', expected no, always, on-failure or unless-stopped"))),
     }
+}
+
+/// An update takes the end of a new task for a failure, after which the old version would run again. That is wrong for
+/// a service that others expect to end.
+fn update_config(tree: &Json, name: &str, deploy: &Json) -> Json {
+    let mut config = deploy["update_config"].clone();
+    if order::has_to_complete(tree, name) && config.get("failure_action").is_none() {
+        config["failure_action"] = json!("continue");
+    }
+    config
 }
 
 fn update(policy: &Json) -> Result<Json, Fault> {

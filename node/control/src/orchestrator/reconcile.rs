@@ -210,7 +210,9 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             }
             let monitor = Duration::from_nanos(self.policy.monitor);
             let ran_long = self.memory.running.get(&task.id).is_some_and(|since| now.since(*since) >= monitor);
-            if is_updating && self.desired.is_updated(task) && !ran_long {
+            // After a failure the old version would run again, which a program that runs once must not.
+            let is_done = state == TaskState::Complete && self.restart_policy().condition == RestartCondition::None;
+            if is_updating && self.desired.is_updated(task) && !ran_long && !is_done {
                 self.memory.note_update_failure(self.desired.update, task.id);
             }
         }

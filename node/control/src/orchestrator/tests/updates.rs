@@ -56,6 +56,26 @@ fn starting_first_never_has_fewer() {
 }
 
 #[test]
+fn the_end_of_a_program_that_runs_once_is_no_failure_of_its_update() {
+    for (condition, end, want) in [
+        ("none", TaskState::Complete, UpdateState::Completed),
+        ("none", TaskState::Failed, UpdateState::Paused),
+        ("on-failure", TaskState::Complete, UpdateState::Paused),
+    ] {
+        let policy = format!(r#""RestartPolicy":{{"Condition":"{condition}"}},"ContainerSpec""#);
+        let spec = |image| with_policy(1, image, "").replace(r#""ContainerSpec""#, &policy);
+        let mut world = World::new(1, &spec("a"));
+        world.settle();
+        world.set(&spec("b"));
+        world.settle();
+        world.end(1, end, "");
+        world.settle_and_wait(5);
+        assert_eq!(world.update_state(), Some(want), "{condition}, {end:?}");
+        assert!(want == UpdateState::Paused || world.current().is_empty(), "the old version runs again");
+    }
+}
+
+#[test]
 fn an_update_that_fails_pauses_and_the_next_spec_resumes_it() {
     for order in ["stop-first", "start-first"] {
         let policy = format!(r#""Parallelism":1,"Order":"{order}""#);

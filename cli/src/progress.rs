@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use shoal_protocol::TaskState;
 use shoal_protocol::engine::{Service, Task};
 use shoal_protocol::spec::{ModeKind, RestartCondition, ServiceSpec};
 use shoal_protocol::value::UpdateState;
+use tokio::sync::Semaphore;
 
 use crate::client::{Client, escape};
 use crate::commands::tasks::slot_name;
@@ -22,6 +24,8 @@ pub(crate) use jobs::Stand;
 
 /// Time between two requests for the service's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Upper bound on the services that are asked for at the same time. A daemon serves a limited number of requests.
+const REQUESTS_MAX: usize = 16;
 /// Default time for which all tasks have to run before the service counts as converged.
 const MONITOR_DEFAULT: Duration = Duration::from_secs(5);
 
@@ -55,10 +59,10 @@ impl Asked {
     /// Returns what a write of `spec` asks for. `service` is as it was before.
     pub(crate) fn by(spec: &ServiceSpec, service: &Service) -> Self {
         let state = service.update_status.as_ref().map(|update| update.state);
-        let has_same_tasks =
-            spec.template() == service.spec.template() && spec.endpoint_spec == service.spec.endpoint_spec;
         match state {
-            Some(UpdateState::Paused | UpdateState::RollbackPaused) if has_same_tasks => Self::Beside,
+            Some(UpdateState::Paused | UpdateState::RollbackPaused) if spec.has_same_tasks(&service.spec) => {
+                Self::Beside
+            }
             _ => Self::Forward,
         }
     }
@@ -68,8 +72,9 @@ impl Asked {
 /// update that was rolled back is an error, even though the service then runs well.
 pub(crate) async fn wait(client: &Client, id: &str, name: &str, asked: Asked, quiet: bool) -> Result<(), CliError> {
     let mut display = if quiet { Display::Silent } else { Display::new() };
+    let (service, turns) = (Changed { id: id.to_owned(), name: name.to_owned(), asked }, Semaphore::new(1));
     let result = tokio::select! {
-        result = converge(client, id, name, asked, &mut display) => result,
+        result = converge(client, &service, &turns, &mut display) => result,
         _ = tokio::signal::ctrl_c() => {
             display.finish();
             eprintln!("Operation continuing in background.\nUse `shoal service ps {name}` to check progress.");
@@ -96,34 +101,49 @@ pub(crate) async fn wait_for_stack(
 ) -> Result<(), CliError> {
     let names: Vec<&str> = services.iter().map(|service| &*service.name).collect();
     let mut displays = if quiet { names.iter().map(|_| Display::Silent).collect() } else { Display::of_each(&names) };
-    let each = services.iter().zip(&mut displays).map(async |(Changed { id, name, asked }, display)| {
-        converge(client, id, name, *asked, display).await.err().map(|error| format!("{name}: {error}"))
+    let (turns, mut failures) = (Semaphore::new(REQUESTS_MAX), Vec::new());
+    let each = services.iter().zip(&mut displays).map(async |(service, display)| {
+        let error = converge(client, service, &turns, display).await.err();
+        error.iter().for_each(|error| display.verify(&error.to_string()));
+        display.finish();
+        error.map(|error| format!("{}: {error}", service.name))
     });
-    let failures: Option<Vec<String>> = tokio::select! {
-        failures = join_all(each) => Some(failures.into_iter().flatten().collect()),
-        _ = tokio::signal::ctrl_c() => None,
+    let mut each: FuturesUnordered<_> = each.collect();
+    let is_interrupted = tokio::select! {
+        () = async { while let Some(failure) = each.next().await { failures.extend(failure) } } => false,
+        _ = tokio::signal::ctrl_c() => true,
     };
+    drop(each);
     displays.iter_mut().for_each(Display::finish);
-    match failures {
-        None => eprintln!("Operation continuing in background.\nUse `shoal stack ps {stack}` to check progress."),
-        Some(failures) if failures.is_empty() => {}
-        Some(failures) => return Err(CliError::Failed(failures.join("\n"))),
+    if is_interrupted {
+        eprintln!("Operation continuing in background.\nUse `shoal stack ps {stack}` to check progress.");
     }
-    Ok(())
+    if failures.is_empty() { Ok(()) } else { Err(CliError::Failed(failures.join("\n"))) }
 }
 
-async fn converge(client: &Client, id: &str, name: &str, asked: Asked, display: &mut Display) -> Result<(), CliError> {
-    let service_path = format!("/services/{}?status=true", escape(id));
-    let mut filters = vec![Filter::new("service", id)];
-    if asked != Asked::Beside {
+/// Reads a service and the tasks that count for its change, once one of `turns` is free.
+async fn read(client: &Client, changed: &Changed, turns: &Semaphore) -> Result<(Service, Vec<Task>), CliError> {
+    let mut filters = vec![Filter::new("service", &changed.id)];
+    if changed.asked != Asked::Beside {
         filters.push(Filter::new("_up-to-date", "true"));
     }
-    let tasks_path = format!("/tasks?{}", query(&filters));
+    let _turn = turns.acquire().await;
+    let service = client.get(&format!("/services/{}?status=true", escape(&changed.id))).await?;
+    Ok((service, client.get(&format!("/tasks?{}", query(&filters))).await?))
+}
+
+/// Follows a service until it has converged.
+async fn converge(
+    client: &Client,
+    changed: &Changed,
+    turns: &Semaphore,
+    display: &mut Display,
+) -> Result<(), CliError> {
+    let (name, asked) = (&changed.name, changed.asked);
     let mut converged_since: Option<Instant> = None;
     let mut failure: Option<String> = None;
     loop {
-        let service: Service = client.get(&service_path).await?;
-        let tasks: Vec<Task> = client.get(&tasks_path).await?;
+        let (service, tasks) = read(client, changed, turns).await?;
         if service.spec.mode.is_job() {
             let (look, stand) = jobs::look(&service, &tasks);
             display.show(&look);
@@ -233,7 +253,7 @@ fn look(service: &Service, tasks: &[Task]) -> Look {
             *best = task;
         }
     }
-    for task in last_tasks(tasks) {
+    for task in newest(tasks.iter()).into_values().filter(|task| may_be_last(task)) {
         by_slot.entry(slot_key(task)).or_insert(task);
     }
     let total = match service.spec.mode.kind() {
@@ -247,14 +267,26 @@ fn look(service: &Service, tasks: &[Task]) -> Look {
     let is_done = |task: &Task| is_over(task) && task.status.state == TaskState::Complete;
     let running =
         by_slot.values().filter(|task| task.status.state == TaskState::Running || is_done(task)).count() as u64;
-    let given_up = by_slot.values().find(|task| is_over(task) && !is_done(task)).map(|task| task.status.err.clone());
+    // With fewer replicas than slots, the one that failed may be about to go.
+    let given_up = by_slot.values().find(|task| is_over(task) && !is_done(task) && by_slot.len() as u64 <= total);
+    let given_up = given_up.map(|task| task.status.err.clone());
     let sums = vec![format!("overall progress: {running} out of {total} tasks")];
-    let shown = |task: &Task| (slot_name(task), (task.status.state, remark(task).to_owned()));
+    let ended =
+        newest(tasks.iter().filter(|task| matches!(task.status.state, TaskState::Complete | TaskState::Failed)));
+    let shown = |task: &Task| {
+        let before = ended.get(&slot_key(task)).filter(|_| task.status.state < TaskState::Running);
+        let remark = match (remark(task), before.map(|before| &*before.status.err)) {
+            ("", Some("")) => "the task before it has ended with status 0".to_owned(),
+            ("", Some(error)) => format!("the task before it has failed: {error}"),
+            (remark, _) => remark.to_owned(),
+        };
+        (slot_name(task), (task.status.state, remark))
+    };
     Look { sums, total, running, given_up, slots: by_slot.into_values().map(shown).collect() }
 }
 
-/// Returns the newest task of each slot if it has ended by itself, and its restart policy may let it be the last one.
-fn last_tasks(tasks: &[Task]) -> impl Iterator<Item = &Task> {
+/// Returns the newest of these tasks for each slot.
+fn newest<'a>(tasks: impl Iterator<Item = &'a Task>) -> BTreeMap<String, &'a Task> {
     let mut newest: BTreeMap<String, &Task> = BTreeMap::new();
     for task in tasks {
         let known = newest.entry(slot_key(task)).or_insert(task);
@@ -262,12 +294,19 @@ fn last_tasks(tasks: &[Task]) -> impl Iterator<Item = &Task> {
             *known = task;
         }
     }
-    newest.into_values().filter(|task| {
-        let policy = &task.spec.restart_policy;
-        task.desired_state == TaskState::Shutdown
-            && matches!(task.status.state, TaskState::Complete | TaskState::Failed | TaskState::Rejected)
-            && (policy.condition != RestartCondition::Any || policy.max_attempts > 0)
-    })
+    newest
+}
+
+/// Returns true if a task has ended by itself, and its restart policy allows that no other one follows it.
+fn may_be_last(task: &Task) -> bool {
+    let policy = &task.spec.restart_policy;
+    let has_limit = policy.condition == RestartCondition::None || policy.max_attempts > 0;
+    task.desired_state == TaskState::Shutdown
+        && match task.status.state {
+            TaskState::Complete => has_limit || policy.condition == RestartCondition::OnFailure,
+            TaskState::Failed => has_limit,
+            _ => false,
+        }
 }
 
 /// Returns what a user who waits for a task wants to know: its error, or how far its image is.
@@ -338,6 +377,8 @@ mod tests {
             ("on-failure", &[("shutdown", "failed"), ("shutdown", "complete")], (1, false)),
             ("on-failure", &[("shutdown", "failed"), ("ready", "preparing")], (0, false)),
             ("on-failure", &[("shutdown", "failed"), ("shutdown", "shutdown")], (0, false)),
+            ("on-failure", &[("shutdown", "failed")], (0, false)),
+            ("none", &[("shutdown", "rejected")], (0, false)),
             ("none", &[("remove", "complete")], (0, false)),
             ("any", &[("shutdown", "complete")], (0, false)),
         ] {
@@ -349,5 +390,23 @@ mod tests {
             let look = look(&service, &states.iter().enumerate().map(of).collect::<Vec<_>>());
             assert_eq!((look.running, look.given_up.is_some()), want, "{condition}: {states:?}");
         }
+    }
+
+    #[test]
+    fn a_task_that_starts_again_shows_how_the_one_before_it_ended() {
+        let service = read_value(json!({"ID": "s", "Spec": {"Mode": {"Replicated": {"Replicas": 3}}}})).unwrap();
+        let tasks = [
+            task(1, "ready", "ready", ""),
+            task(1, "shutdown", "failed", "exit 3"),
+            task(2, "ready", "ready", ""),
+            task(2, "shutdown", "complete", ""),
+            task(3, "running", "running", ""),
+            task(3, "shutdown", "failed", "exit 3"),
+        ];
+        let remarks: Vec<String> = look(&service, &tasks).slots.into_values().map(|(_, remark)| remark).collect();
+        assert_eq!(
+            remarks,
+            ["the task before it has failed: exit 3", "the task before it has ended with status 0", ""]
+        );
     }
 }

@@ -97,6 +97,16 @@ impl ServiceSpec {
         TaskTemplate { networks: self.networks().to_vec(), ..self.task_template.clone() }
     }
 
+    /// Returns whether no task has to be replaced when one spec follows the other.
+    pub fn has_same_tasks(&self, other: &Self) -> bool {
+        let ports = |spec: &Self| {
+            let mut ports: Vec<PortConfig> = spec.endpoint_spec.ports.clone();
+            ports.sort();
+            ports
+        };
+        self.template() == other.template() && ports(self) == ports(other)
+    }
+
     /// Returns the spec with the tasks of another one: their template, networks and ports.
     #[must_use]
     pub fn with_tasks_of(self, other: Self) -> Self {

@@ -124,7 +124,12 @@ impl Display {
     pub(super) fn finish(&mut self) {
         match self {
             Self::Silent | Self::Lines { .. } => {}
-            Self::Row { bar, .. } => bar.abandon(),
+            Self::Row { bar, .. } if bar.is_finished() => {}
+            // The line goes above those that still change, so these stay in sight however many there are.
+            Self::Row { bar, .. } => {
+                bar.println(bar.message());
+                bar.finish_and_clear();
+            }
             Self::Bars { overall, slots, verify, .. } => {
                 overall.iter().chain(slots.values()).chain([&*verify]).for_each(ProgressBar::abandon);
             }
@@ -135,7 +140,8 @@ impl Display {
 /// Sums a service up, with the first reason why a task does not run.
 fn in_one_line(look: &Look) -> String {
     let reason = look.slots.values().map(|(_, reason)| reason).find(|reason| !reason.is_empty());
-    look.sums.iter().take(1).chain(reason).map(String::as_str).collect::<Vec<_>>().join("; ")
+    let sum = look.sums.first().map(|sum| sum.split_once(": ").map_or(&**sum, |(_, counts)| counts));
+    sum.into_iter().chain(reason.map(String::as_str)).collect::<Vec<_>>().join("; ")
 }
 
 fn line() -> ProgressBar {

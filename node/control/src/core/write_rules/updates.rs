@@ -7,7 +7,7 @@
 
 use shoal_protocol::ServiceId;
 use shoal_protocol::object::Sealed;
-use shoal_protocol::spec::{PortConfig, ServiceSpec};
+use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::value::{ServiceObject, UpdateState};
 
 use crate::store::Store;
@@ -62,7 +62,7 @@ fn ran_well(id: ServiceId, current: &ServiceObject, store: &Store) -> bool {
         Some(UpdateState::Updating | UpdateState::RollbackStarted) => current.rolled_back,
         None => {
             let previous = current.previous_spec.as_deref().and_then(|previous| ServiceSpec::read(previous).ok());
-            let replaces = previous.is_some_and(|previous| !has_same_tasks(spec, &previous));
+            let replaces = previous.is_some_and(|previous| !spec.has_same_tasks(&previous));
             current.rolled_back || !replaces || !has_older_tasks(id, current, store)
         }
     }
@@ -78,11 +78,11 @@ struct Unfinished {
 /// Returns the unfinished update of a service if `spec`, which is about to be written, describes the same tasks. A
 /// write that comes before the news of the update's end is treated as one from before that end.
 fn unfinished(id: ServiceId, current: &ServiceObject, spec: &ServiceSpec, store: &Store) -> Option<Unfinished> {
-    if spec.mode.is_job() || !has_same_tasks(spec, store.service_spec(id)?) {
+    if spec.mode.is_job() || !spec.has_same_tasks(store.service_spec(id)?) {
         return None;
     }
     let previous = match &current.previous_spec {
-        Some(previous) => Some(ServiceSpec::read(previous).ok().filter(|previous| !has_same_tasks(spec, previous))?),
+        Some(previous) => Some(ServiceSpec::read(previous).ok().filter(|previous| !spec.has_same_tasks(previous))?),
         None if current.rolled_back => None,
         None => return None, // the service was never changed
     };
@@ -101,16 +101,6 @@ fn unfinished(id: ServiceId, current: &ServiceObject, spec: &ServiceSpec, store:
 /// Returns whether a task from before a service's last update is meant to run.
 fn has_older_tasks(id: ServiceId, current: &ServiceObject, store: &Store) -> bool {
     store.slots(id).flat_map(|(_, slot)| slot.current()).any(|task| task.index < current.update_index())
-}
-
-/// Returns whether no task has to be replaced when one spec follows the other.
-fn has_same_tasks(one: &ServiceSpec, other: &ServiceSpec) -> bool {
-    let ports = |spec: &ServiceSpec| {
-        let mut ports: Vec<PortConfig> = spec.endpoint_spec.ports.clone();
-        ports.sort();
-        ports
-    };
-    one.template() == other.template() && ports(one) == ports(other)
 }
 
 #[cfg(test)]

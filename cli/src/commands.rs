@@ -43,20 +43,8 @@ use crate::error::CliError;
 /// The commands of `shoal`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Initialize a swarm
-    Init(init::InitArgs),
-    /// Join a swarm as a node and/or manager
-    Join(join::JoinArgs),
-    /// Leave the swarm
-    Leave(leave::LeaveArgs),
-    /// Manage join tokens
-    JoinToken(join_token::JoinTokenArgs),
-    /// Display and rotate the root CA
-    Ca(ca::CaArgs),
-    /// Unlock swarm
-    Unlock(unlock::UnlockArgs),
-    /// Manage the unlock key
-    UnlockKey(unlock_key::UnlockKeyArgs),
+    #[command(flatten)]
+    Membership(MembershipCommand),
     /// Manage Swarm
     #[command(subcommand)]
     Swarm(SwarmCommand),
@@ -141,6 +129,15 @@ pub(crate) enum Command {
 /// The commands for the cluster under Docker's names.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SwarmCommand {
+    #[command(flatten)]
+    Membership(MembershipCommand),
+    /// Update the swarm
+    Update(swarm_update::UpdateArgs),
+}
+
+/// The commands that work with and without `swarm` before them.
+#[derive(Debug, Subcommand)]
+pub(crate) enum MembershipCommand {
     /// Initialize a swarm
     Init(init::InitArgs),
     /// Join a swarm as a node and/or manager
@@ -155,8 +152,20 @@ pub(crate) enum SwarmCommand {
     Unlock(unlock::UnlockArgs),
     /// Manage the unlock key
     UnlockKey(unlock_key::UnlockKeyArgs),
-    /// Update the swarm
-    Update(swarm_update::UpdateArgs),
+}
+
+impl MembershipCommand {
+    async fn run(self, client: &Client) -> Result<(), CliError> {
+        match self {
+            Self::Init(args) => init::run(client, args).await,
+            Self::Join(args) => join::run(client, args).await,
+            Self::Leave(args) => leave::run(client, args).await,
+            Self::JoinToken(args) => join_token::run(client, args).await,
+            Self::Ca(args) => ca::run(client, args).await,
+            Self::Unlock(args) => unlock::run(client, args).await,
+            Self::UnlockKey(args) => unlock_key::run(client, args).await,
+        }
+    }
 }
 
 impl Command {
@@ -175,13 +184,7 @@ impl Command {
     /// Executes the command.
     pub(crate) async fn run(self, client: &Client) -> Result<(), CliError> {
         match self {
-            Self::Init(args) | Self::Swarm(SwarmCommand::Init(args)) => init::run(client, args).await,
-            Self::Join(args) | Self::Swarm(SwarmCommand::Join(args)) => join::run(client, args).await,
-            Self::Leave(args) | Self::Swarm(SwarmCommand::Leave(args)) => leave::run(client, args).await,
-            Self::JoinToken(args) | Self::Swarm(SwarmCommand::JoinToken(args)) => join_token::run(client, args).await,
-            Self::Ca(args) | Self::Swarm(SwarmCommand::Ca(args)) => ca::run(client, args).await,
-            Self::Unlock(args) | Self::Swarm(SwarmCommand::Unlock(args)) => unlock::run(client, args).await,
-            Self::UnlockKey(args) | Self::Swarm(SwarmCommand::UnlockKey(args)) => unlock_key::run(client, args).await,
+            Self::Membership(command) | Self::Swarm(SwarmCommand::Membership(command)) => command.run(client).await,
             Self::Swarm(SwarmCommand::Update(args)) => swarm_update::run(client, args).await,
             Self::Node(command) => command.run(client).await,
             Self::Service(command) => command.run(client).await,

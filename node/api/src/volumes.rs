@@ -18,6 +18,7 @@ use super::{Api, ApiError, pruning, render};
 use shoal_containers::driver::volumes::{LABEL_ANONYMOUS, VolumeRemoval, VolumeSettings};
 
 mod between;
+mod directing;
 mod everywhere;
 mod moving;
 

@@ -89,11 +89,16 @@ pub(crate) async fn take(
     Query(query): Query<TakeQuery>,
 ) -> Result<Response, ApiError> {
     let with: BTreeSet<String> = query.with.split(',').filter(|other| !other.is_empty()).map(str::to_owned).collect();
-    let is_ticket = |text: &String| text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if !is_ticket(&query.ticket) || !with.iter().all(is_ticket) {
-        return Err(ApiError::invalid("invalid ticket: expected 32 hexadecimal digits"));
-    }
+    with.iter().chain([&query.ticket]).try_for_each(|ticket| check_ticket(ticket))?;
     Ok(lines(api.backend.moves().await?.take(&name, query.from, (query.ticket, with)).await?))
+}
+
+/// Checks a ticket from another node, as tickets name files.
+pub(super) fn check_ticket(text: &str) -> Result<(), ApiError> {
+    if text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Ok(());
+    }
+    Err(ApiError::invalid("invalid ticket: expected 32 hexadecimal digits"))
 }
 
 /// `POST /shoal/moves/{ticket}/finish`: completes the move of a volume that this node has copied. Sent by managers.

@@ -1,39 +1,25 @@
-//! API routes that move volumes to another node, together with the tasks that use them.
-//!
-//! The manager that gets the request directs the move: it has the source offer the volumes, and the destination take
-//! them. It passes the progress on to its client. The data go directly from node to node.
+//! API routes that move volumes to another node, together with the tasks that use them. This module checks and plans a
+//! move, and [`super::directing`] carries it out.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 
-use axum::body::Body;
-use axum::extract::{Path, Request, State};
-use axum::http::{Method, StatusCode, header};
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use futures::future::try_join_all;
-use futures::{StreamExt, TryStreamExt, stream};
-use hyper::service::Service;
-use hyper_util::service::TowerToHyperService;
 use serde::Deserialize;
-use shoal_control::scheduler;
-use shoal_protocol::engine::{MoveProgress, NodeVolumes, PlacedVolume};
+use shoal_control::{orchestrator, scheduler};
+use shoal_protocol::engine::{NodeVolumes, PlacedVolume};
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::ModeKind;
 use shoal_protocol::spec::templates::{TaskContext, volume_names};
 use shoal_protocol::spec::validate::read_template;
+use shoal_protocol::spec::{ModeKind, Reservations};
 use shoal_protocol::units::human_size;
+use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, ServiceId, TaskState, WallTime};
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::sync::mpsc;
-use tokio_util::io::StreamReader;
 
-use super::between::Offered;
+use super::directing::Route;
 use crate::snapshot::{NodeState, NodeView, Pick, PickTasks, ServiceView, TaskView, Want};
-use crate::{Api, ApiError, Snapshot, query, read_refusal};
-
-/// Upper bound on the lines of progress that wait for a client. Further lines are dropped, so that a slow client does
-/// not hold up the move.
-const LINES_MAX: usize = 64;
+use crate::{Api, ApiError, Snapshot, query};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -72,13 +58,12 @@ pub(crate) async fn move_service(
     let wanted: Destination = query::body(&body)?;
     let (_, service) = api.service(&name, false).await?;
     let view = View::of(&api, &wanted.to).await?;
-    view.check_takes(&service)?;
+    view.check_takes(&[&service], Some(service.id))?;
     let found = view.missing(service.id);
     if wanted.leave_data {
         // Tasks start where their volumes are, so the destination needs volumes of these names.
         for volume in found.into_values().flatten().collect::<BTreeSet<String>>() {
-            let body = serde_json::json!({"Name": volume}).to_string();
-            api.call(view.snapshot.me, view.to.id, "/shoal/volumes/create".to_owned(), body).await?;
+            api.create_on(view.snapshot.me, view.to.id, &volume).await?;
         }
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
@@ -94,15 +79,6 @@ pub(crate) async fn move_service(
             "the volumes of {name} are on several nodes: move them one by one, with 'shoal volume move'"
         ))),
     }
-}
-
-/// Volumes that move together because the same tasks use them.
-struct Route {
-    volumes: BTreeSet<String>,
-    from: NodeId,
-    to: NodeId,
-    /// This node, which directs the move.
-    me: NodeId,
 }
 
 /// The state of the cluster before a move, from which the move is checked and planned.
@@ -209,23 +185,43 @@ impl View {
         Some(volume_names(&template.container_spec.mounts, &context))
     }
 
-    /// Fails if the destination would not get the tasks of a service, or other services leave no room for one.
-    fn check_takes(&self, service: &ServiceView) -> Result<(), ApiError> {
+    /// Fails unless the destination would get one more task of each of these services. The tasks that it has take room,
+    /// except those of the service `replaced`.
+    fn check_takes(&self, services: &[&ServiceView], replaced: Option<ServiceId>) -> Result<(), ApiError> {
+        let mut cluster = self.destination(replaced);
+        for service in services {
+            let template = service.spec.template();
+            let request = scheduler::Request::new(service.id, &template, &service.object.ports);
+            if let Some(refusal) = request.refusal(self.to.id, &cluster) {
+                let (name, to, reason) = (&service.spec.name, self.to.hostname(), scheduler::Refusals::from(refusal));
+                return Err(ApiError::invalid(format!(
+                    "node {to} does not take the tasks of service {name}: {reason}"
+                )));
+            }
+            scheduler::assign(&request, self.to.id, &mut cluster);
+        }
+        Ok(())
+    }
+
+    /// Returns the destination as the scheduler sees it, without the tasks of one service.
+    fn destination(&self, without: Option<ServiceId>) -> scheduler::Cluster {
         let node = scheduler::Node::of(&self.to.spec, self.to.status.as_ref());
         let mut cluster = scheduler::Cluster::new([(self.to.id, node)].into());
-        let is_there = |task: &&TaskView| task.task.node == Some(self.to.id) && !task.state().is_terminal();
-        for view in self.snapshot.tasks.iter().filter(is_there).filter(|task| task.service != service.id) {
-            let TaskView { service, task, .. } = view;
-            let Some(template) = task.template.json().and_then(|json| read_template(json).ok()) else { continue };
-            let reservations = &template.resources.reservations;
-            let resources = scheduler::TaskResources { reservations, ports: &task.ports, generic: &task.generic };
-            cluster.occupy(self.to.id, *service, resources);
+        let counts = |view: &&TaskView| view.task.node == Some(self.to.id) && Some(view.service) != without;
+        let mut slots: BTreeMap<(ServiceId, SlotName), Slot> = BTreeMap::new();
+        let mut reports = BTreeMap::new();
+        for view in self.snapshot.tasks.iter().filter(counts) {
+            slots.entry((view.service, view.slot)).or_default().tasks.push(view.task.clone());
+            reports.extend(view.report.iter().map(|report| (view.task.id, report)));
         }
-        let template = service.spec.template();
-        let request = scheduler::Request::new(service.id, &template, &service.object.ports);
-        let Some(refusal) = request.refusal(self.to.id, &cluster) else { return Ok(()) };
-        let (name, to, reason) = (&service.spec.name, self.to.hostname(), scheduler::Refusals::from(refusal));
-        Err(ApiError::invalid(format!("node {to} does not take the tasks of service {name}: {reason}")))
+        let reservations = |task: &SlotTask| {
+            let template = task.template.json().and_then(|json| read_template(json).ok()).unwrap_or_default();
+            Reservations::clone(&template.resources.reservations)
+        };
+        for ((service, _), slot) in &slots {
+            orchestrator::occupy(&mut cluster, *service, slot, |_, task| reports.get(&task).copied(), reservations);
+        }
+        cluster
     }
 
     /// Adds the other volumes of services that have no running task now and use one of `volumes`, as far as the
@@ -281,7 +277,7 @@ impl View {
                 )));
             }
         }
-        moved.into_iter().try_for_each(|service| self.check_takes(service))?;
+        self.check_takes(&moved, None)?;
         Ok(Route { volumes, from, to: self.to.id, me: self.snapshot.me })
     }
 }
@@ -332,103 +328,6 @@ impl Api {
             ),
         ))
     }
-
-    /// Starts a move in the background. Returns a response that streams its progress.
-    fn begin(&self, route: Route) -> Response {
-        let (lines, receiver) = mpsc::channel(LINES_MAX);
-        let api = self.clone();
-        tokio::spawn(async move {
-            if let Err(error) = api.carry(&route, &lines).await {
-                let failed =
-                    MoveProgress { stage: "failed".to_owned(), error: error.message, ..MoveProgress::default() };
-                let _ = lines.send(failed).await;
-            }
-        });
-        let next = |mut receiver: mpsc::Receiver<MoveProgress>| async move {
-            let line = format!("{}\n", serde_json::to_string(&receiver.recv().await?).unwrap_or_default());
-            Some((Ok::<_, io::Error>(line), receiver))
-        };
-        Body::from_stream(stream::unfold(receiver, next).boxed()).into_response()
-    }
-
-    /// Moves the volumes of a route. All are copied before the first one changes its node, so that tasks stop only for
-    /// the short final copies.
-    async fn carry(&self, route: &Route, lines: &mpsc::Sender<MoveProgress>) -> Result<(), ApiError> {
-        let offer = async |volume: &String| {
-            let offer = format!("/shoal/volumes/{volume}/offer?to={}", route.to);
-            let offered = self.call(route.me, route.from, offer, String::new()).await?;
-            let offered = axum::body::to_bytes(offered.into_body(), 1024).await;
-            let offered = offered.map_err(|error| ApiError::unavailable(error.to_string()))?;
-            let Offered { ticket } =
-                serde_json::from_slice(&offered).map_err(|error| ApiError::internal(error.to_string()))?;
-            Ok::<_, ApiError>((volume.clone(), ticket))
-        };
-        let offered = try_join_all(route.volumes.iter().map(offer)).await?;
-        // The destination takes all of them or none.
-        let all: Vec<&str> = offered.iter().map(|(_, ticket)| &**ticket).collect();
-        let all = all.join(",");
-        let take = async |(volume, ticket): &(String, String)| {
-            let take = format!("/shoal/volumes/{volume}/take?from={}&ticket={ticket}&with={all}", route.from);
-            // The volume waits on its new node as long as somebody listens there.
-            let taken = self.call(route.me, route.to, take, String::new()).await.map_err(|mut error| {
-                error.message = format!("the other node cannot take volume {volume}: {}", error.message);
-                error
-            })?;
-            let listening = follow(taken, lines, "copied").await?;
-            Ok::<_, ApiError>((ticket.clone(), listening))
-        };
-        let copied = try_join_all(offered.iter().map(take)).await?;
-        let finish = async |ticket: &String| {
-            let answer = self.call(route.me, route.to, format!("/shoal/moves/{ticket}/finish"), String::new());
-            follow(answer.await?, lines, "moved").await.map(drop)
-        };
-        try_join_all(copied.iter().map(|(ticket, _)| finish(ticket))).await.map(drop)
-    }
-
-    /// Sends a request to a node, which may be this one. Fails if the answer is an error.
-    async fn call(&self, me: NodeId, node: NodeId, path: String, body: String) -> Result<Response, ApiError> {
-        let request =
-            Request::builder().method(Method::POST).uri(path).header(header::HOST, "shoal").body(Body::from(body));
-        let request = request.map_err(|error| ApiError::internal(error.to_string()))?;
-        let response = if node == me {
-            let own = TowerToHyperService::new(crate::routes(self).with_state(self.clone()));
-            own.call(request).await.unwrap_or_else(|never| match never {})
-        } else {
-            self.backend.forward(node, request).await?
-        };
-        match response.status() {
-            status if status.is_success() => Ok(response),
-            status => Err(ApiError::new(status, read_refusal(response).await)),
-        }
-    }
-}
-
-/// Passes the progress that a node reports on to the client, until the move has reached the stage `until`. Fails if the
-/// move fails. The node counts as listened to until the result is dropped.
-async fn follow(answer: Response, lines: &mpsc::Sender<MoveProgress>, until: &str) -> Result<impl Send, ApiError> {
-    let bytes = answer.into_body().into_data_stream().map_err(io::Error::other);
-    let mut told = BufReader::new(StreamReader::new(bytes)).lines();
-    let broken = |error: &dyn std::fmt::Display| {
-        ApiError::unavailable(format!("lost the connection to the node that gets the volume: {error}"))
-    };
-    while let Some(line) = told.next_line().await.map_err(|error| broken(&error))? {
-        let progress: MoveProgress =
-            serde_json::from_str(&line).map_err(|error| ApiError::internal(error.to_string()))?;
-        let stage = progress.stage.clone();
-        if stage == "failed" {
-            return Err(ApiError::unavailable(format!("volume {}: {}", progress.volume, progress.error)));
-        }
-        // A slow client may miss steps on the way, but not the end.
-        if progress.is_over() {
-            let _ = lines.send(progress).await;
-        } else {
-            let _ = lines.try_send(progress);
-        }
-        if stage == until {
-            return Ok(told);
-        }
-    }
-    Err(broken(&"its answer ended early"))
 }
 
 #[cfg(test)]

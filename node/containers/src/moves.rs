@@ -26,6 +26,7 @@ use serde::{Deserialize, Serialize};
 use shoal_protocol::NodeId;
 use shoal_protocol::engine::MoveProgress;
 use shoal_protocol::value::VOLUMES_MAX;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -44,6 +45,15 @@ mod destination;
 mod source;
 
 pub use admission::Admission;
+
+/// Runs `write`, and has another thread take over the tasks of this one meanwhile. The caller does not yield, so it
+/// cannot be cancelled between the record on the disk and the one in memory.
+fn wait_for_disk<T>(write: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(write),
+        _ => write(),
+    }
+}
 
 #[cfg(test)]
 mod tests;
@@ -340,11 +350,13 @@ impl Moves {
     fn note(&self, ticket: &Ticket, record: Record) -> io::Result<()> {
         let path = self.directory.join(format!("{ticket}.json"));
         let partial = path.with_extension("partial");
-        let mut file = fs::File::create(&partial)?;
-        io::Write::write_all(&mut file, &serde_json::to_vec(&record)?)?;
-        file.sync_all()?;
-        fs::rename(partial, path)?;
-        fs::File::open(&self.directory)?.sync_all()?;
+        wait_for_disk(|| {
+            let mut file = fs::File::create(&partial)?;
+            io::Write::write_all(&mut file, &serde_json::to_vec(&record)?)?;
+            file.sync_all()?;
+            fs::rename(partial, path)?;
+            fs::File::open(&self.directory)?.sync_all()
+        })?;
         self.lock().records.insert(ticket.clone(), record);
         self.changed.send_replace(());
         Ok(())
@@ -356,7 +368,7 @@ impl Moves {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        fs::File::open(&self.directory)?.sync_all()?;
+        wait_for_disk(|| fs::File::open(&self.directory)?.sync_all())?;
         let mut state = self.lock();
         state.records.remove(ticket);
         state.emptied.remove(ticket);

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn protocols_are_told_apart() {
+    fn ports_of_two_protocols_differ() {
         for (text, want) in [
             ("53:53/udp", "*:53->53/udp"),
             ("53:53/UDP", "*:53->53/udp"),

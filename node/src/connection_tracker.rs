@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_stays_is_waited_for_no_longer_than_the_limit() {
+    async fn the_wait_for_an_open_connection_ends_at_the_limit() {
         let serving = Arc::new(ConnectionTracker::default());
         let _kept = serving.connect(TASK).unwrap();
         let start = Instant::now();

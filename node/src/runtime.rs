@@ -259,7 +259,7 @@ impl Daemon {
                     "this node is already in a cluster: --init has no effect, and --join only gives addresses of members"
                 );
             }
-            match self.locked.take_in(loaded) {
+            match self.locked.hold(loaded) {
                 None => tracing::warn!("this node's keys are locked; run 'shoal swarm unlock'"),
                 Some(loaded) => self.take_part_when_possible(loaded).await?,
             }
@@ -313,9 +313,9 @@ impl Daemon {
     async fn turn(&mut self, commands: &mut mpsc::Receiver<Asked>, signals: &mut Signals) -> anyhow::Result<bool> {
         match self.next(commands, signals).await {
             Input::Command((asker, command)) => self.command(command).instrument(asker).await,
-            Input::Member(happening) => {
+            Input::Member(event) => {
                 if let Some(member) = &mut self.member {
-                    member.take_in(happening)?;
+                    member.handle_input(event)?;
                 }
             }
             Input::Joined(joined) => self.joined(*joined).await,
@@ -350,7 +350,7 @@ impl Daemon {
     fn begins_to_leave(&mut self) -> bool {
         if self.parting.is_some() {
             tracing::info!(
-                "told to end: waiting for this node's containers to end; a second signal ends the daemon at once"
+                "shutting down: waiting for this node's containers to end; a second signal ends the daemon at once"
             );
             let _ = machine::notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={}", PARTING_MAX.as_micros()));
             self.leaving = true;
@@ -361,7 +361,7 @@ impl Daemon {
             Some(member) if self.config.drain_on_exit => member.depart(wait),
             Some(_) | None => return false,
         }
-        tracing::info!(?wait, "told to end: draining this node first; a second signal ends the daemon at once");
+        tracing::info!(?wait, "shutting down: draining this node first; a second signal ends the daemon at once");
         // The service manager's own timeout may be shorter.
         let limit = (wait + STOP_LIMIT).as_micros();
         let _ = machine::notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={limit}"));
@@ -387,7 +387,7 @@ impl Daemon {
         let deadline = self.member.as_ref().map(Member::timeout);
         tokio::select! {
             () = signals.terminate() => Input::Terminate,
-            happening = next_happening(&mut self.member) => Input::Member(happening),
+            event = next_event(&mut self.member) => Input::Member(event),
             joined = joining::next_joined(&mut self.joining) => Input::Joined(Box::new(joined)),
             () = parting::ended(&mut self.parting) => Input::Parted,
             loaded = self.waiting.over() => Input::MachineReady(Box::new(loaded)),
@@ -450,7 +450,7 @@ fn note_engine(engine: &OnceLock<Arc<Engine>>, config: &Config, settings: &BTree
     }
 }
 
-async fn next_happening(member: &mut Option<Member>) -> MemberEvent {
+async fn next_event(member: &mut Option<Member>) -> MemberEvent {
     match member {
         Some(member) => member.next().await,
         None => std::future::pending().await,

@@ -13,10 +13,6 @@
 //! Members are dialled until there is a link. A link ends when its connection ends or when nothing was received on it
 //! for four seconds. Members that are *far* are dialled only when a stream to them is opened: see
 //! `event_loop/on_demand.rs`.
-//!
-//! Measured on two cores shared with other work (load 13): 512 MiB through one tunnel between two nodes in one process
-//! take 1.9 s of CPU for both ends together, 101 MiB/s by the clock. Yamux sizes its windows itself (up to 1 GiB for a
-//! connection). The cost is encryption, not waiting for windows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn variants_grow_like_types_and_new_ones_are_told_apart() {
+    fn variants_grow_like_types_and_new_ones_are_recognised() {
         let named = |name: &str| name.to_owned();
         for (old, new) in [
             (Old::Plain, New::Plain),

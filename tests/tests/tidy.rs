@@ -353,11 +353,31 @@ fn sentences_for_users_name_their_subject() {
 }
 
 #[test]
+fn messages_name_their_subject() {
+    let mut findings = Vec::new();
+    for source in sources().iter().filter(|source| !source.name().contains("tests")) {
+        for (number, line) in source.code().filter(|(_, line)| !line.trim_start().starts_with("//")) {
+            let sentences = line.split('"').skip(1).step_by(2).flat_map(|text| text.split([':', ';', '.']));
+            let is_bad = |sentence: &str| is_roundabout(sentence) || sentence.starts_with("who ");
+            findings.extend(
+                sentences
+                    .map(str::trim)
+                    .filter(|sentence| is_bad(sentence))
+                    .map(|sentence| format!("{}:{number}: {sentence}", source.name())),
+            );
+        }
+    }
+    expect_none(findings);
+}
+
+#[test]
 fn names_of_tests_name_their_subject() {
     let mut findings = Vec::new();
     for source in sources() {
         for name in source.text.split("fn ").skip(1).filter_map(|rest| rest.split('(').next()) {
-            if ["what_", "who_", "nobody_", "those_"].iter().any(|word| name.starts_with(word)) {
+            let begins = ["what_", "whatever_", "who_", "nobody_", "those_", "it_", "they_", "one_that_"];
+            let hides = ["_is_told", "_are_told", "_is_waited_for", "_are_waited_for"];
+            if begins.iter().any(|word| name.starts_with(word)) || hides.iter().any(|words| name.contains(words)) {
                 findings.push(format!("{}: {name}", source.name()));
             }
         }

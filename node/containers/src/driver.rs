@@ -392,7 +392,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_disk_is_told_from_other_failures() {
+    fn a_full_disk_is_a_failure_of_its_own_kind() {
         let failed = |source: Box<dyn Error + Send + Sync>| DriverError::Failed { what: "store".to_owned(), source };
         let full = io::Error::from(io::ErrorKind::StorageFull);
         for (name, error, want) in [

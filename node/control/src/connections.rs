@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_told_apart_by_what_they_can_choose_from() {
+    fn addresses_that_one_client_can_choose_count_as_one() {
         for (address, other, same) in [
             ("10.0.0.1", "10.0.0.2", false),
             ("::ffff:10.0.0.1", "10.0.0.1", true),

@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_asked_for_in_the_last_thirty_days() {
+    fn a_node_renews_its_certificate_in_the_last_thirty_days() {
         for (name, managers, signs, now, want) in [
             ("too early", &[A][..], false, at(59, DAY - 1), None),
             ("due", &[A], false, at(60, 0), Some(Manager(A))),
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_says_the_wrong_thing_is_replaced_at_once() {
+    fn an_outdated_certificate_is_replaced_at_once() {
         let mut renewal = renewal();
         let managers = BTreeSet::from([A]);
         assert_eq!(renewal.poll(&managers, true, at(1, 0)), None);
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_says_the_wrong_thing_again_is_replaced_at_once() {
+    fn a_certificate_that_is_outdated_again_is_replaced_at_once() {
         let mut renewal = renewal();
         let managers = BTreeSet::from([A]);
         renewal.observe(true, LIFETIME, at(1, 0));

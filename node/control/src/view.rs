@@ -151,7 +151,7 @@ pub enum Event {
     /// The members or their links changed. This node is among them.
     Members(Wiring),
     /// The manager that this node follows tells which members are not alive.
-    Told(BTreeMap<NodeId, Absence>),
+    Reported(BTreeMap<NodeId, Absence>),
     /// The list of voters, the nodes whose majority grants leases, changed.
     Voters(BTreeSet<NodeId>),
     /// Something happened at this node that is not part of an idle cluster's routine.
@@ -243,7 +243,7 @@ pub struct View {
     wiring: Wiring,
     is_spoke: bool,
     /// The members that are not alive according to a manager. It counts on a spoke only.
-    told: BTreeMap<NodeId, Absence>,
+    reported: BTreeMap<NodeId, Absence>,
     ticks: Ticks,
     /// Time at which a node last became suspect, or was heard again.
     wavered: Time,
@@ -267,7 +267,7 @@ impl View {
             voters: BTreeSet::new(),
             wiring: Wiring::default(),
             is_spoke: false,
-            told: BTreeMap::new(),
+            reported: BTreeMap::new(),
             ticks: Ticks::new(now),
             wavered: now,
             rounds: Allowance::new(ROUNDS.0, ROUNDS.1),
@@ -290,7 +290,7 @@ impl View {
             Event::Probed { by, node, request, alive } => self.on_probed(by, node, request, alive, now),
             Event::Farewell { node, restarting } => self.on_farewell(node, restarting, now),
             Event::Members(wiring) => self.on_members(wiring, now),
-            Event::Told(absent) => self.on_told(absent, now),
+            Event::Reported(absent) => self.on_reported(absent, now),
             Event::Voters(voters) => self.voters = voters,
             Event::Stir => self.ticks.stir(now),
             Event::Tick => self.on_tick(now),

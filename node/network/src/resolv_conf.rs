@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_is_told_no_dots_that_would_hide_services() {
+    fn an_engine_gets_no_ndots_that_would_hide_services() {
         for (name, file, options, want) in [
             ("as usual", "search a.b\noptions edns0\n", &[][..], (&[][..], &[][..])),
             ("options of the service", "options ndots:2\n", &["edns0"], (&[], &["edns0"])),

@@ -77,7 +77,7 @@ impl<S: Source> Room<S> {
             state.waiting.push_back(Waiting { source, reply });
             granted
         };
-        granted.await.expect("who waits is removed only with an answer")
+        granted.await.expect("a waiting caller is removed only with an answer")
     }
 
     /// Returns how many places are taken.

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_port_that_another_program_has_is_waited_for_and_then_named() {
+    async fn a_task_waits_for_a_port_of_another_program_and_then_names_it() {
         let holder = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
         let port = PublishedPort { number: holder.local_addr().unwrap().port(), transport: Transport::Tcp };
         let error = await_port(port).await.unwrap_err().to_string();

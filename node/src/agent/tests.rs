@@ -143,7 +143,7 @@ async fn a_task_is_stopped_when_its_connections_have_ended() {
 }
 
 #[tokio::test]
-async fn failures_are_told_apart() {
+async fn each_kind_of_failure_has_its_own_report() {
     for (image, want) in [
         ("fake/missing", "rejected: No such image: fake/missing on test-node: told to be missing"),
         ("fake/invalid", "failed: told to be invalid"),

@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_a_later_version_are_told_and_skipped() {
+    fn keys_of_a_later_version_are_named_and_skipped() {
         let loaded = loaded("x = 1\nhostname = 'a'\n[config]\nb = 1", &[], &[]).unwrap();
         assert_eq!(loaded.config.hostname.as_deref(), Some("a"));
         let told: Vec<String> = loaded.unknown.iter().map(ToString::to_string).collect();

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_is_told_for_a_week() {
+    fn a_failure_causes_a_warning_for_a_week() {
         let error = std::io::Error::other("input/output error");
         let failure = Failure { at: WallTime(0), ..Failure::now(&error) };
         let day = 86_400 * 1_000_000_000;

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_disk_is_told_until_it_is_fast_again() {
+    fn a_slow_disk_causes_a_warning_until_it_is_fast_again() {
         let metrics = DiskMetrics::default();
         assert_eq!(metrics.slowness(), None);
         metrics.note(Duration::from_millis(1600), true);

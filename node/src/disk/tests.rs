@@ -153,7 +153,7 @@ async fn a_batch_that_cannot_be_stored_is_refused_alone() {
 }
 
 #[tokio::test]
-async fn a_second_process_is_told_that_the_directory_is_in_use() {
+async fn a_second_process_learns_that_the_directory_is_in_use() {
     let dir = tempfile::tempdir().unwrap();
     let (disk, _) = open(dir.path()).unwrap();
     let error = open(dir.path()).unwrap_err();
@@ -431,7 +431,7 @@ fn on_a_small_disk(dir: &Path, bytes: u64, test: impl FnOnce() + Send) {
 }
 
 #[test]
-fn a_full_disk_is_told_and_works_again_when_it_has_space() {
+fn a_full_disk_is_reported_and_works_again_when_it_has_space() {
     let dir = tempfile::tempdir().unwrap();
     on_a_small_disk(dir.path(), 16 << 20, || {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();

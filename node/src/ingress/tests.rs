@@ -444,7 +444,7 @@ async fn read_header(bytes: usize) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn a_task_is_told_who_the_client_is_if_it_wants_to_know() {
+async fn a_task_gets_the_address_of_its_client_on_request() {
     let port = free_port().await;
     let (near, far) = two_nodes();
     for (node, version) in

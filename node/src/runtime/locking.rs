@@ -36,7 +36,7 @@ impl Locked {
     }
 
     /// Keeps the stored state if its keys are sealed; returns it otherwise.
-    pub(super) fn take_in(&mut self, loaded: Loaded) -> Option<Loaded> {
+    pub(super) fn hold(&mut self, loaded: Loaded) -> Option<Loaded> {
         if loaded.identity.as_deref().and_then(AtRest::sealed_of).is_none() {
             return Some(loaded);
         }

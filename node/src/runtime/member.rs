@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use shoal_control::core::{Action, Control, Event, News, PersistBatch, RequestId};
 use shoal_control::discovery;
 use shoal_control::drain::{Ask, End};
+use shoal_control::overlay::Attachment;
 use shoal_control::task::DriverReport;
 use shoal_identity::Membership;
 use shoal_protocol::message::PeerMessage;
@@ -14,7 +15,7 @@ use shoal_protocol::spec::PublishedPort;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::{Write, WriteError, Written};
-use shoal_protocol::{NodeId, TaskId, Time};
+use shoal_protocol::{NodeId, ObjectId, TaskId, Time};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::clock;
@@ -79,6 +80,17 @@ pub(super) enum Waiting {
     },
 }
 
+/// Receives the places of a standalone container in its networks, or the reason why it has to wait.
+pub(super) type Places = watch::Sender<Result<Vec<Attachment>, String>>;
+
+/// The callers that wait for a result of the decisions.
+#[derive(Default)]
+pub(super) struct Waiters {
+    writes: BTreeMap<RequestId, Waiting>,
+    last_write: RequestId,
+    reservations: BTreeMap<TaskId, Places>,
+}
+
 /// The reason why the decisions of a member end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ending {
@@ -116,8 +128,7 @@ pub(super) struct Member {
     pub(super) gossiped: watch::Receiver<Advertised>,
     pub(super) port_errors: watch::Receiver<BTreeMap<PublishedPort, String>>,
     pub(super) volumes: watch::Receiver<BTreeMap<String, Option<NodeId>>>,
-    pub(super) waiting: BTreeMap<RequestId, Waiting>,
-    pub(super) last_request: RequestId,
+    pub(super) waiters: Waiters,
 }
 
 impl Member {
@@ -176,8 +187,8 @@ impl Member {
         self.finder.handle(event, clock::now().time);
     }
 
-    pub(super) fn take_in(&mut self, happening: MemberEvent) -> Result<(), ShellEnded> {
-        match happening {
+    pub(super) fn handle_input(&mut self, event: MemberEvent) -> Result<(), ShellEnded> {
+        match event {
             MemberEvent::Event(event) => self.handle(event),
             MemberEvent::Transport(event) => self.transport_event(event),
             MemberEvent::Driver(task, report) => self.handle(Event::Driver { task, report }),
@@ -315,10 +326,17 @@ impl Member {
     }
 
     pub(super) fn request(&mut self, write: Write, waiting: Waiting) {
-        self.last_request += 1;
-        self.waiting.insert(self.last_request, waiting);
-        tracing::debug!(write = self.last_request, "write started");
-        self.handle(Event::Request { request: self.last_request, write });
+        self.waiters.last_write += 1;
+        let request = self.waiters.last_write;
+        self.waiters.writes.insert(request, waiting);
+        tracing::debug!(write = request, "write started");
+        self.handle(Event::Request { request, write });
+    }
+
+    /// Reserves an address in each of these networks for a standalone container.
+    pub(super) fn reserve(&mut self, id: TaskId, networks: BTreeSet<ObjectId>, places: Places) {
+        self.waiters.reservations.insert(id, places);
+        self.handle(Event::Reserve { id, networks });
     }
 
     /// Performs the actions of the decisions. Returns why they have to end, if they do.
@@ -359,12 +377,16 @@ impl Member {
                 Action::Removed => ending = Some(Ending::Removed),
             }
         }
+        self.waiters.reservations.retain(|id, waiting| match self.control.reserved(*id) {
+            Some(places) => waiting.send(places.clone()).is_ok() && places.is_err(),
+            None => !waiting.is_closed(),
+        });
         self.notes.see(&self.control, clock::now().time);
         ending
     }
 
     fn reply(&mut self, request: RequestId, result: Result<Written, WriteError>) {
-        match self.waiting.remove(&request) {
+        match self.waiters.writes.remove(&request) {
             Some(Waiting::Api(reply, asker)) => {
                 asker.in_scope(|| match &result {
                     Ok(Written { index, .. }) => tracing::debug!(write = request, index, "write succeeded"),
@@ -456,8 +478,8 @@ impl Member {
     /// Handles inputs until it is cancelled.
     pub(super) async fn settle(&mut self) {
         loop {
-            let happening = self.next().await;
-            if self.take_in(happening).is_err() {
+            let event = self.next().await;
+            if self.handle_input(event).is_err() {
                 return;
             }
             self.perform().await;

@@ -29,7 +29,7 @@ use tokio::sync::{mpsc, watch};
 use super::command::MembershipError;
 use super::draining::Draining;
 use super::finding::Finder;
-use super::member::{EVENTS_MAX, Member};
+use super::member::{EVENTS_MAX, Member, Waiters};
 use super::moving::TransportSources;
 use super::renewing::Renewing;
 use super::reporting::Reporter;
@@ -223,8 +223,7 @@ impl Daemon {
             driver_reports,
             file_asks,
             gossiped,
-            waiting: BTreeMap::new(),
-            last_request: 0,
+            waiters: Waiters::default(),
         };
         found.into_iter().for_each(|event| member.handle(event));
         standalone::keep(&member.shells, &member.ingress, self.events.clone(), self.config.socket());

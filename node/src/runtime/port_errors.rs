@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn faults_of_one_number_are_told_together() {
+    fn faults_of_one_port_number_share_a_message() {
         let errors = [
             (PublishedPort::tcp(80), "taken"),
             (PublishedPort::tcp(53), "taken"),

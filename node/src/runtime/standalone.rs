@@ -10,7 +10,7 @@ use anyhow::Context;
 use futures::{FutureExt, StreamExt};
 use shoal_api::events::{self, Scope};
 use shoal_api::{ApiError, Hub, Reserved};
-use shoal_containers::driver::keeper::{Happening, Surroundings};
+use shoal_containers::driver::keeper::{LocalEvent, Surroundings};
 use shoal_containers::driver::standalone::StandaloneContainers;
 use shoal_containers::driver::{Driver, files};
 use shoal_containers::moves::Moves;
@@ -19,11 +19,12 @@ use shoal_control::overlay::Attachment;
 use shoal_control::task::FoundState;
 use shoal_network::overlay::ipv6_of;
 use shoal_protocol::{NodeId, ObjectId, TaskId};
-use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{sleep, timeout};
 
 use super::clock;
 use super::command::Loop;
+use super::member::Member;
 use super::shells::Shells;
 use crate::ingress::IngressHandle;
 
@@ -37,9 +38,8 @@ const SETTLE: Duration = Duration::from_millis(50);
 /// Pause before an engine that does not answer is asked again.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 
-/// Timeout for an address, and the interval at which it is checked for.
+/// Timeout for an address.
 const ADDRESS_MAX: Duration = Duration::from_secs(10);
-const ADDRESS_POLL: Duration = Duration::from_millis(20);
 
 /// Returns the first events of a daemon that starts: the containers that exist. Removes the secrets and configs that an
 /// earlier daemon has left for other tasks than those that run, as these are prepared again.
@@ -68,7 +68,7 @@ pub(super) fn watch(driver: Arc<dyn Driver>, events: mpsc::Sender<Event>) {
 /// Has a driver without an engine keep its standalone containers, as long as the decisions exist.
 pub(super) fn keep(shells: &Shells, ingress: &IngressHandle, hub: Arc<Hub>, socket: Option<PathBuf>) {
     let Some(keeper) = shells.driver.clone().keeper() else { return };
-    let tell = move |Happening { kind, action, id, attributes }| {
+    let tell = move |LocalEvent { kind, action, id, attributes }| {
         hub.tell(events::Event { kind, action, id, attributes, scope: Scope::Local, time: clock::now().wall });
     };
     let moves = shells.moves.clone();
@@ -134,9 +134,7 @@ pub(super) async fn reserve(
     let unsupported = || ApiError::unsupported("connecting containers to networks with this node's driver");
     let engine = shells.driver.standalone().ok_or_else(unsupported)?;
     let id = TaskId(rand::random());
-    // If the event loop has ended, the next call reports that.
-    let _ = shells.events.send(Event::Reserve { id, networks }).await;
-    let places = wait_for_places(event_loop, id).await?;
+    let places = wait_for_places(event_loop, id, networks).await?;
     let mut opened = Vec::with_capacity(places.len());
     for mut place in places {
         place.ipv6 = ipv6_of(&place);
@@ -146,17 +144,19 @@ pub(super) async fn reserve(
     Ok(Reserved { id, node: shells.node, places: opened })
 }
 
-async fn wait_for_places(event_loop: &Loop, id: TaskId) -> Result<Vec<Attachment>, ApiError> {
-    let end = Instant::now() + ADDRESS_MAX;
-    loop {
-        let look = event_loop.look(move |control, _| control.and_then(|control| control.reserved(id).cloned())).await;
-        match look.map_err(super::backend::ended)? {
-            Some(Ok(places)) => return Ok(places),
-            Some(Err(reason)) if end < Instant::now() => return Err(ApiError::unavailable(reason)),
-            None if end < Instant::now() => {
-                return Err(ApiError::unavailable("this node is busy or leaves its cluster"));
-            }
-            Some(Err(_)) | None => sleep(ADDRESS_POLL).await,
-        }
-    }
+async fn wait_for_places(
+    event_loop: &Loop,
+    id: TaskId,
+    networks: BTreeSet<ObjectId>,
+) -> Result<Vec<Attachment>, ApiError> {
+    let (sender, mut places) = watch::channel(Err("this node is busy or leaves its cluster".to_owned()));
+    let reserve = move |member: &mut Member, reply: oneshot::Sender<_>| {
+        member.reserve(id, networks, sender);
+        // The caller may have gone away meanwhile.
+        let _ = reply.send(Ok(()));
+    };
+    event_loop.ask_member(reserve).await?;
+    // Without places, the last reason is the error.
+    let _ = timeout(ADDRESS_MAX, places.wait_for(Result::is_ok)).await;
+    places.borrow().clone().map_err(ApiError::unavailable)
 }

@@ -57,7 +57,7 @@ impl Drop for Events {
 }
 
 #[test]
-fn events_are_told_by_nodes_that_did_not_bring_them_about() -> Result<()> {
+fn nodes_report_events_that_others_caused() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, events(&cluster))
 }

@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_runs_once_and_is_told_of_for_a_while() {
+    fn a_program_runs_once_and_its_result_is_kept_for_a_while() {
         let (mut instances, now) = (Instances::default(), Instant::now());
         let id = add(&mut instances, 1, 1, now);
         assert_eq!(instances.get("x").err().unwrap().message, "No such exec instance: x");

@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_head_that_does_not_come_whole_is_waited_for_no_longer_than_the_limit() {
+    async fn an_incomplete_request_head_times_out() {
         for sent in [&b""[..], b"G", b"GET / HTTP/1.1\r\nhost:"] {
             let mut line = Line::open();
             line.say(sent).await;

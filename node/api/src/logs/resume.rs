@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn breaks_are_told_once_and_not_for_ever() {
+    fn a_broken_stream_warns_once_and_gives_up_at_last() {
         let well = Some(Standing { node_down: false, has_ended: false });
         let broke = |lasted| Last::Break { reason: "why".to_owned(), lasted };
         let mut progress = Progress::new(query(None, None));

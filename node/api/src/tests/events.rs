@@ -83,7 +83,7 @@ fn seconds(moment: WallTime) -> String {
 }
 
 #[tokio::test]
-async fn recent_events_are_told_to_new_clients() {
+async fn new_clients_get_recent_events() {
     let server = Server::start(Fake::new());
     for (name, time) in [("a", at(-30)), ("b", at(-20)), ("c", at(-10))] {
         server.fake.events.tell(event(name, time));
@@ -133,7 +133,7 @@ async fn questions_that_make_no_sense_are_refused() {
 }
 
 #[tokio::test]
-async fn a_reader_that_is_too_slow_is_told_so_and_dropped() {
+async fn a_slow_reader_gets_an_overflow_event_and_is_dropped() {
     let server = Server::start(Fake::new());
     let mut slow = Lines::open(&server, "/events").await;
     server.fake.events.tell(event("first", at(0)));

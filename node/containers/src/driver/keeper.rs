@@ -192,7 +192,7 @@ pub struct Stopping {
 
 /// An event of a standalone container or a local network. Source: Docker Engine API v1.50, `SystemEvents`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Happening {
+pub struct LocalEvent {
     /// `container` or `network`.
     pub kind: &'static str,
     pub action: &'static str,
@@ -223,7 +223,7 @@ pub type Admitting = BoxFuture<'static, Result<Box<dyn Send>, String>>;
 pub struct Surroundings {
     pub ports: Box<dyn HostPorts>,
     /// Publishes an event.
-    pub tell: Box<dyn Fn(Happening) + Send + Sync>,
+    pub tell: Box<dyn Fn(LocalEvent) + Send + Sync>,
     /// Waits until volumes may be used here, or fails with the reason. None of them moves while the result exists.
     pub admit: Box<dyn Fn(BTreeSet<String>) -> Admitting + Send + Sync>,
     /// The node's API socket, for containers that mount an engine's.

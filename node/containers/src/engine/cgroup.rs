@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hierarchies_without_controllers_are_told_by_their_names() {
+    fn names_identify_hierarchies_without_controllers() {
         let mounts = "33 32 0:30 / /sys/fs/cgroup/cpu rw,relatime - cgroup cgroup rw,cpu,cpuacct\n\
                       41 32 0:38 / /sys/fs/cgroup/systemd rw shared:9 - cgroup cgroup rw,xattr,name=systemd\n\
                       42 32 0:39 / /sys/fs/cgroup/unified rw,relatime - cgroup2 cgroup2 rw\n\

@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn each_form_is_told_by_its_first_bytes() {
+    fn the_first_bytes_identify_a_compression() {
         for (name, bytes, form, want) in [
             ("xz", XZ.to_owned(), Form::Xz, "shoal"),
             ("two of xz", XZ.repeat(2), Form::Xz, "shoalshoal"),

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_is_told_what_docker_tells_it() {
+    fn mount_options_reach_the_kernel_as_with_docker() {
         let look_up = |host: &str| match host {
             "nas" => Ok("10.0.0.9".parse().unwrap()),
             _ => Err(io::Error::other("unknown host")),

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn manifests_are_told_from_indexes_and_nonsense_is_refused() {
+    fn manifests_and_indexes_are_recognised_and_nonsense_is_refused() {
         let (one, two) = (descriptor('1', ""), descriptor('2', ""));
         let many = vec![one.as_str(); ENTRIES_MAX + 1].join(",");
         for (text, want) in [

@@ -23,7 +23,7 @@ use super::bundle::{self, Bundle, BundleDir, write_durably};
 use super::inventory::blocking;
 use super::life::{self, Life, look};
 use super::{EmbeddedConfig, failed, node_group};
-use crate::driver::keeper::{Happening, Standing, Surroundings};
+use crate::driver::keeper::{LocalEvent, Standing, Surroundings};
 use crate::driver::{DriverError, Exit};
 
 mod addressing;
@@ -213,9 +213,9 @@ impl Kept {
         self.changed.send_modify(|()| self.overlay.apply_local(addressing::local_plan(&self.running())));
     }
 
-    fn tell(&self, happening: Happening) {
+    fn tell(&self, event: LocalEvent) {
         if let Ok(surroundings) = self.surroundings() {
-            (surroundings.tell)(happening);
+            (surroundings.tell)(event);
         }
     }
 
@@ -226,7 +226,7 @@ impl Kept {
         attributes.remove(STDIN_ONCE);
         let names = [("image", bundle.plan.spec.image.clone()), ("name", bundle.plan.name.clone())];
         attributes.extend(names.iter().chain(further).map(|(name, value)| ((*name).to_owned(), value.clone())));
-        self.tell(Happening { kind: "container", action, id: bundle.container_id.clone(), attributes });
+        self.tell(LocalEvent { kind: "container", action, id: bundle.container_id.clone(), attributes });
     }
 }
 

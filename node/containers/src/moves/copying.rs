@@ -83,7 +83,7 @@ impl Copying {
         let progress = self.progress.clone();
         let files = files.map(move |piece| {
             if progress.is_closed() {
-                return Err(io::Error::other("nobody waits for the copy any more"));
+                return Err(io::Error::other("the receiver of the copy has gone"));
             }
             piece.inspect(|piece| progress.send_modify(|progress| progress.bytes += piece.len() as u64))
         });

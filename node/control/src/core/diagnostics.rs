@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_too_large_is_told_until_it_fits() {
+    fn a_value_that_is_too_large_causes_a_warning_until_it_fits() {
         let mut control = alone(status(600 * 1024));
         let troubles = control.troubles();
         assert_eq!(troubles.len(), 1);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_refuses_is_told_until_it_works() {
+    fn a_disk_that_refuses_causes_a_warning_until_it_works() {
         let mut control = alone(status(1));
         let mut now = Now::default();
         let (mut tokens, mut troubles) = (Vec::new(), Vec::new());

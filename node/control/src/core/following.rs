@@ -53,7 +53,7 @@ impl Control {
     pub(super) fn handle_absent(&mut self, from: NodeId, number: u64, nodes: BTreeMap<NodeId, Absence>, now: Now) {
         if self.following.home == Some(from) {
             self.following.seen = number;
-            self.nodes.tell_view(view::Event::Told(nodes), now.time);
+            self.nodes.tell_view(view::Event::Reported(nodes), now.time);
         }
     }
 }

@@ -258,7 +258,7 @@ fn when_a_node_dies_others_hold_its_leases_right_after_they_end() {
 }
 
 #[test]
-fn one_that_leaves_hands_everything_over_at_once() {
+fn a_holder_that_leaves_hands_all_leases_over_at_once() {
     for seed in seeds(10) {
         let mut cluster = settled(seed, 3);
         let leaver = cluster.busiest();

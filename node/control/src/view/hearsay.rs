@@ -22,11 +22,11 @@ impl View {
     }
 
     /// Returns the health of a node according to a manager.
-    pub(super) fn told_health(&self, node: NodeId) -> Health {
+    pub(super) fn reported_health(&self, node: NodeId) -> Health {
         if !self.is_spoke || !self.wiring.is_member(node) {
             return Health::Unknown;
         }
-        match self.told.get(&node) {
+        match self.reported.get(&node) {
             None => Health::Alive,
             Some(Absence::Unknown) => Health::Unknown,
             Some(Absence::Suspect) => Health::Suspect,
@@ -42,7 +42,7 @@ impl View {
         let (me, was_spoke) = (self.me, std::mem::replace(&mut self.is_spoke, wiring.is_spoke(self.me)));
         if !was_spoke {
             // Its own opinion counts until a manager has answered.
-            self.told = before.iter().filter_map(|(node, absence)| Some((*node, (*absence)?))).collect();
+            self.reported = before.iter().filter_map(|(node, absence)| Some((*node, (*absence)?))).collect();
         }
         let near: BTreeSet<NodeId> =
             wiring.members().filter(|node| *node != me && wiring.are_near(me, *node)).collect();
@@ -57,21 +57,22 @@ impl View {
         self.note_changes(before);
     }
 
-    pub(super) fn on_told(&mut self, mut absent: BTreeMap<NodeId, Absence>, now: Time) {
+    pub(super) fn on_reported(&mut self, mut absent: BTreeMap<NodeId, Absence>, now: Time) {
         // A manager that has just started knows less than this node.
         for (node, absence) in absent.iter_mut().filter(|(_, absence)| **absence == Absence::Unknown) {
-            *absence = self.told.get(node).copied().unwrap_or(*absence);
+            *absence = self.reported.get(node).copied().unwrap_or(*absence);
         }
-        let named: BTreeSet<NodeId> = self.told.keys().chain(absent.keys()).copied().collect();
-        let changed: Vec<NodeId> = named.into_iter().filter(|node| self.told.get(node) != absent.get(node)).collect();
+        let named: BTreeSet<NodeId> = self.reported.keys().chain(absent.keys()).copied().collect();
+        let changed: Vec<NodeId> =
+            named.into_iter().filter(|node| self.reported.get(node) != absent.get(node)).collect();
         let before = changed.iter().map(|node| (*node, self.health(*node).absence())).collect();
-        self.told = absent;
+        self.reported = absent;
         self.note_changes(before);
         for node in changed {
             match self.peers.get(&node).map(|peer| peer.health) {
-                Some(Health::Alive) if self.told_health(node).is_gone() => self.doubt(node, now),
+                Some(Health::Alive) if self.reported_health(node).is_gone() => self.doubt(node, now),
                 Some(Health::Suspect) => self.judge(node, now),
-                Some(Health::Failed) if !self.told_health(node).is_gone() => self.suspect(node, now),
+                Some(Health::Failed) if !self.reported_health(node).is_gone() => self.suspect(node, now),
                 Some(_) | None => {}
             }
         }
@@ -79,11 +80,11 @@ impl View {
 
     /// Lets a suspect fail once the manager says so.
     pub(super) fn believe(&mut self, node: NodeId, now: Time) {
-        let told = self.told_health(node);
-        if told.is_gone() {
-            return self.set_health(node, told);
+        let reported = self.reported_health(node);
+        if reported.is_gone() {
+            return self.set_health(node, reported);
         }
-        let is_reached = told == Health::Alive && self.hears_majority();
+        let is_reached = reported == Health::Alive && self.hears_majority();
         if let Some(suspicion) = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut()) {
             suspicion.is_reached_by_others = is_reached && now.since(suspicion.since) >= UNREACHED_MAX;
         }

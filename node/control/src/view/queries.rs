@@ -14,7 +14,7 @@ impl View {
         match self.peers.get(&node) {
             _ if node == self.me => Health::Alive,
             Some(peer) if peer.health != Health::Unknown => peer.health,
-            Some(_) | None => self.told_health(node),
+            Some(_) | None => self.reported_health(node),
         }
     }
 

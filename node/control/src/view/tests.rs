@@ -247,7 +247,7 @@ fn time_in_which_a_node_did_not_listen_is_not_silence() {
 }
 
 #[test]
-fn an_announced_restart_is_waited_for() {
+fn a_node_that_announced_its_restart_gets_time() {
     let mut view = view(1000);
     view.handle_event(Event::Farewell { node: id(3), restarting: true }, Time(1100));
     view.handle_event(Event::Heard { node: id(3) }, Time(1110));
@@ -262,7 +262,7 @@ fn an_announced_restart_is_waited_for() {
 }
 
 #[test]
-fn one_that_left_is_not_judged() {
+fn a_node_that_left_is_not_judged() {
     let mut view = view(1000);
     view.handle_event(Event::Farewell { node: id(3), restarting: false }, Time(1100));
     view.handle_event(Event::Disconnected { node: id(3) }, Time(1150));

@@ -306,7 +306,7 @@ async fn a_disk_that_failed_is_not_believed() {
 }
 
 #[tokio::test]
-async fn operators_are_told_of_a_failure_after_a_restart_too() {
+async fn the_warning_of_a_failure_outlives_a_restart() {
     let dir = scratch();
     let disk = Forgetful::new(dir.path(), 1);
     let (store, _) = open_on(&disk.mount(), dir.path()).unwrap();

@@ -160,7 +160,7 @@ async fn the_first_byte_of_a_layer_may_take_longer_than_a_manifest() {
 }
 
 #[tokio::test]
-async fn a_password_is_given_to_who_asks_for_it_and_is_told_wrong() {
+async fn a_registry_gets_the_password_on_request_and_a_wrong_one_is_named() {
     let challenge = "www-authenticate: Basic realm=\"x\"\r\n";
     let said = br#"{"errors":[{"code":"UNAUTHORIZED","message":"authentication required"}]}"#;
     let fake = Fake::start([(MANIFEST_PATH, Reply::Plain(401, challenge.to_owned(), said.to_vec()))]).await;

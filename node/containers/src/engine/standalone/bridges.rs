@@ -12,7 +12,7 @@ use shoal_protocol::subnet::Subnet;
 use super::addressing::endpoints;
 use super::locked;
 use crate::driver::DriverError;
-use crate::driver::keeper::{Happening, LocalNetwork};
+use crate::driver::keeper::{LocalEvent, LocalNetwork};
 use crate::engine::bundle::{read_json, wall_now, write_durably};
 use crate::engine::inventory::blocking;
 use crate::engine::{EmbeddedDriver, failed, subnet};
@@ -69,7 +69,7 @@ impl EmbeddedDriver {
         let network = LocalNetwork { id: ObjectId(rand::random()), request, block, created: wall_now() };
         networks.push(network.clone());
         self.kept.bridges.replace(networks).await?;
-        self.kept.tell(happening(&network, "create"));
+        self.kept.tell(network_event(&network, "create"));
         Ok(network.id)
     }
 
@@ -86,7 +86,7 @@ impl EmbeddedDriver {
             )));
         }
         self.kept.bridges.replace(networks).await?;
-        self.kept.tell(happening(&network, "destroy"));
+        self.kept.tell(network_event(&network, "destroy"));
         Ok(())
     }
 }
@@ -107,10 +107,10 @@ fn choose(wanted: Option<Block>, taken: &[Subnet], of_machine: &[Subnet]) -> Res
     }
 }
 
-fn happening(network: &LocalNetwork, action: &'static str) -> Happening {
+fn network_event(network: &LocalNetwork, action: &'static str) -> LocalEvent {
     let attributes = [("name", &*network.request.name), ("type", "bridge")];
     let attributes = attributes.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-    Happening { kind: "network", action, id: network.id.to_string(), attributes }
+    LocalEvent { kind: "network", action, id: network.id.to_string(), attributes }
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use shoal_protocol::{ObjectId, TaskId};
 use super::Own;
 use super::addressing::{arrange, endpoints, free_interface, in_cluster, retain};
 use crate::driver::DriverError;
-use crate::driver::keeper::{Endpoint, Happening, Move, Standing};
+use crate::driver::keeper::{Endpoint, LocalEvent, Move, Standing};
 use crate::driver::standalone::StandaloneContainers;
 use crate::engine::bundle::Bundle;
 use crate::engine::life::Life;
@@ -69,7 +69,7 @@ impl EmbeddedDriver {
         if pid.is_some() {
             (place, endpoint.interface) = (self.place(own, (&place, &endpoint))?, free_interface(&before));
         }
-        let event = happening(&before, (&place, &endpoint), "connect");
+        let event = network_event(&before, (&place, &endpoint), "connect");
         let add = |bundle: &mut Bundle, standing: &mut Standing| {
             // The network of this name that it was in has been removed.
             retain(bundle, standing, |known, membership| !membership.is_local || known.name != place.name);
@@ -98,7 +98,7 @@ impl EmbeddedDriver {
         own.change(|bundle, standing| retain(bundle, standing, |place, _| place.network != network)).await?;
         let rewired = self.rewire_running(own, pid, Some(left.0.clone())).await;
         self.kept.publish();
-        self.kept.tell(happening(&before, left, "disconnect"));
+        self.kept.tell(network_event(&before, left, "disconnect"));
         // The router's DNS server leaves a container with its last network.
         if let Life::Running(state) = own.life()?
             && let Err(error) = loopback::answer(&own.directory, &own.bundle(), state.supervisor.pid).await
@@ -119,11 +119,11 @@ impl EmbeddedDriver {
     }
 }
 
-fn happening(bundle: &Bundle, (place, endpoint): (&Attachment, &Endpoint), action: &'static str) -> Happening {
+fn network_event(bundle: &Bundle, (place, endpoint): (&Attachment, &Endpoint), action: &'static str) -> LocalEvent {
     let driver = if endpoint.is_local { "bridge" } else { "overlay" };
     let attributes = [("container", &*bundle.container_id), ("name", &place.name), ("type", driver)];
     let attributes = attributes.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-    Happening { kind: "network", action, id: place.network.to_string(), attributes }
+    LocalEvent { kind: "network", action, id: place.network.to_string(), attributes }
 }
 
 #[async_trait]

@@ -98,7 +98,7 @@ fn a_manager_that_is_not_connected_is_listed_and_gets_the_key_later() {
 }
 
 #[test]
-fn operators_are_told_if_keys_are_not_replaced() {
+fn keys_that_are_not_replaced_cause_a_warning() {
     let (mut control, mut disk) = holder();
     write(&mut control, &mut disk, admit(Role::Manager), 4_000);
     write(&mut control, &mut disk, Write::RemoveNode { id: OTHER, force: true }, 4_200);
@@ -232,7 +232,7 @@ fn a_grant_of_a_former_root_counts_no_more_than_the_record() {
 }
 
 #[test]
-fn the_shells_are_told_whom_to_let_in() {
+fn the_shells_learn_which_certificates_to_trust() {
     let (mut control, mut disk) = holder();
     write(&mut control, &mut disk, admit(Role::Worker), 4_000);
     let rotation = next_edition(&control);

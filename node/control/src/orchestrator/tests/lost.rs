@@ -16,7 +16,7 @@ fn with_data(spec: &str) -> (World, u128, u128) {
 }
 
 #[test]
-fn a_node_with_data_is_waited_for() {
+fn a_task_waits_for_the_node_with_its_data() {
     let (mut world, here, there) = with_data(&spec(1, "a", ""));
     let before = world.current()[0].1.clone();
     world.set_failed(here, true);
@@ -44,7 +44,7 @@ fn a_node_with_data_is_waited_for() {
 }
 
 #[test]
-fn a_service_says_how_long_its_nodes_are_waited_for() {
+fn a_service_says_how_long_it_waits_for_its_nodes() {
     for (keeps_data, label, value, want) in [
         (false, "a", "b", Some(0)),
         (true, "a", "b", Some(30)),

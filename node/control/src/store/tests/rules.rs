@@ -43,7 +43,7 @@ fn workers_are_believed_about_themselves_alone() {
 }
 
 #[test]
-fn the_greater_stamp_wins_and_outcomes_are_told_apart() {
+fn the_greater_stamp_wins_and_a_merge_returns_its_outcome() {
     let mut store = Store::new();
     let key = Key::Service(ServiceId(1));
     let old = base(key, stamp(1, 1), 1, Some(&service_object(r#"{"Name":"old"}"#)));

@@ -175,7 +175,7 @@ fn a_task_to_be_removed_says_when_nothing_is_left() {
 }
 
 #[test]
-fn connections_to_a_published_task_are_waited_for_within_its_grace() {
+fn a_published_task_waits_for_its_connections_within_its_grace() {
     let port = |publish_mode, protocol| PortConfig {
         target_port: 80,
         published_port: 81,

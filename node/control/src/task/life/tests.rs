@@ -392,7 +392,7 @@ fn found_containers_are_taken_for_what_they_are() {
 }
 
 #[test]
-fn a_pull_is_told_and_answers_no_call() {
+fn the_progress_of_a_pull_is_reported_and_answers_no_call() {
     let pulling = DriverReport::Pulling { received: 1_000_000, total: 4_000_000 };
     let waiting = life(TaskState::Preparing, Container::Created, Some(Call::Prepare));
     let (told, call) = step(waiting, Goal::Run, Some(pulling), NOW);

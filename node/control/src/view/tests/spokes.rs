@@ -12,7 +12,7 @@ fn spoke() -> View {
 }
 
 fn tell(view: &mut View, absent: &[(u128, Absence)]) {
-    view.handle_event(Event::Told(absent.iter().map(|(node, absence)| (id(*node), *absence)).collect()), Time(10));
+    view.handle_event(Event::Reported(absent.iter().map(|(node, absence)| (id(*node), *absence)).collect()), Time(10));
 }
 
 #[test]

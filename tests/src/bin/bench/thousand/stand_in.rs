@@ -96,7 +96,7 @@ impl StandIn {
             PeerMessage::Silent { node } => Some(view::Event::Silent { by: from, node }),
             PeerMessage::Absent { number, nodes } => {
                 self.home.as_mut()?.1 = number;
-                Some(view::Event::Told(nodes))
+                Some(view::Event::Reported(nodes))
             }
             _ => None,
         }

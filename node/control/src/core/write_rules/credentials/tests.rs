@@ -80,7 +80,7 @@ fn a_task_gets_those_of_the_spec_that_it_was_made_from() {
 }
 
 #[test]
-fn they_are_encrypted_again_without_a_change_that_users_see() {
+fn credentials_are_encrypted_again_without_a_change_that_users_see() {
     let mut store = created(sealed(1, 1));
     carry_out(&mut store, &update(1, "b", false, CredentialsChange::Set(sealed(2, 2)))).unwrap();
     let before = store.service(WEB).unwrap().clone();

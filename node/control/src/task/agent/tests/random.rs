@@ -194,7 +194,7 @@ impl World {
 
 proptest! {
     #[test]
-    fn whatever_happens_ends_as_wanted(steps in steps()) {
+    fn tasks_reach_their_wanted_state_after_any_steps(steps in steps()) {
         let mut world = World::new();
         for step in steps {
             world.take_step(step);

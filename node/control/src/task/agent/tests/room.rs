@@ -46,7 +46,7 @@ fn a_container_is_not_created_while_another_may_use_its_volumes() {
 }
 
 #[test]
-fn a_successor_is_told_which_ports_have_to_be_free() {
+fn a_successor_learns_which_ports_have_to_be_free() {
     let port = |published_port| PortConfig {
         target_port: 80,
         published_port,

@@ -11,7 +11,7 @@ use shoal_tests::lab::{Driver, IMAGE, Lab, Node};
 use shoal_tests::shoal::{Output, run};
 use shoal_tests::wait::wait_until;
 
-use crate::overlay::{Place, namespace, wait_found};
+use crate::overlay::{Place, namespace_with, wait_found};
 use crate::{PUBLISHED, START_WAIT, WAIT, check, cluster, ipv6};
 
 /// Timeout of a command.
@@ -90,9 +90,9 @@ fn join_networks(lab: &Lab, driver: Driver) -> Result<()> {
 
 /// Runs the demo image in a container that answers with its own name instead of a task's identifier.
 fn start(node: Node<'_>, name: &str, flags: &[&str]) -> Result<Place> {
-    let says = format!("SHOAL_TASK_ID={name}");
-    docker(node, &[&["run", "-d", "--name", name, "-e", &says], flags, &[IMAGE]].concat())?.success()?;
-    let namespace = namespace(name)?.context("it does not run")?;
+    let (says, unique) = (format!("SHOAL_TASK_ID={name}"), format!("CONTAINER={}/{name}", node.dir().display()));
+    docker(node, &[&["run", "-d", "--name", name, "-e", &says, "-e", &unique], flags, &[IMAGE]].concat())?.success()?;
+    let namespace = namespace_with(&unique)?.context("it does not run")?;
     Ok(Place { node: node.index, namespace, address: address(node, name)?.unwrap_or(Ipv4Addr::UNSPECIFIED) })
 }
 

@@ -179,14 +179,18 @@ fn places(node: Node<'_>, service: &str) -> Result<Vec<(String, Place)>> {
     Ok(places)
 }
 
-/// Returns the network namespace of a task. Finds it by the environment of its processes, because an engine's process
-/// IDs differ in this PID namespace.
+/// Returns the network namespace of a task.
 pub(crate) fn namespace(task: &str) -> Result<Option<PathBuf>> {
-    let told = format!("SHOAL_TASK_ID={task}");
+    namespace_with(&format!("SHOAL_TASK_ID={task}"))
+}
+
+/// Finds a container's network namespace by a variable of its processes, because an engine's process IDs differ in this
+/// PID namespace. It sees the containers of all tests that run.
+pub(crate) fn namespace_with(wanted: &str) -> Result<Option<PathBuf>> {
     for entry in fs::read_dir("/proc")? {
         let process = entry?.path();
         let variables = fs::read(process.join("environ")).unwrap_or_default();
-        if variables.split(|byte| *byte == 0).any(|variable| variable == told.as_bytes()) {
+        if variables.split(|byte| *byte == 0).any(|variable| variable == wanted.as_bytes()) {
             return Ok(Some(process.join("ns/net")));
         }
     }

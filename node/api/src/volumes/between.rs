@@ -107,6 +107,11 @@ pub(crate) async fn finish(State(api): State<Api>, Path(ticket): Path<String>) -
     Ok(lines(api.backend.moves().await?.finish(&ticket)?))
 }
 
+/// Encodes a step of the progress as a line of an answer.
+pub(super) fn line(progress: &MoveProgress) -> io::Result<String> {
+    Ok(serde_json::to_string(progress)? + "\n")
+}
+
 /// Returns an answer that streams the progress of a volume until it is over.
 pub(super) fn lines(progress: watch::Receiver<MoveProgress>) -> Response {
     let next = |state: Option<(watch::Receiver<MoveProgress>, bool)>| async move {
@@ -116,8 +121,7 @@ pub(super) fn lines(progress: watch::Receiver<MoveProgress>) -> Response {
             return None; // the job that moves the volume has ended
         }
         let now = progress.borrow_and_update().clone();
-        let line = format!("{}\n", serde_json::to_string(&now).unwrap_or_default());
-        Some((Ok::<_, io::Error>(line), (!now.is_over()).then_some((progress, false))))
+        Some((line(&now), (!now.is_over()).then_some((progress, false))))
     };
     Body::from_stream(stream::unfold(Some((progress, true)), next).boxed()).into_response()
 }

@@ -46,8 +46,7 @@ impl Api {
             }
         });
         let next = |mut receiver: mpsc::Receiver<MoveProgress>| async move {
-            let line = format!("{}\n", serde_json::to_string(&receiver.recv().await?).unwrap_or_default());
-            Some((Ok::<_, io::Error>(line), receiver))
+            Some((between::line(&receiver.recv().await?), receiver))
         };
         Body::from_stream(stream::unfold(receiver, next).boxed()).into_response()
     }

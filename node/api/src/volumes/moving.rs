@@ -214,6 +214,7 @@ impl View {
             slots.entry((view.service, view.slot)).or_default().tasks.push(view.task.clone());
             reports.extend(view.report.iter().map(|report| (view.task.id, report)));
         }
+        // A task whose template cannot be read reserves nothing that is known.
         let reservations = |task: &SlotTask| {
             let template = task.template.json().and_then(|json| read_template(json).ok()).unwrap_or_default();
             Reservations::clone(&template.resources.reservations)

@@ -666,3 +666,13 @@ async fn a_copy_that_filled_the_disk_is_removed() {
     until("its files are removed", async || kept(&pair).is_empty()).await;
     until("another may come", async || moves.lock().records.is_empty()).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn other_tasks_run_while_a_record_waits_for_the_disk() {
+    let writing = tokio::spawn(async {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        tokio::spawn(async move { sender.send(()) });
+        wait_for_disk(|| receiver.recv_timeout(Duration::from_secs(30)))
+    });
+    assert_eq!(writing.await.unwrap(), Ok(()));
+}

@@ -191,6 +191,8 @@ impl Control {
         if control.past.is_unproven() {
             control.leadership.tell_leases(lease::Event::Recollection(lease::Recollection::Unproven), now.time);
         }
+        // The disk may have taken the voters with the leases, and not their record.
+        control.publish_voters(control.leadership.voters().clone());
         control.report_status();
         control.hear_of_self(now);
         control.settle(now);

@@ -110,9 +110,10 @@ impl Control {
 
     /// Adds a decided voter set to the replicated state. Every node that learns of it does so with an identical record,
     /// whose author is the first voter.
-    fn publish_voters(&mut self, voters: VoterSet) {
-        let Some(&first) = voters.members.first() else { return };
+    pub(super) fn publish_voters(&mut self, voters: VoterSet) {
         let stamp = voters_stamp(&voters);
+        let is_new = self.replica.store().stamp(&Key::Voters).is_none_or(|stored| stored < stamp);
+        let Some(&first) = voters.members.first().filter(|_| is_new) else { return };
         let record = self.replica.note(Key::Voters, stamp, (first, &Value::Voters(voters)), &mut self.outbox);
         if let Some(record) = record.filter(|_| self.roles().is_manager(self.me)) {
             self.outbox.spread(record);
@@ -163,5 +164,22 @@ impl Control {
     /// Writes a record that only this node writes.
     pub(super) fn write_own(&mut self, key: Key, value: Value) {
         self.replica.write(key, self.own.next_stamp(), Some(&value), &mut self.outbox);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_protocol::value::NodeStatus;
+
+    use super::*;
+    use crate::core::testing::{ME, at, boot};
+
+    /// A full disk takes the leases alone. Rules for writes go by the record.
+    #[test]
+    fn voters_that_reached_the_disk_without_their_record_get_it_at_the_next_start() {
+        let mut boot = boot(NodeStatus::default());
+        let voters = VoterSet { version: 2, members: vec![NodeId(2)], previous: vec![ME] };
+        boot.leases.as_mut().unwrap().voters = voters.clone();
+        assert_eq!(Control::new(boot, at(0)).store().voters(), Some(&voters));
     }
 }

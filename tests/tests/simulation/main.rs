@@ -132,6 +132,30 @@ fn a_rebooted_machine_does_not_take_the_word_of_a_manager_that_is_cut_off() {
     settle(&mut sim, &wanted);
 }
 
+/// The two machines that come back are a majority, and their disks were full when the task left one of them.
+#[test]
+fn full_disks_remember_that_a_task_was_replaced() {
+    for seed in 0..6 {
+        let mut sim = Sim::new(Options::new(seed, 3));
+        let web = service(&mut sim, 0, 7, 1);
+        let wanted = BTreeMap::from([(web, 1)]);
+        settle(&mut sim, &wanted);
+        let first = (0..3).find(|at| sim.hosts()[*at].running().count() == 1).expect("the task runs");
+        let full = [first, (first + 1) % 3];
+        sim.run_for(Duration::from_secs(1));
+        sim.full.extend(full);
+        sim.change_node(first, first, |spec| spec.availability = Availability::Drain).expect("it is listed");
+        assert!(sim.run_until(Duration::from_secs(20), |sim| sim.hosts()[first].running().count() == 0));
+        sim.run_for(Duration::from_secs(3));
+        (0..3).for_each(|at| sim.crash(at, true));
+        full.into_iter().for_each(|at| sim.start(at));
+        let runs_again = sim.run_until(Duration::from_secs(20), |sim| sim.hosts()[first].running().count() > 0);
+        assert!(!runs_again, "seed {seed}");
+        sim.end_faults();
+        settle(&mut sim, &wanted);
+    }
+}
+
 #[test]
 fn a_crashed_holder_is_replaced_and_writes_go_on() {
     let mut sim = Sim::new(Options::new(3, 5));

@@ -72,7 +72,7 @@ impl CatchUp {
     /// changed.
     ///
     /// One manager is not enough: after a power failure of all machines, its disk may be as far behind as this one. But
-    /// every record that a scheduler acted on is on the disks of a majority.
+    /// the disks of a majority have every slot that is older than their last write.
     pub(super) fn check(&mut self, voters: Option<&VoterSet>) {
         if self.is_synced || self.compared.is_empty() {
             return;

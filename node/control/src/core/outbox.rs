@@ -21,8 +21,11 @@ const DELTA_BYTES_MAX: usize = 256 * 1024;
 /// Longest time for which status records are collected before they are sent to workers.
 pub(super) const STATUS_EVERY: Duration = Duration::from_millis(200);
 
-/// Upper bound on the bytes of records that one batch may put into the disk's reserve. Slots may add a quarter of that.
+/// Upper bound on the bytes of records that one batch may put into the disk's reserve.
 const RESERVE_BYTES_MAX: usize = 256 * 1024;
+
+/// The same for a batch of slots, which may come every [`RETRY_AFTER`].
+const RESERVE_SLOT_BYTES_MAX: usize = 64 * 1024;
 
 /// Pause after the disk refused a write.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -32,6 +35,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 pub(super) enum Promise {
     /// Records that arrived from other nodes. Nothing waits for them.
     Background,
+    /// Slots that the disk refused with other records, and may take into its reserve. Nothing waits for them.
+    Slots,
     /// Lease state. The number is the token of [`crate::lease::Action::Persist`].
     Leases(u64),
     /// A proposal that a holder asked this voter to store.
@@ -166,9 +171,9 @@ impl Outbox {
 
     /// Sends a batch to the disk at once, and remembers its reason.
     pub(super) fn persist(&mut self, mut batch: PersistBatch, promise: Promise) {
-        // Queued records go into the same transaction. Only a batch with leases goes alone while the disk refuses
-        // writes, so that the leases do not fail because of the records.
-        if self.retry_at.is_none() || !matches!(promise, Promise::Leases(_)) {
+        // Queued records go into the same transaction. But while the disk refuses writes, leases and slots go alone, so
+        // that they do not fail because of other records.
+        if self.retry_at.is_none() || !matches!(promise, Promise::Leases(_) | Promise::Slots) {
             batch.catalog = self.unsaved_report.take();
             let mut waiting = BTreeMap::new();
             if batch.catalog.is_some() {
@@ -176,18 +181,10 @@ impl Outbox {
                 waiting.extend(unconfirmed.map(|record| (record.key, record.clone())));
             }
             let is_urgent = batch.room == Room::Reserve;
-            let mut slots = 0;
-            waiting.extend(self.unsaved.extract_if(.., |key, record| {
-                // These slots tell where tasks went while the disk was full. Without them, this node could start
-                // replaced tasks after a power failure.
-                let is_slot = matches!(key, Key::Slot(..));
-                slots += if is_slot { record.body.as_ref().map_or(0, Vec::len) } else { 0 };
-                !is_urgent || super::is_catalog(key) || is_slot && slots <= RESERVE_BYTES_MAX / 4
-            }));
+            waiting.extend(self.unsaved.extract_if(.., |key, _| !is_urgent || super::is_catalog(key)));
             batch.records.extend(waiting.into_values());
         }
-        let others = batch.records.iter().filter(|record| !matches!(record.key, Key::Slot(..)));
-        let bytes: usize = others.map(|record| record.body.as_ref().map_or(0, Vec::len)).sum();
+        let bytes: usize = batch.records.iter().map(|record| record.body.as_ref().map_or(0, Vec::len)).sum();
         if batch.room == Room::Reserve && bytes > RESERVE_BYTES_MAX {
             batch.room = Room::ForRecords;
         }
@@ -198,8 +195,23 @@ impl Outbox {
         self.push(Action::Persist { token: self.last_token, batch: Box::new(batch) });
     }
 
+    /// Sends queued slots to the reserve of a disk that has refused them. They tell where tasks went while the disk was
+    /// full: without them, nodes could start replaced tasks after a power failure.
+    pub(super) fn persist_slots(&mut self) {
+        let mut bytes = 0;
+        let slots = self.unsaved.extract_if(.., |key, record| {
+            let is_slot = matches!(key, Key::Slot(..));
+            bytes += if is_slot { record.body.as_ref().map_or(0, Vec::len) } else { 0 };
+            is_slot && bytes <= RESERVE_SLOT_BYTES_MAX
+        });
+        let records: Vec<Record> = slots.map(|(_, record)| record).collect();
+        if !records.is_empty() {
+            self.persist(PersistBatch { records, room: Room::Reserve, ..PersistBatch::default() }, Promise::Slots);
+        }
+    }
+
     /// Sends all queued records to the disk at once. If only the disk's reserve may be used, it sends the records of
-    /// the catalog and some slots.
+    /// the catalog.
     pub(super) fn persist_now(&mut self, promise: Promise, room: Room) {
         self.persist(PersistBatch { room, ..PersistBatch::default() }, promise);
     }

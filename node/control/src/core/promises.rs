@@ -21,13 +21,15 @@ impl Control {
             }
             Promise::Tombstones { to, held } => self.outbox.send(to, PeerMessage::TombstonesHeld { held }),
             Promise::Number(number) => self.number_saved(number),
-            Promise::Background => {}
+            Promise::Background | Promise::Slots => {}
         }
     }
 
     /// Handles the report that the disk refused a batch.
     pub(super) fn handle_persist_failed(&mut self, token: u64, error: String, now: Now) {
         let Some((promise, keys)) = self.outbox.persist_failed(token, &error, now.time) else { return };
+        // Everything that waited for the batch has failed, but its records still have to reach the disk.
+        self.replica.save_again(keys, &mut self.outbox);
         match promise {
             Promise::Append { to, voters, ballot } => {
                 let result = Err(AppendError::Storage(error));
@@ -35,10 +37,9 @@ impl Control {
             }
             Promise::Leases(token) => self.leadership.tell_leases(lease::Event::PersistFailed(token), now.time),
             Promise::Number(_) => self.past.number_refused(),
+            Promise::Background => self.outbox.persist_slots(),
             // The lease module asks again for what this node lacks to vote.
-            Promise::Vote { .. } | Promise::Tombstones { .. } | Promise::Background => {}
+            Promise::Vote { .. } | Promise::Tombstones { .. } | Promise::Slots => {}
         }
-        // Everything that waited for the batch has failed, but its records still have to reach the disk.
-        self.replica.save_again(keys, &mut self.outbox);
     }
 }

@@ -374,6 +374,9 @@ fn seeds_that_were_broken_hold() {
         ),
         (647, "the voters changed while a node compared its records with them, and it never started a task again"),
         (2763, "a denied write was done when another copy of it came by way of a third manager"),
+        (5289, "two of three voters had full disks, and no write came that would have taken their slots along"),
+        (2900, "a disk had new voters and not their record: after a restart the keys were never replaced"),
+        (3781, "all managers that a worker knew were demoted while it was away, and it believed nobody"),
         (1078, "the late refusal of a holder was taken for the answer to a write that was sent again and done"),
     ] {
         let outcome = rivals::run(Options::new(seed, 3 + (seed % 5) as usize), rivals::Mix::all());

@@ -18,6 +18,7 @@ use shoal_tests::load::Load;
 use shoal_tests::shoal::text;
 use shoal_tests::wait::wait_until;
 
+use crate::overlay::object;
 use crate::secrets::wall;
 use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, formed, wait_well};
 
@@ -55,7 +56,7 @@ fn replaced(lab: &Lab) -> Result<()> {
     let root = lab.node(3).shoal().ok(&["ca", "--rotate"])?;
     ensure!(root != old_root && root.starts_with("-----BEGIN CERTIFICATE-----"), "{root}");
     ensure!(shoal.ok(&["swarm", "ca"])? == root, "nodes do not agree on the root");
-    tls_ready(lab, 4)?;
+    tls_ready(lab.node(2), 4)?;
     let requests = load.stop()?;
     let failed: Vec<_> = requests.iter().filter_map(|request| request.result.as_ref().err()).collect();
     ensure!(
@@ -69,14 +70,14 @@ fn replaced(lab: &Lab) -> Result<()> {
 
     // A node that was away comes back with its old certificate, and gets a new one from the current root.
     lab.node(5).start_and_wait(START_WAIT)?;
-    tls_ready(lab, 5)?;
+    tls_ready(lab.node(2), 5)?;
 
     // A demoted manager has no usable keys afterwards.
     let first = lab.node(1).id()?;
     let before = disconnects(lab)?;
     shoal.ok(&["node", "demote", &first])?;
     let newest = wait_for_another_root(lab, &root)?;
-    tls_ready(lab, 5)?;
+    tls_ready(lab.node(2), 5)?;
     ensure!(disconnects(lab)? == before, "links were dropped by the demotion");
     let tokens = tokens(lab.node(2))?;
     ensure!(tokens.iter().all(|token| !old_tokens.contains(token)), "tokens are the old ones");
@@ -100,6 +101,39 @@ fn replaced(lab: &Lab) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Node 5 knows nodes 1 to 3 as managers, and no root that the only remaining manager has a certificate of.
+#[test]
+fn a_node_that_was_off_while_all_its_managers_were_demoted_comes_back() -> Result<()> {
+    let cluster = formed(5)?;
+    check(&cluster, demoted_meanwhile(&cluster))
+}
+
+fn demoted_meanwhile(lab: &Lab) -> Result<()> {
+    let shoal = lab.node(4).shoal();
+    let managers = |node: Node<'_>| -> Result<Vec<String>> {
+        let rows = node.shoal().json(&["node", "ls", "--filter", "role=manager"])?;
+        Ok(rows.iter().map(|row| text(row, "ID").to_owned()).collect())
+    };
+    wait_until("node 5 knows the managers", WAIT, || Ok(managers(lab.node(5))?.len() == 3))?;
+    lab.node(5).kill_daemon()?;
+    let manager = lab.node(4).id()?;
+    lab.node(1).shoal().ok(&["node", "promote", &manager])?;
+    for number in 1..=3 {
+        let demoted = lab.node(number).id()?;
+        // A demotion is refused until the new manager has the keys.
+        wait_until("a manager is demoted", WAIT, || Ok(shoal.run(&["node", "demote", &demoted])?.code == 0))?;
+    }
+    wait_until(
+        "the keys are replaced",
+        WAIT,
+        || Ok(object(lab.node(4), "/swarm")?["RootRotationInProgress"] == false),
+    )?;
+
+    lab.node(5).start_and_wait(START_WAIT)?;
+    wait_until("node 5 knows the new manager", WAIT, || Ok(managers(lab.node(5))? == [manager.as_str()]))?;
+    tls_ready(lab.node(4), 5)
 }
 
 /// The knowledge of a thief who has read a manager's disk.
@@ -251,9 +285,9 @@ fn lab_ready(lab: &Lab, count: usize) -> Result<bool> {
 }
 
 /// Waits until `count` nodes are ready and have a certificate of the current root.
-fn tls_ready(lab: &Lab, count: usize) -> Result<()> {
+fn tls_ready(manager: Node<'_>, count: usize) -> Result<()> {
     wait_until(&format!("{count} nodes have a certificate of the current root"), WAIT, || {
-        let rows = lab.node(2).shoal().json(&["node", "ls"])?;
+        let rows = manager.shoal().json(&["node", "ls"])?;
         let is_ready = |row: &&serde_json::Value| text(row, "Status") == "Ready" && text(row, "TLSStatus") == "Ready";
         Ok(rows.iter().filter(is_ready).count() == count)
     })

@@ -116,3 +116,25 @@ fn keys_are_replaced_although_a_manager_is_dead() {
         assert!(sim.violations().is_empty(), "{:?}", sim.violations());
     }
 }
+
+/// It knows no root that the present manager has a certificate of.
+#[test]
+fn a_node_that_was_away_while_all_its_managers_were_demoted_comes_back() {
+    for (seed, away) in [(0, 4), (1, 4), (2, 2), (3, 2)] {
+        let mut sim = Sim::new(Options::new(seed, 5));
+        let web = service(&mut sim, 0, 7, 5);
+        let wanted = BTreeMap::from([(web, 5)]);
+        settle(&mut sim, &wanted);
+        sim.crash(away, true);
+        gives_role(&mut sim, 0, 3, Role::Manager);
+        settle(&mut sim, &wanted);
+        for demoted in [2, 1, 0] {
+            sim.run_for(Duration::from_secs(10)); // until the voters are in place
+            gives_role(&mut sim, 3, demoted, Role::Worker);
+            settle(&mut sim, &wanted);
+        }
+        sim.start(away);
+        settle(&mut sim, &wanted);
+        expect_managers(&mut sim, &[3], 1);
+    }
+}

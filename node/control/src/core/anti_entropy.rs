@@ -105,7 +105,8 @@ impl Control {
                 continue;
             }
             // Records that were merged before may have changed the role of the sender.
-            let role = self.roles().of(from);
+            let vouches = record.key == Key::Cluster && self.roles().vouches_for_root(from);
+            let role = if vouches { Role::Manager } else { self.roles().of(from) };
             let is_new = self.replica.receive(&record, (from, role), &mut self.outbox);
             self.outbox.news.counts.repair_records_received += 1;
             self.outbox.news.counts.repair_records_new += u64::from(is_new);

@@ -1,7 +1,7 @@
 //! Passes the messages of other nodes to the parts that they are for.
 
 use shoal_protocol::lease::LeaseMessage;
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::message::{PeerMessage, SyncMessage};
 use shoal_protocol::record::Record;
 use shoal_protocol::{Key, NodeId, Now};
 
@@ -125,6 +125,9 @@ impl Control {
         self.repair.heard(from, theirs, mine, now.time, &mut self.outbox.news.counts);
         if self.nodes.is_spoke() || self.nodes.wiring().is_spoke(from) {
             self.repair.wait_for_calm(from, (theirs, mine), now.time);
+        }
+        if theirs != mine && self.roles().vouches_for_root(from) {
+            self.outbox.send_sync(from, SyncMessage::Exchange { records: Vec::new(), wanted: vec![Key::Cluster] });
         }
         mine
     }

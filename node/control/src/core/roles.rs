@@ -53,6 +53,15 @@ impl<'a> Roles<'a> {
             && (self.given(node, granted) == Role::Manager || self.is_voter(node))
     }
 
+    /// Returns whether a node that is listed as a manager shows a worker's certificate of an unknown root. It was
+    /// demoted while this node was away then, and may be the only one that can vouch for the present root. Believing
+    /// it gives it no more power than it has: in a certificate that cannot be verified, it could claim any role.
+    pub(super) fn vouches_for_root(self, node: NodeId) -> bool {
+        let is_unverified_worker = |granted: RoleGrant| granted.key_generation == 0 && granted.role == Role::Worker;
+        self.nodes.certificate(node).is_some_and(is_unverified_worker)
+            && self.store.node_spec(node).is_some_and(|spec| spec.role == Role::Manager)
+    }
+
     /// Returns whether users want a node to be a manager, as far as this node knows.
     pub(super) fn is_wanted_as_manager(self, node: NodeId) -> bool {
         self.nodes.certificate(node).is_some_and(|granted| self.given(node, granted) == Role::Manager)

@@ -260,11 +260,14 @@ impl Worker {
     }
 
     async fn lead_out(&mut self, task: TaskId, way: WayOut) -> io::Result<()> {
-        let node = self.node;
+        let (node, has_plan) = (self.node, self.due.is_some());
         let open = self.open().await?;
-        open.machine.lead_out(&open.router, node, &way).await?;
+        // All containers that a starting daemon finds have the same interface to the machine.
+        if has_plan || open.router.ways.is_empty() {
+            open.machine.lead_out(&open.router, node, &way).await?;
+        }
         open.router.ways.insert(task, way);
-        if self.due.is_some() { self.reconcile().await } else { Ok(()) }
+        if has_plan { self.reconcile().await } else { Ok(()) }
     }
 
     async fn adopt(&mut self, task: TaskId, container: Container) -> io::Result<()> {

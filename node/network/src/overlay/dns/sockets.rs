@@ -46,8 +46,17 @@ impl Sockets {
 
     /// Opens the sockets of a container, and makes them answer at [`RESOLVER`].
     pub(super) async fn open_within(container: &File) -> io::Result<Self> {
-        let open = || Self::open(RESOLVER, STEADY_PORT).or_else(|_| Self::open(RESOLVER, 0));
-        let sockets = namespace::within(container, open)?;
+        let (sockets, has_rules) = namespace::within(container, || match Self::open(RESOLVER, STEADY_PORT) {
+            Ok(sockets) => {
+                let has_rules = sockets.get_queries();
+                Ok((sockets, has_rules))
+            }
+            Err(_) => Ok((Self::open(RESOLVER, 0)?, false)),
+        })?;
+        // Setting the rules again would take 50 ms for each container, while a restarted daemon answers none of them.
+        if has_rules {
+            return Ok(sockets);
+        }
         let rules = rules(sockets.udp.local_addr()?.port(), sockets.tcp.local_addr()?.port());
         match nft_within(container, &rules).await {
             Ok(_) => Ok(sockets),
@@ -56,6 +65,13 @@ impl Sockets {
                 namespace::within(container, || Self::open(RESOLVER, PORT))
             }
         }
+    }
+
+    /// Returns whether what this thread's network namespace sends to the port of DNS arrives here already, by the rules
+    /// of an earlier daemon. The server ignores the empty datagram that shows it.
+    fn get_queries(&self) -> bool {
+        let sent = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|probe| probe.send_to(&[], (RESOLVER, PORT)));
+        sent.is_ok() && self.udp.peek_from(&mut []).is_ok()
     }
 }
 

@@ -103,6 +103,8 @@ pub enum TransportEvent {
         granted: RoleGrant,
         /// Address that the node advertises.
         address: SocketAddr,
+        /// Tells this run of the node's daemon from others: see [`TransportHandle::send_to_run`].
+        incarnation: u64,
     },
     /// The link to a node is gone: the connection broke, fell silent or was closed.
     Down { node: NodeId },
@@ -255,13 +257,15 @@ impl TransportHandle {
     /// Queues a message for a linked node. Returns false and drops the message if there is no link, if the queue is
     /// full, or if the node runs a version that does not know such a message. Never waits.
     pub fn send(&self, to: NodeId, message: &PeerMessage, priority: Priority) -> bool {
-        let Some(link) = self.shared.link(to) else { return false };
-        // The highest level that a message can have is that of this version.
-        if link.level < Level::OWN && message.level() > link.level {
-            tracing::debug!(node = %to, level = %link.level, "a node cannot read a message yet, so it was not sent");
-            return false;
-        }
-        encode(message, link.level).is_some_and(|frame| link.send(frame, priority))
+        self.shared.link(to).is_some_and(|link| send_on(&link, message, priority))
+    }
+
+    /// Does the same, unless the node's daemon was restarted since the link with this `incarnation` began. An owner that
+    /// is behind with its events would otherwise answer the new daemon a question of the old one, whose memory may
+    /// have held more than its disk.
+    pub fn send_to_run(&self, (to, incarnation): (NodeId, u64), message: &PeerMessage, priority: Priority) -> bool {
+        let link = self.shared.link(to).filter(|link| link.peer.incarnation == incarnation);
+        link.is_some_and(|link| send_on(&link, message, priority))
     }
 
     /// Queues a message for several nodes, like [`TransportHandle::send`]. It is encoded once for each level.
@@ -435,6 +439,16 @@ async fn decide<T>(
         decision.await.ok()
     };
     tokio::time::timeout(limit, decide).await.ok()?
+}
+
+fn send_on(link: &link::Link, message: &PeerMessage, priority: Priority) -> bool {
+    // The highest level that a message can have is that of this version.
+    if link.level < Level::OWN && message.level() > link.level {
+        let node = link.peer.certificate.node;
+        tracing::debug!(%node, level = %link.level, "a node cannot read a message yet, so it was not sent");
+        return false;
+    }
+    encode(message, link.level).is_some_and(|frame| link.send(frame, priority))
 }
 
 /// Encodes a message. One that is too large for a frame is a bug of this node: it is logged and not sent.

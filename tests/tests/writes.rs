@@ -362,6 +362,32 @@ fn clocks_that_jump_by_hours_change_nothing() {
 }
 
 /// Seeds of the rival clients, with all faults, that once broke a guarantee or never ended.
+/// The first daemon had a write in its memory alone. If the second one got the answer that nothing is lacking, it would
+/// take the service for one that was removed long ago, and so would everybody who believes it.
+#[test]
+fn a_restarted_node_gets_no_answer_that_was_meant_for_its_predecessor() {
+    for seed in 0..10 {
+        let mut sim = Sim::new(Options::new(seed, 3));
+        let (restarted, paused) = (1, 2);
+        sim.run_for(Duration::from_secs(5));
+        sim.full.insert(restarted);
+        ask(&mut sim, 0, create(7, "web", 0)).expect("created");
+        sim.run_for(Duration::from_secs(1));
+        sim.pause(paused);
+        sim.reset(restarted, paused); // a new link begins with a comparison
+        sim.run_for(Duration::from_millis(600));
+        sim.crash(restarted, false);
+        sim.full.clear();
+        sim.mute(0, restarted);
+        sim.start(restarted);
+        sim.run_for(Duration::from_millis(20));
+        sim.resume(paused);
+        sim.run_for(Duration::from_secs(1));
+        sim.end_faults();
+        settle(&mut sim, &BTreeMap::from([(ServiceId(7), 1)]));
+    }
+}
+
 #[test]
 fn seeds_that_were_broken_hold() {
     for (seed, what) in [

@@ -123,6 +123,8 @@ pub(super) struct Member {
     pub(super) sender: mpsc::Sender<Event>,
     pub(super) events: mpsc::Receiver<Event>,
     pub(super) transport_events: mpsc::Receiver<TransportEvent>,
+    /// The runs of other daemons that the decisions know as connected. The transport may have later ones already.
+    pub(super) incarnations: BTreeMap<NodeId, u64>,
     pub(super) driver_reports: mpsc::Receiver<(TaskId, DriverReport)>,
     pub(super) file_asks: mpsc::Receiver<FileAsk>,
     pub(super) gossiped: watch::Receiver<Advertised>,
@@ -225,8 +227,9 @@ impl Member {
 
     fn transport_event(&mut self, event: TransportEvent) {
         match event {
-            TransportEvent::Up { node, granted, address } => {
+            TransportEvent::Up { node, granted, address, incarnation } => {
                 tracing::info!(%node, role = %granted.role, %address, "connected");
+                self.incarnations.insert(node, incarnation);
                 self.handle(Event::Address { node, address });
                 self.handle(Event::PeerUp { node, granted });
                 self.find(discovery::Event::Up(node));
@@ -234,6 +237,7 @@ impl Member {
             }
             TransportEvent::Down { node } => {
                 tracing::info!(%node, "disconnected");
+                self.incarnations.remove(&node);
                 self.notes.parted(node);
                 self.handle(Event::PeerDown { node });
                 self.find(discovery::Event::Down(node));
@@ -350,7 +354,9 @@ impl Member {
                 Action::Send { to, message, bulk } => {
                     let priority = if bulk { Priority::Bulk } else { Priority::Own };
                     self.notes.sending(to, &message);
-                    self.transport.send(to, &message, priority);
+                    if let Some(&incarnation) = self.incarnations.get(&to) {
+                        self.transport.send_to_run((to, incarnation), &message, priority);
+                    }
                 }
                 Action::Spread { to, message } => self.transport.send_all(&to, &message),
                 Action::Persist { token, batch } => {

@@ -206,6 +206,7 @@ impl Daemon {
             volumes: Moves::watch(moves.as_ref(), status.volumes),
             shells: Shells::new(node, (driver, overlay), transport.clone(), &renewing, sender.clone(), moves),
             notes: self.metrics.notes(),
+            incarnations: Default::default(),
             renewing,
             departing: Draining::new(node, clock::now().time),
             transport,

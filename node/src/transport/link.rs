@@ -236,10 +236,8 @@ impl Link {
                 None => true,
             };
             if is_new {
-                let Peer { certificate, advertise, .. } = link.peer;
-                let up =
-                    TransportEvent::Up { node: certificate.node, granted: certificate.granted, address: advertise };
-                let _ = events.send(up).await;
+                let Peer { certificate: Certificate { node, granted, .. }, advertise, incarnation, .. } = link.peer;
+                let _ = events.send(TransportEvent::Up { node, granted, address: advertise, incarnation }).await;
             }
             let closing = link.closing.clone();
             let violation = tokio::select! {

@@ -122,7 +122,7 @@ impl TestNode {
 
     async fn expect_up(&mut self, other: NodeId) -> (Role, SocketAddr) {
         self.expect("up", |event| match event {
-            TransportEvent::Up { node, granted, address } if node == other => Some((granted.role, address)),
+            TransportEvent::Up { node, granted, address, .. } if node == other => Some((granted.role, address)),
             _ => None,
         })
         .await

@@ -146,6 +146,12 @@ impl Sim {
         }
     }
 
+    /// Returns whether a host knows of the daemon that runs on another one now. As in a real daemon, no answer to an
+    /// earlier one reaches it.
+    pub(super) fn has_met(&self, index: usize, node: NodeId) -> bool {
+        self.places.get(&node).is_some_and(|peer| self.hosts[index].met.get(peer) == Some(&self.hosts[*peer].life))
+    }
+
     pub(super) fn send(&mut self, from: usize, to: NodeId, message: PeerMessage) {
         if let Some(delayed) = self.delayed.get_mut(&from) {
             delayed.push((to, message));

@@ -116,6 +116,23 @@ async fn a_node_that_goes_away_is_down_at_once_and_found_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_for_one_run_of_a_daemon_does_not_reach_the_next() {
+    let incarnation = |event| if let TransportEvent::Up { incarnation, .. } = event { Some(incarnation) } else { None };
+    let (cluster, key) = (TestCluster::new(), NodeKey::generate());
+    let start = || TestNode::start(key.clone(), Some(cluster.membership_at(&key, Role::Worker, NOW)), 0);
+    let (mut a, b) = (cluster.node(Role::Manager).await, start().await);
+    b.knows(&[&a]);
+    let first = a.expect("the first run", incarnation).await;
+    drop(b);
+    let mut b = start().await;
+    b.knows(&[&a]);
+    let second = a.expect("the second run", incarnation).await;
+    assert!(!a.handle.send_to_run((b.id, first), &gossip(1), Priority::Own));
+    assert!(a.handle.send_to_run((b.id, second), &gossip(2), Priority::Own));
+    assert_eq!(number(&b.expect_message(a.id).await), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_peer_is_down_after_a_few_seconds() {
     let cluster = TestCluster::new();
     let (mut a, mut b) = (cluster.node(Role::Manager).await, cluster.node(Role::Manager).await);

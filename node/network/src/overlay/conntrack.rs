@@ -6,6 +6,7 @@
 //! `net/netfilter/nf_conntrack_netlink.c`, where a deletion without an address ends all connections with a mark, and a
 //! listing shows those alone.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -66,6 +67,22 @@ pub(super) struct Connection {
     pub(super) server: SocketAddr,
 }
 
+/// The marks that a request is about: those that have `value` in the bits of `mask`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Marks {
+    value: u32,
+    mask: u32,
+}
+
+impl Marks {
+    /// Returns the narrowest choice that includes the marks of these addresses.
+    fn like(addresses: &[Ipv4Addr]) -> Self {
+        let first = addresses.first().map_or(0, |address| mark(*address));
+        let mask = addresses.iter().fold(u32::MAX, |mask, address| mask & !(first ^ mark(*address)));
+        Self { value: first & mask, mask }
+    }
+}
+
 /// Makes the kernel track only TCP connections of which it sees the beginning. Else what a client sends after
 /// [`forget`] is tracked as a new connection to the router itself, and a later connection from the same port is
 /// refused. The setting exists once packet rules need it.
@@ -76,7 +93,7 @@ pub(super) fn take_up_no_open_connections() -> io::Result<()> {
 /// Removes the tracked connections to a task that were made through a virtual address, or those to a virtual address
 /// that led to no task.
 pub(super) fn forget(address: Ipv4Addr) -> io::Result<()> {
-    let socket = ask(address, DELETE, REQUEST_WITH_ANSWER)?;
+    let socket = ask(Marks::like(&[address]), DELETE, REQUEST_WITH_ANSWER)?;
     let mut answer = [0; 1024];
     let (length, _) = recv(&socket, &mut answer, RecvFlags::empty())?;
     match error_of(&answer[..length]) {
@@ -88,10 +105,16 @@ pub(super) fn forget(address: Ipv4Addr) -> io::Result<()> {
     }
 }
 
-/// Lists the TCP connections that [`forget`] would remove and that their client has not closed.
-pub(super) fn connections(address: Ipv4Addr) -> io::Result<Vec<Connection>> {
-    let socket = ask(address, LIST, REQUEST_FOR_LIST)?;
-    let (mut found, mut buffer) = (Vec::new(), vec![0; LIST_BYTES]);
+/// Returns those of the addresses for which [`forget`] would remove anything, each with the TCP connections that their
+/// client has not closed. Asks once for all, as the kernel goes through its whole table for each request, which takes
+/// 10 ms even if that is empty.
+pub(super) fn tracked(addresses: &[Ipv4Addr]) -> io::Result<BTreeMap<Ipv4Addr, Vec<Connection>>> {
+    let mut found: BTreeMap<Ipv4Addr, Vec<Connection>> = BTreeMap::new();
+    if addresses.is_empty() {
+        return Ok(found);
+    }
+    let marked: BTreeMap<u32, Ipv4Addr> = addresses.iter().map(|address| (mark(*address), *address)).collect();
+    let (socket, mut buffer) = (ask(Marks::like(addresses), LIST, REQUEST_FOR_LIST)?, vec![0; LIST_BYTES]);
     loop {
         let (length, _) = recv(&socket, &mut buffer, RecvFlags::empty())?;
         let mut rest = &buffer[..length];
@@ -100,25 +123,30 @@ pub(super) fn connections(address: Ipv4Addr) -> io::Result<Vec<Connection>> {
             match u16::from_ne_bytes([message[4], message[5]]) {
                 DONE => return Ok(found),
                 ERROR => return Err(io::Error::from_raw_os_error(-error_of(message).unwrap_or(-libc::EPROTO))),
-                _ => found.extend(message.get(HEADERS..).and_then(connection)),
+                _ => {
+                    let attributes = message.get(HEADERS..).unwrap_or_default();
+                    if let Some(address) = mark_of(attributes).and_then(|mark| marked.get(&mark)) {
+                        found.entry(*address).or_default().extend(connection(attributes));
+                    }
+                }
             }
             rest = rest.get(size.next_multiple_of(4)..).unwrap_or_default();
         }
     }
 }
 
-fn ask(address: Ipv4Addr, kind: u16, flags: u16) -> io::Result<OwnedFd> {
+fn ask(marks: Marks, kind: u16, flags: u16) -> io::Result<OwnedFd> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(NETFILTER))?;
-    sendto(&socket, &request(address, kind, flags), SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+    sendto(&socket, &request(marks, kind, flags), SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
     Ok(socket)
 }
 
-fn request(address: Ipv4Addr, kind: u16, flags: u16) -> Vec<u8> {
+fn request(marks: Marks, kind: u16, flags: u16) -> Vec<u8> {
     let mut bytes = u32::from(LENGTH).to_ne_bytes().to_vec();
     bytes.extend([kind, flags].map(u16::to_ne_bytes).concat());
     // Sequence number, port ID, and a header that names no address family.
     bytes.extend([0; 12]);
-    for (attribute, value) in [(MARK, mark(address)), (MARK_MASK, u32::MAX)] {
+    for (attribute, value) in [(MARK, marks.value), (MARK_MASK, marks.mask)] {
         bytes.extend([8, attribute].map(u16::to_ne_bytes).concat());
         bytes.extend(value.to_be_bytes());
     }
@@ -128,6 +156,10 @@ fn request(address: Ipv4Addr, kind: u16, flags: u16) -> Vec<u8> {
 /// Returns the error code of an acknowledgement.
 fn error_of(message: &[u8]) -> Option<i32> {
     message.get(HEADER..)?.first_chunk().map(|code| i32::from_ne_bytes(*code))
+}
+
+fn mark_of(attributes: &[u8]) -> Option<u32> {
+    attribute(attributes, MARK)?.first_chunk().map(|mark| u32::from_be_bytes(*mark))
 }
 
 /// Reads the attributes of a tracked connection; `None` if it is not of TCP, or closed.
@@ -209,7 +241,16 @@ mod tests {
 
     #[test]
     fn requests_have_the_length_that_they_say() {
-        assert_eq!(request(Ipv4Addr::new(10, 0, 1, 2), DELETE, 0).len(), usize::from(LENGTH));
+        assert_eq!(request(Marks::like(&[Ipv4Addr::new(10, 0, 1, 2)]), DELETE, 0).len(), usize::from(LENGTH));
+    }
+
+    #[test]
+    fn a_request_for_one_address_means_no_other_and_one_for_several_means_them_all() {
+        let [a, b, far] = [[10, 0, 1, 2], [10, 0, 1, 7], [10, 0, 9, 2]].map(Ipv4Addr::from);
+        let means = |marks: Marks| [a, b, far].map(|address| mark(address) & marks.mask == marks.value);
+        assert_eq!(Marks::like(&[a]), Marks { value: mark(a), mask: u32::MAX });
+        assert_eq!(means(Marks::like(&[a, b])), [true, true, false]);
+        assert_eq!(means(Marks::like(&[far, b, a])), [true; 3]);
     }
 
     #[test]

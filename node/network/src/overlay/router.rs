@@ -164,9 +164,11 @@ impl Router {
         self.set_ways(ways).await?;
         self.set_rules(Rules::new(plan, self.ways.values()), is_thorough).await?;
         let (gone, idle) = (&plan.gone, idle(plan));
-        for address in gone.difference(&self.gone).chain(self.idle.difference(&idle)) {
-            let connections = conntrack::connections(*address)?;
-            conntrack::forget(*address)?;
+        let changed: Vec<Ipv4Addr> = gone.difference(&self.gone).chain(self.idle.difference(&idle)).copied().collect();
+        for (address, connections) in conntrack::tracked(&changed)? {
+            // This thread also answers DNS, and each removal blocks it.
+            tokio::task::yield_now().await;
+            conntrack::forget(address)?;
             let is_here = |client: IpAddr| plan.ipv4_of(client).is_some_and(|client| plan.container(client).is_some());
             for connection in connections.iter().filter(|connection| is_here(connection.client.ip())) {
                 if let Err(error) = connection.wake() {

@@ -41,6 +41,7 @@ mod housekeeping;
 mod issuing;
 mod joining;
 mod layer_sources;
+mod linking;
 mod locating;
 mod locking;
 pub mod machine;

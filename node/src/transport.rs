@@ -260,9 +260,9 @@ impl TransportHandle {
         self.shared.link(to).is_some_and(|link| send_on(&link, message, priority))
     }
 
-    /// Does the same, unless the node's daemon was restarted since the link with this `incarnation` began. An owner that
-    /// is behind with its events would otherwise answer the new daemon a question of the old one, whose memory may
-    /// have held more than its disk.
+    /// Does the same, unless the node's daemon was restarted since the link with this `incarnation` began. An owner
+    /// that is behind with its events would otherwise answer the new daemon a question of the old one, whose memory
+    /// may have held more than its disk.
     pub fn send_to_run(&self, (to, incarnation): (NodeId, u64), message: &PeerMessage, priority: Priority) -> bool {
         let link = self.shared.link(to).filter(|link| link.peer.incarnation == incarnation);
         link.is_some_and(|link| send_on(&link, message, priority))

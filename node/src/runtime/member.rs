@@ -10,7 +10,6 @@ use shoal_control::drain::{Ask, End};
 use shoal_control::overlay::Attachment;
 use shoal_control::task::DriverReport;
 use shoal_identity::Membership;
-use shoal_protocol::message::PeerMessage;
 use shoal_protocol::spec::PublishedPort;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
@@ -185,7 +184,7 @@ impl Member {
         }
     }
 
-    fn find(&mut self, event: discovery::Event) {
+    pub(super) fn find(&mut self, event: discovery::Event) {
         self.finder.handle(event, clock::now().time);
     }
 
@@ -223,93 +222,6 @@ impl Member {
             MemberEvent::Ended(shell) => return Err(ShellEnded(shell)),
         }
         Ok(())
-    }
-
-    fn transport_event(&mut self, event: TransportEvent) {
-        match event {
-            TransportEvent::Up { node, granted, address, incarnation } => {
-                tracing::info!(%node, role = %granted.role, %address, "connected");
-                self.incarnations.insert(node, incarnation);
-                self.handle(Event::Address { node, address });
-                self.handle(Event::PeerUp { node, granted });
-                self.find(discovery::Event::Up(node));
-                self.gossip.meet(address);
-            }
-            TransportEvent::Down { node } => {
-                tracing::info!(%node, "disconnected");
-                self.incarnations.remove(&node);
-                self.notes.parted(node);
-                self.handle(Event::PeerDown { node });
-                self.find(discovery::Event::Down(node));
-            }
-            TransportEvent::Incompatible { node } => self.handle(Event::Incompatible { node }),
-            TransportEvent::Unknown { from, number } => self.notes.skipped(from, number),
-            TransportEvent::Message { from, message: PeerMessage::Gossip(bytes) } => {
-                if let Some(peer) = self.transport.peer(from) {
-                    self.gossip.received(peer.address, bytes);
-                }
-            }
-            TransportEvent::Message { from, message } => {
-                if let Some(round_trip) = self.notes.heard(from, &message) {
-                    self.transport.answered_in(from, round_trip);
-                }
-                self.handle(Event::Message { from, message });
-            }
-            TransportEvent::Join { request, reply } => self.join_request(request, reply),
-            TransportEvent::Renew { from, public_key, reply } => {
-                let _ = reply.send(self.renew(from, &public_key));
-            }
-            TransportEvent::Refreshed { node, granted } => {
-                // The connection may be gone by now. Then the next connection reports the role.
-                if self.control.nodes().connected().contains_key(&node) {
-                    self.handle(Event::PeerUp { node, granted });
-                }
-            }
-            TransportEvent::Secret { from, task, what, reply } => {
-                let given = self.hidden_for(from, task, what);
-                if let Err(reason) = &given {
-                    tracing::debug!(node = %from, %task, ?what, %reason, "refused a task's request for a secret");
-                }
-                let _ = reply.send(given);
-            }
-            TransportEvent::Tunnel { from, stream } => {
-                let ingress = self.ingress.clone();
-                self.ingress.links().spawn(async move {
-                    if let Err(error) = ingress.serve_tunnel(stream).await {
-                        tracing::debug!(node = %from, %error, "tunnel failed");
-                    }
-                });
-            }
-            TransportEvent::Datagrams { from, stream } => {
-                let ingress = self.ingress.clone();
-                self.ingress.links().spawn(async move {
-                    if let Err(error) = ingress.serve_datagrams(stream).await {
-                        tracing::debug!(node = %from, %error, "datagram tunnel failed");
-                    }
-                });
-            }
-            TransportEvent::Packets { from, stream } => self.shells.overlay.receive(from, Box::new(stream)),
-            TransportEvent::Api { from, stream } => self.serve_peer(from, stream),
-            TransportEvent::Refused { address, reason, by } => self.refused(address, &reason, by),
-        }
-    }
-
-    /// Serves this node's API to another node over one connection.
-    fn serve_peer(&self, from: NodeId, stream: crate::transport::PeerStream) {
-        // The transport knows the role before the event about the new connection is handled.
-        let peer = self.transport.peer(from);
-        let is_manager = peer.is_some_and(|peer| self.control.roles().is_manager_by(from, peer.granted));
-        let role = if is_manager { Role::Manager } else { Role::Worker };
-        tokio::spawn(super::peer_api::serve_peer(stream, self.router.clone(), from, role));
-    }
-
-    fn refused(&mut self, address: SocketAddr, reason: &crate::transport::Refusal, by: Option<(NodeId, Role)>) {
-        tracing::warn!(%address, %reason, "refused by another node");
-        if let (crate::transport::Refusal::Banned, Some((node, Role::Manager))) = (reason, by) {
-            // A manager of this cluster reports the removal, over an authenticated connection.
-            tracing::warn!(%node, "this node was removed from the cluster");
-            self.handle(Event::Banned);
-        }
     }
 
     /// Takes the addresses of the nodes that are not connected. A link knows better than gossip.

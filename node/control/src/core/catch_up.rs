@@ -71,8 +71,8 @@ impl CatchUp {
     /// Checks again whether this node has compared its records with a majority of the voters, as the voters may have
     /// changed.
     ///
-    /// One manager is not enough: after a power failure of all machines, its disk may be as far behind as this one. But
-    /// the disks of a majority have every slot that is older than their last write.
+    /// One manager is not enough: after a power failure of all machines, its disk may be as far behind as this one.
+    /// Slots go to the disks in the background, so even a majority may lack those of the last moments.
     pub(super) fn check(&mut self, voters: Option<&VoterSet>) {
         if self.is_synced || self.compared.is_empty() {
             return;

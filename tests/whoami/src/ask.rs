@@ -4,6 +4,7 @@
 use std::fs;
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
+use std::process::ExitCode;
 use std::time::Duration;
 
 /// Timeout of each step.
@@ -13,6 +14,20 @@ const ANSWER_BYTES_MAX: u64 = 64 * 1024;
 /// Upper bounds on the bytes of a name and of one of its labels.
 const NAME_BYTES_MAX: usize = 253;
 const LABEL_BYTES_MAX: usize = 63;
+
+/// Prints a service's answer, for `whoami ask NAME`.
+pub fn print(name: &str) -> ExitCode {
+    match ask(name) {
+        Ok(answer) => {
+            print!("{answer}");
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            eprintln!("whoami: failed to ask {name}: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
 
 /// Returns a service's answer to `GET /` on port 80.
 pub fn ask(name: &str) -> io::Result<String> {

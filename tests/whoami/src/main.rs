@@ -72,8 +72,10 @@ fn main() -> ExitCode {
             }
         };
     }
-    if env::args().nth(1).as_deref() == Some("work") {
-        return work(env::args().nth(2).as_deref().unwrap_or_default());
+    match (env::args().nth(1).as_deref(), env::args().nth(2).as_deref().unwrap_or("")) {
+        (Some("work"), milliseconds) => return work(milliseconds),
+        (Some("ask"), name) => return ask::print(name),
+        _ => {}
     }
     match variable("WARM_UP_MS", 0) {
         Ok(milliseconds) => WARM.get_or_init(|| Instant::now() + Duration::from_millis(milliseconds)),

@@ -16,8 +16,10 @@ pub(crate) enum Change {
     Ended(String),
     /// A task of this service started. Its program may not listen yet.
     Began(String),
-    /// A node or its daemon was killed. The daemon forwards its tasks' traffic.
-    Killed,
+    /// This node or its daemon was killed. The daemon forwards its tasks' traffic.
+    Killed(usize),
+    /// The daemon of this node answers again.
+    Started(usize),
     /// The cable of this node was cut.
     Cut(usize),
     /// The cable of this node was reconnected.
@@ -28,18 +30,24 @@ impl Change {
     /// Returns how long after this change calls may still start and fail.
     fn grace(&self) -> Duration {
         match self {
-            Self::Ended(_) | Self::Began(_) | Self::Killed | Self::Healed(_) => Duration::from_secs(1),
+            Self::Ended(_) | Self::Began(_) | Self::Killed(_) | Self::Started(_) | Self::Healed(_) => {
+                Duration::from_secs(1)
+            }
             // Until the other nodes have noticed.
             Self::Cut(_) => Duration::from_millis(2500),
         }
     }
 }
 
-/// A call of one service by a task of another service.
+/// A call of a service.
 #[derive(Debug, Clone)]
 pub(crate) struct Call {
     /// Node of the caller.
     pub(crate) from: usize,
+    /// Nodes without whose daemons the call cannot begin.
+    pub(crate) daemons: Vec<usize>,
+    /// The service in whose task the call starts a program, if it does.
+    pub(crate) inside: Option<String>,
     /// Name of the service that was called.
     pub(crate) service: String,
     pub(crate) began: Instant,
@@ -58,12 +66,17 @@ impl Ledger {
     /// Returns `None` if no change excuses a failed call. Otherwise returns how long after the change the call started,
     /// or zero if the call was open at the change.
     pub(crate) fn excuse(&self, call: &Call) -> Option<Duration> {
-        if self.is_cut_off(call) {
+        let is_cut = |node: &usize| self.overlaps(call, &Change::Cut(*node), &Change::Healed(*node));
+        let is_down = |node: &usize| self.overlaps(call, &Change::Killed(*node), &Change::Started(*node));
+        if is_cut(&call.from) || call.daemons.iter().any(|node| is_cut(node) || is_down(node)) {
             return Some(Duration::ZERO);
         }
         let concerns = |change: &Change| match change {
-            Change::Ended(service) | Change::Began(service) => *service == call.service,
-            Change::Cut(_) | Change::Healed(_) | Change::Killed => true,
+            Change::Ended(service) | Change::Began(service) => {
+                *service == call.service || call.inside.as_ref() == Some(service)
+            }
+            Change::Started(node) => call.daemons.contains(node),
+            Change::Cut(_) | Change::Healed(_) | Change::Killed(_) => true,
         };
         let ahead = |change: &Change| if matches!(change, Change::Ended(_)) { SHUTDOWN_MAX } else { SEEN_WITHIN };
         let excuses = |(at, change): &&(Instant, Change)| {
@@ -77,23 +90,18 @@ impl Ledger {
         let ended = self.0.iter().filter(|(_, change)| *change == Change::Ended(call.service.clone()));
         let before = ended.clone().rfind(|(at, _)| *at <= call.began).map(|(at, _)| call.began - *at);
         let after = ended.clone().find(|(at, _)| *at > call.began).map(|(at, _)| *at - call.began);
-        let told = |after: Option<Duration>| after.map_or_else(|| "never".to_owned(), |after| format!("{after:.1?}"));
-        format!("a task had ended {} before it began, the next one {} after", told(before), told(after))
+        let text = |after: Option<Duration>| after.map_or_else(|| "never".to_owned(), |after| format!("{after:.1?}"));
+        format!("a task had ended {} before it began, the next one {} after", text(before), text(after))
     }
 
-    /// Returns true if the caller's cable was cut at any time during the call. A node without a cable can only resolve
-    /// names.
-    fn is_cut_off(&self, call: &Call) -> bool {
+    /// Returns true if any part of the call lies between a change `first` and the next change `last`.
+    fn overlaps(&self, call: &Call, first: &Change, last: &Change) -> bool {
         let mut since = None;
         for (at, change) in &self.0 {
-            match change {
-                Change::Cut(node) if *node == call.from => since = Some(*at),
-                Change::Healed(node) if *node == call.from => {
-                    if since.take().is_some_and(|since| since <= call.ended && call.began <= *at) {
-                        return true;
-                    }
-                }
-                Change::Ended(_) | Change::Began(_) | Change::Killed | Change::Cut(_) | Change::Healed(_) => {}
+            if change == first {
+                since = Some(*at);
+            } else if change == last && since.take().is_some_and(|since| since <= call.ended && call.began <= *at) {
+                return true;
             }
         }
         since.is_some_and(|since| since <= call.ended)
@@ -105,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_just_happened_excuses_a_failed_call() {
+    fn only_a_recent_change_excuses_a_failed_call() {
         let origin = Instant::now();
         let at = |ms| origin + Duration::from_millis(ms);
         let mut ledger = Ledger::default();
@@ -124,7 +132,34 @@ mod tests {
             ("from a node without one", 2, "db", 15_000, 15_100, Some(0)),
             ("from a node that has one again", 2, "db", 21_100, 21_200, None),
         ] {
-            let call = Call { from, service: service.to_owned(), began: at(began), ended: at(ended) };
+            let call = Call {
+                from,
+                daemons: vec![],
+                inside: None,
+                service: service.to_owned(),
+                began: at(began),
+                ended: at(ended),
+            };
+            assert_eq!(ledger.excuse(&call), want.map(Duration::from_millis), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_daemon_that_is_down_excuses_only_calls_that_need_it() {
+        let origin = Instant::now();
+        let at = |ms| origin + Duration::from_millis(ms);
+        let mut ledger = Ledger::default();
+        ledger.note(at(1_000), Change::Killed(2));
+        ledger.note(at(5_000), Change::Started(2));
+        for (name, daemons, began, want) in [
+            ("while it is down", vec![1, 2], 4_000, Some(0)),
+            ("another daemon", vec![1], 4_000, None),
+            ("just after its start", vec![2], 5_500, Some(500)),
+            ("just after another's start", vec![1], 5_500, None),
+            ("too late", vec![2], 6_100, None),
+        ] {
+            let (service, began) = ("web".to_owned(), at(began));
+            let call = Call { from: 1, daemons, inside: None, service, began, ended: began };
             assert_eq!(ledger.excuse(&call), want.map(Duration::from_millis), "{name}");
         }
     }

@@ -1,15 +1,12 @@
-//! `scripts/calls`: lets services call each other by name while nodes are killed, cables cut, daemons restarted and
-//! tasks replaced.
+//! `scripts/calls`: calls services by name, by published port and through `exec`, while nodes are killed, cables cut,
+//! daemons restarted and tasks replaced.
 //!
-//! Each call does what a real program does: a task resolves a name, connects, and sends a request. Two properties are
-//! checked. A name has an address at every moment, whatever the state of the node's cable. A call fails only if it
-//! starts within a second after a task of that service started or ended or a daemon was killed, or within 2.5 s after a
-//! cable was cut.
+//! Before the first fault, each [`Way`] has to lead from every worker to every other. From then on, a name has an
+//! address at every moment, whatever the state of the node's cable, and only the called service answers. A call fails
+//! only if it starts within a second after a task of that service started or ended or a daemon was killed, within 2.5 s
+//! after a cable was cut, or while a node is away that it cannot do without.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::net::{Ipv4Addr, SocketAddr};
-use std::os::fd::AsFd;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,34 +16,28 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use shoal_tests::faults::{Fault, RunArgs, exit_code};
-use shoal_tests::lab::{IMAGE, Lab, process};
+use shoal_tests::lab::{IMAGE, Lab, LabConfig, Node};
 use shoal_tests::wait::wait_until;
-use shoal_tests::{dns, http};
 
+mod caller;
 mod ledger;
 
+use caller::{Task, VARIABLE, Way};
 use ledger::{Call, Change, Ledger, SEEN_WITHIN};
 
 /// The network to which all services are attached, and the prefix of their names.
 const NETWORK: &str = "calls";
 
-/// Environment variable that holds the name of a task's service.
-const VARIABLE: &str = "CALLS_SERVICE";
+/// The published port of the first service. The others follow.
+const FIRST_PORT: u16 = 9000;
 
 /// Number of tasks per service.
 const REPLICAS: usize = 2;
 
-/// Number of callers. Each makes its share of the calls, one after the other, so a call that waits for a lost node
-/// holds up few others.
-const CALLERS: u32 = 100;
-
-/// Upper bound on the time without an answer to a DNS query. A killed daemon is back by then.
-const NAME_MAX: Duration = Duration::from_secs(3);
-
-/// Timeout of a connection with its request. TCP sends a lost first packet again after a second.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+/// Number of callers for each way. Each makes its share of the calls, one after the other, so a call that waits for a
+/// lost node holds up few others. `exec` has few, as it starts three processes.
+const CALLERS: [(Way, u32); 3] = [(Way::Name, 72), (Way::Port, 25), (Way::Exec, 3)];
 
 /// Pause between two checks of which tasks run.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
@@ -54,33 +45,27 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// Timeout until the cluster is healthy again.
 const SETTLE_WAIT: Duration = Duration::from_secs(60);
 
+/// Timeout until random calls have met each pair of workers.
+const PAIRS_WAIT: Duration = Duration::from_secs(180);
+
 /// Duration for which a cable is cut.
 const CUT: Duration = Duration::from_secs(5);
 
 /// Number of violations after which the run ends, since a broken cluster would report thousands.
-const TOLD_MAX: usize = 20;
+const VIOLATIONS_MAX: usize = 20;
 
-/// Let services call each other by name while faults occur in a test cluster
+/// Call services by name, by port and through exec while faults occur in a test cluster
 #[derive(Debug, Parser)]
 #[command(name = "calls")]
 struct Args {
     #[command(flatten)]
     run: RunArgs,
     /// Number of services
-    #[arg(long, default_value_t = 20)]
-    services: usize,
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    services: u16,
     /// Calls per second, of all services together
     #[arg(long, default_value_t = 200)]
     rate: u32,
-}
-
-/// A running task, from whose network the test can call other services.
-struct Task {
-    id: String,
-    service: String,
-    node: usize,
-    /// The task's network namespace, which stays open while a caller uses it.
-    network: File,
 }
 
 /// The results so far, shared by all threads.
@@ -89,6 +74,8 @@ struct Seen {
     tasks: Vec<Arc<Task>>,
     ledger: Ledger,
     calls: u64,
+    /// Number of answers by way, calling node and answering node.
+    answers: BTreeMap<(Way, usize, usize), u64>,
     /// Failed calls. Whether one is a violation is decided once all changes are known.
     failed: Vec<(Call, String)>,
     /// Longest time between a change and the start of a call that failed because of it.
@@ -100,7 +87,7 @@ struct Seen {
 
 struct Run {
     lab: Lab,
-    services: usize,
+    services: u16,
     began: Instant,
     seen: Mutex<Seen>,
     is_over: AtomicBool,
@@ -124,13 +111,14 @@ fn run(args: &Args) -> Result<bool> {
     let outcome = std::thread::scope(|scope| {
         scope.spawn(|| run.watch());
         let outcome = run.settle().and_then(|()| {
-            for number in 0..CALLERS {
-                let (run, seed, every) =
-                    (&run, args.run.seed + u64::from(number), Duration::from_secs(1) * CALLERS / args.rate);
-                scope.spawn(move || run.call_on(seed, every));
+            let ways: Vec<Way> = CALLERS.iter().flat_map(|&(way, count)| (0..count).map(move |_| way)).collect();
+            let (run, every) = (&run, Duration::from_secs(ways.len() as u64) / args.rate);
+            for (way, seed) in ways.into_iter().zip(args.run.seed..) {
+                scope.spawn(move || run.call_on(way, seed, every));
             }
-            let mut random = StdRng::seed_from_u64(args.run.seed);
-            while run.began.elapsed() < args.run.duration && run.seen().violations.len() < TOLD_MAX {
+            run.wait_for_all_pairs()?;
+            let (mut random, end) = (StdRng::seed_from_u64(args.run.seed), Instant::now() + args.run.duration);
+            while Instant::now() < end && run.seen().violations.len() < VIOLATIONS_MAX {
                 run.break_something(&mut random)?;
                 run.judge();
             }
@@ -148,7 +136,7 @@ impl Run {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn name(number: usize) -> String {
+    fn name(number: u16) -> String {
         format!("{NETWORK}-{number}")
     }
 
@@ -159,7 +147,8 @@ impl Run {
             let (name, replicas) = (Self::name(number), REPLICAS.to_string());
             let create = ["service", "create", "--detach", "--update-monitor", "1s", "--network", NETWORK];
             let service = ["--name", &name, "--replicas", &replicas, "-e", &format!("{VARIABLE}={name}"), IMAGE];
-            shoal.ok(&[&create[..], &service].concat())?;
+            let publish = ["--publish", &format!("{}:80", FIRST_PORT + number)];
+            shoal.ok(&[&create[..], &publish, &service].concat())?;
         }
         Ok(())
     }
@@ -172,7 +161,7 @@ impl Run {
             for node in self.lab.nodes() {
                 for (id, processes) in node.tasks() {
                     if !known.contains_key(&id)
-                        && let Some(task) = processes.iter().find_map(|pid| found(&id, node.index, *pid))
+                        && let Some(task) = processes.iter().find_map(|pid| Task::from_process(&id, node.index, *pid))
                     {
                         self.seen().ledger.note(Instant::now(), Change::Began(task.service.clone()));
                         known.insert(id.clone(), Arc::new(task));
@@ -197,7 +186,7 @@ impl Run {
     /// Waits until each service has its tasks and node 1 reaches all of them.
     fn settle(&self) -> Result<()> {
         wait_until("all services run", SETTLE_WAIT, || {
-            Ok(self.seen().tasks.len() == self.services * REPLICAS && self.lab.all_ready()?)
+            Ok(self.seen().tasks.len() == usize::from(self.services) * REPLICAS && self.lab.all_ready()?)
         })?;
         wait_until("all tasks are reached", SETTLE_WAIT, || {
             Ok(self.lab.node(1).shoal().ok(&["network", "check"]).is_ok())
@@ -205,8 +194,23 @@ impl Run {
         .map(drop)
     }
 
+    /// Returns the numbers of answers by one way, for each worker that called and each other worker.
+    fn between_workers(&self, way: Way) -> Vec<u64> {
+        let (workers, seen) = (|| self.lab.config.managers + 1..=self.lab.config.nodes, self.seen());
+        let pairs = workers().flat_map(|from| workers().filter(move |to| *to != from).map(move |to| (way, from, to)));
+        pairs.map(|pair| seen.answers.get(&pair).copied().unwrap_or(0)).collect()
+    }
+
+    fn wait_for_all_pairs(&self) -> Result<()> {
+        for (way, _) in CALLERS {
+            let what = format!("{way:?} has led from each worker to each other");
+            wait_until(&what, PAIRS_WAIT, || Ok(!self.between_workers(way).contains(&0)))?;
+        }
+        Ok(())
+    }
+
     /// Makes one call per period from random tasks.
-    fn call_on(&self, seed: u64, every: Duration) {
+    fn call_on(&self, way: Way, seed: u64, every: Duration) {
         let mut random = StdRng::seed_from_u64(seed);
         let mut next = Instant::now() + every.mul_f64(random.random_range(0.0..1.0));
         while !self.is_over.load(Ordering::Relaxed) {
@@ -217,20 +221,24 @@ impl Run {
                 continue;
             }
             let (caller, called) = (&tasks[random.random_range(0..tasks.len())], random.random_range(0..self.services));
-            self.call(caller, Self::name(called));
+            let manager = self.lab.node(random.random_range(1..=self.lab.config.managers));
+            self.call(way, caller, called, manager);
         }
     }
 
-    fn call(&self, caller: &Task, service: String) {
-        if move_into_link_name_space(caller.network.as_fd(), Some(LinkNameSpaceType::Network)).is_err() {
-            return;
-        }
+    fn call(&self, way: Way, caller: &Task, called: u16, manager: Node<'_>) {
+        let (service, asked) = (Self::name(called), Instant::now());
+        let (address, daemons) = match way {
+            Way::Name => (caller.resolve(&service).map(Some), vec![]),
+            Way::Port => (caller.published(&self.lab, FIRST_PORT + called).map(Some), vec![caller.node]),
+            Way::Exec => (Ok(None), vec![caller.node, manager.index]),
+        };
         let began = Instant::now();
-        let addresses = dns::resolve(&service, NAME_MAX);
-        let (named, address) = (Instant::now(), addresses.as_ref().ok().and_then(|found| found.first().copied()));
-        let answer = address.map(ask);
-        let call = Call { from: caller.node, service, began: named, ended: Instant::now() };
-        if !matches!(answer, Some(Ok(()))) {
+        // A change may excuse the inner error, but never the outer one.
+        let answer = address.map(|address| address.map_or_else(|| caller.exec(manager, &service), caller::get));
+        let inside = (way == Way::Exec).then(|| caller.service.clone());
+        let call = Call { from: caller.node, daemons, inside, service, began, ended: Instant::now() };
+        if !matches!(answer, Ok(Ok(_))) {
             std::thread::sleep(SEEN_WITHIN);
         }
         let mut seen = self.seen();
@@ -239,35 +247,38 @@ impl Run {
             return;
         }
         seen.calls += 1;
-        seen.name_waited = seen.name_waited.max(named - began);
-        match answer {
-            None => {
-                let why = addresses.map_or_else(|error| format!("{error:#}"), |_| "the name has no address".to_owned());
-                seen.violations.push(format!(
-                    "{:.1?}: {} on node {}: {why}",
-                    began - self.began,
-                    call.service,
-                    caller.node
-                ));
+        seen.name_waited = seen.name_waited.max(began - asked);
+        let node = match answer {
+            Ok(Ok(answer)) => caller::answering_node(&answer, &call.service),
+            Ok(Err(error)) => return seen.failed.push((call, format!("{way:?}: {error:#}"))),
+            Err(error) => Err(error),
+        };
+        match node {
+            Ok(node) => *seen.answers.entry((way, caller.node, node)).or_default() += 1,
+            Err(error) => {
+                let at = asked - self.began;
+                seen.violations.push(format!("{at:.1?}: {} on node {}: {error:#}", call.service, caller.node));
             }
-            Some(Err(error)) => seen.failed.push((call, format!("{error:#}"))),
-            Some(Ok(())) => {}
         }
     }
 
     /// Causes one random fault or update, and waits until the cluster is healthy again.
     fn break_something(&self, random: &mut StdRng) -> Result<()> {
-        let victim = self.lab.node(random.random_range(1..=self.lab.config.nodes));
+        let LabConfig { nodes, managers, .. } = self.lab.config;
+        // Fewer than three managers cannot spare one.
+        let first = if managers < 3 { managers + 1 } else { 1 };
+        let victim = self.lab.node(random.random_range(first..=nodes));
         let other = self.lab.running().find(|node| node.is_manager() && node.index != victim.index);
         let shoal = other.context("no other manager runs")?.shoal();
         let service = Self::name(random.random_range(0..self.services));
         let began = Instant::now();
         let what = match random.random_range(0..5) {
             0 => {
-                self.seen().ledger.note(Instant::now(), Change::Killed);
+                self.seen().ledger.note(Instant::now(), Change::Killed(victim.index));
                 let crash = Fault::Crash.begin(&self.lab, victim.index)?;
                 self.settle_without(victim.index)?;
                 crash.end()?;
+                self.seen().ledger.note(Instant::now(), Change::Started(victim.index));
                 "killed and started node"
             }
             1 => {
@@ -277,8 +288,9 @@ impl Run {
                 "pulled the cable of node"
             }
             2 => {
-                self.seen().ledger.note(Instant::now(), Change::Killed);
+                self.seen().ledger.note(Instant::now(), Change::Killed(victim.index));
                 Fault::Kill.begin(&self.lab, victim.index)?.end()?;
+                self.seen().ledger.note(Instant::now(), Change::Started(victim.index));
                 "killed the daemon of node"
             }
             3 => {
@@ -297,7 +309,7 @@ impl Run {
     fn settle_without(&self, node: usize) -> Result<()> {
         wait_until("the tasks of a killed node run elsewhere", SETTLE_WAIT, || {
             let tasks = self.seen().tasks.clone();
-            Ok(tasks.len() == self.services * REPLICAS && tasks.iter().all(|task| task.node != node))
+            Ok(tasks.len() == usize::from(self.services) * REPLICAS && tasks.iter().all(|task| task.node != node))
         })
         .map(drop)
     }
@@ -326,6 +338,9 @@ impl Run {
     /// Prints the results. Returns true if there were no violations.
     fn verdict(&self) -> bool {
         self.judge();
+        for (way, _) in CALLERS {
+            println!("{way:?}: answers between each two workers: {:?}", self.between_workers(way));
+        }
         let seen = self.seen();
         let rate = seen.calls as f64 / self.began.elapsed().as_secs_f64();
         println!(
@@ -337,19 +352,4 @@ impl Run {
         println!("{}", if seen.violations.is_empty() { "pass" } else { "fail" });
         seen.violations.is_empty()
     }
-}
-
-fn ask(address: Ipv4Addr) -> Result<()> {
-    let answer = http::get(SocketAddr::new(address.into(), 80), "/health", ANSWER_MAX)?;
-    ensure!(answer.status == 200, "status {}", answer.status);
-    Ok(())
-}
-
-/// Returns a task's service and network, from the environment of one of its processes. `None` if the process has no
-/// such variable.
-fn found(id: &str, node: usize, pid: i32) -> Option<Task> {
-    let variables = fs::read(format!("/proc/{pid}/environ")).ok()?;
-    let mut variables = variables.split(|byte| *byte == 0).filter_map(|variable| std::str::from_utf8(variable).ok());
-    let service = variables.find_map(|variable| variable.strip_prefix(VARIABLE)?.strip_prefix('='))?.to_owned();
-    Some(Task { id: id.to_owned(), service, node, network: File::open(process::network(pid)).ok()? })
 }

@@ -145,7 +145,7 @@ async fn converge(
     loop {
         let (service, tasks) = read(client, changed, turns).await?;
         if service.spec.mode.is_job() {
-            let (look, stand) = jobs::look(&service, &tasks);
+            let (look, stand) = jobs::measure(&service, &tasks);
             display.show(&look);
             match stand {
                 jobs::Stand::UnderWay => {}
@@ -158,7 +158,7 @@ async fn converge(
             tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
-        let look = look(&service, &tasks);
+        let look = measure(&service, &tasks);
         let update = service.update_status.as_ref();
         let state = update.map(|update| update.state);
         let message = update.map_or("", |update| update.message.as_str());
@@ -209,7 +209,7 @@ async fn converge(
 
 /// Returns how far the present run of a job is.
 pub(crate) fn job(service: &Service, tasks: &[Task]) -> Stand {
-    jobs::look(service, tasks).1
+    jobs::measure(service, tasks).1
 }
 
 /// Returns the time for which new tasks are watched.
@@ -245,7 +245,7 @@ fn converged(name: &str, failure: Option<String>, display: &mut Display) -> Resu
 
 /// Counts one task per slot: the one with a desired state up to running. If there are two, the one that has got further
 /// counts.
-fn look(service: &Service, tasks: &[Task]) -> Look {
+fn measure(service: &Service, tasks: &[Task]) -> Look {
     let mut by_slot: BTreeMap<String, &Task> = BTreeMap::new();
     for task in tasks.iter().filter(|task| task.desired_state <= TaskState::Running) {
         let best = by_slot.entry(slot_key(task)).or_insert(task);
@@ -362,7 +362,7 @@ mod tests {
             task(2, "running", "pending", "no suitable node"),
             task(4, "shutdown", "running", ""),
         ];
-        let look = look(&service, &tasks);
+        let look = measure(&service, &tasks);
         assert_eq!((look.running, look.total), (1, 3));
         assert_eq!(look.slots["2"].1, "no suitable node");
         assert_eq!(look.slots.len(), 2);
@@ -387,7 +387,7 @@ mod tests {
                 spec: read_value(json!({"RestartPolicy": {"Condition": condition}})).unwrap(),
                 ..task(1, desired, state, "")
             };
-            let look = look(&service, &states.iter().enumerate().map(of).collect::<Vec<_>>());
+            let look = measure(&service, &states.iter().enumerate().map(of).collect::<Vec<_>>());
             assert_eq!((look.running, look.given_up.is_some()), want, "{condition}: {states:?}");
         }
     }
@@ -403,7 +403,7 @@ mod tests {
             task(3, "running", "running", ""),
             task(3, "shutdown", "failed", "exit 3"),
         ];
-        let remarks: Vec<String> = look(&service, &tasks).slots.into_values().map(|(_, remark)| remark).collect();
+        let remarks: Vec<String> = measure(&service, &tasks).slots.into_values().map(|(_, remark)| remark).collect();
         assert_eq!(
             remarks,
             ["the task before it has failed: exit 3", "the task before it has ended with status 0", ""]

@@ -258,7 +258,7 @@ pub(crate) async fn stored(registry: &str) -> Result<RegistryAuth, CliError> {
 async fn credentials(files: &Files, registry: &str) -> Result<RegistryAuth, CliError> {
     let key = key_of(registry);
     let helper = files.helper(key);
-    let mut auth = if helper.is_empty() { files.find(key)? } else { ask(helper, key).await? };
+    let mut auth = if helper.is_empty() { files.find(key)? } else { ask_helper(helper, key).await? };
     if !auth.is_empty() {
         auth.serveraddress = key.to_owned();
     }
@@ -266,7 +266,7 @@ async fn credentials(files: &Files, registry: &str) -> Result<RegistryAuth, CliE
 }
 
 /// Requests credentials from a helper.
-async fn ask(helper: &str, key: &str) -> Result<RegistryAuth, CliError> {
+async fn ask_helper(helper: &str, key: &str) -> Result<RegistryAuth, CliError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Answer {

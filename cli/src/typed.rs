@@ -101,7 +101,7 @@ fn in_file(file: &Path, bytes: &[u8]) -> Result<String, CliError> {
 }
 
 fn typed(is_new: bool) -> Result<String, CliError> {
-    first_line(&ask(is_new).map_err(|error| CliError::Failed(format!("failed to read the passphrase: {error}")))?)
+    first_line(&prompt(is_new).map_err(|error| CliError::Failed(format!("failed to read the passphrase: {error}")))?)
 }
 
 fn first_line(text: &str) -> Result<String, CliError> {
@@ -113,7 +113,7 @@ fn first_line(text: &str) -> Result<String, CliError> {
     }
 }
 
-fn ask(is_new: bool) -> std::io::Result<String> {
+fn prompt(is_new: bool) -> std::io::Result<String> {
     let text = read_hidden("Enter passphrase of the backup")?;
     if is_new && stdin().is_terminal() && read_hidden("Repeat it")? != text {
         return Err(std::io::Error::other("the passphrases differ"));

@@ -18,7 +18,7 @@ pub(crate) struct Usages {
 
 impl Usages {
     /// Returns a new reading from the daemon. The processor load is known from the second reading on.
-    pub(crate) async fn look(&self, client: &Client) -> Result<Self, CliError> {
+    pub(crate) async fn refresh(&self, client: &Client) -> Result<Self, CliError> {
         Ok(self.next(client.get("/shoal/stats").await?))
     }
 
@@ -61,7 +61,7 @@ pub(crate) fn percent(share: f64) -> String {
 mod tests {
     use super::*;
 
-    fn look(time_ns: u64, processor_ns: u64, container: &str) -> Vec<NodeUsage> {
+    fn reading(time_ns: u64, processor_ns: u64, container: &str) -> Vec<NodeUsage> {
         let task = TaskUsage {
             id: "t".to_owned(),
             container_id: container.to_owned(),
@@ -74,14 +74,14 @@ mod tests {
 
     #[test]
     fn two_looks_tell_how_busy_a_task_is() {
-        let first = Usages::default().next(look(1_000, 500, "a"));
+        let first = Usages::default().next(reading(1_000, 500, "a"));
         assert_eq!(first.processor_text("t"), None);
         for (second, want) in [
-            (look(3_000, 3_500, "a"), Some("150.00%")),
-            (look(3_000, 500, "a"), Some("0.00%")),
-            (look(1_000, 500, "a"), None),
-            (look(3_000, 100, "a"), None),
-            (look(3_000, 3_500, "b"), None),
+            (reading(3_000, 3_500, "a"), Some("150.00%")),
+            (reading(3_000, 500, "a"), Some("0.00%")),
+            (reading(1_000, 500, "a"), None),
+            (reading(3_000, 100, "a"), None),
+            (reading(3_000, 3_500, "b"), None),
         ] {
             assert_eq!(first.next(second.clone()).processor_text("t").as_deref(), want, "{second:?}");
         }

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use shoal_containers::driver::files::{FileError, TaskFiles};
-use shoal_containers::driver::{Arrived, Driver, DriverError, Exit, HealthReport, told};
+use shoal_containers::driver::{Arrived, Driver, DriverError, Exit, HealthReport, shortened};
 use shoal_containers::moves::Moves;
 use shoal_control::core::Withheld;
 use shoal_control::task::{ContainerPlan, DriverCall, DriverReport, Farewell, Running};
@@ -475,7 +475,7 @@ fn chain(error: &DriverError) -> String {
         }
         source = error.source();
     }
-    told(&text)
+    shortened(&text)
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ struct Kind {
 }
 
 impl Kind {
-    const fn of<T: Serialize + DeserializeOwned>(name: &'static str) -> Self {
+    const fn new<T: Serialize + DeserializeOwned>(name: &'static str) -> Self {
         fn write<T: Serialize + DeserializeOwned>() -> Vec<Vec<u8>> {
             sample::samples(|_: &T| true).iter().map(|message| codec::encode(message).unwrap()).collect()
         }
@@ -39,15 +39,15 @@ impl Kind {
 }
 
 const KINDS: [Kind; 9] = [
-    Kind::of::<wire::Hello>("hello"),
-    Kind::of::<wire::HelloReply>("hello-reply"),
-    Kind::of::<wire::JoinAsk>("join"),
-    Kind::of::<wire::JoinAnswer>("join-reply"),
-    Kind::of::<wire::RenewAnswer>("renew-reply"),
-    Kind::of::<wire::SecretAsk>("secret"),
-    Kind::of::<wire::SecretAnswer>("secret-reply"),
-    Kind::of::<tunnel::Request>("tunnel"),
-    Kind::of::<tunnel::Reply>("tunnel-reply"),
+    Kind::new::<wire::Hello>("hello"),
+    Kind::new::<wire::HelloReply>("hello-reply"),
+    Kind::new::<wire::JoinAsk>("join"),
+    Kind::new::<wire::JoinAnswer>("join-reply"),
+    Kind::new::<wire::RenewAnswer>("renew-reply"),
+    Kind::new::<wire::SecretAsk>("secret"),
+    Kind::new::<wire::SecretAnswer>("secret-reply"),
+    Kind::new::<tunnel::Request>("tunnel"),
+    Kind::new::<tunnel::Reply>("tunnel-reply"),
 ];
 
 #[test]

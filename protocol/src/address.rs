@@ -69,13 +69,13 @@ pub struct Shares {
 
 impl Shares {
     /// Returns the shares of a node; none if it has no entry.
-    pub fn of(&self, node: NodeId) -> &[Share] {
+    pub fn of_node(&self, node: NodeId) -> &[Share] {
         self.nodes.get(&node).map_or(&[], Vec::as_slice)
     }
 
     /// Returns true if an address is in a share of this node, so that no other node may have a container there.
     pub fn is_of(&self, node: NodeId, address: Ipv4Addr) -> bool {
-        self.of(node).iter().any(|share| share.subnet().holds(address))
+        self.of_node(node).iter().any(|share| share.subnet().holds(address))
     }
 }
 

@@ -106,13 +106,13 @@ mod tests {
     fn every_object_can_be_read_from_nothing() {
         // `Zeros::of` panics on a type that cannot be read from nothing.
         let all = [
-            Zeros::of::<Node>(),
-            Zeros::of::<Service>(),
-            Zeros::of::<Task>(),
-            Zeros::of::<Swarm>(),
-            Zeros::of::<Network>(),
-            Zeros::of::<File>(),
-            Zeros::of::<Info>(),
+            Zeros::of_type::<Node>(),
+            Zeros::of_type::<Service>(),
+            Zeros::of_type::<Task>(),
+            Zeros::of_type::<Swarm>(),
+            Zeros::of_type::<Network>(),
+            Zeros::of_type::<File>(),
+            Zeros::of_type::<Info>(),
         ];
         assert!(all.iter().all(|zeros| zeros.names().count() > 5));
     }

@@ -43,7 +43,7 @@ impl Level {
     pub const TERMINALS: Level = Level(3);
 
     /// Returns the level of a version such as `0.2.0`; `None` if this version does not know it.
-    pub fn of(version: &str) -> Option<Level> {
+    pub fn from_version(version: &str) -> Option<Level> {
         let mut numbers = version.split('.').map(str::parse::<u16>);
         match (numbers.next(), numbers.next()) {
             (Some(Ok(0)), Some(Ok(minor @ 1..))) => minor.checked_add(1).map(Level),
@@ -82,13 +82,17 @@ mod tests {
             ("", None),
             ("dev", None),
         ] {
-            assert_eq!(Level::of(version), want, "{version}");
+            assert_eq!(Level::from_version(version), want, "{version}");
             assert!(want.is_none_or(|level| version.starts_with(&level.to_string())));
         }
     }
 
     #[test]
     fn the_own_level_is_that_of_the_package() {
-        assert_eq!(Level::of(env!("CARGO_PKG_VERSION")), Some(Level::OWN), "docs/contributing.md says how they rise");
+        assert_eq!(
+            Level::from_version(env!("CARGO_PKG_VERSION")),
+            Some(Level::OWN),
+            "docs/contributing.md says how they rise"
+        );
     }
 }

@@ -189,20 +189,20 @@ impl PeerMessage {
 
     /// Returns the lowest level at which a version can read the message.
     pub fn level(&self) -> Level {
-        fn of<'a>(keys: impl Iterator<Item = &'a Key>) -> Level {
+        fn highest<'a>(keys: impl Iterator<Item = &'a Key>) -> Level {
             keys.map(Key::level).max().unwrap_or(Level::FIRST)
         }
-        let of_records = |records: &[Record]| of(records.iter().map(|record| &record.key));
+        let of_records = |records: &[Record]| highest(records.iter().map(|record| &record.key));
         match self {
             Self::Delta(records) | Self::Decided { records, .. } | Self::Sync(SyncMessage::Records(records)) => {
                 of_records(records)
             }
-            Self::Sync(SyncMessage::Exchange { records, wanted }) => of_records(records).max(of(wanted.iter())),
-            Self::Sync(SyncMessage::Summary { records, .. }) => of(records.iter().map(|record| &record.key)),
+            Self::Sync(SyncMessage::Exchange { records, wanted }) => of_records(records).max(highest(wanted.iter())),
+            Self::Sync(SyncMessage::Summary { records, .. }) => highest(records.iter().map(|record| &record.key)),
             Self::Append(Append { proposal, .. }) => proposal.level(),
             Self::Reported { report, .. } => report.pending.as_ref().map_or(Level::FIRST, Proposal::level),
             Self::Tombstones { asked: keys } | Self::TombstonesHeld { held: keys } => {
-                of(keys.iter().map(|(key, _)| key))
+                highest(keys.iter().map(|(key, _)| key))
             }
             Self::Write { write: Write::RaiseLevel { .. }, .. } | Self::Silent { .. } => Level(3),
             Self::Follow { .. } | Self::Absent { .. } | Self::Inherited { .. } => Level::STAR,

@@ -56,13 +56,13 @@ type Rows = BTreeMap<String, [BTreeSet<&'static str>; 3]>;
 fn rows() -> Rows {
     let mut rows = Rows::new();
     for (top, zeros) in [
-        ("ServiceSpec", Zeros::of::<ServiceSpec>()),
-        ("NodeSpec", Zeros::of::<NodeSpec>()),
-        ("NetworkRequest", Zeros::of::<NetworkRequest>()),
-        ("SecretSpec, ConfigSpec", Zeros::of::<FileBody>()),
-        ("SecretSpec, ConfigSpec", Zeros::of::<FileSpec>()),
-        ("SwarmInitRequest", Zeros::of::<InitRequest>()),
-        ("SwarmJoinRequest", Zeros::of::<JoinRequest>()),
+        ("ServiceSpec", Zeros::of_type::<ServiceSpec>()),
+        ("NodeSpec", Zeros::of_type::<NodeSpec>()),
+        ("NetworkRequest", Zeros::of_type::<NetworkRequest>()),
+        ("SecretSpec, ConfigSpec", Zeros::of_type::<FileBody>()),
+        ("SecretSpec, ConfigSpec", Zeros::of_type::<FileSpec>()),
+        ("SwarmInitRequest", Zeros::of_type::<InitRequest>()),
+        ("SwarmJoinRequest", Zeros::of_type::<JoinRequest>()),
     ] {
         for (parent, name) in zeros.names() {
             let object = if parent.is_empty() { top } else { parent };

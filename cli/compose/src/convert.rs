@@ -79,7 +79,7 @@ pub(crate) fn strings(object: &Json) -> BTreeMap<String, String> {
 pub(crate) fn convert(request: &Request<'_>, tree: &Json, name: &str) -> Result<Stack, Stop> {
     let space = Namespace(name);
     let mut stack = Stack::default();
-    let refused = |fault: Fault| Stop::Refused(fault.of(""));
+    let refused = |fault: Fault| Stop::Refused(fault.in_file(""));
     for service in order::sorted(tree).map_err(refused)? {
         let spec = service::convert(&space, tree, service)
             .map_err(|fault| refused(fault.within(service).within("services")))?;
@@ -114,7 +114,7 @@ fn body(space: &Namespace<'_>, key: &str, object: &Json, data: Vec<u8>) -> FileB
 
 /// Returns the data of a secret or config: from a file, from the Compose file itself, or from a variable.
 fn content(request: &Request<'_>, object: &Json, kind: ObjectKind) -> Result<Vec<u8>, Stop> {
-    let refused = |reason: String| Err(Stop::Refused(Fault::new(0, reason).of("")));
+    let refused = |reason: String| Err(Stop::Refused(Fault::new(0, reason).in_file("")));
     let sources = ["file", "content", "environment", "driver"].map(|name| object[name].as_str());
     if sources.iter().flatten().count() != 1 {
         return refused("expected one of file, content, environment or external".to_owned());

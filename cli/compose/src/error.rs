@@ -54,7 +54,7 @@ impl Fault {
     }
 
     /// Names the file.
-    pub(crate) fn of(self, file: &str) -> ComposeError {
+    pub(crate) fn in_file(self, file: &str) -> ComposeError {
         ComposeError { file: file.to_owned(), fault: self }
     }
 }

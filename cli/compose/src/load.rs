@@ -37,7 +37,7 @@ pub(crate) fn load(request: &Request<'_>) -> Result<Loaded, Stop> {
             Some(tree) => merge_files(tree, next),
         }
     }
-    let tree = tree.ok_or_else(|| Fault::new(0, "specify a Compose file (with --compose-file)").of(""))?;
+    let tree = tree.ok_or_else(|| Fault::new(0, "specify a Compose file (with --compose-file)").in_file(""))?;
     let tree = in_profiles(tree, &environment);
     notes.warnings.extend(order::unknown(&tree));
     notes.warnings.extend(restarted(&tree));
@@ -70,11 +70,11 @@ fn in_profiles(mut tree: Json, environment: &BTreeMap<String, String>) -> Json {
 
 /// Reads a file by itself.
 pub(crate) fn load_file(request: &Request<'_>, source: &Source, notes: &mut Notes) -> Result<Part, Stop> {
-    let at = |fault: Fault| fault.of(&source.name);
+    let at = |fault: Fault| fault.in_file(&source.name);
     let text = content::decode(&source.content).map_err(at)?;
     let yaml::Document { mut root, cleared } = yaml::read(&text).map_err(at)?;
     if !matches!(root.value, Value::Map(_)) {
-        return Err(Fault::new(0, "top-level object must be a mapping").of(&source.name).into());
+        return Err(Fault::new(0, "top-level object must be a mapping").in_file(&source.name).into());
     }
     if request.fills_variables {
         let mut variables = Variables { known: request.environment, missing: std::collections::BTreeSet::new() };
@@ -86,13 +86,13 @@ pub(crate) fn load_file(request: &Request<'_>, source: &Source, notes: &mut Note
     note_services(&root, notes);
     let mut tree = notes.shape(&root, &Kind::Object(FILE)).map_err(at)?;
     for (name, service) in entries(&mut tree, "services") {
-        let within = |fault: Fault| fault.within(name).within("services").of(&source.name);
+        let within = |fault: Fault| fault.within(name).within("services").in_file(&source.name);
         environment(request, source, service, &within)?;
         mounts(request, source, service).map_err(within)?;
     }
     for section in ["networks", "volumes", "secrets", "configs"] {
         for (name, object) in entries(&mut tree, section) {
-            let within = |fault: Fault| fault.within(name).within(section).of(&source.name);
+            let within = |fault: Fault| fault.within(name).within(section).in_file(&source.name);
             external(section, name, object).map_err(within)?;
             let is_file = ["secrets", "configs"].contains(&section) && object.get("external").is_none();
             if is_file && let Some(file) = object.get("file").and_then(Json::as_str) {
@@ -144,7 +144,7 @@ fn environment(
             Err(reason) => return Err(within(Fault::new(0, format!("{path}: {reason}")).within("env_file")).into()),
         };
         let lines = envfile::read(content, request.environment);
-        let lines = lines.map_err(|fault| Fault { path: String::new(), ..fault }.of(&path))?;
+        let lines = lines.map_err(|fault| Fault { path: String::new(), ..fault }.in_file(&path))?;
         for (name, value) in lines {
             let value = resolve(&name, Some(value));
             all.insert(name, value);

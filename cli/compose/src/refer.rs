@@ -19,7 +19,7 @@ const DEPTH_MAX: usize = 16;
 pub(crate) fn load(request: &Request<'_>, source: &Source, notes: &mut Notes, depth: usize) -> Result<Part, Stop> {
     if depth > DEPTH_MAX {
         let reason = format!("more than {DEPTH_MAX} files include each other: is it a circle?");
-        return Err(Fault::new(0, reason).of(&source.name).into());
+        return Err(Fault::new(0, reason).in_file(&source.name).into());
     }
     let mut part = load_file(request, source, notes)?;
     let names: Vec<String> = part.tree["services"].as_object().into_iter().flat_map(Map::keys).cloned().collect();
@@ -39,7 +39,8 @@ pub(crate) fn load(request: &Request<'_>, source: &Source, notes: &mut Notes, de
         }
     };
     for (place, entry) in included.as_array().into_iter().flatten().enumerate() {
-        let fault = |reason: &str| Stop::Refused(Fault::new(0, reason).at(place).within("include").of(&source.name));
+        let fault =
+            |reason: &str| Stop::Refused(Fault::new(0, reason).at(place).within("include").in_file(&source.name));
         let listed = |key: &str| -> Vec<&str> {
             let value = if entry.is_string() && key == "path" { entry } else { &entry[key] };
             let list = value.as_array().into_iter().flatten().filter_map(Json::as_str);
@@ -81,9 +82,9 @@ pub(crate) fn environment(
     for path in files {
         match wanted(request, &path)? {
             Ok(content) => {
-                variables.extend(dotenv::read(content, request.environment).map_err(|fault| fault.of(&path))?)
+                variables.extend(dotenv::read(content, request.environment).map_err(|fault| fault.in_file(&path))?)
             }
-            Err(reason) if is_given => return Err(Fault::new(0, reason).of(&path).into()),
+            Err(reason) if is_given => return Err(Fault::new(0, reason).in_file(&path).into()),
             Err(_) => {}
         }
     }
@@ -101,7 +102,9 @@ fn extended(
     depth: usize,
 ) -> Result<Json, Stop> {
     let refused = |reason: String| {
-        Err(Stop::Refused(Fault::new(0, reason).within("extends").within(name).within("services").of(&source.name)))
+        Err(Stop::Refused(
+            Fault::new(0, reason).within("extends").within(name).within("services").in_file(&source.name),
+        ))
     };
     let tree = &part.tree;
     let mut service = tree["services"][name].clone();

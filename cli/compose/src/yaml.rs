@@ -80,7 +80,7 @@ pub(crate) fn read(text: &str) -> Result<Document, Fault> {
                 format!("the YAML is malformed at column {}: {info}{remedy}", mark.col() + 1),
             )
         })?;
-        builder.take(event, span.start.line())?;
+        builder.handle_event(event, span.start.line())?;
     }
     let root = builder.root.unwrap_or(Node { line: 1, value: Value::Null });
     Ok(Document { root, cleared: builder.cleared })
@@ -121,7 +121,7 @@ struct Builder {
 }
 
 impl Builder {
-    fn take(&mut self, event: Event<'_>, line: usize) -> Result<(), Fault> {
+    fn handle_event(&mut self, event: Event<'_>, line: usize) -> Result<(), Fault> {
         match event {
             Event::DocumentStart(_) if self.root.is_some() => {
                 Err(Fault::new(line, "a second document begins here: put it into a file of its own and add another -c"))

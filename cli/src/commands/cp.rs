@@ -53,11 +53,11 @@ pub(crate) async fn run(client: &Client, args: CpArgs) -> Result<(), CliError> {
     let misused = |text: &str| Err(CliError::Misused(text.to_owned()));
     let summary = match (in_task(&args.source), in_task(&args.destination)) {
         (Some((task, path)), None) => {
-            let bytes = Files::of(client, task).await?.fetch(path, &args).await?;
+            let bytes = Files::of_task(client, task).await?.fetch(path, &args).await?;
             format!("Successfully copied {} to {}", human_size(bytes), args.destination)
         }
         (None, Some((task, path))) => {
-            Files::of(client, task).await?.send(path, &args).await?;
+            Files::of_task(client, task).await?.send(path, &args).await?;
             format!("Successfully copied to {}", args.destination)
         }
         (Some(_), Some(_)) => {
@@ -97,7 +97,7 @@ struct Files<'a> {
 }
 
 impl<'a> Files<'a> {
-    async fn of(client: &'a Client, task: &str) -> Result<Self, CliError> {
+    async fn of_task(client: &'a Client, task: &str) -> Result<Self, CliError> {
         let task: Task = client.get(&format!("/tasks/{}", escape(task))).await?;
         Ok(Self { client, task: task.id })
     }
@@ -145,7 +145,7 @@ impl<'a> Files<'a> {
             return self.client.get_to(&self.route(&path), &mut io::stdout()).await;
         }
         let (destination, there) = local::followed(&args.destination)?;
-        let landing = Landing::of((given, status.kind()), (&destination, there))?;
+        let landing = Landing::choose((given, status.kind()), (&destination, there))?;
         let (archive, mut arriving) = io::pipe().map_err(failed("make a pipe"))?;
         let (name, keeps_owners) = (last_name(&path).to_owned(), args.archive);
         let unpacking = tokio::task::spawn_blocking(move || local::unpack(archive, &name, &landing, keeps_owners));
@@ -173,7 +173,7 @@ impl<'a> Files<'a> {
         let source = source.map_err(failed(&unread))?;
         let is_directory = source.symlink_metadata().map_err(failed(&unread))?.is_dir();
         let kind = if is_directory { Kind::Directory } else { Kind::Other };
-        let Landing { directory, name } = Landing::of((&args.source, kind), (&destination, there))?;
+        let Landing { directory, name } = Landing::choose((&args.source, kind), (&destination, there))?;
         let (archive, leaving) = io::pipe().map_err(failed("make a pipe"))?;
         let packing = tokio::task::spawn_blocking(move || local::pack(&source, &name, leaving));
         let sent = self.put(&directory, archive.into(), args).await;

@@ -80,7 +80,7 @@ pub(crate) async fn run(client: &Client, args: InitArgs) -> Result<(), CliError>
         swarm.join_tokens.unwrap_or_default().worker
     ))?;
     if args.autolock {
-        unlock_key::tell(client).await?;
+        unlock_key::print_key(client).await?;
     }
     Ok(())
 }

@@ -84,7 +84,7 @@ pub(crate) async fn run(client: &Client, args: StatsArgs) -> Result<(), CliError
     let mut moments = interval(LOOK_EVERY);
     moments.set_missed_tick_behavior(MissedTickBehavior::Delay);
     moments.tick().await;
-    let mut usages = Usages::default().look(client).await?;
+    let mut usages = Usages::default().refresh(client).await?;
     if let Some(name) = args.names.iter().find(|name| !usages.tasks().any(|(_, task)| fits(task, name))) {
         return Err(CliError::Failed(format!("no such task or service: {name}")));
     }
@@ -93,7 +93,7 @@ pub(crate) async fn run(client: &Client, args: StatsArgs) -> Result<(), CliError
     loop {
         // The processor load is known from the second reading on.
         moments.tick().await;
-        usages = usages.look(client).await?;
+        usages = usages.refresh(client).await?;
         let text = render(&usages, &args)?;
         let warnings = usages.nodes.iter().filter(|node| !node.error.is_empty()).map(warning);
         if is_screen {
@@ -177,7 +177,7 @@ mod tests {
         }
     }
 
-    fn look(busy_ns: u64) -> Vec<NodeUsage> {
+    fn reading(busy_ns: u64) -> Vec<NodeUsage> {
         let node = |hostname: &str, tasks| NodeUsage { hostname: hostname.to_owned(), tasks, ..NodeUsage::default() };
         let (web, db) =
             (task("zw28l6ocpszcx94qkcx0wpr9u", "web", 2, busy_ns), task("ax71cpsr0tts8rho76677b555", "db", 1, 0));
@@ -192,7 +192,7 @@ mod tests {
             format: format.to_owned(),
             names: names.iter().map(|name| (*name).to_owned()).collect(),
         };
-        let usages = Usages::default().next(look(0)).next(look(500_000_000));
+        let usages = Usages::default().next(reading(0)).next(reading(500_000_000));
         let text = render(&usages, &args(&[], TABLE)).unwrap();
         snapshot::check("output/stats.txt", &text);
         assert!(text.contains("web.2") && text.contains("100.00%") && text.contains("5MiB / 64MiB"), "{text}");

@@ -35,7 +35,7 @@ pub(crate) struct StatusArgs {
 
 /// Prints the state of the cluster. Fails if there is a problem.
 pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<(), CliError> {
-    let value = ask(client).await?;
+    let value = settled_status(client).await?;
     let text = match args.format.as_str() {
         TABLE => String::new(),
         format => inspect::render::<Status>(std::slice::from_ref(&value), Some(format))?,
@@ -59,7 +59,7 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<(), CliErro
 }
 
 /// Asks for the status. Nodes differ for a moment after each change, which is no problem, so that is waited out.
-async fn ask(client: &Client) -> Result<Value, CliError> {
+async fn settled_status(client: &Client) -> Result<Value, CliError> {
     let began = Instant::now();
     loop {
         let value: Value = client.get("/shoal/status").await?;

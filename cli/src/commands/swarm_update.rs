@@ -53,7 +53,7 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
     write(client, &swarm, "").await?;
     print("Swarm updated.\n")?;
     if args.autolock == Some(true) && !was_locked {
-        unlock_key::tell(client).await?;
+        unlock_key::print_key(client).await?;
     }
     Ok(())
 }

@@ -42,7 +42,7 @@ fn read_interval(text: &str) -> Result<Duration, String> {
 pub(crate) async fn run(client: &Client, args: TopArgs) -> Result<(), CliError> {
     check_terminal()?;
     // The first answer is awaited before the screen opens, so that an error is printed like that of any other command.
-    let look = watch::look(client).await?;
+    let look = watch::read_cluster(client).await?;
     let (sender, news) = mpsc::channel(NEWS_MAX);
     let state = State::new(look, now_nanos());
     let (logged, wanted) = tokio::sync::watch::channel(None);
@@ -82,10 +82,10 @@ async fn show(mut state: State, mut news: Receiver<News>, logged: &Sender<Option
                 None => return Err(CliError::Failed("failed to read from the terminal".to_owned())),
             },
             Some(told) = news.recv() => {
-                take(&mut state, told);
+                apply_news(&mut state, told);
                 // Events come in bursts, so all waiting ones are taken before the next redraw.
                 while let Ok(told) = news.try_recv() {
-                    take(&mut state, told);
+                    apply_news(&mut state, told);
                 }
             }
             _ = tick.tick() => state.tick(now_nanos()),
@@ -96,7 +96,7 @@ async fn show(mut state: State, mut news: Receiver<News>, logged: &Sender<Option
     }
 }
 
-fn take(state: &mut State, told: News) {
+fn apply_news(state: &mut State, told: News) {
     match told {
         News::Look(look) => state.take_look(*look, now_nanos()),
         News::Failed(failure) => state.take_failure(&failure, now_nanos()),

@@ -58,7 +58,7 @@ async fn fetch(client: &Client) -> Result<String, CliError> {
 }
 
 /// Prints the unlock key with instructions, after locking was enabled.
-pub(crate) async fn tell(client: &Client) -> Result<(), CliError> {
+pub(crate) async fn print_key(client: &Client) -> Result<(), CliError> {
     show(&fetch(client).await?)
 }
 

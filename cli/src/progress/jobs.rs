@@ -18,7 +18,7 @@ pub(crate) enum Stand {
 }
 
 /// Returns the progress and state of a job. Tasks of earlier runs do not count.
-pub(super) fn look(service: &Service, tasks: &[Task]) -> (Look, Stand) {
+pub(super) fn measure(service: &Service, tasks: &[Task]) -> (Look, Stand) {
     let run = service.job_status.as_ref().map_or(0, |status| status.job_iteration.index);
     let is_of_run = |task: &&Task| task.job_iteration.as_ref().is_some_and(|version| version.index == run);
     let mut by_slot: BTreeMap<String, &Task> = BTreeMap::new();
@@ -111,24 +111,24 @@ mod tests {
             task(2, 1, "preparing"),
             task(0, 0, "running"),
         ];
-        let (seen, stand) = look(&service(&mode, 2, 1), &tasks);
+        let (seen, stand) = measure(&service(&mode, 2, 1), &tasks);
         assert_eq!(stand, Stand::UnderWay);
         assert_eq!(seen.sums, ["job progress:  1 out of 10 complete", "active tasks: 2 out of 2 tasks"]);
         assert_eq!(seen.slots["2"].0, TaskState::Running, "people count from one");
         assert_eq!(seen.slots.len(), 3);
-        assert_eq!(look(&service(&mode, 0, 10), &[]).1, Stand::Done);
+        assert_eq!(measure(&service(&mode, 0, 10), &[]).1, Stand::Done);
         let global = json!({"GlobalJob": {}});
-        assert_eq!(look(&service(&global, 0, 0), &[]).1, Stand::UnderWay, "nothing is known yet");
-        let (seen, stand) = look(&service(&global, 1, 2), &[]);
+        assert_eq!(measure(&service(&global, 0, 0), &[]).1, Stand::UnderWay, "nothing is known yet");
+        let (seen, stand) = measure(&service(&global, 1, 2), &[]);
         assert_eq!((seen.sums, stand), (vec!["job progress: 2 out of 3 complete".to_owned()], Stand::UnderWay));
-        assert_eq!(look(&service(&global, 0, 3), &[]).1, Stand::Done);
+        assert_eq!(measure(&service(&global, 0, 3), &[]).1, Stand::Done);
     }
 
     #[test]
     fn a_job_has_failed_when_what_is_not_done_is_not_tried_again() {
         let mode = json!({"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 2}});
         let given_up = |slot, state| Task { desired_state: TaskState::Shutdown, ..task(slot, 1, state) };
-        let stand = |completed, tasks: &[Task]| look(&service(&mode, 0, completed), tasks).1;
+        let stand = |completed, tasks: &[Task]| measure(&service(&mode, 0, completed), tasks).1;
         assert_eq!(stand(0, &[task(0, 1, "failed")]), Stand::UnderWay, "it is tried again after a while");
         assert_eq!(stand(0, &[given_up(0, "failed")]), Stand::UnderWay, "the other one has not begun");
         assert_eq!(stand(0, &[given_up(0, "failed"), task(1, 1, "running")]), Stand::UnderWay);

@@ -20,7 +20,7 @@ impl Log {
     }
 
     /// Applies a new reading.
-    pub(crate) fn take(&mut self, text: &str) {
+    pub(crate) fn update(&mut self, text: &str) {
         if self.below == 0 {
             self.lines = Some(text.lines().map(plain).collect());
         }
@@ -83,17 +83,17 @@ mod tests {
     fn the_newest_lines_are_shown_without_control_characters() {
         let mut log = Log::new("t", "web.1");
         assert_eq!(log.title(), " Log of web.1, loading ");
-        log.take("old\n\n\u{1b}[1;31mred\u{1b}[0m\u{7}\r\n0123456789\n");
+        log.update("old\n\n\u{1b}[1;31mred\u{1b}[0m\u{7}\r\n0123456789\n");
         assert_eq!(log.rows(6, 4), ["", "red ", "012345", "6789"]);
     }
 
     #[test]
     fn nothing_moves_while_the_user_reads_earlier_lines() {
         let mut log = Log::new("t", "web.1");
-        log.take("1\n2\n3\n4\n");
+        log.update("1\n2\n3\n4\n");
         for (key, want) in [(Key::Up, ["2", "3"]), (Key::PageUp, ["1", "2"]), (Key::End, ["5", "6"])] {
             log.press(key, 2);
-            log.take("3\n4\n5\n6\n");
+            log.update("3\n4\n5\n6\n");
             assert_eq!(log.rows(9, 2), want, "{key:?}");
         }
     }

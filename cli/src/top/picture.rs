@@ -70,9 +70,9 @@ struct Places {
 
 impl Places {
     /// Divides the screen. Areas without room get a height of 0; the list has priority.
-    fn of(area: Rect, state: &State) -> Self {
+    fn divide(area: Rect, state: &State) -> Self {
         let one = |yes: bool| Constraint::Length(u16::from(yes));
-        let has_word = state.silence().is_some() || !state.look().status.warnings.is_empty();
+        let has_word = state.silence().is_some() || !state.reading().status.warnings.is_empty();
         let events = if area.height >= TALL && state.pane() != Pane::Events { EVENTS_SHOWN + 1 } else { 0 };
         let [head, word, tabs, title, headings, list, events, foot] = Layout::vertical([
             one(area.height >= 5),
@@ -91,7 +91,7 @@ impl Places {
 
 /// Returns the number of list rows that fit on the screen.
 pub(crate) fn height_of_list(area: Rect, state: &State) -> usize {
-    usize::from(Places::of(area, state).list.height)
+    usize::from(Places::divide(area, state).list.height)
 }
 
 /// Draws the whole screen.
@@ -100,7 +100,7 @@ pub(crate) fn draw(frame: &mut Frame<'_>, state: &State, theme: Theme) {
     if area.is_empty() {
         return;
     }
-    let places = Places::of(area, state);
+    let places = Places::divide(area, state);
     frame.render_widget(head(state, theme), places.head);
     frame.render_widget(word(state, theme), places.word);
     frame.render_widget(tabs(state, theme, places.tabs.width), places.tabs);
@@ -126,7 +126,7 @@ pub(crate) fn draw(frame: &mut Frame<'_>, state: &State, theme: Theme) {
 }
 
 fn head(state: &State, theme: Theme) -> Line<'static> {
-    let look = state.look();
+    let look = state.reading();
     let status = &look.status;
     let ready = status.nodes.iter().filter(|node| node.state == "ready").count();
     let (running, wanted) = look
@@ -152,7 +152,7 @@ fn head(state: &State, theme: Theme) -> Line<'static> {
 
 /// Returns the line with the most important problem; empty if there is none.
 fn word(state: &State, theme: Theme) -> Line<'static> {
-    let warnings = &state.look().status.warnings;
+    let warnings = &state.reading().status.warnings;
     let text = match (state.silence(), warnings.as_slice()) {
         (Some(silence), _) => silence,
         (None, []) => return Line::default(),

@@ -286,7 +286,7 @@ impl State {
         if let Some(Overlay::Log(log)) = &mut self.overlay
             && log.task == task
         {
-            log.take(text);
+            log.update(text);
         }
     }
 
@@ -380,7 +380,7 @@ impl State {
     }
 
     /// Returns the latest reading.
-    pub(crate) fn look(&self) -> &Look {
+    pub(crate) fn reading(&self) -> &Look {
         &self.look
     }
 

@@ -41,7 +41,7 @@ pub(crate) enum News {
 }
 
 /// Reads the state of the cluster once.
-pub(crate) async fn look(client: &Client) -> Result<Look, CliError> {
+pub(crate) async fn read_cluster(client: &Client) -> Result<Look, CliError> {
     let look = async {
         let look = Look {
             status: client.get("/shoal/status").await?,
@@ -63,7 +63,7 @@ pub(crate) async fn looks(client: &Client, interval: Duration, news: &Sender<New
     loop {
         sleep(pause).await;
         let started = Instant::now();
-        let told = match look(client).await {
+        let told = match read_cluster(client).await {
             Ok(look) => News::Look(Box::new(look)),
             Err(error) => News::Failed(error.to_string()),
         };
@@ -81,7 +81,7 @@ pub(crate) async fn usages(client: &Client, interval: Duration, news: &Sender<Ne
     loop {
         let started = Instant::now();
         // An unreachable daemon is reported by `looks`.
-        if let Ok(next) = usages.look(client).await {
+        if let Ok(next) = usages.refresh(client).await {
             usages = next;
             if news.send(News::Usages(usages.clone())).await.is_err() {
                 return;

@@ -61,7 +61,7 @@ pub(crate) fn redirect(mut request: Request, path: &str) -> Result<Request, ApiE
 
 /// Forwards a request to the task's node and joins the two connections if they are upgraded.
 async fn pass_on(api: &Api, node: NodeId, mut request: Request) -> Result<Response, ApiError> {
-    let client = Client::of(&mut request);
+    let client = Client::from_request(&mut request);
     let mut response = api.backend.forward(node, outgoing(request)?).await?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         remove_hop_by_hop(response.headers_mut());

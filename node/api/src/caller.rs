@@ -54,7 +54,7 @@ impl Source for Account {
 
 impl Caller {
     /// Returns the sender of a request with these extensions. One that came from no socket is this daemon's own.
-    pub(crate) fn of(extensions: &Extensions) -> Self {
+    pub(crate) fn from_extensions(extensions: &Extensions) -> Self {
         let peer = extensions.get::<FromPeer>().map(|from| Self { who: Who::Node(from.0), reads_only: false });
         let known = peer.or_else(|| extensions.get::<Self>().cloned());
         known.unwrap_or(Self { who: Who::Daemon, reads_only: false })

@@ -137,9 +137,9 @@ impl Engine {
     }
 
     async fn send(&self, mut request: Request) -> Result<Response, ApiError> {
-        let place = self.room.try_take(Caller::of(request.extensions()).account());
+        let place = self.room.try_take(Caller::from_extensions(request.extensions()).account());
         let place = place.ok_or_else(|| ApiError::unavailable("too many requests to the Docker Engine; try again"))?;
-        let client = Client::of(&mut request);
+        let client = Client::from_request(&mut request);
         let request = outgoing(request)?;
         let (mut sender, connection) = self.connect().await?;
         let connection = drive(connection);
@@ -169,7 +169,7 @@ impl Engine {
     }
 
     /// Sends a `GET` and reads the whole response as JSON.
-    pub(super) async fn ask(&self, path: &str) -> Result<Value, ApiError> {
+    pub(super) async fn get_json(&self, path: &str) -> Result<Value, ApiError> {
         self.within(QUESTION_TIMEOUT, async { self.pass_for_value(question(Method::GET, path)?).await }).await
     }
 
@@ -183,7 +183,7 @@ impl Engine {
     }
 
     /// Sends a request that changes something, with a JSON body.
-    pub(super) async fn tell(&self, method: Method, path: &str, body: &Value) -> Result<(), ApiError> {
+    pub(super) async fn send_json(&self, method: Method, path: &str, body: &Value) -> Result<(), ApiError> {
         let mut request = question(method, path)?;
         request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         *request.body_mut() = Body::from(body.to_string());

@@ -85,19 +85,19 @@ impl Wanted {
 impl Api {
     /// Reports what a user has done with an image.
     pub(crate) fn tell_of_image(&self, action: &'static str, id: &str, name: &str) {
-        self.tell("image", action, id, ("name", name));
+        self.publish_event("image", action, id, ("name", name));
     }
 
     /// Reports what a user has done with a volume.
     pub(crate) fn tell_of_volume(&self, action: &'static str, name: &str) {
-        self.tell("volume", action, name, ("driver", "local"));
+        self.publish_event("volume", action, name, ("driver", "local"));
     }
 
-    fn tell(&self, kind: &'static str, action: &'static str, id: &str, (key, value): (&str, &str)) {
+    fn publish_event(&self, kind: &'static str, action: &'static str, id: &str, (key, value): (&str, &str)) {
         // An engine has events of its own for these.
         if self.backend.engine().is_none() {
             let (id, attributes) = (id.to_owned(), [(key.to_owned(), value.to_owned())].into());
-            self.backend.events().tell(Event {
+            self.backend.events().publish(Event {
                 kind,
                 action,
                 id,

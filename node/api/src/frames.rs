@@ -61,7 +61,7 @@ pub(super) fn split(body: Body) -> Frames {
             if state.ended {
                 return None;
             }
-            match take(&mut state.buffer) {
+            match take_frame(&mut state.buffer) {
                 Ok(Some(frame)) => return Some((Ok(frame), state)),
                 Ok(None) => {}
                 Err(error) => {
@@ -86,7 +86,7 @@ pub(super) fn split(body: Body) -> Frames {
     .boxed()
 }
 
-fn take(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
+fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
     let Some((header, _)) = buffer.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
     let [stream, _, _, _, length @ ..] = *header;
     let length = u32::from_be_bytes(length) as usize;

@@ -54,7 +54,7 @@ pub(super) struct Asked(pub(super) String);
 
 async fn answer(api: Api, mut request: Request, next: Next) -> Response {
     let started = Instant::now();
-    let (method, caller) = (request.method().clone(), Caller::of(request.extensions()));
+    let (method, caller) = (request.method().clone(), Caller::from_extensions(request.extensions()));
     let is_write = may_change(&method, request.uri().path());
     let outcome = match route(&api, &caller, &request) {
         Ok((Some(engine), uri)) => {
@@ -152,7 +152,7 @@ async fn as_message(response: Response) -> Response {
 
 async fn run(api: &Api, request: Request, next: Next) -> Result<Response, ApiError> {
     // The place is held until the response begins. Streaming bodies are bounded by the limit on connections.
-    let place = api.room.try_take(Caller::of(request.extensions()).account());
+    let place = api.room.try_take(Caller::from_extensions(request.extensions()).account());
     let _place = place.ok_or_else(|| ApiError::unavailable("too many requests; try again"))?;
     if api.backend.is_locked() && !is_open_while_locked(request.uri().path()) {
         return Err(ApiError::locked());

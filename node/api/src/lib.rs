@@ -457,7 +457,7 @@ fn volume_routes(api: &Api) -> Router<Api> {
         .route("/shoal/volumes/{name}/move", post(volumes::move_volume))
         .route("/shoal/services/{name}/move", post(volumes::move_service))
         .route("/shoal/volumes/{name}/offer", post(volumes::offer))
-        .route("/shoal/volumes/{name}/take", post(volumes::take))
+        .route("/shoal/volumes/{name}/take", post(volumes::receive_volume))
         .route("/shoal/moves/{ticket}/finish", post(volumes::finish))
         .route("/shoal/moves/{ticket}/files", post(volumes::files))
         .route("/shoal/moves/{ticket}/give", post(volumes::give))

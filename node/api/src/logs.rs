@@ -159,7 +159,7 @@ pub(super) async fn of_task(
         Ok(line) => Ok(output::render(&line, wanted)),
         // The node that follows retries, and it recognises an error by a response that breaks off.
         Err(reason) if wanted.query.follow => Err(io::Error::other(reason)),
-        Err(reason) => Ok(output::render(&output::note(&task, wanted, api.backend.now(), &reason), wanted)),
+        Err(reason) => Ok(output::render(&output::notice_line(&task, wanted, api.backend.now(), &reason), wanted)),
     });
     Ok(answer(frames.boxed()))
 }

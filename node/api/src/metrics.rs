@@ -58,7 +58,7 @@ impl Metrics {
     /// Adds the usage of a task without measuring it.
     #[cfg(any(test, feature = "testing"))]
     pub fn note_task(&self, task: shoal_protocol::engine::TaskUsage) {
-        self.usage.note(task);
+        self.usage.record(task);
     }
 
     /// Registers the API's metrics beside those of other parts.

@@ -56,7 +56,7 @@ pub(super) async fn list(
     match engine {
         Some(engine) => {
             let path = request.uri().path_and_query().map_or("/networks", |path| path.as_str());
-            let theirs = engine.ask(path).await?.as_array().cloned().unwrap_or_default();
+            let theirs = engine.get_json(path).await?.as_array().cloned().unwrap_or_default();
             // Each of the cluster's networks has a bridge in the engine, which is left out: the network itself is in
             // the list. So are those of a swarm, which the engine keeps for some seconds after it has left that.
             let is_own =
@@ -323,7 +323,7 @@ impl Api {
     async fn node_network(&self, target: &str) -> Option<NodeNetwork> {
         let is_plain = target.bytes().all(|byte| byte.is_ascii_alphanumeric());
         let engine = self.backend.engine().filter(|_| is_plain)?;
-        let found = engine.ask(&format!("/networks/{target}")).await.ok()?;
+        let found = engine.get_json(&format!("/networks/{target}")).await.ok()?;
         NodeNetwork::named(found["Name"].as_str()?)
     }
 }

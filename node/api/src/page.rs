@@ -123,7 +123,7 @@ async fn latest(api: &Api) -> Shown {
         return shown.clone();
     }
     let title = api.backend.node().hostname;
-    let shown = match look(api).await {
+    let shown = match read_contents(api).await {
         Ok(contents) => Shown { status: StatusCode::OK, title, contents: contents.render().into_text() },
         Err(error) => {
             let mut html = Html::default();
@@ -137,7 +137,7 @@ async fn latest(api: &Api) -> Shown {
     shown
 }
 
-async fn look(api: &Api) -> Result<Contents, ApiError> {
+async fn read_contents(api: &Api) -> Result<Contents, ApiError> {
     let want = Want {
         nodes: Pick::All,
         services: Pick::All,

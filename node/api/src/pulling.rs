@@ -135,18 +135,18 @@ impl Pulling {
                 Ok(()) = pull.state.changed() => {}
             }
             let state = pull.state.borrow_and_update().clone();
-            self.tell(news(reference, &told, &state)).await;
+            self.send_lines(news(reference, &told, &state)).await;
             told = state;
             tokio::time::sleep(PAUSE).await;
         }
         let state = pull.state.borrow().clone();
         let mut last = news(reference, &told, &state);
         last.extend(state.digest.map(|digest| json!({"status": format!("Digest: {digest}")})));
-        self.tell(last).await;
+        self.send_lines(last).await;
         Ok(id().await != before)
     }
 
-    async fn tell(&self, lines: Vec<Value>) {
+    async fn send_lines(&self, lines: Vec<Value>) {
         for line in lines {
             // `all` notices a client that is gone.
             let _ = self.lines.send(Ok(line)).await;

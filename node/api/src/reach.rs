@@ -50,15 +50,15 @@ pub(super) async fn check(
     // Service names consist of letters, digits, dots and dashes, so they need no escaping.
     let query = service.as_ref().map_or_else(String::new, |service| format!("?service={service}"));
     let path = format!("{}{query}", request.uri().path());
-    let account = Caller::of(request.extensions()).account();
+    let account = Caller::from_extensions(request.extensions()).account();
     let nodes = nodes_to_ask(&api, peer.is_some()).await?;
     let found = stream::iter(nodes).map(async |(node, is_me)| {
         let reach = NodeReach { id: node.id.to_string(), hostname: hostname(&node), ..NodeReach::default() };
         let found = if is_me {
-            let _turn = api.checks.take(account).await;
+            let _turn = api.checks.acquire(account).await;
             api.backend.reach(service.clone()).await
         } else {
-            ask::<NodeReach>(&api, &node, &path).await.and_then(|found| match &*found.error {
+            query_node::<NodeReach>(&api, &node, &path).await.and_then(|found| match &*found.error {
                 "" => Ok(found.tasks),
                 error => Err(ApiError::unavailable(error)),
             })
@@ -87,7 +87,7 @@ pub(super) fn hostname(node: &NodeView) -> String {
 }
 
 /// Sends a query to another node, which answers for itself: with a list of one entry.
-pub(super) async fn ask<T: DeserializeOwned>(api: &Api, node: &NodeView, path: &str) -> Result<T, ApiError> {
+pub(super) async fn query_node<T: DeserializeOwned>(api: &Api, node: &NodeView, path: &str) -> Result<T, ApiError> {
     if node.state != NodeState::Ready {
         return Err(ApiError::unavailable("the node is down"));
     }

@@ -66,7 +66,7 @@ pub(super) struct Client {
 
 impl Client {
     /// Returns the client of a request; `None` if it did not ask for an upgrade.
-    pub(super) fn of(request: &mut Request) -> Option<Self> {
+    pub(super) fn from_request(request: &mut Request) -> Option<Self> {
         let hangup = request.extensions().get::<Hangup>().cloned();
         let asks = request.headers().contains_key(header::UPGRADE);
         asks.then(|| Self { upgrade: hyper::upgrade::on(request), hangup })

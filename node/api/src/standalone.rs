@@ -72,7 +72,7 @@ impl Api {
         if names.is_empty() {
             return engine.pass(request).await;
         }
-        *request.uri_mut() = names.ask(request.uri());
+        *request.uri_mut() = names.engine_uri(request.uri());
         let (mut parts, body) = engine.pass(request).await?.into_parts();
         let body = engine.read(body).await?;
         let shown = if parts.status.is_success() { names.show(&body) } else { None };
@@ -117,7 +117,7 @@ impl Api {
             if let Err(error) = self.lead_out(engine, id, &reserved).await {
                 // Otherwise the container's name would be taken at the next attempt. If the removal fails as well, the
                 // first error is more useful.
-                let _ = engine.tell(Method::DELETE, &format!("/containers/{id}?v=1"), &Value::Null).await;
+                let _ = engine.send_json(Method::DELETE, &format!("/containers/{id}?v=1"), &Value::Null).await;
                 return Err(error);
             }
             Ok((StatusCode::CREATED, Json(created)).into_response())
@@ -137,13 +137,13 @@ impl Api {
         check(network, Some(&endpoint))?;
         let container = container_of(&mut request)?;
         // Fails for an unknown container before an address is reserved.
-        engine.ask(&format!("/containers/{container}/json")).await?;
+        engine.get_json(&format!("/containers/{container}/json")).await?;
         let reserved = self.backend.reserve(BTreeSet::from([network.id])).await?;
         let connected = async {
             for (place, engine_name) in &reserved.places {
                 let endpoint = connected(endpoint.clone(), place, reserved.node);
                 let request = json!({"Container": container, "EndpointConfig": endpoint});
-                engine.tell(Method::POST, &format!("/networks/{engine_name}/connect"), &request).await?;
+                engine.send_json(Method::POST, &format!("/networks/{engine_name}/connect"), &request).await?;
             }
             self.lead_out(engine, &container, &reserved).await?;
             Ok(StatusCode::OK.into_response())
@@ -160,7 +160,7 @@ impl Api {
     ) -> Result<Response, ApiError> {
         let mut request = read_object(&body)?;
         let container = container_of(&mut request)?;
-        let inspected = engine.ask(&format!("/containers/{container}/json")).await?;
+        let inspected = engine.get_json(&format!("/containers/{container}/json")).await?;
         let networks = &inspected["NetworkSettings"]["Networks"];
         let mut names = names_in_engine(network).into_iter().flatten();
         let Some(engine_name) = names.find(|name| networks.get(name).is_some()) else {
@@ -169,20 +169,20 @@ impl Api {
         };
         let force = json::take(&mut request, "Force").unwrap_or_default();
         let request = json!({"Container": container, "Force": force});
-        engine.tell(Method::POST, &format!("/networks/{engine_name}/disconnect"), &request).await?;
+        engine.send_json(Method::POST, &format!("/networks/{engine_name}/disconnect"), &request).await?;
         Ok(StatusCode::OK.into_response())
     }
 
     /// Connects a container to the engine's bridge if it is in networks of the cluster alone: its outgoing traffic and
     /// its published ports need the bridge. Does nothing if all the networks are internal.
     async fn lead_out(&self, engine: &Engine, container: &str, reserved: &Reserved) -> Result<(), ApiError> {
-        let inspected = engine.ask(&format!("/containers/{container}/json")).await?;
+        let inspected = engine.get_json(&format!("/containers/{container}/json")).await?;
         let names = self.engine_names().await;
         let mut networks = inspected["NetworkSettings"]["Networks"].as_object().into_iter().flat_map(Map::keys);
         if reserved.places.iter().all(|(place, _)| place.is_internal) || !networks.all(|name| names.has(name)) {
             return Ok(());
         }
-        engine.tell(Method::POST, &format!("/networks/{BRIDGE}/connect"), &json!({"Container": container})).await
+        engine.send_json(Method::POST, &format!("/networks/{BRIDGE}/connect"), &json!({"Container": container})).await
     }
 
     /// Releases the reserved addresses if the request failed, and puts the users' names for networks into the error.
@@ -203,7 +203,7 @@ impl Api {
         }
         let network = self.object(Kind::Network, name).await.ok()?;
         // The name fits a name or the prefix of an identifier, so it is safe in a path.
-        let own = engine.ask(&format!("/networks/{name}")).await.ok();
+        let own = engine.get_json(&format!("/networks/{name}")).await.ok();
         own.is_none_or(|own| own["Name"] != name && own["Id"] != name).then_some(network)
     }
 
@@ -215,7 +215,7 @@ impl Api {
     ) -> BTreeMap<String, NetworkContainer> {
         for name in names_in_engine(network).into_iter().flatten() {
             // The bridge only exists while this node has a container in the network.
-            if let Ok(mut bridge) = engine.ask(&format!("/networks/{name}")).await {
+            if let Ok(mut bridge) = engine.get_json(&format!("/networks/{name}")).await {
                 return serde_json::from_value(bridge["Containers"].take()).unwrap_or_default();
             }
         }

@@ -18,7 +18,7 @@ use shoal_protocol::{NodeId, TaskId, TaskState, WallTime};
 use tokio::time::{sleep, timeout};
 
 use super::query::is_on;
-use super::reach::{NODES_AT_ONCE, ask, hostname, nodes_to_ask};
+use super::reach::{NODES_AT_ONCE, hostname, nodes_to_ask, query_node};
 use super::snapshot::{PickTasks, TaskView, Want};
 use super::{Api, ApiError, FromPeer, Snapshot, containers, render};
 
@@ -60,18 +60,18 @@ pub(super) async fn of_container(
     let is_followed = query.stream.is_none_or(|stream| is_on(Some(&stream)));
     if !is_followed {
         if !is_on(query.one_shot.as_deref()) {
-            looks.look().await?;
+            looks.sample().await?;
             sleep(LOOK_EVERY).await;
         }
-        return Ok(Json(looks.look().await?).into_response());
+        return Ok(Json(looks.sample().await?).into_response());
     }
-    let first = looks.look().await?;
+    let first = looks.sample().await?;
     let later = stream::unfold((looks, Some(first)), |(mut looks, first)| async move {
         let stats = match first {
             Some(first) => first,
             None => {
                 sleep(LOOK_EVERY).await;
-                looks.look().await.ok()? // the container has ended
+                looks.sample().await.ok()? // the container has ended
             }
         };
         let line = serde_json::to_string(&stats).map(|line| line + "\n").map_err(io::Error::from);
@@ -105,7 +105,7 @@ struct Looks {
 }
 
 impl Looks {
-    async fn look(&mut self) -> Result<ContainerStats, ApiError> {
+    async fn sample(&mut self) -> Result<ContainerStats, ApiError> {
         let stats = self.api.backend.stats(self.task).await?;
         let before = self.before.replace(stats.clone());
         let (preread, precpu_stats) = match before {
@@ -133,7 +133,7 @@ pub(super) async fn of_nodes(api: &Api, is_alone: bool) -> Result<Vec<NodeUsage>
                 let tasks = of_own_tasks(api, node.id).await?;
                 return Ok(NodeUsage { tasks, ..NodeUsage::default() });
             }
-            ask::<NodeUsage>(api, &node, "/shoal/stats").await
+            query_node::<NodeUsage>(api, &node, "/shoal/stats").await
         };
         let late = |_| Err(ApiError::unavailable("no answer in time"));
         let usage = timeout(ANSWER_MAX, answer).await.unwrap_or_else(late);

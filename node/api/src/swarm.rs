@@ -87,7 +87,7 @@ pub(super) async fn inspect(State(api): State<Api>, extensions: Extensions) -> R
     if snapshot.role != Role::Manager {
         return Err(ApiError::only_managers());
     }
-    let tokens = if Caller::of(&extensions).reads_only { None } else { Some(api.backend.tokens().await?) };
+    let tokens = if Caller::from_extensions(&extensions).reads_only { None } else { Some(api.backend.tokens().await?) };
     let cluster = snapshot.cluster.ok_or_else(settings_missing)?;
     Ok(Json(render::swarm(&cluster, snapshot.rotating, tokens)))
 }

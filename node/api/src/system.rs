@@ -44,7 +44,7 @@ pub(super) async fn version(State(api): State<Api>) -> Json<Value> {
         return Json(render::version(&node, announced(None), None));
     };
     let spoken = engine.spoken().await;
-    let behind = engine.ask("/version").await.ok();
+    let behind = engine.get_json("/version").await.ok();
     let version = announced(spoken.as_ref().map(|spoken| spoken.version.as_str()));
     Json(render::version(&node, version, behind.as_ref()))
 }
@@ -63,7 +63,7 @@ pub(super) async fn info(State(api): State<Api>) -> Json<Value> {
     };
     let own = render::info(&measured.unwrap_or_else(|| api.backend.node()), snapshot.as_ref(), apart);
     Json(match api.backend.engine() {
-        Some(engine) => render::info_with_engine(own, engine.ask("/info").await.map_err(|error| error.message)),
+        Some(engine) => render::info_with_engine(own, engine.get_json("/info").await.map_err(|error| error.message)),
         None => with_inventory(&api, own).await,
     })
 }

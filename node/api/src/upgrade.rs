@@ -35,5 +35,5 @@ pub(super) async fn finish(State(api): State<Api>) -> Result<StatusCode, ApiErro
 
 /// Returns true if a node with this status runs an older version than this one, or one that is not known.
 pub(super) fn is_behind(status: Option<&NodeStatus>) -> bool {
-    status.and_then(|status| Level::of(&status.version)).is_none_or(|level| level < Level::OWN)
+    status.and_then(|status| Level::from_version(&status.version)).is_none_or(|level| level < Level::OWN)
 }

@@ -23,7 +23,7 @@ mod everywhere;
 mod moving;
 
 pub use between::COPY_HEADER;
-pub(super) use between::{confirm, decline, files, finish, give, offer, take};
+pub(super) use between::{confirm, decline, files, finish, give, offer, receive_volume};
 pub(super) use everywhere::{
     archive, copy, create as create_on, list as list_all, pass_to_node, remove as remove_on, restore,
 };

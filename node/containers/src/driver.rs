@@ -56,7 +56,7 @@ pub enum DriverError {
         node: String,
     },
     /// The image is not on this node, and pulling it failed.
-    #[error("No such image: {image} on {node}: {}", told(.reason))]
+    #[error("No such image: {image} on {node}: {}", shortened(.reason))]
     NotPulled {
         /// The reference as it was requested.
         image: String,
@@ -65,10 +65,10 @@ pub enum DriverError {
         reason: String,
     },
     /// This node lacks something that another node may have, such as a free port or memory.
-    #[error("{}", told(.0))]
+    #[error("{}", shortened(.0))]
     Refused(String),
     /// The task's settings cannot work on any node.
-    #[error("{}", told(.0))]
+    #[error("{}", shortened(.0))]
     Invalid(String),
     /// A disk is full.
     #[error("no space left on device: {} (make room there)", path.display())]
@@ -80,7 +80,7 @@ pub enum DriverError {
     #[error("no container for task {0}")]
     NoSuchTask(TaskId),
     /// The engine or the kernel failed.
-    #[error("{}", told(&format!("{}: {}", .what, .source)))]
+    #[error("{}", shortened(&format!("{}: {}", .what, .source)))]
     Failed {
         /// The action that failed, such as `failed to remove container`.
         what: String,
@@ -89,7 +89,7 @@ pub enum DriverError {
 }
 
 /// Shortens the text of an error to `ERROR_BYTES_MAX` bytes.
-pub fn told(text: &str) -> String {
+pub fn shortened(text: &str) -> String {
     shorten(text, ERROR_BYTES_MAX)
 }
 

@@ -28,7 +28,7 @@ use tokio::sync::OnceCell;
 
 use self::bundle::{Bundle, BundleDir, State};
 use self::confinement::Confinement;
-use self::life::{Life, Remains, clear, end_unreadable, leftovers, look};
+use self::life::{Life, Remains, clear, end_unreadable, leftovers, read_state};
 pub use self::manifest::platform_architecture;
 use self::network::{Network, loopback};
 use self::program::SealedProgram;
@@ -172,7 +172,7 @@ impl EmbeddedDriver {
         // A standalone container has an address only while it runs.
         bundles.retain(|(_, bundle)| bundle.standing.is_none() || kept.is_running(bundle.plan.task));
         for (directory, bundle) in &bundles {
-            let Ok(Life::Running(state)) = look(directory) else { continue };
+            let Ok(Life::Running(state)) = read_state(directory) else { continue };
             let task = bundle.plan.task;
             if !bundle.plan.attachments.is_empty() {
                 network.adopt(&config.overlay, bundle, state.container.pid).await;
@@ -197,7 +197,7 @@ impl EmbeddedDriver {
     }
 
     fn take_address(&self) -> Result<Ipv4Addr, DriverError> {
-        let address = self.addresses.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let address = self.addresses.lock().unwrap_or_else(PoisonError::into_inner).allocate();
         let lacking = || DriverError::Refused(format!("no free address for a container in {}", self.network.subnet()));
         address.ok_or_else(lacking)
     }
@@ -318,7 +318,7 @@ impl Driver for EmbeddedDriver {
 
     async fn start(&self, task: TaskId) -> Result<Running, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
-        match look(&directory).map_err(failed("failed to look at container"))? {
+        match read_state(&directory).map_err(failed("failed to look at container"))? {
             Life::Created => {}
             Life::Running(state) => return running(&directory, &bundle, &state),
             Life::Ended(_) => return Err(DriverError::Invalid("the container has ended already".to_owned())),
@@ -337,7 +337,7 @@ impl Driver for EmbeddedDriver {
     async fn wait(&self, task: TaskId) -> Result<Exit, DriverError> {
         let ((directory, bundle), limit) = (self.bundle(task)?, self.config.write_limit_bytes);
         loop {
-            match look(&directory).map_err(failed("failed to look at container"))? {
+            match read_state(&directory).map_err(failed("failed to look at container"))? {
                 Life::Ended(record) => return Ok(Exit { code: record.code, error: record.error }),
                 Life::Created => return Err(DriverError::Invalid("the container was never started".to_owned())),
                 Life::Running(state) => {
@@ -362,7 +362,7 @@ impl Driver for EmbeddedDriver {
 
     async fn stop(&self, task: TaskId) -> Result<(), DriverError> {
         let (directory, bundle) = self.bundle(task)?;
-        let Life::Running(state) = look(&directory).map_err(failed("failed to look at container"))? else {
+        let Life::Running(state) = read_state(&directory).map_err(failed("failed to look at container"))? else {
             return Ok(());
         };
         life::stop(&bundle, &state).await
@@ -384,7 +384,7 @@ impl Driver for EmbeddedDriver {
         let mut found = Vec::new();
         let bundles = bundle::list(&self.storage.containers).map_err(failed("failed to list containers"))?;
         for (directory, bundle) in bundles.into_iter().filter(|(_, bundle)| bundle.standing.is_none()) {
-            let state = match look(&directory).map_err(failed("failed to look at container"))? {
+            let state = match read_state(&directory).map_err(failed("failed to look at container"))? {
                 Life::Created => FoundState::Created,
                 Life::Running(state) => FoundState::Running(running(&directory, &bundle, &state)?),
                 Life::Ended(record) => FoundState::Exited { code: record.code },
@@ -407,7 +407,7 @@ impl Driver for EmbeddedDriver {
         }
         let path = directory.0.clone();
         // Unlike a task, a standalone container may never start.
-        let has_ended = move || match look(&directory) {
+        let has_ended = move || match read_state(&directory) {
             Ok(Life::Created) => bundle.standing.is_some(),
             life => !matches!(life, Ok(Life::Running(_))),
         };

@@ -254,7 +254,7 @@ impl Driver for FakeDriver {
             Behaviour::Exit(code) => format!("exit {code}"),
             Behaviour::Stubborn => "sleep infinity".to_owned(),
             Behaviour::Missing | Behaviour::Far | Behaviour::Invalid | Behaviour::Slow(_) | Behaviour::Plain => {
-                script::of(&container.plan)
+                script::from_plan(&container.plan)
             }
         };
         let running = Running {

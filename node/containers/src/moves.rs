@@ -347,7 +347,7 @@ impl Moves {
     }
 
     /// Records the stage of a move: durably on the disk first, then in memory.
-    fn note(&self, ticket: &Ticket, record: Record) -> io::Result<()> {
+    fn store_record(&self, ticket: &Ticket, record: Record) -> io::Result<()> {
         let path = self.directory.join(format!("{ticket}.json"));
         let partial = path.with_extension("partial");
         wait_for_disk(|| {
@@ -382,7 +382,7 @@ impl Moves {
     fn discard(&self, ticket: &Ticket) -> bool {
         let Some(record) = self.lock().records.get(ticket).cloned() else { return true };
         let gone = Record { stage: Stage::Gone, ..record };
-        match self.note(ticket, gone.clone()) {
+        match self.store_record(ticket, gone.clone()) {
             Ok(()) => true,
             Err(_) if record.stage == Stage::Coming => {
                 self.lock().records.insert(ticket.clone(), gone);

@@ -240,7 +240,7 @@ impl Control {
             Event::Address { node, address } => self.nodes.learn_address(node, address),
             Event::Status(status) => {
                 if self.own.set(*status) {
-                    self.tasks.set_capacity(Capacity::of(self.own.get()));
+                    self.tasks.set_capacity(Capacity::from_status(self.own.get()));
                     self.report_status();
                 }
             }

@@ -96,7 +96,7 @@ impl Room {
 impl ServiceImages {
     /// Copies what [`ServiceImages::references`] needs. `None` if a service cannot be read, whose images are not known
     /// then.
-    pub fn of(store: &Store) -> Option<Self> {
+    pub fn from_store(store: &Store) -> Option<Self> {
         if store.unreadable_services().next().is_some() {
             return None;
         }
@@ -119,7 +119,7 @@ impl ServiceImages {
 }
 
 /// Notes for each image whether it is needed now.
-pub fn note(images: &mut BTreeMap<String, Usage>, needed: &BTreeSet<String>, now: WallTime) {
+pub fn mark_needed(images: &mut BTreeMap<String, Usage>, needed: &BTreeSet<String>, now: WallTime) {
     for (id, usage) in images {
         if needed.contains(id) {
             (usage.was_needed, usage.idle_since) = (true, None);
@@ -210,7 +210,7 @@ mod tests {
             (&unused, 5, (true, Some(at(4)))),
             (&unused, 2, (true, Some(at(2)))), // the clock was set back
         ] {
-            note(&mut images, needed, at(now));
+            mark_needed(&mut images, needed, at(now));
             assert_eq!((images["a"].was_needed, images["a"].idle_since), want, "at {now}");
         }
     }

@@ -451,7 +451,7 @@ impl Leases {
         let (mut at_once, mut later) = (Vec::new(), Vec::new());
         for &ask in asks.iter().filter(|ask| ask.lease.is_valid() && ask.epoch > 0).take(ITEMS_MAX) {
             let slot = self.slots.entry(ask.lease).or_default();
-            match slot.ask(asker, ask.epoch, now) {
+            match slot.vote(asker, ask.epoch, now) {
                 Verdict::Granted { rose: false } if self.journal.is_saved(ask.lease) => {
                     at_once.push(Answer::Granted(ask))
                 }

@@ -79,8 +79,8 @@ fn add_routes(
     if ports.is_empty() {
         return;
     }
-    let settings = PortSettings::of(labels);
-    let on_loss = OnNodeLoss::of(labels).unwrap_or(OnNodeLoss::Reschedule(None));
+    let settings = PortSettings::from_labels(labels);
+    let on_loss = OnNodeLoss::from_labels(labels).unwrap_or(OnNodeLoss::Reschedule(None));
     let is_awaited = store.slots(service).any(|(_, slot)| is_awaited(slot, on_loss, store, health));
     let route = |published: PublishedPort| {
         let settings = settings.get(&published).copied().unwrap_or_default();

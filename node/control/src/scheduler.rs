@@ -88,7 +88,7 @@ pub struct Node {
 impl Node {
     /// Returns a node as its record and its status describe it. Without a status it is not ready: nothing is known of
     /// what it has.
-    pub fn of(spec: &NodeSpec, status: Option<&NodeStatus>) -> Self {
+    pub fn new(spec: &NodeSpec, status: Option<&NodeStatus>) -> Self {
         let node = Self {
             role: spec.role,
             availability: spec.availability,
@@ -107,7 +107,7 @@ impl Node {
             memory_bytes: status.memory_bytes,
             generic: status.generic.clone(),
             has_engine: status.has_engine(),
-            has_terminals: status.has_engine() || Level::of(&status.version) >= Some(Level::TERMINALS),
+            has_terminals: status.has_engine() || Level::from_version(&status.version) >= Some(Level::TERMINALS),
             volumes: status.volumes.clone(),
             ..node
         }

@@ -108,7 +108,7 @@ pub struct AtRest {
 
 impl AtRest {
     /// Converts a node's keys to the form for the disk.
-    pub fn of(key: &NodeKey, membership: &Membership) -> Result<Self, IdentityError> {
+    pub fn new(key: &NodeKey, membership: &Membership) -> Result<Self, IdentityError> {
         let (identity, plain) = (key.to_bytes(), membership.to_bytes()?);
         let Some(lock) = &membership.lock else {
             return Ok(Self { identity: identity.to_vec(), membership: plain.to_vec() });
@@ -212,7 +212,7 @@ mod tests {
     fn a_locked_managers_disk_shows_no_key() {
         let (key, membership) = locked();
         let lock = membership.lock.clone().unwrap();
-        let at_rest = AtRest::of(&key, &membership).unwrap();
+        let at_rest = AtRest::new(&key, &membership).unwrap();
         assert_eq!(AtRest::sealed_of(&at_rest.identity), Some(key.node_id()));
         let manager_key = membership.manager_key.clone().unwrap();
         for bytes in [&at_rest.identity, &at_rest.membership] {
@@ -225,7 +225,7 @@ mod tests {
 
         // Without a lock the keys are in the clear and open without an unlock key.
         let open = Membership { lock: None, ..membership };
-        let plain = AtRest::of(&key, &open).unwrap();
+        let plain = AtRest::new(&key, &open).unwrap();
         assert!(shows(&plain.identity, &key.to_bytes()) && shows(&plain.membership, &manager_key.0));
         assert_eq!(AtRest::sealed_of(&plain.identity), None);
         assert_eq!(AtRest::open(&plain.identity, &plain.membership, None).unwrap().1, open);
@@ -235,9 +235,9 @@ mod tests {
     fn sealed_keys_open_with_their_unlock_key_as_themselves_alone() {
         let (key, membership) = locked();
         let lock = membership.lock.clone().unwrap();
-        let AtRest { identity, membership: place } = AtRest::of(&key, &membership).unwrap();
+        let AtRest { identity, membership: place } = AtRest::new(&key, &membership).unwrap();
         let (other_key, other) = locked();
-        let others = AtRest::of(&other_key, &Membership { lock: Some(lock.clone()), ..other }).unwrap();
+        let others = AtRest::new(&other_key, &Membership { lock: Some(lock.clone()), ..other }).unwrap();
         let mut renamed = identity.clone();
         renamed[MAGIC.len()] ^= 1;
         let mut damaged = place.clone();

@@ -18,7 +18,7 @@ pub struct Trust {
 
 impl Trust {
     /// Returns the trust of a node that knows only its own membership.
-    pub fn of(membership: &Membership) -> Result<Self, IdentityError> {
+    pub fn from_membership(membership: &Membership) -> Result<Self, IdentityError> {
         Ok(Self { newest: membership.root()?, former: Vec::new(), members: Members::default() })
     }
 

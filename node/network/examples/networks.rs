@@ -81,7 +81,7 @@ async fn measure() -> Result<()> {
         changes.push(took);
     }
     report("connect-after-a-change", &changes);
-    report("answer", &ask(container.0.id())?);
+    report("answer", &time_lookups(container.0.id())?);
     println!("with the router: {:.1} MB", memory_mb()? - before);
     overlay.close().await?;
     Ok(())
@@ -189,7 +189,7 @@ fn attachment() -> Result<Attachment> {
 }
 
 /// Looks up the tasks of one service after another, from inside the container. Returns how long each answer took.
-fn ask(pid: u32) -> Result<Vec<Duration>> {
+fn time_lookups(pid: u32) -> Result<Vec<Duration>> {
     let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
     let asked = thread::spawn(move || {
         move_into_link_name_space(std::os::fd::AsFd::as_fd(&namespace), Some(LinkNameSpaceType::Network))?;

@@ -151,7 +151,7 @@ impl Overlay {
             return Ok(());
         }
         let container = self.planned(task, pid, places).await?;
-        self.ask(|reply| Request::Connect { task, container, reply }).await
+        self.ask_router(|reply| Request::Connect { task, container, reply }).await
     }
 
     /// Changes the interfaces of a running container to `places`, and its way to the machine. `left` is the place that
@@ -164,12 +164,12 @@ impl Overlay {
         way: Option<WayOut>,
     ) -> io::Result<()> {
         let change = Rewiring { container: self.planned(task, pid, places).await?, left, way };
-        self.ask(|reply| Request::Rewire { task, change, reply }).await
+        self.ask_router(|reply| Request::Rewire { task, change, reply }).await
     }
 
     /// Lets go of a container that has ended, although the plan may still have its addresses.
     pub async fn release(&self, task: TaskId) -> io::Result<()> {
-        self.ask(|reply| Request::Release { task, reply }).await
+        self.ask_router(|reply| Request::Release { task, reply }).await
     }
 
     /// Waits for the plan with a container's addresses, which may still be on its way here.
@@ -182,14 +182,14 @@ impl Overlay {
 
     /// Leads a container that has a place in the plan to the machine and beyond it, through the router.
     pub async fn lead_out(&self, task: TaskId, way: WayOut) -> io::Result<()> {
-        self.ask(|reply| Request::LeadOut { task, way, reply }).await
+        self.ask_router(|reply| Request::LeadOut { task, way, reply }).await
     }
 
     /// Connects the router to a bridge on this machine, through which a network's containers of Docker Engine are
     /// connected.
     pub async fn bridge(&self, place: &Attachment, bridge: &str) -> io::Result<()> {
         self.wait_for_plan(|plan| plan.networks.contains_key(&place.network), UNUSED).await?;
-        self.ask(|reply| Request::Bridge { place: place.clone(), bridge: bridge.to_owned(), reply }).await
+        self.ask_router(|reply| Request::Bridge { place: place.clone(), bridge: bridge.to_owned(), reply }).await
     }
 
     /// Takes over the network of a process that an earlier daemon has connected.
@@ -204,7 +204,7 @@ impl Overlay {
     /// networks. `namespace` is its network namespace. If there is no plan yet, this returns at once, and the container
     /// follows with the first plan.
     pub async fn take_over(&self, task: TaskId, namespace: File) -> io::Result<()> {
-        self.ask(|reply| Request::TakeOver { task, namespace, reply }).await
+        self.ask_router(|reply| Request::TakeOver { task, namespace, reply }).await
     }
 
     /// Receives packets from another node. Drops the stream if too many requests are waiting.
@@ -215,12 +215,12 @@ impl Overlay {
     /// Returns which tasks answer through the networks, for one service or for all: those that containers on this node
     /// find by name.
     pub async fn reach(&self, service: Option<String>) -> io::Result<Vec<TaskReach>> {
-        self.ask(|reply| Request::Reach { service, reply }).await
+        self.ask_router(|reply| Request::Reach { service, reply }).await
     }
 
     /// Removes the router. Call this only when no container is left.
     pub async fn close(&self) -> io::Result<()> {
-        self.ask(|reply| Request::Close { reply }).await
+        self.ask_router(|reply| Request::Close { reply }).await
     }
 
     /// Waits until this node has a plan that fits. The router's thread does not wait, so that it serves other
@@ -231,7 +231,7 @@ impl Overlay {
         planned.map_err(|_| io::Error::other(otherwise))?.map(drop).map_err(io::Error::other)
     }
 
-    async fn ask<T>(&self, request: impl FnOnce(oneshot::Sender<io::Result<T>>) -> Request) -> io::Result<T> {
+    async fn ask_router<T>(&self, request: impl FnOnce(oneshot::Sender<io::Result<T>>) -> Request) -> io::Result<T> {
         let (reply, answer) = oneshot::channel();
         let ask = async {
             self.requests.send(request(reply)).await.map_err(|_| io::ErrorKind::BrokenPipe)?;

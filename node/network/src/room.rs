@@ -67,7 +67,7 @@ impl<S: Source> Room<S> {
 
     /// Waits for a place. Callers get places in the order in which they came, but one whose source has its share is in
     /// no other's way.
-    pub async fn take(&self, source: S) -> Place<S> {
+    pub async fn acquire(&self, source: S) -> Place<S> {
         let granted = {
             let mut state = self.state();
             if state.quota.take(&source, 1) {
@@ -142,13 +142,13 @@ mod tests {
     #[tokio::test]
     async fn a_source_that_waits_for_its_share_is_in_no_others_way() {
         let room = Room::new(Limits::new(4, 2));
-        let mut held = vec![room.take(name("slow")).await, room.take(name("slow")).await];
+        let mut held = vec![room.acquire(name("slow")).await, room.acquire(name("slow")).await];
         let further = tokio::spawn({
             let room = room.clone();
-            async move { room.take(name("slow")).await }
+            async move { room.acquire(name("slow")).await }
         });
         assert!(waits(&further).await);
-        let other = timeout(WAIT, room.take(name("good"))).await.expect("another source is served");
+        let other = timeout(WAIT, room.acquire(name("good"))).await.expect("another source is served");
         held.pop();
         let further = timeout(WAIT, further).await.unwrap().unwrap();
         assert_eq!(room.used(), 3);
@@ -159,10 +159,10 @@ mod tests {
     #[tokio::test]
     async fn places_go_to_those_who_wait_in_their_order() {
         let room = Room::new(Limits::new(1, 1));
-        let held = room.take(name("a")).await;
+        let held = room.acquire(name("a")).await;
         let wait = |source: &str| {
             let (room, source) = (room.clone(), name(source));
-            tokio::spawn(async move { room.take(source).await })
+            tokio::spawn(async move { room.acquire(source).await })
         };
         let [gives_up, second, third] = [wait("b"), wait("c"), wait("d")];
         assert!(waits(&third).await);

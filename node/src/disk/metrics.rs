@@ -47,7 +47,7 @@ impl DiskMetrics {
         (took >= SLOW).then(|| format!("{text} {:.1} s, and all that users change waits for it", took.as_secs_f64()))
     }
 
-    pub(super) fn note(&self, took: Duration, is_done: bool) {
+    pub(super) fn record_commit(&self, took: Duration, is_done: bool) {
         self.last_ms.store(u64::try_from(took.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
         if is_done {
             self.seconds.observe(took.as_secs_f64());
@@ -65,9 +65,9 @@ mod tests {
     fn a_slow_disk_causes_a_warning_until_it_is_fast_again() {
         let metrics = DiskMetrics::default();
         assert_eq!(metrics.slowness(), None);
-        metrics.note(Duration::from_millis(1600), true);
+        metrics.record_commit(Duration::from_millis(1600), true);
         assert!(metrics.slowness().unwrap().contains("took 1.6 s"));
-        metrics.note(Duration::from_millis(5), true);
+        metrics.record_commit(Duration::from_millis(5), true);
         assert_eq!(metrics.slowness(), None);
     }
 }

@@ -103,7 +103,7 @@ impl Writer {
         }
         let began = Instant::now();
         let result = self.commit(&batches);
-        self.metrics.note(began.elapsed(), result.is_ok());
+        self.metrics.record_commit(began.elapsed(), result.is_ok());
         result
     }
 

@@ -74,11 +74,11 @@ impl NodeBackend {
     }
 
     /// Runs a function on the state of the decisions. Fails outside a cluster.
-    async fn look<T: Send + 'static>(
+    async fn read_control<T: Send + 'static>(
         &self,
         look: impl FnOnce(&Control, Now) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
-        let seen = self.event_loop.look(move |control, now| control.map(|control| look(control, now))).await;
+        let seen = self.event_loop.read_control(move |control, now| control.map(|control| look(control, now))).await;
         seen.map_err(ended)?.ok_or_else(ApiError::not_in_cluster)
     }
 
@@ -95,7 +95,7 @@ impl NodeBackend {
         &self,
         command: impl FnOnce(oneshot::Sender<Result<T, MembershipError>>) -> Command,
     ) -> Result<T, ApiError> {
-        self.event_loop.ask(command).await.map_err(ended)?.map_err(|error| membership_error(&error))
+        self.event_loop.request(command).await.map_err(ended)?.map_err(|error| membership_error(&error))
     }
 }
 
@@ -209,7 +209,7 @@ impl Backend for NodeBackend {
     }
 
     async fn snapshot(&self, want: Want) -> Result<Snapshot, ApiError> {
-        self.look(move |control, _| snapshot(control, &want)).await
+        self.read_control(move |control, _| snapshot(control, &want)).await
     }
 
     async fn status(&self) -> Result<StatusReport, ApiError> {
@@ -223,7 +223,7 @@ impl Backend for NodeBackend {
         let certificate = *shells.certificate.borrow();
         let link = |peer: PeerInfo| (peer.node, LinkFacts { address: peer.remote, round_trip: peer.round_trip });
         let links = shells.transport.peers().into_iter().map(link).collect();
-        self.look(move |control, now| status(control, &links, shells_say, certificate, now)).await
+        self.read_control(move |control, now| status(control, &links, shells_say, certificate, now)).await
     }
 
     async fn reserve(&self, networks: BTreeSet<ObjectId>) -> Result<Reserved, ApiError> {

@@ -129,7 +129,7 @@ impl Loop {
     }
 
     /// Runs a function on the state of the decisions and returns its result.
-    pub async fn look<T: Send + 'static>(
+    pub async fn read_control<T: Send + 'static>(
         &self,
         look: impl FnOnce(Option<&Control>, Now) -> T + Send + 'static,
     ) -> Result<T, LoopEnded> {
@@ -153,7 +153,7 @@ impl Loop {
                 None => drop(reply.send(Err(WriteError::NoCluster))),
             }))
         };
-        self.ask(command).await.map_err(|LoopEnded| WriteError::ShuttingDown)?
+        self.request(command).await.map_err(|LoopEnded| WriteError::ShuttingDown)?
     }
 
     /// Runs a function on this node's membership and returns its result.
@@ -166,7 +166,7 @@ impl Loop {
     }
 
     /// Sends a command that contains the sender for its result, and waits for the result.
-    pub(super) async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, LoopEnded> {
+    pub(super) async fn request<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, LoopEnded> {
         let (sender, receiver) = oneshot::channel();
         self.send(command(sender)).await?;
         receiver.await.map_err(|_| LoopEnded)
@@ -188,7 +188,8 @@ mod tests {
         use tracing::Instrument;
         let logged = Logged::capture();
         let (asker, mut commands) = Loop::new();
-        let request = async move { asker.look(|_, _| ()).await }.instrument(tracing::info_span!("request", id = 7));
+        let request =
+            async move { asker.read_control(|_, _| ()).await }.instrument(tracing::info_span!("request", id = 7));
         let answer = async {
             let (span, command) = commands.recv().await.unwrap();
             span.in_scope(|| tracing::info!("working"));

@@ -80,13 +80,13 @@ pub(super) fn start(
 #[async_trait]
 impl FileSource for Fetcher {
     async fn content(&self, task: TaskId, file: &PlannedFile) -> Result<FileContent, Withheld> {
-        let Have { place, is_template } = self.ask(task, Asked::File(file.kind, file.id)).await?;
+        let Have { place, is_template } = self.ask_event_loop(task, Asked::File(file.kind, file.id)).await?;
         let bytes = self.fetch(task, place, Hidden::Secret(file.id)).await?;
         Ok(FileContent { bytes, is_template })
     }
 
     async fn credentials(&self, task: TaskId) -> Result<Option<RegistryAuth>, Withheld> {
-        let Have { place, .. } = self.ask(task, Asked::Credentials).await?;
+        let Have { place, .. } = self.ask_event_loop(task, Asked::Credentials).await?;
         let bytes = self.fetch(task, place, Hidden::Credentials).await?;
         if bytes.is_empty() {
             return Ok(None);
@@ -98,7 +98,7 @@ impl FileSource for Fetcher {
 
 impl Fetcher {
     /// Asks this node's event loop.
-    async fn ask(&self, task: TaskId, what: Asked) -> Result<Have, Withheld> {
+    async fn ask_event_loop(&self, task: TaskId, what: Asked) -> Result<Have, Withheld> {
         let ended = || Withheld::NotYet("the daemon is shutting down".to_owned());
         let (reply, answer) = oneshot::channel();
         self.asks.send(FileAsk { task, what, reply }).await.map_err(|_| ended())?;

@@ -27,7 +27,7 @@ pub(super) fn begin(event_loop: Loop, rules: Rules) {
         loop {
             tokio::time::sleep(PAUSE_MIN).await;
             let _ = tokio::time::timeout(pause - PAUSE_MIN, short_of_room(&event_loop, rules)).await;
-            let Some((inventory, images)) = look(&event_loop).await else { continue };
+            let Some((inventory, images)) = needed_images(&event_loop).await else { continue };
             if let Err(error) = inventory.remove_idle(images, rules).await {
                 tracing::warn!(%error, "failed to remove images that nothing needs; this is tried again");
             }
@@ -45,11 +45,11 @@ async fn short_of_room(event_loop: &Loop, rules: Rules) {
 
 /// Returns who keeps the images, and which of them services need. `None` if that is another program, or if the node
 /// does not know its cluster's present state.
-async fn look(event_loop: &Loop) -> Option<(Arc<dyn Inventory>, BTreeSet<String>)> {
+async fn needed_images(event_loop: &Loop) -> Option<(Arc<dyn Inventory>, BTreeSet<String>)> {
     let found = event_loop.read_member(|member| {
         let control = member.control();
         let inventory = member.shells().driver.inventory().filter(|_| control.has_quorum(clock::now().time));
-        Ok(inventory.and_then(|inventory| Some((inventory, ServiceImages::of(control.store())?))))
+        Ok(inventory.and_then(|inventory| Some((inventory, ServiceImages::from_store(control.store())?))))
     });
     let (inventory, images) = found.await.ok()??;
     // A cluster may have thousands of services, whose specs take a while to be read.

@@ -82,7 +82,7 @@ impl Member {
     fn rotated(&self, what: &Rotation, version: u64) -> Result<ClusterObject, WriteError> {
         let (key, cluster) = self.managers_key()?;
         let settings = what.settings.clone().unwrap_or_else(|| cluster.settings.clone());
-        let relocking = Relocking::of(cluster.settings.auto_lock, settings.auto_lock, what.unlock_key)?;
+        let relocking = Relocking::decide(cluster.settings.auto_lock, settings.auto_lock, what.unlock_key)?;
         let rotate = cluster.rotate || what.keys;
         let shown = what.shown.clone().unwrap_or_else(|| cluster.shown.clone());
         let mut changed = ClusterObject { index: version, settings, shown, rotate, ..cluster.clone() };

@@ -21,7 +21,7 @@ pub(super) struct LayerSources(pub(super) Loop);
 impl Neighbours for LayerSources {
     async fn to_ask(&self, image: &str) -> Vec<NodeId> {
         let image = image.to_owned();
-        let look = self.0.look(move |control, _| {
+        let look = self.0.read_control(move |control, _| {
             control.map(|control| {
                 sources::to_ask(control.store(), control.me(), &image, |node| control.nodes().health(node))
             })

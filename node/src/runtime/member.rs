@@ -177,10 +177,10 @@ impl Member {
         let took = began.elapsed();
         let News { notices, counts, changes } = self.control.take_news();
         self.notes.decided(counts, took);
-        notices.into_iter().for_each(|notice| self.notes.note(notice));
+        notices.into_iter().for_each(|notice| self.notes.record(notice));
         if !changes.is_empty() {
             self.shells.changed.send_replace(());
-            self.reporter.tell(&self.control, &changes, clock::now().wall);
+            self.reporter.publish(&self.control, &changes, clock::now().wall);
         }
     }
 

@@ -368,7 +368,7 @@ impl Daemon {
             .addresses
             .iter()
             .map(|(id, addresses)| KnownPeer { id: *id, addresses: addresses.iter().copied().collect() });
-        let AtRest { identity, membership } = AtRest::of(&start.key, &start.membership)?;
+        let AtRest { identity, membership } = AtRest::new(&start.key, &start.membership)?;
         let batch = Batch {
             forget_cluster: true,
             // A member that returned with a token may have had its keys unencrypted on disk.

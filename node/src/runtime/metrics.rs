@@ -299,9 +299,9 @@ impl Notes {
     }
 
     /// Logs and counts a single happening.
-    pub(super) fn note(&self, notice: Notice) {
+    pub(super) fn record(&self, notice: Notice) {
         match notice {
-            Notice::Health { node, health } => self.health.note(node, health),
+            Notice::Health { node, health } => self.health.record(node, health),
             Notice::LeaseAcquired { lease, epoch } => self.lease_acquired(lease, epoch),
             Notice::LeaseLost { lease, epoch, expired } => self.lease_lost(lease, epoch, expired),
             Notice::Planned { service, epoch, writes } => {

@@ -23,7 +23,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(30);
 pub(super) struct TransportSources(pub(super) TransportHandle);
 
 impl TransportSources {
-    async fn ask(&self, node: NodeId, path: String) -> Result<Response, MoveError> {
+    async fn request(&self, node: NodeId, path: String) -> Result<Response, MoveError> {
         let request =
             Request::builder().method(Method::POST).uri(path).header(header::HOST, "shoal").body(Body::empty());
         let request = request.map_err(|error| MoveError::Failed(error.to_string()))?;
@@ -43,21 +43,22 @@ impl TransportSources {
 #[async_trait]
 impl Sources for TransportSources {
     async fn files(&self, node: NodeId, ticket: &str, have: u64, last: bool) -> Result<(u64, Files), MoveError> {
-        let answer = self.ask(node, format!("/shoal/moves/{ticket}/files?have={have}&last={}", u8::from(last))).await?;
+        let answer =
+            self.request(node, format!("/shoal/moves/{ticket}/files?have={have}&last={}", u8::from(last))).await?;
         let copy = answer.headers().get(COPY_HEADER).and_then(|copy| copy.to_str().ok()?.parse().ok());
         let copy = copy.ok_or_else(|| MoveError::Failed(format!("node {node} did not number its answer")))?;
         Ok((copy, answer.into_body().into_data_stream().map_err(io::Error::other).boxed()))
     }
 
     async fn give(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
-        self.ask(node, format!("/shoal/moves/{ticket}/give")).await.map(drop)
+        self.request(node, format!("/shoal/moves/{ticket}/give")).await.map(drop)
     }
 
     async fn confirm(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
-        self.ask(node, format!("/shoal/moves/{ticket}/confirm")).await.map(drop)
+        self.request(node, format!("/shoal/moves/{ticket}/confirm")).await.map(drop)
     }
 
     async fn decline(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
-        self.ask(node, format!("/shoal/moves/{ticket}/decline")).await.map(drop)
+        self.request(node, format!("/shoal/moves/{ticket}/decline")).await.map(drop)
     }
 }

@@ -28,7 +28,7 @@ impl HealthMetrics {
     }
 
     /// Records that a node has a new health.
-    pub(super) fn note(&self, node: NodeId, health: Health) {
+    pub(super) fn record(&self, node: NodeId, health: Health) {
         let name = match health {
             Health::Unknown => "unknown",
             Health::Alive => "alive",

@@ -44,7 +44,7 @@ impl Missing {
 pub(super) struct Complaints(Option<Instant>);
 
 impl Complaints {
-    pub(super) fn note(&mut self, reason: &str) {
+    pub(super) fn log(&mut self, reason: &str) {
         if self.0.is_none_or(|last| last.elapsed() >= LOG_EVERY) {
             tracing::warn!("{reason}; trying again every second");
             self.0 = Some(Instant::now());
@@ -85,7 +85,7 @@ struct Needs {
 }
 
 impl Needs {
-    async fn look(&self) -> Result<(), String> {
+    async fn check(&self) -> Result<(), String> {
         let addresses = locating::choose(&self.config, &self.settings, self.is_member)?;
         if let Err(error) = TcpListener::bind(addresses.listen).await {
             return Err(format!(
@@ -103,8 +103,8 @@ impl Needs {
 
     async fn wait(self, missing: Missing) {
         let (started, mut complaints) = (Instant::now(), Complaints::default());
-        while let Err(reason) = self.look().await {
-            complaints.note(&reason);
+        while let Err(reason) = self.check().await {
+            complaints.log(&reason);
             if missing.get().as_ref() != Some(&reason) {
                 let _ = machine::notify(&format!("STATUS=waiting: {reason}"));
                 missing.set(Some(reason));
@@ -122,7 +122,7 @@ impl Daemon {
     pub(super) async fn take_part_when_possible(&mut self, loaded: Loaded) -> anyhow::Result<()> {
         let is_member = loaded.cluster.is_some();
         let needs = Needs { config: self.config.clone(), settings: self.settings.clone(), is_member };
-        let Err(reason) = needs.look().await else { return self.take_part(loaded).await };
+        let Err(reason) = needs.check().await else { return self.take_part(loaded).await };
         self.waiting.missing.set(Some(reason));
         let task = tokio::spawn(needs.wait(self.waiting.missing()));
         self.waiting.held = Some((loaded, task));

@@ -181,7 +181,7 @@ async fn obtain(
     let relocks = lock != present;
     let renewed =
         Membership { root_pem: root.pem().to_owned(), certificate, granted: verified.granted, manager_key, lock };
-    let AtRest { identity, membership } = AtRest::of(key, &renewed)?;
+    let AtRest { identity, membership } = AtRest::new(key, &renewed)?;
     let identity = relocks.then_some(identity);
     // The disk may still contain the keys unencrypted, or sealed with a key that has leaked. So the old data are
     // overwritten.

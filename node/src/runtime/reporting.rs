@@ -40,7 +40,7 @@ enum Object {
 
 impl Object {
     /// Returns the object that a key of the replicated state belongs to. A new kind of object has to be added here.
-    fn of(key: &Key) -> Option<Self> {
+    fn from_key(key: &Key) -> Option<Self> {
         match *key {
             Key::Node(node) | Key::NodeStatus(node) => Some(Self::Node(node)),
             Key::Service(service) | Key::Progress(service) => Some(Self::Service(service)),
@@ -92,8 +92,8 @@ impl Reporter {
     }
 
     /// Publishes events for everything that changed.
-    pub(super) fn tell(&mut self, control: &Control, news: &ChangeFeed, now: WallTime) {
-        let mut changed: BTreeSet<Object> = news.keys.iter().filter_map(Object::of).collect();
+    pub(super) fn publish(&mut self, control: &Control, news: &ChangeFeed, now: WallTime) {
+        let mut changed: BTreeSet<Object> = news.keys.iter().filter_map(Object::from_key).collect();
         let mut tasks: BTreeSet<TaskId> = news.keys.iter().filter_map(task).collect();
         if news.missed {
             changed.extend(objects(control));
@@ -108,7 +108,7 @@ impl Reporter {
             let name = (object.kind(), object.id());
             let before = self.objects.get(&object);
             if let Some(event) = difference((name.0, &name.1), before, after.as_ref(), self.started, now) {
-                self.hub.tell(event);
+                self.hub.publish(event);
             }
             match after {
                 Some(after) => self.objects.insert(object, after),
@@ -124,7 +124,7 @@ impl Reporter {
         let before = self.containers.get(&task);
         let report = control.store().report(control.me(), task);
         let after = report.and_then(|report| container(control, task, report, before));
-        container_events(before, after.as_ref(), now).into_iter().for_each(|event| self.hub.tell(event));
+        container_events(before, after.as_ref(), now).into_iter().for_each(|event| self.hub.publish(event));
         match after {
             Some(after) => self.containers.insert(task, after),
             None => self.containers.remove(&task),

@@ -63,7 +63,7 @@ async fn opened<T, E: Display>(first: Result<T, E>, open: impl AsyncFn() -> Resu
     loop {
         match attempt {
             Ok(socket) => return socket,
-            Err(error) => complaints.note(&error.to_string()),
+            Err(error) => complaints.log(&error.to_string()),
         }
         tokio::time::sleep(RETRY).await;
         attempt = open().await;

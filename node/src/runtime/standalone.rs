@@ -69,7 +69,7 @@ pub(super) fn watch(driver: Arc<dyn Driver>, events: mpsc::Sender<Event>) {
 pub(super) fn keep(shells: &Shells, ingress: &IngressHandle, hub: Arc<Hub>, socket: Option<PathBuf>) {
     let Some(keeper) = shells.driver.clone().keeper() else { return };
     let tell = move |LocalEvent { kind, action, id, attributes }| {
-        hub.tell(events::Event { kind, action, id, attributes, scope: Scope::Local, time: clock::now().wall });
+        hub.publish(events::Event { kind, action, id, attributes, scope: Scope::Local, time: clock::now().wall });
     };
     let moves = shells.moves.clone();
     let admit = Box::new(move |volumes| admit(moves.clone(), volumes).boxed());

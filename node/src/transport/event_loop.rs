@@ -448,7 +448,7 @@ impl Service {
     }
 
     /// Passes on an event that a node has caused.
-    fn tell(&mut self, cause: NodeId, event: TransportEvent) {
+    fn emit(&mut self, cause: NodeId, event: TransportEvent) {
         if let Some(place) = self.outbox_room.try_take(cause) {
             self.outbox.push_back((event, place));
         }

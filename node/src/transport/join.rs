@@ -109,7 +109,7 @@ impl TransportHandle {
             if asked.len() >= ASKED_MAX || !asked.insert(address) {
                 continue;
             }
-            match self.ask(address, token, availability).await {
+            match self.request_admission(address, token, availability).await {
                 Ok(Answer::Admitted(reply)) => return Ok(reply),
                 Ok(Answer::Managers(managers)) => {
                     if managers.is_empty() {
@@ -155,7 +155,7 @@ impl TransportHandle {
         }
     }
 
-    async fn ask(
+    async fn request_admission(
         &self,
         address: SocketAddr,
         token: &JoinToken,

@@ -69,7 +69,7 @@ pub(super) async fn serve(
     let SecretAsk { task, what } = timeout(HELLO_TIMEOUT, wire::read(stream)).await??;
     let not_yet = |reason: &str| Err(Withheld::NotYet(reason.to_owned()));
     // Held until the answer is sent, which bounds the number of opened secrets in memory.
-    let place = timeout(HELLO_TIMEOUT, room.take(from)).await;
+    let place = timeout(HELLO_TIMEOUT, room.acquire(from)).await;
     let decision = match place {
         _ if !is_manager(shared) => not_yet("the asked node is no manager"),
         Ok(_) => {

@@ -110,7 +110,7 @@ fn a_shutdown_lets_a_container_end_in_its_own_way() {
                 let inside = cgroup::processes(&format!("shoal/{}/{}", node.identity.id, plan.task))?;
                 for pid in inside.into_iter().chain([state.supervisor.pid]) {
                     // A process that has ended meanwhile needs no signal.
-                    let _ = Identity::of(pid).and_then(|process| process.signal(rustix::process::Signal::TERM));
+                    let _ = Identity::from_pid(pid).and_then(|process| process.signal(rustix::process::Signal::TERM));
                 }
             }
             ensure!(state.supervisor.ended_within(PATIENCE).await?, "its supervisor is left");

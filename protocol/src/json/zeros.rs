@@ -25,7 +25,7 @@ pub struct Zeros {
 
 impl Zeros {
     /// Returns the fields of a type. If the type cannot be read from nothing, some fields are missing.
-    pub fn of<T: DeserializeOwned>() -> Self {
+    pub fn of_type<T: DeserializeOwned>() -> Self {
         let mut zeros = Self::default();
         let read = T::deserialize(Probe { parent: "", name: "", zeros: &mut zeros, zero: &mut Value::Null });
         debug_assert!(read.is_ok(), "{:?}", read.err());
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn types_tell_which_fields_they_have() {
-        let zeros = Zeros::of::<Service>();
+        let zeros = Zeros::of_type::<Service>();
         for (parent, name, want) in [
             ("", "ID", Some(json!(""))),
             ("", "UpdateStatus", Some(json!(null))),

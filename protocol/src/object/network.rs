@@ -221,7 +221,7 @@ impl NetworkSpec {
             return invalid(format!("networks of the cluster cannot have the driver '{driver}': use --driver overlay"));
         }
         validate_name(&request.name)?;
-        Self::of(request)
+        Self::from_request(request)
     }
 
     /// Checks a request for a network of one node. As with Docker, its name may be nearly any text.
@@ -235,10 +235,10 @@ impl NetworkSpec {
         if request.name.contains(|char: char| char.is_whitespace() || char.is_control()) {
             return invalid(format!("invalid name: {:?} has white space", request.name));
         }
-        Self::of(request.clone())
+        Self::from_request(request.clone())
     }
 
-    fn of(request: NetworkRequest) -> Result<Self, SpecError> {
+    fn from_request(request: NetworkRequest) -> Result<Self, SpecError> {
         let has_config = !request.config_from.network.is_empty() || request.config_only;
         for (is_given, what) in [
             (request.ingress, "additional ingress networks are"),

@@ -120,7 +120,9 @@ impl GenericResources {
         let mut list = Vec::new();
         for (kind, amount) in &self.0 {
             match amount {
-                Amount::Count(count) => list.push(GenericResource::of(kind, i64::try_from(*count).unwrap_or(i64::MAX))),
+                Amount::Count(count) => {
+                    list.push(GenericResource::counted(kind, i64::try_from(*count).unwrap_or(i64::MAX)))
+                }
                 Amount::Names(names) => list.extend(names.iter().map(|name| GenericResource {
                     named_resource_spec: Some(NamedResource { kind: kind.clone(), value: name.clone() }),
                     discrete_resource_spec: None,
@@ -166,7 +168,7 @@ impl GenericResources {
 
 impl GenericResource {
     /// Returns a number of resources of one kind.
-    pub fn of(kind: &str, value: i64) -> Self {
+    pub fn counted(kind: &str, value: i64) -> Self {
         let discrete_resource_spec = Some(DiscreteResource { kind: kind.to_owned(), value });
         Self { named_resource_spec: None, discrete_resource_spec }
     }

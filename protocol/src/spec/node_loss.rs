@@ -39,7 +39,7 @@ pub enum OnNodeLoss {
 
 impl OnNodeLoss {
     /// Reads the policy from the labels of a service.
-    pub fn of(labels: &BTreeMap<String, String>) -> Result<Self, SpecError> {
+    pub fn from_labels(labels: &BTreeMap<String, String>) -> Result<Self, SpecError> {
         let invalid = |label, reason| SpecError::Invalid(format!("label {label}: {reason}"));
         let patience = labels.get(PATIENCE).map(|text| text.parse::<Nanos>().map_err(|error| invalid(PATIENCE, error)));
         let patience = patience.transpose()?.map(|patience| Duration::from_nanos(patience.0));
@@ -69,7 +69,7 @@ impl ServiceSpec {
     /// Returns the policy for tasks whose node failed. Invalid labels, which an earlier version accepted, count as
     /// absent.
     pub fn on_node_loss(&self) -> OnNodeLoss {
-        OnNodeLoss::of(&self.labels).unwrap_or(OnNodeLoss::Reschedule(None))
+        OnNodeLoss::from_labels(&self.labels).unwrap_or(OnNodeLoss::Reschedule(None))
     }
 
     /// Returns the name or identifier of the node on which the tasks of an update start; see [`NODE`].
@@ -95,7 +95,7 @@ mod tests {
             (&[(PATIENCE, "soon")], Err("label shoal.patience: expected a duration such as 10s")),
         ] {
             let labels = labels.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-            match (OnNodeLoss::of(&labels), want) {
+            match (OnNodeLoss::from_labels(&labels), want) {
                 (Ok(got), Ok(want)) => assert_eq!(got, want, "{labels:?}"),
                 (Err(error), Err(want)) => assert!(error.to_string().contains(want), "{error}"),
                 (got, want) => panic!("{labels:?}: {got:?} instead of {want:?}"),

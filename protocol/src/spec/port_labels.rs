@@ -60,7 +60,7 @@ impl Setting {
     }
 
     /// Returns the setting and port of a label: `None` for any other label, and no port if the port is malformed.
-    fn of(label: &str) -> Option<(Self, Option<PublishedPort>)> {
+    fn from_label(label: &str) -> Option<(Self, Option<PublishedPort>)> {
         let (setting, port) = Self::ALL.into_iter().find_map(|one| Some((one, label.strip_prefix(one.prefix())?)))?;
         Some((setting, read_port(port).filter(|port| setting.fits(port.transport))))
     }
@@ -104,10 +104,10 @@ pub struct PortSettings {
 
 impl PortSettings {
     /// Returns the settings of each port from the labels of a service. Malformed labels are ignored.
-    pub fn of(labels: &BTreeMap<String, String>) -> BTreeMap<PublishedPort, Self> {
+    pub fn from_labels(labels: &BTreeMap<String, String>) -> BTreeMap<PublishedPort, Self> {
         let mut all: BTreeMap<PublishedPort, Self> = BTreeMap::new();
         for (label, value) in labels {
-            if let Some((setting, Some(port))) = Setting::of(label) {
+            if let Some((setting, Some(port))) = Setting::from_label(label) {
                 // Labels that an earlier version accepted may be malformed; they count as absent.
                 let _ = all.entry(port).or_default().set(setting, value);
             }
@@ -127,7 +127,7 @@ impl PortSettings {
 
     /// Returns the port of a label; `None` for malformed labels and for those without a port setting.
     pub fn port_of(label: &str) -> Option<PublishedPort> {
-        Setting::of(label)?.1
+        Setting::from_label(label)?.1
     }
 
     fn set(&mut self, setting: Setting, value: &str) -> Result<(), SpecError> {
@@ -150,7 +150,7 @@ fn not(value: &str, what: &str) -> SpecError {
 pub(super) fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     let mut seen = BTreeSet::new();
     for (label, value) in &spec.labels {
-        let Some((setting, port)) = Setting::of(label) else { continue };
+        let Some((setting, port)) = Setting::from_label(label) else { continue };
         let invalid = |reason: &str| Err(SpecError::Invalid(format!("label {label}: {reason}")));
         let Some(port) = port else {
             return match setting.fits(Transport::Udp) {
@@ -233,12 +233,12 @@ mod tests {
         let bound = PortSettings { address: Some([0; 16].into()), ..PortSettings::default() };
         let want = BTreeMap::from([(PublishedPort::tcp(80), all), (PublishedPort::udp(53), bound)]);
         let mut said = BTreeMap::from_iter(want.iter().flat_map(|(port, settings)| settings.labels(*port)));
-        assert_eq!(PortSettings::of(&said), want);
+        assert_eq!(PortSettings::from_labels(&said), want);
         assert!(
             said.keys().all(|label| want.keys().any(|port| PortSettings::port_of(label) == Some(*port))),
             "{said:?}"
         );
         said.extend(labels(&[("shoal.publish.x", "::1"), ("a", "b"), ("shoal.proxy.53/udp", "v1")]));
-        assert_eq!(PortSettings::of(&said), want, "what is malformed says nothing");
+        assert_eq!(PortSettings::from_labels(&said), want, "what is malformed says nothing");
     }
 }

@@ -140,7 +140,7 @@ pub(crate) fn to_json<T: Serialize>(spec: &T) -> String {
 pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     validate_name(&spec.name)?;
     super::port_labels::validate(spec)?;
-    OnNodeLoss::of(&spec.labels)?;
+    OnNodeLoss::from_labels(&spec.labels)?;
     refuse_unsupported(&spec.task_template)?;
     let container = &spec.task_template.container_spec;
     if container.image.trim().is_empty() {

@@ -35,7 +35,7 @@ impl<'v> Evaluator<'v> {
         let dot = Cow::Borrowed(self.root);
         match self.list(&self.template.nodes, &dot) {
             Ok(()) => Ok(self.output),
-            Err(error) => Err(error.of(self.template.dialect)),
+            Err(error) => Err(error.named(self.template.dialect)),
         }
     }
 

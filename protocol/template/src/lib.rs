@@ -84,7 +84,7 @@ impl TemplateError {
     }
 
     /// Prepends the template's name to the error text.
-    fn of(self, dialect: Dialect) -> Self {
+    fn named(self, dialect: Dialect) -> Self {
         Self { text: format!("{}{}", dialect.name(), self.text), ..self }
     }
 
@@ -133,10 +133,10 @@ impl Template {
         let bytes_max = dialect.limits().source;
         if source.len() > bytes_max {
             let reason = format!("a template of more than {bytes_max} bytes is not supported");
-            return Err(TemplateError::parse(source, 0, reason).of(dialect));
+            return Err(TemplateError::parse(source, 0, reason).named(dialect));
         }
         let nodes = lexer::lex(source).and_then(|tokens| parser::parse(dialect, source, tokens));
-        Ok(Self { dialect, source: source.to_owned(), nodes: nodes.map_err(|error| error.of(dialect))? })
+        Ok(Self { dialect, source: source.to_owned(), nodes: nodes.map_err(|error| error.named(dialect))? })
     }
 
     /// Returns the output of the template for `data`.

@@ -94,7 +94,7 @@ impl Parser<'_> {
             if KEYWORDS_UNSUPPORTED.contains(&word.as_str()) {
                 return Err(self.error(format!("{{{{{word}}}}} is not supported")));
             }
-            if let Some(kind) = BranchKind::of(&word) {
+            if let Some(kind) = BranchKind::from_keyword(&word) {
                 self.next();
                 nodes.push(self.branch(kind)?);
             } else if word == "end" {
@@ -103,7 +103,7 @@ impl Parser<'_> {
                 return Ok((nodes, Stop::End));
             } else if word == "else" {
                 self.next();
-                let Some(kind) = self.next_word().and_then(|word| BranchKind::of(&word)) else {
+                let Some(kind) = self.next_word().and_then(|word| BranchKind::from_keyword(&word)) else {
                     self.close("else")?;
                     return Ok((nodes, Stop::Else));
                 };

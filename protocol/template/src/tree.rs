@@ -23,7 +23,7 @@ pub(super) enum BranchKind {
 
 impl BranchKind {
     /// Returns the kind of block that a keyword starts.
-    pub(super) fn of(keyword: &str) -> Option<Self> {
+    pub(super) fn from_keyword(keyword: &str) -> Option<Self> {
         match keyword {
             "if" => Some(Self::If),
             "with" => Some(Self::With),

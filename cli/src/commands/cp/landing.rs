@@ -22,7 +22,7 @@ pub(super) struct Landing {
 
 impl Landing {
     /// Returns the place for a source, given what is at the destination.
-    pub(super) fn of((source, kind): (&str, Kind), (to, there): (&str, Option<Kind>)) -> Result<Self, CliError> {
+    pub(super) fn choose((source, kind): (&str, Kind), (to, there): (&str, Option<Kind>)) -> Result<Self, CliError> {
         match (kind, there) {
             (_, Some(Kind::Directory)) => Ok(Self { directory: to.to_owned(), name: last_name(source).to_owned() }),
             (Kind::Directory, Some(Kind::Other)) => {
@@ -71,7 +71,7 @@ mod tests {
             (("/", Directory), ("/b", Some(Directory)), Some(("/b", "."))),
         ] {
             let want = want.map(|(directory, name)| Landing { directory: directory.to_owned(), name: name.to_owned() });
-            assert_eq!(Landing::of(source, destination).ok(), want, "{source:?} {destination:?}");
+            assert_eq!(Landing::choose(source, destination).ok(), want, "{source:?} {destination:?}");
         }
     }
 }

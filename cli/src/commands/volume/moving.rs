@@ -105,7 +105,7 @@ impl Arriving {
 }
 
 impl Told {
-    fn take(&mut self, line: &[u8]) -> Result<(), serde_json::Error> {
+    fn handle_line(&mut self, line: &[u8]) -> Result<(), serde_json::Error> {
         let progress: MoveProgress = serde_json::from_slice(line)?;
         if progress.stage == "failed" {
             self.failure = Some(progress.error);
@@ -133,7 +133,7 @@ impl Write for Told {
         self.rest.extend(bytes);
         while let Some(end) = self.rest.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = self.rest.drain(..=end).collect();
-            self.take(&line)?;
+            self.handle_line(&line)?;
         }
         Ok(bytes.len())
     }

@@ -53,7 +53,7 @@ impl EngineEvents {
         since: Option<WallTime>,
         until: WallTime,
     ) -> Result<Vec<(WallTime, Bytes)>, ApiError> {
-        let mut lines = self.ask(since, Some(until)).await?;
+        let mut lines = self.request_events(since, Some(until)).await?;
         let mut past = Vec::new();
         let mut bytes = 0;
         let collect = async {
@@ -78,7 +78,7 @@ impl EngineEvents {
             lines: Option<BoxStream<'static, Bytes>>,
             last: WallTime,
         }
-        let lines = Some(self.ask(Some(after(moment)), None).await?);
+        let lines = Some(self.request_events(Some(after(moment)), None).await?);
         let state = State { behind: self, lines, last: moment };
         let all = stream::unfold(state, |mut state| async move {
             loop {
@@ -92,7 +92,7 @@ impl EngineEvents {
                     },
                     None => {
                         tokio::time::sleep(ASK_AGAIN).await;
-                        match state.behind.ask(Some(after(state.last)), None).await {
+                        match state.behind.request_events(Some(after(state.last)), None).await {
                             Ok(lines) => state.lines = Some(lines),
                             Err(error) => tracing::debug!(%error, "failed to read engine events; retrying"),
                         }
@@ -103,7 +103,7 @@ impl EngineEvents {
         Ok(all.boxed())
     }
 
-    async fn ask(
+    async fn request_events(
         &self,
         since: Option<WallTime>,
         until: Option<WallTime>,

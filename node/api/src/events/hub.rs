@@ -42,7 +42,7 @@ impl Default for Hub {
 
 impl Hub {
     /// Publishes an event.
-    pub fn tell(&self, event: Event) {
+    pub fn publish(&self, event: Event) {
         let event = Arc::new(event);
         let mut remembered = self.remembered.lock().unwrap_or_else(PoisonError::into_inner);
         remembered.bytes += event.bytes();
@@ -85,24 +85,24 @@ mod tests {
     fn remembered_events_are_bounded_in_number_and_bytes() {
         let hub = Hub::default();
         for number in 0..2000 {
-            hub.tell(event(number, 0));
+            hub.publish(event(number, 0));
         }
         let before = hub.listen().before;
         assert_eq!((before.len(), before[0].time.0, before[REMEMBERED_MAX - 1].time.0), (REMEMBERED_MAX, 976, 1999));
         for number in 2000..2100 {
-            hub.tell(event(number, 1 << 20));
+            hub.publish(event(number, 1 << 20));
         }
         assert_eq!(hub.listen().before.len(), 3);
-        hub.tell(event(3000, 8 << 20));
+        hub.publish(event(3000, 8 << 20));
         assert_eq!(hub.listen().before.len(), 0);
     }
 
     #[tokio::test]
     async fn an_event_is_either_remembered_or_still_to_come() {
         let hub = Hub::default();
-        hub.tell(event(1, 0));
+        hub.publish(event(1, 0));
         let mut listening = hub.listen();
-        hub.tell(event(2, 0));
+        hub.publish(event(2, 0));
         assert_eq!(listening.before.iter().map(|event| event.time.0).collect::<Vec<_>>(), [1]);
         assert_eq!(listening.from_now_on.recv().await.unwrap().time.0, 2);
     }

@@ -94,7 +94,7 @@ impl TcpSocket {
         let in_turn = move |request: Request, next: Next| {
             let room = room.clone();
             async move {
-                let _place = room.take(Caller::of(request.extensions()).account()).await;
+                let _place = room.acquire(Caller::from_extensions(request.extensions()).account()).await;
                 next.run(request).await
             }
         };

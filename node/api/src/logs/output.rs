@@ -73,7 +73,7 @@ impl Output {
         loop {
             let last = match &mut self.state {
                 State::Reading(lines, begun) => match next_line(lines, self.wanted.query).await {
-                    Next::Line(line) if self.progress.take(&line) => return Some(render(&line, self.wanted)),
+                    Next::Line(line) if self.progress.admit(&line) => return Some(render(&line, self.wanted)),
                     Next::Line(_) => continue,
                     Next::Break(reason) => {
                         let lasted = Duration::from_nanos(self.api.backend.now().0.saturating_sub(begun.0));
@@ -84,13 +84,13 @@ impl Output {
                 State::Idle(last) => std::mem::replace(last, Last::Nothing),
                 State::Waiting(pause) => {
                     tokio::time::sleep(*pause).await;
-                    self.look().await;
+                    self.refresh().await;
                     continue;
                 }
                 State::Ended => return None,
             };
             if let Some(reason) = self.go_on(last).await {
-                let missing = note(&self.task, self.wanted, self.api.backend.now(), &reason);
+                let missing = notice_line(&self.task, self.wanted, self.api.backend.now(), &reason);
                 return Some(render(&missing, self.wanted));
             }
         }
@@ -120,7 +120,7 @@ impl Output {
     }
 
     /// Looks up the present state of the task.
-    async fn look(&mut self) {
+    async fn refresh(&mut self) {
         match self.api.task(&self.task.task.id.to_string()).await {
             Ok((_, task)) => self.task = task,
             // The task is no longer known, or this node has left the cluster.
@@ -247,7 +247,7 @@ pub(super) fn render(line: &LogLine, wanted: Wanted) -> Bytes {
 
 /// Returns a line that says that a part of a task's output is missing. It has details like any other line, because
 /// Docker's client fails without them.
-pub(super) fn note(task: &TaskView, wanted: Wanted, time: WallTime, reason: &str) -> LogLine {
+pub(super) fn notice_line(task: &TaskView, wanted: Wanted, time: WallTime, reason: &str) -> LogLine {
     let node = task.task.node.map_or_else(String::new, |node| format!(" on node {node}"));
     let details = if wanted.details { details(task) } else { String::new() };
     let text = format!("{details}shoal: output of task {}{node} is missing: {reason}\n", task.task.id);

@@ -131,7 +131,7 @@ impl Progress {
     }
 
     /// Returns true if a line is new and has to be passed on; records that it is.
-    pub(super) fn take(&mut self, line: &LogLine) -> bool {
+    pub(super) fn admit(&mut self, line: &LogLine) -> bool {
         let mark = match line.stream {
             LogStream::Stdout => &mut self.marks[0],
             LogStream::Stderr => &mut self.marks[1],
@@ -213,7 +213,7 @@ mod tests {
             time: WallTime(*time),
             bytes: Bytes::copy_from_slice(text.as_bytes()),
         });
-        let passed = lines.filter(|line| progress.take(line)).take(most);
+        let passed = lines.filter(|line| progress.admit(line)).take(most);
         passed.map(|line| String::from_utf8_lossy(&line.bytes).into_owned()).collect()
     }
 
@@ -277,9 +277,9 @@ mod tests {
         from_now.begin(WallTime(9));
         assert_eq!(from_now.query(), query(None, Some(9)), "what there was was not wanted");
         let line = |time| LogLine { stream: LogStream::Stdout, time: WallTime(time), bytes: Bytes::new() };
-        assert!(progress.take(&line(SECOND)));
+        assert!(progress.admit(&line(SECOND)));
         assert_eq!(progress.query(), query(None, Some(SECOND)), "nothing before the first line");
-        assert!(progress.take(&line(9 * SECOND)));
+        assert!(progress.admit(&line(9 * SECOND)));
         assert_eq!(progress.query(), query(None, Some(7 * SECOND)));
     }
 

@@ -48,7 +48,7 @@ impl TaskMetrics {
     }
 
     #[cfg(any(test, feature = "testing"))]
-    pub(super) fn note(&self, task: TaskUsage) {
+    pub(super) fn record(&self, task: TaskUsage) {
         self.last().tasks.push(task);
     }
 

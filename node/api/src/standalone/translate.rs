@@ -45,7 +45,7 @@ impl Names {
     }
 
     /// Returns the URI of a container listing, with the engine's names for networks in its filters.
-    pub(super) fn ask(&self, uri: &Uri) -> Uri {
+    pub(super) fn engine_uri(&self, uri: &Uri) -> Uri {
         with_filter(uri, "network", |values| {
             for value in std::mem::take(values) {
                 let is_meant = |(name, id): &(String, ObjectId)| *name == value || id.to_string().starts_with(&value);
@@ -368,7 +368,8 @@ mod tests {
     #[test]
     fn filters_name_the_engines_networks() {
         let escape = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
-        let ask = |query: &str| names().ask(&format!("/v1.41/containers/json{query}").parse().unwrap()).to_string();
+        let ask =
+            |query: &str| names().engine_uri(&format!("/v1.41/containers/json{query}").parse().unwrap()).to_string();
         let want = format!("/v1.41/containers/json?all=1&filters={}", escape(r#"{"network":{"shoal-skynet-1":true}}"#));
         for filters in [r#"{"network":["skynet"]}"#, r#"{"network":{"skynet":true,"x":false}}"#] {
             assert_eq!(ask(&format!("?filters={}&all=1", escape(filters))), want, "{filters}");

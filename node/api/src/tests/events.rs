@@ -86,7 +86,7 @@ fn seconds(moment: WallTime) -> String {
 async fn new_clients_get_recent_events() {
     let server = Server::start(Fake::new());
     for (name, time) in [("a", at(-30)), ("b", at(-20)), ("c", at(-10))] {
-        server.fake.events.tell(event(name, time));
+        server.fake.events.publish(event(name, time));
     }
     let path = |since, until| format!("/v1.41/events?since={}&until={}", seconds(since), seconds(until));
     assert_eq!(Lines::open(&server, &path(at(-25), at(-1))).await.rest().await, ["b", "c"]);
@@ -103,15 +103,15 @@ async fn new_clients_get_recent_events() {
 #[tokio::test]
 async fn events_are_streamed_as_they_happen() {
     let server = Server::start(Fake::new());
-    server.fake.events.tell(event("before", at(-30)));
+    server.fake.events.publish(event("before", at(-30)));
     let mut all = Lines::open(&server, "/events").await;
     let mut past_too = Lines::open(&server, &format!("/events?since={}", seconds(at(-60)))).await;
     let mut services = Lines::open(&server, "/events?filters=%7B%22type%22:%7B%22node%22:true%7D%7D").await;
     let until = format!("/events?until={}", seconds(WallTime(NOW.0 + SECOND / 5)));
     let ends = Lines::open(&server, &until).await;
     assert_eq!(past_too.name().await.as_deref(), Some("before"));
-    server.fake.events.tell(event("web", at(0)));
-    server.fake.events.tell(Event { kind: "node", action: "create", ..event("n1", at(0)) });
+    server.fake.events.publish(event("web", at(0)));
+    server.fake.events.publish(Event { kind: "node", action: "create", ..event("n1", at(0)) });
     assert_eq!((all.name().await.as_deref(), past_too.name().await.as_deref()), (Some("web"), Some("web")));
     assert_eq!((all.name().await.as_deref(), services.name().await.as_deref()), (Some("n1"), Some("n1")));
     assert_eq!(ends.rest().await, ["before", "web", "n1"]);
@@ -136,10 +136,10 @@ async fn questions_that_make_no_sense_are_refused() {
 async fn a_slow_reader_gets_an_overflow_event_and_is_dropped() {
     let server = Server::start(Fake::new());
     let mut slow = Lines::open(&server, "/events").await;
-    server.fake.events.tell(event("first", at(0)));
+    server.fake.events.publish(event("first", at(0)));
     assert_eq!(slow.name().await.as_deref(), Some("first"));
     for number in 0..5000 {
-        server.fake.events.tell(event(&number.to_string(), at(0)));
+        server.fake.events.publish(event(&number.to_string(), at(0)));
     }
     let mut last = None;
     while let Some(event) = slow.next().await {
@@ -190,7 +190,7 @@ async fn an_engines_own_events_are_among_them() {
     let engine = Engine::new(format!("unix://{}", path.display()).parse().unwrap());
     let server = Server::start(Fake { engine: Some(Arc::new(engine)), ..Fake::new() });
     for (name, time) in [("a", at(-30)), ("b", at(-20)), ("c", at(-10))] {
-        server.fake.events.tell(event(name, time));
+        server.fake.events.publish(event(name, time));
     }
     let swarm_only = format!("/events?until={}&filters=%7B%22scope%22:%5B%22swarm%22%5D%7D", seconds(at(0)));
     assert_eq!(Lines::open(&server, &swarm_only).await.rest().await, ["a", "b", "c"]);
@@ -200,7 +200,7 @@ async fn an_engines_own_events_are_among_them() {
         // The engine's stream ended between the last two events.
         assert_eq!(all.name().await.as_deref(), Some(name));
     }
-    server.fake.events.tell(event("web", at(2)));
+    server.fake.events.publish(event("web", at(2)));
     assert_eq!(all.name().await.as_deref(), Some("web"));
 }
 

@@ -23,7 +23,7 @@ fn between<'a>(text: &'a str, begin: &str, end: &str) -> &'a str {
 #[tokio::test]
 async fn the_page_shows_the_cluster() {
     let fake = Fake { other_is: NodeState::Down, ..Fake::new() };
-    fake.events.tell(Event {
+    fake.events.publish(Event {
         kind: "service",
         action: "update",
         id: "x".to_owned(),
@@ -81,7 +81,7 @@ async fn nothing_that_anybody_wrote_becomes_markup() {
         let object = NodeObject { index: 4, created: WallTime(1), updated: WallTime(2), spec };
         put(&mut store, Key::Node(OTHER), &value::Value::Node(object));
     }
-    fake.events.tell(Event {
+    fake.events.publish(Event {
         kind: "service",
         action: "create",
         id: JOKE.to_owned(),

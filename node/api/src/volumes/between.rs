@@ -83,14 +83,14 @@ pub(crate) struct TakeQuery {
 
 /// `POST /shoal/volumes/{name}/take?from=NODE&ticket=TICKET&with=TICKET,…`: starts to copy a volume to this node. Sent
 /// by managers. Answers with the progress, a [`MoveProgress`] on each line.
-pub(crate) async fn take(
+pub(crate) async fn receive_volume(
     State(api): State<Api>,
     Path(name): Path<String>,
     Query(query): Query<TakeQuery>,
 ) -> Result<Response, ApiError> {
     let with: BTreeSet<String> = query.with.split(',').filter(|other| !other.is_empty()).map(str::to_owned).collect();
     with.iter().chain([&query.ticket]).try_for_each(|ticket| check_ticket(ticket))?;
-    Ok(lines(api.backend.moves().await?.take(&name, query.from, (query.ticket, with)).await?))
+    Ok(lines(api.backend.moves().await?.receive_volume(&name, query.from, (query.ticket, with)).await?))
 }
 
 /// Checks a ticket from another node, as tickets name files.

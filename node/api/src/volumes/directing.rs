@@ -56,7 +56,7 @@ impl Api {
     async fn carry(&self, route: &Route, lines: &mpsc::Sender<MoveProgress>) -> Result<(), ApiError> {
         let tickets = try_join_all(route.volumes.iter().map(|volume| self.offer(route, volume))).await?;
         let take = async |(volume, ticket): (&String, &String)| {
-            let taken = self.take(route, volume, ticket, &tickets).await.map_err(|mut error| {
+            let taken = self.start_copy(route, volume, ticket, &tickets).await.map_err(|mut error| {
                 error.message = format!("the other node cannot take volume {volume}: {}", error.message);
                 error
             })?;
@@ -82,10 +82,16 @@ impl Api {
     }
 
     /// Has the destination copy a volume. It takes the volumes of `all` tickets or none. Returns its progress.
-    async fn take(&self, route: &Route, volume: &str, ticket: &str, all: &[String]) -> Result<Response, ApiError> {
+    async fn start_copy(
+        &self,
+        route: &Route,
+        volume: &str,
+        ticket: &str,
+        all: &[String],
+    ) -> Result<Response, ApiError> {
         if route.to == route.me {
             let tickets = (ticket.to_owned(), all.iter().cloned().collect());
-            return Ok(between::lines(self.backend.moves().await?.take(volume, route.from, tickets).await?));
+            return Ok(between::lines(self.backend.moves().await?.receive_volume(volume, route.from, tickets).await?));
         }
         let (from, all) = (route.from, all.join(","));
         self.post(route.to, format!("/shoal/volumes/{volume}/take?from={from}&ticket={ticket}&with={all}"), "").await

@@ -19,7 +19,7 @@ use shoal_protocol::token::Role;
 
 use super::between::lines;
 use crate::query::{self, is_on};
-use crate::reach::{NODES_AT_ONCE, ask, hostname, nodes_to_ask};
+use crate::reach::{NODES_AT_ONCE, hostname, nodes_to_ask, query_node};
 use crate::{Api, ApiError, FromPeer};
 
 #[derive(Debug, Deserialize)]
@@ -119,7 +119,7 @@ impl Api {
         let nodes = nodes_to_ask(self, only_here).await?;
         let found = stream::iter(nodes).map(async |(node, is_me)| {
             let found =
-                if is_me { self.own_volumes(sizes).await } else { ask::<NodeVolumes>(self, &node, &path).await };
+                if is_me { self.own_volumes(sizes).await } else { query_node::<NodeVolumes>(self, &node, &path).await };
             let named = NodeVolumes { id: node.id.to_string(), hostname: hostname(&node), ..NodeVolumes::default() };
             match found {
                 Ok(NodeVolumes { volumes, error, .. }) => NodeVolumes { volumes, error, ..named },

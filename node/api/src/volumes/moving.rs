@@ -41,7 +41,7 @@ pub(crate) async fn move_volume(
     body: String,
 ) -> Result<Response, ApiError> {
     let wanted: Destination = query::body(&body)?;
-    let view = View::of(&api, &wanted.to).await?;
+    let view = View::read(&api, &wanted.to).await?;
     let from = view.holder(&name, &wanted.from)?;
     let route = view.route(view.with_idle([name].into(), from), from)?;
     api.check_free(&view, &route).await?;
@@ -57,7 +57,7 @@ pub(crate) async fn move_service(
 ) -> Result<Response, ApiError> {
     let wanted: Destination = query::body(&body)?;
     let (_, service) = api.service(&name, false).await?;
-    let view = View::of(&api, &wanted.to).await?;
+    let view = View::read(&api, &wanted.to).await?;
     view.check_takes(&[&service], Some(service.id))?;
     let found = view.missing(service.id);
     if wanted.leave_data {
@@ -90,7 +90,7 @@ struct View {
 }
 
 impl View {
-    async fn of(api: &Api, to: &str) -> Result<Self, ApiError> {
+    async fn read(api: &Api, to: &str) -> Result<Self, ApiError> {
         api.as_manager().await?;
         let (_, to) = api.node(to).await?;
         if to.state != NodeState::Ready {
@@ -205,7 +205,7 @@ impl View {
 
     /// Returns the destination as the scheduler sees it, without the tasks of one service.
     fn destination(&self, without: Option<ServiceId>) -> scheduler::Cluster {
-        let node = scheduler::Node::of(&self.to.spec, self.to.status.as_ref());
+        let node = scheduler::Node::new(&self.to.spec, self.to.status.as_ref());
         let mut cluster = scheduler::Cluster::new([(self.to.id, node)].into());
         let counts = |view: &&TaskView| view.task.node == Some(self.to.id) && Some(view.service) != without;
         let mut slots: BTreeMap<(ServiceId, SlotName), Slot> = BTreeMap::new();

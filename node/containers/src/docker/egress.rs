@@ -98,7 +98,7 @@ impl DockerDriver {
         let outside = self.outside().await?;
         let address = {
             let mut given = outside.given();
-            let address = given.addresses.take().ok_or_else(|| {
+            let address = given.addresses.allocate().ok_or_else(|| {
                 let subnet = outside.network.subnet();
                 DriverError::Refused(format!("no free address for a container in {subnet}"))
             })?;

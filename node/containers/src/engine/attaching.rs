@@ -21,7 +21,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(10);
 /// A client that waits for a container to start: its wish, and where the supervisor's socket goes.
 pub(super) type Early = (Wish, oneshot::Sender<UnixStream>);
 
-pub(super) async fn ask(directory: &BundleDir, wish: Wish) -> io::Result<Attached> {
+pub(super) async fn ask_supervisor(directory: &BundleDir, wish: Wish) -> io::Result<Attached> {
     hear(knock(directory, wish).await?).await
 }
 

@@ -8,7 +8,7 @@ use shoal_protocol::TaskId;
 
 use super::bundle::{Bundle, BundleDir, State};
 use super::inventory::blocking;
-use super::life::{self, KILLED_CODE, Life, look};
+use super::life::{self, KILLED_CODE, Life, read_state};
 use super::process::{self, parse_signal};
 use super::supervisor::access::{Root, with_lasting_root, with_root};
 use super::{Storage, attaching, cgroup, copy, diff, failed};
@@ -60,7 +60,7 @@ impl ByHand for Storage {
     async fn attach(&self, task: TaskId, wish: Wish) -> Result<Attached, DriverError> {
         let container = self.bundle(task)?;
         let (state, what) = (running(&container)?, "failed to attach to the container");
-        match attaching::ask(&container.0, wish).await {
+        match attaching::ask_supervisor(&container.0, wish).await {
             Ok(attached) => Ok(attached),
             Err(error) => {
                 // The supervisor stops answering a moment before it records the container's end.
@@ -100,7 +100,7 @@ impl ByHand for Storage {
         let (directory, mut bundle) = self.bundle(task)?;
         bundle.stop_signal = signal.map_or(Ok(bundle.stop_signal), number_of)?;
         bundle.plan.stop_grace = grace.unwrap_or(bundle.plan.stop_grace);
-        let Life::Running(state) = look(&directory).map_err(failed("failed to look at container"))? else {
+        let Life::Running(state) = read_state(&directory).map_err(failed("failed to look at container"))? else {
             return Ok(());
         };
         // The container is killed after its grace, even if the client no longer waits.
@@ -126,7 +126,7 @@ impl ByHand for Storage {
         let (directory, _) = self.bundle(task)?;
         let mut exit = Exit { code: KILLED_CODE, error: String::new() };
         while directory.0.exists() {
-            match look(&directory) {
+            match read_state(&directory) {
                 Ok(Life::Running(state)) => {
                     state.supervisor.ended().await.map_err(failed("failed to wait for container"))?;
                     continue;
@@ -172,7 +172,7 @@ async fn in_root<T: Send + 'static>(
 }
 
 fn running((directory, bundle): &(BundleDir, Bundle)) -> Result<State, DriverError> {
-    match look(directory).map_err(failed("failed to look at container"))? {
+    match read_state(directory).map_err(failed("failed to look at container"))? {
         Life::Running(state) => Ok(state),
         Life::Created | Life::Ended(_) => {
             Err(DriverError::Refused(format!("container {} is not running", bundle.container_id)))

@@ -28,7 +28,7 @@ impl Form {
     /// Number of bytes by which a form is told.
     const MAGIC_BYTES: u64 = 10;
 
-    fn of(begin: &[u8]) -> Self {
+    fn detect(begin: &[u8]) -> Self {
         match begin {
             [0x1f, 0x8b, 8, ..] => Self::Gzip,
             // The first name of a plain archive may begin with `BZh`, too.
@@ -46,7 +46,7 @@ impl Form {
 pub fn decompress<'a>(mut from: impl Read + 'a) -> io::Result<(Form, Box<dyn Read + 'a>)> {
     let mut begin = Vec::new();
     from.by_ref().take(Form::MAGIC_BYTES).read_to_end(&mut begin)?;
-    let form = Form::of(&begin);
+    let form = Form::detect(&begin);
     let from = BufReader::with_capacity(BUFFER_BYTES, io::Cursor::new(begin).chain(from));
     let plain: Box<dyn Read + 'a> = match form {
         Form::Plain => Box::new(from),

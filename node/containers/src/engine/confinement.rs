@@ -56,7 +56,7 @@ impl Confinement {
     /// Returns the container with these restrictions.
     pub fn apply(&self, bundle: Bundle) -> Bundle {
         let spec = &bundle.plan.spec;
-        let is_free = capabilities::of(spec, false).contains(&"CAP_SYS_ADMIN")
+        let is_free = capabilities::granted(spec, false).contains(&"CAP_SYS_ADMIN")
             || spec.privileges.is_some_and(|privileges| privileges.is_without_app_armor());
         let profile = self.profile.clone().filter(|_| !is_free);
         Bundle { profile, processes: self.processes, ..bundle }

@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use super::launch::START_MAX;
-use super::life::{Life, look};
+use super::life::{Life, read_state};
 use super::{EmbeddedDriver, cgroup, descriptors, failed, program};
 use crate::driver::DriverError;
 use crate::driver::exec::{ANSWER_BYTES_MAX, Answer, End, Launched, Program};
@@ -24,7 +24,7 @@ const UNKNOWN_CODE: i32 = 137;
 impl EmbeddedDriver {
     pub(super) async fn run_inside(&self, task: TaskId, wanted: &Program) -> Result<Launched, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
-        if !matches!(look(&directory).map_err(failed("failed to look at container"))?, Life::Running(_)) {
+        if !matches!(read_state(&directory).map_err(failed("failed to look at container"))?, Life::Running(_)) {
             return Err(DriverError::Refused(format!("container {} is not running", bundle.container_id)));
         }
         if cgroup::is_frozen(&bundle.cgroup) {

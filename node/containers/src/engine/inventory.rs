@@ -12,7 +12,7 @@ use shoal_protocol::WallTime;
 use shoal_protocol::registry_auth::RegistryAuth;
 
 use super::bundle::{self, Bundle, BundleDir, CheckRecord, HealthRecord};
-use super::life::{Life, look};
+use super::life::{Life, read_state};
 use super::{Storage, cgroup, failed};
 use crate::driver::DriverError;
 use crate::driver::inventory::{
@@ -68,7 +68,7 @@ pub(super) async fn blocking<T: Send + 'static>(
 /// Describes a container. `images` has the sizes of images by identifier. With it, the sizes of the container's files
 /// are added up, too.
 fn info(directory: &BundleDir, bundle: Bundle, images: Option<&BTreeMap<String, u64>>) -> io::Result<ContainerInfo> {
-    let state = match look(directory)? {
+    let state = match read_state(directory)? {
         Life::Created => ContainerState::Created,
         Life::Running(state) => ContainerState::Running { pid: state.container.pid, started: state.started },
         Life::Ended(record) => ContainerState::Exited {

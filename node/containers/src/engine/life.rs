@@ -31,7 +31,7 @@ pub enum Life {
 }
 
 /// Returns the state of a container. If its supervisor was killed, kills the container and records its end.
-pub fn look(directory: &BundleDir) -> io::Result<Life> {
+pub fn read_state(directory: &BundleDir) -> io::Result<Life> {
     if let Some(record) = directory.exit()? {
         return Ok(Life::Ended(record));
     }
@@ -94,7 +94,7 @@ pub async fn clear(directory: &BundleDir, network: &Network, remains: &Remains) 
     let what = "failed to remove container";
     if let Ok(bundle) = directory.bundle() {
         // An unreadable state does not matter, because every process is in the control group.
-        if let Ok(Life::Running(state)) = look(directory) {
+        if let Ok(Life::Running(state)) = read_state(directory) {
             kill(&bundle, &state).await?;
         }
         network.disconnect(bundle.plan.task).await.map_err(failed("failed to remove the container's interface"))?;

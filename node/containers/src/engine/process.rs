@@ -25,7 +25,7 @@ pub struct Identity {
 
 impl Identity {
     /// Identifies the process that has this ID now.
-    pub fn of(pid: u32) -> io::Result<Self> {
+    pub fn from_pid(pid: u32) -> io::Result<Self> {
         Ok(Self { pid, start_ticks: start_ticks(pid)?, boot: boot()? })
     }
 
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn a_process_is_more_than_its_identifier() {
-        let me = Identity::of(std::process::id()).unwrap();
+        let me = Identity::from_pid(std::process::id()).unwrap();
         assert!(me.lives().unwrap());
         let other_start = Identity { start_ticks: me.start_ticks + 1, ..me.clone() };
         let other_boot = Identity { boot: "another".to_owned(), ..me };
@@ -203,7 +203,7 @@ mod tests {
     #[tokio::test]
     async fn the_end_of_a_process_is_seen() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
-        let identity = Identity::of(child.id()).unwrap();
+        let identity = Identity::from_pid(child.id()).unwrap();
         assert!(!identity.ended_within(Duration::from_millis(20)).await.unwrap());
         assert!(identity.signal(Signal::KILL).unwrap());
         assert!(identity.ended_within(Duration::from_secs(10)).await.unwrap());

@@ -162,7 +162,7 @@ impl Puller {
         auth: Option<&RegistryAuth>,
         stages: &Stages,
     ) -> Result<(), PullError> {
-        let _place = self.room.take(reference.registry().to_owned()).await;
+        let _place = self.room.acquire(reference.registry().to_owned()).await;
         self.layers.keep_within_limits(); // also if nobody waits for the end of this pull
         let pull = async {
             let mut repository = self.registries.repository(reference, auth);
@@ -227,7 +227,7 @@ impl Puller {
                 // The content is at fault, unless a layer that was there has been removed in the meantime.
                 let is_whole = present.iter().all(|(diff_id, _)| self.images.has_layer(diff_id));
                 if is_whole && matches!(*error, ImageError::Invalid(_)) {
-                    self.refusals.note(&manifest_digest, &error, Instant::now());
+                    self.refusals.remember(&manifest_digest, &error, Instant::now());
                 }
                 Err(PullError::Store(error))
             }

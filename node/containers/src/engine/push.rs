@@ -67,17 +67,17 @@ impl Push<'_> {
             let (id, source) = (image.details.info.id.clone(), first.pinned_by(&digest));
             let note = move || images.note_pushed(&id, &source, &changing).map_err(io::Error::other);
             blocking("failed to note the image's digest", note).await?;
-            self.tell(PushStep::Tagged { tag: tag.to_owned(), digest: digest.clone(), bytes: manifest.len() }).await;
+            self.report(PushStep::Tagged { tag: tag.to_owned(), digest: digest.clone(), bytes: manifest.len() }).await;
         }
         Ok(())
     }
 
     async fn layer(&self, repository: &mut Repository<'_>, layer: &str) -> Result<Descriptor, DriverError> {
         let (images, name, what) = (self.images.clone(), layer.to_owned(), "failed to compress a layer");
-        self.tell(PushStep::Preparing(name.clone())).await;
+        self.report(PushStep::Preparing(name.clone())).await;
         let (compressed, blob) = blocking(what, move || compress(&images, &name)).await?;
         if repository.has_blob(&blob.digest).await.map_err(refused)? {
-            self.tell(PushStep::Present(layer.to_owned())).await;
+            self.report(PushStep::Present(layer.to_owned())).await;
             return Ok(blob);
         }
         let file = tokio::fs::File::from_std(compressed.file.try_clone().map_err(failed(what))?);
@@ -88,11 +88,11 @@ impl Push<'_> {
             let _ = steps.try_send(Ok(PushStep::Sending { layer: name.clone(), bytes, total }));
         });
         repository.put_blob(&blob, content.boxed()).await.map_err(refused)?;
-        self.tell(PushStep::Sent(layer.to_owned())).await;
+        self.report(PushStep::Sent(layer.to_owned())).await;
         Ok(blob)
     }
 
-    async fn tell(&self, step: PushStep) {
+    async fn report(&self, step: PushStep) {
         // The push ends if its client is gone.
         let _ = self.steps.send(Ok(step)).await;
     }

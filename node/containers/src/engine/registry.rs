@@ -187,7 +187,7 @@ impl<'a> Repository<'a> {
 
     async fn ask_for_manifest(&mut self, version: &str) -> Result<(Descriptor, Document, Bytes), RegistryError> {
         let path = format!("/v2/{}/manifests/{version}", self.name);
-        let answer = self.ask(&path, manifest::ACCEPTED, 0, self.registries.document).await?;
+        let answer = self.fetch(&path, manifest::ACCEPTED, 0, self.registries.document).await?;
         let media_type = answer.header(CONTENT_TYPE).unwrap_or_default();
         let bytes = answer.whole(DOCUMENT_BYTES_MAX).await.map_err(|error| self.broken(error))?;
         let digest = format!("sha256:{}", hex::encode(Sha256::digest(&bytes)));
@@ -223,7 +223,7 @@ impl<'a> Repository<'a> {
 
     async fn ask_for_blob(&mut self, digest: &str, from: u64, patience: Patience) -> Result<Answer, RegistryError> {
         let path = format!("/v2/{}/blobs/{digest}", self.name);
-        self.ask(&path, "*/*", from, patience).await
+        self.fetch(&path, "*/*", from, patience).await
     }
 }
 

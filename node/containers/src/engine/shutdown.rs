@@ -6,7 +6,7 @@ use std::path::Path;
 use futures::future::join_all;
 
 use super::bundle::{self, Bundle, BundleDir, State};
-use super::life::{Life, look, stop};
+use super::life::{Life, read_state, stop};
 use super::{DriverError, failed};
 
 /// Asks all containers in a data directory to end, each with its own stop signal, and kills those whose grace is over.
@@ -21,7 +21,7 @@ pub async fn end_all(data_dir: &Path) -> Result<usize, DriverError> {
     };
     let mut running = Vec::new();
     for (directory, bundle) in bundles {
-        if let Life::Running(state) = look(&directory).map_err(failed(what))? {
+        if let Life::Running(state) = read_state(&directory).map_err(failed(what))? {
             running.push((directory, bundle, state));
         }
     }

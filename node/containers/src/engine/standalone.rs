@@ -21,7 +21,7 @@ use self::bridges::Bridges;
 use super::attaching::Early;
 use super::bundle::{self, Bundle, BundleDir, write_durably};
 use super::inventory::blocking;
-use super::life::{self, Life, look};
+use super::life::{self, Life, read_state};
 use super::{EmbeddedConfig, failed, node_group};
 use crate::driver::keeper::{LocalEvent, Standing, Surroundings};
 use crate::driver::{DriverError, Exit};
@@ -103,7 +103,7 @@ impl Own {
     }
 
     fn life(&self) -> Result<Life, DriverError> {
-        look(&self.directory).map_err(failed("failed to look at container"))
+        read_state(&self.directory).map_err(failed("failed to look at container"))
     }
 
     /// Waits for the container's turn. Fails if it was removed meanwhile.
@@ -136,7 +136,7 @@ impl Kept {
         let mut containers = BTreeMap::new();
         let bundles = bundle::list(directory).map_err(failed("failed to list containers"))?;
         for (directory, bundle) in bundles.into_iter().filter(|(_, bundle)| bundle.standing.is_some()) {
-            let look = || look(&directory).map_err(failed("failed to look at container"));
+            let look = || read_state(&directory).map_err(failed("failed to look at container"));
             let (task, is_foreign) = (bundle.plan.task, !config.has_made(&bundle));
             if let (Life::Running(state), true) = (look()?, is_foreign) {
                 life::stop(&bundle, &state).await?;
@@ -213,7 +213,7 @@ impl Kept {
         self.changed.send_modify(|()| self.overlay.apply_local(addressing::local_plan(&self.running())));
     }
 
-    fn tell(&self, event: LocalEvent) {
+    fn emit(&self, event: LocalEvent) {
         if let Ok(surroundings) = self.surroundings() {
             (surroundings.tell)(event);
         }
@@ -226,7 +226,7 @@ impl Kept {
         attributes.remove(STDIN_ONCE);
         let names = [("image", bundle.plan.spec.image.clone()), ("name", bundle.plan.name.clone())];
         attributes.extend(names.iter().chain(further).map(|(name, value)| ((*name).to_owned(), value.clone())));
-        self.tell(LocalEvent { kind: "container", action, id: bundle.container_id.clone(), attributes });
+        self.emit(LocalEvent { kind: "container", action, id: bundle.container_id.clone(), attributes });
     }
 }
 

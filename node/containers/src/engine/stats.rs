@@ -8,7 +8,7 @@ use shoal_protocol::engine::ContainerStats;
 use shoal_protocol::spec::NodeNetwork;
 
 use super::bundle::wall_now;
-use super::life::{Life, look};
+use super::life::{Life, read_state};
 use super::processes;
 use super::{EmbeddedDriver, cgroup, counters, failed};
 use crate::driver::{Capacity, DriverError, Processes};
@@ -18,7 +18,7 @@ impl EmbeddedDriver {
     pub(super) fn read_stats(&self, task: TaskId) -> Result<ContainerStats, DriverError> {
         let what = "failed to read the container's resource usage";
         let (directory, bundle) = self.bundle(task)?;
-        let Life::Running(state) = look(&directory).map_err(failed(what))? else {
+        let Life::Running(state) = read_state(&directory).map_err(failed(what))? else {
             return Err(not_running(&bundle.container_id));
         };
         let uncounted = || io::Error::other("the kernel does not count its processor time");
@@ -47,7 +47,7 @@ impl EmbeddedDriver {
     pub(super) async fn list_processes(&self, task: TaskId, ps_args: &str) -> Result<Processes, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
         let what = "failed to find the processes of the container";
-        if !matches!(look(&directory).map_err(failed(what))?, Life::Running(_)) {
+        if !matches!(read_state(&directory).map_err(failed(what))?, Life::Running(_)) {
             return Err(not_running(&bundle.container_id));
         }
         let pids = cgroup::processes(&bundle.cgroup).map_err(failed(what))?;

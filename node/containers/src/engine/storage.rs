@@ -18,7 +18,7 @@ use tokio::sync::{OnceCell, watch};
 
 use super::bundle::{Bundle, BundleDir};
 use super::images::{ARCHIVE_BYTES_MAX, ImageError, ImageStore, Uses};
-use super::life::{Life, look};
+use super::life::{Life, read_state};
 use super::pull::{PullError, Puller};
 use super::{bundle, failed, volumes};
 use crate::driver::images::Neighbours;
@@ -150,7 +150,7 @@ impl Storage {
         let mut uses = Uses::default();
         for (directory, bundle) in bundle::list(&self.containers)? {
             // One whose state cannot be read may run.
-            let runs = !matches!(look(&directory), Ok(Life::Created | Life::Ended(_)));
+            let runs = !matches!(read_state(&directory), Ok(Life::Created | Life::Ended(_)));
             *uses.images.entry(bundle.image_id).or_default() |= runs;
             uses.layers.extend(bundle.layers);
         }

@@ -48,7 +48,7 @@ impl Addresses {
 
     /// Takes the next free address in turn, so that one that was given back is used again as late as possible; `None`
     /// if all are in use.
-    pub fn take(&mut self) -> Option<Ipv4Addr> {
+    pub fn allocate(&mut self) -> Option<Ipv4Addr> {
         let last_host = (1u32 << (32 - u32::from(self.subnet.prefix()))) - 2;
         let count = last_host - Self::GATEWAY;
         let index = (1..=count)
@@ -110,13 +110,13 @@ mod tests {
     fn addresses_go_round_and_come_back() {
         let block = subnet("10.212.7.0/24");
         let mut addresses = Addresses::new(block, BTreeSet::from([block.host(3)]));
-        assert_eq!(addresses.take(), Some(block.host(2)));
-        assert_eq!(addresses.take(), Some(block.host(4)));
+        assert_eq!(addresses.allocate(), Some(block.host(2)));
+        assert_eq!(addresses.allocate(), Some(block.host(4)));
         addresses.give_back(block.host(2));
-        assert_eq!(addresses.take(), Some(block.host(5)), "a freed one comes last");
-        let rest = std::iter::from_fn(|| addresses.take()).count();
+        assert_eq!(addresses.allocate(), Some(block.host(5)), "a freed one comes last");
+        let rest = std::iter::from_fn(|| addresses.allocate()).count();
         assert_eq!(rest, 253 - 4 + 1);
         addresses.give_back(block.host(254));
-        assert_eq!(addresses.take(), Some(block.host(254)));
+        assert_eq!(addresses.allocate(), Some(block.host(254)));
     }
 }

@@ -206,8 +206,9 @@ fn start(directory: &BundleDir, bundle: &Bundle) -> Result<(Pid, streams::Stream
     await_connection()?;
     network::configure(bundle)?;
 
-    let identity =
-        |pid| process::Identity::of(pid).map_err(|error| SuperviseError::io("failed to look at the container", error));
+    let identity = |pid| {
+        process::Identity::from_pid(pid).map_err(|error| SuperviseError::io("failed to look at the container", error))
+    };
     let state = State {
         supervisor: identity(std::process::id())?,
         container: identity(pid.as_raw_nonzero().get().unsigned_abs())?,
@@ -272,7 +273,7 @@ fn filters(bundle: &Bundle) -> Result<seccomp::Filters, seccompiler::BackendErro
     if bundle.plan.spec.privileges.is_some_and(|privileges| privileges.allows_all_calls()) {
         return Ok(seccomp::Filters::default());
     }
-    seccomp::Filters::compile(&capabilities::of(&bundle.plan.spec, limits_devices()))
+    seccomp::Filters::compile(&capabilities::granted(&bundle.plan.spec, limits_devices()))
 }
 
 /// Returns true if the control groups of containers limit which devices they can open.

@@ -22,7 +22,7 @@ use super::Storage;
 use super::bundle::{self, Bundle, wall_now, write_json};
 use super::device::Device;
 use super::inventory::blocking;
-use super::life::{Life, look};
+use super::life::{Life, read_state};
 use crate::driver::volumes::{VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
 use crate::driver::{DriverError, make_sources};
 use crate::trees::discard;
@@ -141,7 +141,7 @@ impl Volumes for Storage {
             for (directory, bundle) in bundle::list(&containers)? {
                 let named = bundle.volumes.values().filter(|volume| volume.0.parent() == Some(&volumes));
                 let named = named.filter_map(|volume| Some(volume.0.file_name()?.to_str()?.to_owned()));
-                let has_ended = match look(&directory) {
+                let has_ended = match read_state(&directory) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => continue, // removed since it was listed
                     life => match (life?, &bundle.standing) {
                         (Life::Ended(record), Some(standing)) => !standing.restarts_after(record.code),

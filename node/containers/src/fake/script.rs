@@ -29,7 +29,7 @@ pub(super) struct Process {
 }
 
 /// Returns the script that the container of a plan runs.
-pub(super) fn of(plan: &ContainerPlan) -> String {
+pub(super) fn from_plan(plan: &ContainerPlan) -> String {
     let words: Vec<&str> = plan.spec.command.iter().chain(&plan.spec.args).map(String::as_str).collect();
     line_of(&words).unwrap_or("trap 'exit 0' TERM; sleep infinity & wait").to_owned()
 }

@@ -92,7 +92,7 @@ impl Moves {
         progress: watch::Sender<MoveProgress>,
     ) -> Result<PathBuf, MoveError> {
         let copy = format!("{COPY_PREFIX}{ticket}");
-        self.note(ticket, Record::new(&copy, NOBODY, Stage::Coming))?;
+        self.store_record(ticket, Record::new(&copy, NOBODY, Stage::Coming))?;
         let path = self.volumes.create_volume(&copy, &VolumeSettings::default()).await?.path;
         check_room(name, self.find(name).await?.path, path.clone()).await?;
         let (moves, ticket) = (self.clone(), ticket.clone());
@@ -141,7 +141,7 @@ impl Moves {
         }
         let ticket = format!("{:032x}", rand::random::<u128>());
         // This record hides the volume until it is complete, and has it removed after a failure or a restart.
-        self.note(&ticket, Record::new(name, NOBODY, Stage::Coming))?;
+        self.store_record(&ticket, Record::new(name, NOBODY, Stage::Coming))?;
         drop(clearing);
         let restored = async {
             let path = self.volumes.create_volume(name, &VolumeSettings::default()).await?.path;

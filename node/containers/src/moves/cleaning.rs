@@ -63,7 +63,7 @@ impl Moves {
                 Ok(false) if is_emptied => Ok(()),
                 Ok(false) => {
                     self.lock().emptied.insert(ticket.clone(), false);
-                    self.note(&ticket, Record { is_emptied: true, ..record }).map_err(MoveError::from)
+                    self.store_record(&ticket, Record { is_emptied: true, ..record }).map_err(MoveError::from)
                 }
                 Err(error) => Err(error),
             };

@@ -39,7 +39,7 @@ pub(super) struct Copying {
 }
 
 impl Copying {
-    pub(super) fn tell(&self, stage: &str) {
+    pub(super) fn report(&self, stage: &str) {
         self.progress.send_modify(|progress| stage.clone_into(&mut progress.stage));
     }
 
@@ -59,7 +59,7 @@ impl Copying {
     /// Waits until the volume's containers have ended, and copies what changed since the copy numbered `have`. Returns
     /// the number of this copy. With `durably`, the changes are on the disk then.
     pub(super) async fn copy_rest(&self, have: u64, durably: bool) -> Result<u64, MoveError> {
-        self.tell("waiting");
+        self.report("waiting");
         let deadline = Instant::now() + STILL_MAX;
         loop {
             match self.copy_once(have, true, durably).await {
@@ -78,7 +78,7 @@ impl Copying {
             false => self.moves.sources.files(self.from, &self.ticket, have, last).await?,
         };
         if last {
-            self.tell("finishing");
+            self.report("finishing");
         }
         let progress = self.progress.clone();
         let files = files.map(move |piece| {

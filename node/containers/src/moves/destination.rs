@@ -64,7 +64,7 @@ pub(super) struct Taking {
 impl Moves {
     /// Starts to copy a volume that another node offers. `with` has the tickets of the volumes that move together with
     /// it. Returns the progress of the whole move. Fails if this node has a volume of that name.
-    pub async fn take(
+    pub async fn receive_volume(
         self: &Arc<Self>,
         name: &str,
         from: NodeId,
@@ -90,7 +90,7 @@ impl Moves {
             state.records.insert(ticket.clone(), record.clone());
             former
         };
-        if let Err(error) = self.note(&ticket, record.clone()) {
+        if let Err(error) = self.store_record(&ticket, record.clone()) {
             self.forget(&ticket)?; // or every later move would find this one in its way
             return Err(MoveError::Failed(format!("{}: {error}", self.directory.display())));
         }
@@ -218,7 +218,7 @@ impl Taking {
         // This waits for all writes to the file system, also those of other programs. So it is done while the
         // containers still run. After their end only the changed files have to be synced, one by one.
         sync(path.clone()).await?;
-        self.copying.tell("copied");
+        self.copying.report("copied");
         self.advance(Step::Copied);
         while tokio::time::timeout(WANTED_MAX, self.wanted.notified()).await.is_err() {
             // Besides the record of the move, the manager listens that still waits for other volumes of the same tasks.
@@ -240,7 +240,7 @@ impl Taking {
                 break;
             }
         }
-        Ok(moves.note(ticket, Record { stage: Stage::Whole, ..self.record.clone() })?)
+        Ok(moves.store_record(ticket, Record { stage: Stage::Whole, ..self.record.clone() })?)
     }
 
     /// Asks the other node to hand the volume over, and retries until that node has answered and this one has recorded
@@ -260,7 +260,7 @@ impl Taking {
         }
         self.reach(Step::Given).await?;
         while !is_mine_anyway() {
-            match moves.note(ticket, Record { stage: Stage::Taken, ..self.record.clone() }) {
+            match moves.store_record(ticket, Record { stage: Stage::Taken, ..self.record.clone() }) {
                 Ok(()) => break,
                 Err(error) => self.try_again(&unwritten(&error).to_string()).await,
             }

@@ -173,7 +173,7 @@ impl Moves {
         if let Some(record) = given {
             // An earlier attempt may have failed to write the record, so it is written again before this node confirms
             // it.
-            return self.note(&ticket.to_owned(), record).map_err(|error| unwritten(&error));
+            return self.store_record(&ticket.to_owned(), record).map_err(|error| unwritten(&error));
         }
         let volume = self.offered(ticket, by)?;
         self.check_still(&volume).await?;
@@ -188,7 +188,7 @@ impl Moves {
             state.records.insert(ticket.to_owned(), record.clone());
             state.offers.remove(ticket);
         }
-        if let Err(error) = self.note(&ticket.to_owned(), record) {
+        if let Err(error) = self.store_record(&ticket.to_owned(), record) {
             // The record may be on the disk or not. So neither node uses the volume until the record was written or the
             // daemon restarted.
             tracing::error!(volume, %error, "failed to record that a volume was handed over to another node");
@@ -203,7 +203,7 @@ impl Moves {
         let record = self.lock().records.get(ticket).filter(|record| record.other == by).cloned();
         match record {
             Some(record) if record.stage == Stage::Given => self
-                .note(&ticket.to_owned(), Record { stage: Stage::Gone, ..record })
+                .store_record(&ticket.to_owned(), Record { stage: Stage::Gone, ..record })
                 .map_err(|error| unwritten(&error)),
             Some(_) | None => Ok(()),
         }

@@ -241,7 +241,7 @@ async fn a_volume_moves_once_its_containers_have_ended() {
     let (from, to) = (pair.on(A).unwrap(), pair.on(B).unwrap());
     let told = Moves::watch(Some(&from), Reported::new());
     let ticket = from.offer("db", B).await.unwrap();
-    let mut progress = to.take("db", A, alone(&ticket)).await.unwrap();
+    let mut progress = to.receive_volume("db", A, alone(&ticket)).await.unwrap();
     progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
     assert!(pair.has(A).await && !pair.has(B).await, "what is on its way is nobody's");
 
@@ -269,7 +269,7 @@ async fn a_volume_stays_if_its_task_cannot_start_on_the_other_node() {
     let (from, to) = (pair.on(A).unwrap(), pair.on(B).unwrap());
     let told = Moves::watch(Some(&from), Reported::new());
     let ticket = from.offer("db", B).await.unwrap();
-    let mut progress = to.take("db", A, alone(&ticket)).await.unwrap();
+    let mut progress = to.receive_volume("db", A, alone(&ticket)).await.unwrap();
     progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
     to.finish(&ticket).unwrap();
     until("everybody is told where it goes", async || told.borrow().get("db") == Some(&Some(B))).await;
@@ -294,7 +294,7 @@ async fn a_task_that_was_sent_to_find_its_volume_is_refused_if_that_did_not_come
     let pair = Pair::running();
     write(&pair, "one");
     let ticket = pair.on(A).unwrap().offer("db", B).await.unwrap();
-    let mut progress = pair.on(B).unwrap().take("db", A, alone(&ticket)).await.unwrap();
+    let mut progress = pair.on(B).unwrap().receive_volume("db", A, alone(&ticket)).await.unwrap();
     progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
     let from = pair.on(A).unwrap();
     let (_, files) = from.files(&ticket, B, 0, true).await.unwrap();
@@ -323,7 +323,7 @@ async fn a_refused_task_leaves_no_empty_volume() {
     let ended = VolumeUser { has_ended: true, ..pair.shelves[0].users.lock().unwrap()[0].clone() };
     pair.shelves[1].users.lock().unwrap().push(ended);
     let ticket = pair.on(A).unwrap().offer("db", B).await.unwrap();
-    let mut progress = pair.on(B).unwrap().take("db", A, alone(&ticket)).await.unwrap();
+    let mut progress = pair.on(B).unwrap().receive_volume("db", A, alone(&ticket)).await.unwrap();
     progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
     pair.kill(1);
     pair.start(1);
@@ -407,7 +407,7 @@ async fn a_volume_is_whole_on_exactly_one_node() {
         *pair.dies.lock().unwrap() = Some((after, number));
         let ticket = pair.on(A).unwrap().offer("db", B).await.unwrap();
         let to = pair.on(B).unwrap();
-        let mut progress = to.take("db", A, alone(&ticket)).await.unwrap();
+        let mut progress = to.receive_volume("db", A, alone(&ticket)).await.unwrap();
         let _ = to.finish(&ticket);
         // A node that crashed reports no end of the move, so this does not wait for long.
         let _ = tokio::time::timeout(Duration::from_millis(50), progress.wait_for(MoveProgress::is_over)).await;
@@ -443,7 +443,7 @@ async fn move_both(pair: &Pair, from: NodeId, to: NodeId) {
     let with: BTreeSet<Ticket> = tickets.iter().cloned().collect();
     let mut told = Vec::new();
     for (volume, ticket) in BOTH.iter().zip(&tickets) {
-        told.extend(destination.take(volume, from, (ticket.clone(), with.clone())).await);
+        told.extend(destination.receive_volume(volume, from, (ticket.clone(), with.clone())).await);
     }
     for ticket in &tickets {
         let _ = destination.finish(ticket);
@@ -541,7 +541,7 @@ async fn a_late_cleaner_leaves_the_files_of_a_task_alone() {
     let (from, to) = (pair.on(A).unwrap(), pair.on(B).unwrap());
     let _told = Moves::watch(Some(&from), Reported::new());
     let ticket = from.offer("db", B).await.unwrap();
-    let mut progress = to.take("db", A, alone(&ticket)).await.unwrap();
+    let mut progress = to.receive_volume("db", A, alone(&ticket)).await.unwrap();
     to.finish(&ticket).unwrap();
     progress.wait_for(MoveProgress::is_over).await.unwrap();
     until("the volume is emptied, and remains", async || from.lock().emptied.contains_key(&ticket)).await;

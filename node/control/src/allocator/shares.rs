@@ -53,9 +53,9 @@ pub fn allocate(block: &Block, now: &Shares, nodes: &BTreeMap<NodeId, Need>, ser
         }
     }
     for (node, need) in nodes {
-        let mut missing = need.addresses.saturating_sub(next.of(*node).iter().map(|share| share.count()).sum());
+        let mut missing = need.addresses.saturating_sub(next.of_node(*node).iter().map(|share| share.count()).sum());
         while missing > 0
-            && let Some(share) = free.take(missing)
+            && let Some(share) = free.allocate(missing)
         {
             missing = missing.saturating_sub(share.count());
             next.nodes.entry(*node).or_default().push(share);
@@ -121,7 +121,7 @@ impl Free {
 
     /// Takes a free aligned block with at most `wanted` addresses, or `least` if that is more. The largest size that is
     /// available is preferred, then the lowest address.
-    fn take(&mut self, wanted: u64) -> Option<Share> {
+    fn allocate(&mut self, wanted: u64) -> Option<Share> {
         let mut size = 1 << wanted.max(self.least).ilog2();
         loop {
             let place = self.ranges.iter().position(|(from, to)| from.next_multiple_of(size) + size <= *to);
@@ -202,7 +202,7 @@ mod tests {
         ] {
             let shares = allocate(&network(subnet), &Shares::default(), &needs(&counts), &BTreeSet::new());
             for (node, wanted) in counts.iter().enumerate() {
-                let of = shares.of(NodeId(node as u128));
+                let of = shares.of_node(NodeId(node as u128));
                 let have: u64 = of.iter().map(|share| share.count()).sum();
                 assert!(have >= *wanted && of.len() <= blocks_max, "{name}: {of:?}");
             }
@@ -243,7 +243,7 @@ mod tests {
                 let services: BTreeSet<ServiceId> = (0..services).map(ServiceId).collect();
                 let mut needs = needs(&counts);
                 for (node, need) in &mut needs {
-                    need.returned = shares.of(*node).iter().step_by(2).copied().collect();
+                    need.returned = shares.of_node(*node).iter().step_by(2).copied().collect();
                 }
                 shares = allocate(&block, &shares, &needs, &services);
                 let mut all: Vec<Ipv4Addr> = shares.nodes.values().flatten().flat_map(|share| share.addresses()).collect();

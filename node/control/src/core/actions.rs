@@ -47,8 +47,8 @@ impl Control {
 
     fn health_changed(&mut self, node: NodeId, health: Health, now: Now) {
         debug!(%node, ?health, "health changed");
-        self.outbox.news.changes.note(Key::Node(node), self.me);
-        self.outbox.tell(Notice::Health { node, health });
+        self.outbox.news.changes.record(Key::Node(node), self.me);
+        self.outbox.notify(Notice::Health { node, health });
         self.leadership.mark_candidates();
         self.traffic.mark();
         self.relay.mark_health();
@@ -84,12 +84,12 @@ impl Control {
                     if lease == LeaseId::CATALOG {
                         self.proposer.begin_term(epoch);
                     }
-                    self.outbox.tell(Notice::LeaseAcquired { lease, epoch });
+                    self.outbox.notify(Notice::LeaseAcquired { lease, epoch });
                     self.start_comparisons(now);
                 }
                 lease::Action::Lost { lease, epoch, expired } => {
                     debug!(%lease, epoch, expired, "lease lost");
-                    self.outbox.tell(Notice::LeaseLost { lease, epoch, expired });
+                    self.outbox.notify(Notice::LeaseLost { lease, epoch, expired });
                     if lease == LeaseId::CATALOG {
                         self.end_catalog_term();
                     }
@@ -114,7 +114,7 @@ impl Control {
         let stamp = voters_stamp(&voters);
         let is_new = self.replica.store().stamp(&Key::Voters).is_none_or(|stored| stored < stamp);
         let Some(&first) = voters.members.first().filter(|_| is_new) else { return };
-        let record = self.replica.note(Key::Voters, stamp, (first, &Value::Voters(voters)), &mut self.outbox);
+        let record = self.replica.add_common(Key::Voters, stamp, (first, &Value::Voters(voters)), &mut self.outbox);
         if let Some(record) = record.filter(|_| self.roles().is_manager(self.me)) {
             self.outbox.spread(record);
         }

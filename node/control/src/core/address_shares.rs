@@ -88,7 +88,7 @@ fn need(store: &Store, node: NodeId, network: ObjectId, now: &Shares) -> (Need, 
     let resting = if tasks == 0 { 0 } else { RESTING_MAX };
     let most = || tasks + (resting + room(store, network)) as u64;
     let addresses = if wanted <= tasks { wanted } else { wanted.min(most()) };
-    let has_all = || now.of(node).iter().map(|share| share.count()).sum::<u64>() >= wanted;
+    let has_all = || now.of_node(node).iter().map(|share| share.count()).sum::<u64>() >= wanted;
     (Need { addresses, returned }, addresses < wanted && !has_all())
 }
 
@@ -145,7 +145,7 @@ mod tests {
         create_service(&mut control, &mut disk, 2_000);
         let shares = control.store().shares(NETWORK).unwrap();
         assert_eq!(shares.services.values().map(ToString::to_string).collect::<Vec<_>>(), ["10.50.0.254"]);
-        assert_eq!(shares.of(ME)[0].subnet().to_string(), "10.50.0.2/32");
+        assert_eq!(shares.of_node(ME)[0].subnet().to_string(), "10.50.0.2/32");
     }
 
     #[test]
@@ -155,7 +155,7 @@ mod tests {
             let stamp = Stamp { lineage: 0, epoch: 1, seq: 99 };
             control.replica.store_mut().put(key, stamp, author, Some(&value)).unwrap();
             run(&mut control, &mut disk, time, 300);
-            control.store().shares(NETWORK).map_or(0, |shares| shares.of(OTHER).len())
+            control.store().shares(NETWORK).map_or(0, |shares| shares.of_node(OTHER).len())
         };
         let spec = r#"{"Role":"worker","Availability":"active"}"#.to_owned();
         let node = NodeObject { index: 1, created: WallTime(0), updated: WallTime(0), spec };
@@ -182,7 +182,7 @@ mod tests {
             of_service.into_iter().map(|(id, address)| (id, address.to_string())).collect();
         assert_eq!(of_service, BTreeMap::from([(NETWORK, "10.0.1.254".into()), (ingress, "10.0.0.254".into())]));
         assert_eq!(control.store().shares(ingress).unwrap().nodes.len(), 0, "no container is in ingress");
-        let given = shares.of(ME);
+        let given = shares.of_node(ME);
         assert_eq!(given.iter().map(|share| share.count()).sum::<u64>(), 1, "the node has said that it needs one");
         let demand = NetworkDemand { addresses: 1, ..NetworkDemand::default() };
         assert_eq!(control.store().demand(ME), Some(&Demand { networks: BTreeMap::from([(NETWORK, demand)]) }));

@@ -44,7 +44,7 @@ impl Control {
                 self.outbox.send_sync(from, answer);
             }
             SyncMessage::Summary { buckets, mut records, more, applied } => {
-                let role = self.roles().of(from);
+                let role = self.roles().role_of(from);
                 self.replica.drop_collected((role, applied), &buckets, &mut records, &mut self.outbox);
                 if role == Role::Manager && self.role() == Role::Worker {
                     let is_gone = |node| self.nodes.health(node).is_gone();
@@ -106,7 +106,7 @@ impl Control {
             }
             // Records that were merged before may have changed the role of the sender.
             let vouches = record.key == Key::Cluster && self.roles().vouches_for_root(from);
-            let role = if vouches { Role::Manager } else { self.roles().of(from) };
+            let role = if vouches { Role::Manager } else { self.roles().role_of(from) };
             let is_new = self.replica.receive(&record, (from, role), &mut self.outbox);
             self.outbox.news.counts.repair_records_received += 1;
             self.outbox.news.counts.repair_records_new += u64::from(is_new);

@@ -115,7 +115,7 @@ impl Attachments {
         }
         self.standalones.place(|id, network| round.place((id, None), network));
         let lacking = round.lacking;
-        self.resting.note(&self.given, |task| wanted.get(&task).map(|wanted| wanted.service));
+        self.resting.record(&self.given, |task| wanted.get(&task).map(|wanted| wanted.service));
         let is_kept_waiting = lacking.keys().any(|network| self.resting.count(*network) > 0);
         self.waits_since = is_kept_waiting.then(|| self.waits_since.unwrap_or(now));
         let demand = self.demand(&lacking, store);
@@ -141,7 +141,7 @@ impl Attachments {
         if let Some(((shares, stamp), block)) = record.zip(block) {
             let kept = usable(store, self.me, network);
             // A share that was given back is not used again, because another node may have it already.
-            demand.returned = shares.of(self.me).iter().filter(|share| !kept.contains(share)).copied().collect();
+            demand.returned = shares.of_node(self.me).iter().filter(|share| !kept.contains(share)).copied().collect();
             if is_tight(&block, shares) {
                 demand.returned.extend(self.given.spare(network, &kept, addresses.into()));
             }
@@ -217,7 +217,7 @@ fn usable(store: &Store, me: NodeId, network: ObjectId) -> Vec<Share> {
     let said = store.demand(me).and_then(|demand| demand.networks.get(&network));
     let said = said.filter(|demand| Some(demand.seen) == store.stamp(&Key::Shares(network)));
     let is_returned = |share: &Share| said.is_some_and(|demand| demand.returned.contains(share));
-    let shares = store.shares(network).map_or(&[][..], |shares| shares.of(me));
+    let shares = store.shares(network).map_or(&[][..], |shares| shares.of_node(me));
     shares.iter().filter(|share| !is_returned(share)).copied().collect()
 }
 

@@ -9,7 +9,7 @@ impl Control {
     pub(super) fn mark_dependents(&mut self, now: Now) -> bool {
         let changed = self.replica.take_changes();
         for key in &changed {
-            self.outbox.news.changes.note(*key, self.me);
+            self.outbox.news.changes.record(*key, self.me);
             self.mark_dependents_on(*key);
             if key.status_of().is_some_and(|node| node != self.me) {
                 self.relay.mark_status(*key);

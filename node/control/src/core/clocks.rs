@@ -42,7 +42,7 @@ impl Clocks {
 
     /// Returns the time by another node's clock, when it is `own` by this node's. If that clock was never heard, it
     /// counts as right.
-    pub(super) fn of(&self, node: NodeId, own: WallTime) -> WallTime {
+    pub(super) fn time_of(&self, node: NodeId, own: WallTime) -> WallTime {
         let ahead = self.ahead.get(&node).or_else(|| self.gone.get(&node)).copied().unwrap_or_default();
         WallTime(u64::try_from(i128::from(own.0) + ahead).unwrap_or_default())
     }

@@ -147,7 +147,7 @@ impl Control {
             let do_most_vote = || leases.answering(now.time).count() * 2 > managers().count();
             let is_whole = has_voters && (store.lineage().is_none_or(Lineage::is_of_majority) || do_most_vote());
             let said = self.continuity.said.iter().filter(|(node, _)| !self.strays.ignores(**node));
-            let names: Vec<_> = said.map(|(node, name)| (*name, self.clocks.of(*node, now.wall))).collect();
+            let names: Vec<_> = said.map(|(node, name)| (*name, self.clocks.time_of(*node, now.wall))).collect();
             self.continuity.tick((has_voters, is_whole), &names, now);
             let name = self.continuity.name();
             let is_member = |node: &NodeId| store.node_status(*node).is_some_and(|status| status.quorum_since == name);

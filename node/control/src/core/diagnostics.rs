@@ -62,7 +62,7 @@ pub(super) struct RefusedValues {
 
 impl RefusedValues {
     /// Notes that a value was refused. Returns what operators have to know, unless they know it.
-    pub(super) fn note(&mut self, key: Key, reason: String, store: &Store) -> Option<Notice> {
+    pub(super) fn record_refusal(&mut self, key: Key, reason: String, store: &Store) -> Option<Notice> {
         if self.reasons.get(&key) == Some(&reason) {
             return None;
         }
@@ -167,7 +167,7 @@ mod tests {
         }
     }
 
-    fn told(control: &mut Control) -> Vec<String> {
+    fn logged(control: &mut Control) -> Vec<String> {
         let notices = control.take_news().notices.into_iter();
         notices.filter_map(|notice| if let Notice::Trouble(what) = notice { Some(what) } else { None }).collect()
     }
@@ -178,7 +178,7 @@ mod tests {
         let troubles = control.troubles();
         assert_eq!(troubles.len(), 1);
         assert!(troubles[0].starts_with("failed to write the status of this node: "), "{troubles:?}");
-        assert_eq!(told(&mut control), troubles, "the log has it as well");
+        assert_eq!(logged(&mut control), troubles, "the log has it as well");
         control.handle_event(Event::Status(Box::new(status(601 * 1024))), Now::default());
         assert_eq!(control.troubles().len(), 1);
         control.handle_event(Event::Status(Box::new(status(10))), Now::default());
@@ -199,7 +199,7 @@ mod tests {
                     tokens.push(token);
                 }
             }
-            troubles.extend(told(&mut control));
+            troubles.extend(logged(&mut control));
             for token in tokens.drain(..) {
                 let error = "no space left on device: /data/store.redb".to_owned();
                 control.handle_event(Event::PersistFailed { token, error }, now);

@@ -39,7 +39,7 @@ pub enum Relocking {
 impl Relocking {
     /// Decides from whether managers were locked before (`was`), whether they will be (`is`), and whether the user
     /// asked for a new key.
-    pub fn of(was: bool, is: bool, rotates: bool) -> Result<Self, WriteError> {
+    pub fn decide(was: bool, is: bool, rotates: bool) -> Result<Self, WriteError> {
         match (was, is, rotates) {
             // Docker's client says the same before it sends the request.
             (_, false, true) => {

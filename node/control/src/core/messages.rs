@@ -141,7 +141,7 @@ impl Control {
         for record in records {
             // Records of the catalog are sent with `Decided`, together with their position in the history.
             if !is_catalog(&record.key) && !self.replica.is_fenced(&record) {
-                let role = self.roles().of(from);
+                let role = self.roles().role_of(from);
                 self.replica.receive(&record, (from, role), &mut self.outbox);
             }
         }

@@ -105,7 +105,7 @@ impl ChangeFeed {
     }
 
     /// Notes a change, as seen by the node `me`.
-    pub(super) fn note(&mut self, key: Key, me: NodeId) {
+    pub(super) fn record(&mut self, key: Key, me: NodeId) {
         match key {
             Key::Slot(..) | Key::Requests(_) | Key::Lineage | Key::Shares(_) | Key::Demand(_) | Key::Other { .. } => {
                 return;
@@ -233,7 +233,7 @@ mod tests {
         let mut news = ChangeFeed::default();
         assert!(news.is_empty());
         for node in 0..=NEWS_MAX as u128 {
-            news.note(Key::Node(NodeId(node)), PEER);
+            news.record(Key::Node(NodeId(node)), PEER);
         }
         assert_eq!((news.keys.len(), news.missed), (NEWS_MAX, true));
     }

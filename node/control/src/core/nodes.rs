@@ -290,7 +290,8 @@ impl Nodes {
             let is_named = store.node_spec(node).is_some_and(|spec| spec.role == Role::Manager);
             is_named || roles.is_voter(node) || node == self.me && roles.is_manager(node)
         };
-        let reads = |node| store.node_status(node).and_then(|status| Level::of(&status.version)).unwrap_or(level);
+        let reads =
+            |node| store.node_status(node).and_then(|status| Level::from_version(&status.version)).unwrap_or(level);
         let is_older = |node| level < Level::STAR && reads(node) < Level::STAR;
         let wiring = Wiring::new(store.listed().chain([self.me]).collect(), self.mesh_limit, is_manager, is_older);
         if wiring != *self.wiring() {

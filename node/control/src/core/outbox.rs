@@ -133,7 +133,7 @@ impl Outbox {
     }
 
     /// Reports something that happened.
-    pub(super) fn tell(&mut self, notice: Notice) {
+    pub(super) fn notify(&mut self, notice: Notice) {
         self.news.notices.push(notice);
     }
 

@@ -118,7 +118,7 @@ impl Control {
             self.past.elsewhere = format!("{}{address}", status.hostname);
         }
         self.remember(memory, now);
-        self.past.trouble().into_iter().for_each(|trouble| self.outbox.tell(Notice::Trouble(trouble)));
+        self.past.trouble().into_iter().for_each(|trouble| self.outbox.notify(Notice::Trouble(trouble)));
         if memory == Recollection::Shared {
             return; // The other machine keeps the last word.
         }

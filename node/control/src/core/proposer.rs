@@ -243,7 +243,7 @@ impl Proposer {
         match self.plan(&write, empty.at, replica.store(), is_down, wall) {
             Err(error) => {
                 debug!(from = %origin.node, %error, "write denied");
-                self.denied.note(origin, error.clone());
+                self.denied.remember(origin, error.clone());
                 return Some(Taken::Answered(origin, Err(error)));
             }
             Ok((planned, records)) if records.is_empty() => return Some(Taken::Answered(origin, Ok(planned.written))),
@@ -367,7 +367,7 @@ impl Proposer {
             Purpose::Refusal(origin, error) => {
                 // Another copy of the request may arrive when there is room again. It has to get the same answer.
                 let error = WriteError::Storage(error);
-                self.denied.note(origin, error.clone());
+                self.denied.remember(origin, error.clone());
                 decided.answer = Some((origin, Err(error)));
             }
             Purpose::Claim => {

@@ -52,7 +52,7 @@ impl Control {
 
     /// Returns the role in which this node acts.
     pub fn role(&self) -> Role {
-        self.roles().of(self.me)
+        self.roles().role_of(self.me)
     }
 
     /// Returns the changes that this node had and that were lost in recoveries.

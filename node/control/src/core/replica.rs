@@ -94,7 +94,7 @@ impl Replica {
             Err(PutError::Superseded { .. }) => {}
             // The old value stays. Usually the new one is too large for a record.
             Err(error @ (PutError::Value(_) | PutError::Codec(_) | PutError::Record(_))) => {
-                outbox.news.notices.extend(self.refused.note(key, error.to_string(), &self.store));
+                outbox.news.notices.extend(self.refused.record_refusal(key, error.to_string(), &self.store));
             }
         }
     }
@@ -105,7 +105,7 @@ impl Replica {
     }
 
     /// Adds a value that all nodes write alike, with the same `author`. Returns the record if it is new.
-    pub(super) fn note(
+    pub(super) fn add_common(
         &mut self,
         key: Key,
         stamp: Stamp,
@@ -230,7 +230,7 @@ impl Replica {
         let mut excess = self.store.excess(buckets, records, is_gone);
         // What was decided is not refused. A manager that lacks it is behind.
         excess.retain(|key, _| !is_catalog(key));
-        let removed = self.stale.note(buckets, &excess, now.time);
+        let removed = self.stale.track(buckets, &excess, now.time);
         removed.iter().for_each(|key| self.store.forget(key));
         remove(removed, outbox);
     }

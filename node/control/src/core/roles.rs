@@ -37,7 +37,7 @@ impl<'a> Roles<'a> {
     }
 
     /// Returns the role in which a node acts, according to the last certificate that it showed.
-    pub fn of(self, node: NodeId) -> Role {
+    pub fn role_of(self, node: NodeId) -> Role {
         if self.is_manager(node) { Role::Manager } else { Role::Worker }
     }
 

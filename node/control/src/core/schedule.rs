@@ -141,7 +141,7 @@ fn cluster(store: &Store, nodes: &Nodes) -> Cluster {
             failed: health.is_gone(),
             failed_since: found_dead(nodes, id),
             joined: object.created,
-            ..Node::of(spec, status)
+            ..Node::new(spec, status)
         };
         (id, node)
     });

@@ -141,7 +141,7 @@ impl Control {
         }
         // A manager that was away when the majority came together has no part in its name. Then the time of the
         // recovery decides, by that manager's own clock.
-        let clock = self.clocks.of(lineage.from, now.wall);
+        let clock = self.clocks.time_of(lineage.from, now.wall);
         let is_younger = lineage.since <= clock && clock.since(lineage.since) < continuity.age(now.time);
         // A single voter needs nobody for a majority, so the other managers may not have said yet that they went on.
         let is_alone = self.leadership.voters().members == [self.me];

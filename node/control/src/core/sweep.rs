@@ -69,7 +69,7 @@ impl Control {
             self.replica.collect(key, stamp, &mut self.outbox);
         }
         for node in others {
-            let asked = self.sweeper.tombstones.ask(node, mine.iter().copied());
+            let asked = self.sweeper.tombstones.unconfirmed_by(node, mine.iter().copied());
             if !asked.is_empty() && self.nodes.is_connected(node) {
                 self.outbox.send_bulk(node, PeerMessage::Tombstones { asked });
             }

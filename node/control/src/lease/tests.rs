@@ -45,8 +45,8 @@ fn a_voter_grants_renews_and_refuses() {
         ("the holder may start again", start(1, 2), 6, 2000, granted(true)),
     ] {
         let mut slot = Slot::default();
-        assert_eq!(slot.ask(start(1, 2), 5, Time(1000)), Verdict::Granted { rose: true });
-        let got = match slot.ask(asker, epoch, Time(now)) {
+        assert_eq!(slot.vote(start(1, 2), 5, Time(1000)), Verdict::Granted { rose: true });
+        let got = match slot.vote(asker, epoch, Time(now)) {
             Verdict::Granted { rose } => (true, rose, 0),
             Verdict::Refused { remaining, .. } => (false, false, as_millis(remaining)),
         };
@@ -64,8 +64,8 @@ fn a_voter_takes_grants_back() {
         ("not that start", start(2, 2), 6, false, 6, 3000),
     ] {
         let mut slot = Slot::default();
-        slot.ask(start(1, 2), 5, Time(1000));
-        slot.ask(start(2, 1), 6, Time(4000));
+        slot.vote(start(1, 2), 5, Time(1000));
+        slot.vote(start(2, 1), 6, Time(4000));
         slot.release(asker, epoch, used);
         assert_eq!(slot.epoch(), want_epoch, "{name}");
         assert_eq!(as_millis(slot.remaining(Time(4000))), want_remaining_ms, "{name}");
@@ -102,12 +102,12 @@ fn the_next_voters_leave_a_lease_to_the_node_that_may_still_hold_it() {
             slot
         };
         let renews =
-            |holder, epoch| adopted().ask(start(holder, 1), epoch, Time(1000)) == Verdict::Granted { rose: false };
+            |holder, epoch| adopted().vote(start(holder, 1), epoch, Time(1000)) == Verdict::Granted { rose: false };
         assert_eq!(adopted().epoch(), want_epoch, "{name}");
         assert_eq!((renews(1, 5), renews(2, 4)), want_renewed, "{name}");
-        let granted = matches!(adopted().ask(start(3, 1), 6, Time(1000)), Verdict::Granted { .. });
+        let granted = matches!(adopted().vote(start(3, 1), 6, Time(1000)), Verdict::Granted { .. });
         assert_eq!(!granted, want_others_wait, "{name}");
-        assert!(matches!(adopted().ask(start(3, 1), 6, Time(4000)), Verdict::Granted { .. }), "{name}");
+        assert!(matches!(adopted().vote(start(3, 1), 6, Time(4000)), Verdict::Granted { .. }), "{name}");
     }
 }
 

@@ -72,7 +72,7 @@ impl Slot {
     ///
     /// The node that has the last grant need not wait for its end, even after a restart: it knows that it no longer
     /// uses that grant.
-    pub(super) fn ask(&mut self, asker: Holder, epoch: u64, now: Time) -> Verdict {
+    pub(super) fn vote(&mut self, asker: Holder, epoch: u64, now: Time) -> Verdict {
         let wanted = Granted { epoch, holder: asker };
         if self.granted == Some(wanted) {
             self.until = now + LEASE;

@@ -50,7 +50,7 @@ impl Resting {
     }
 
     /// Notes the addresses of containers until the next call of [`Resting::follow`], and their services.
-    pub fn note(&mut self, given: &AssignedAddresses, service: impl Fn(TaskId) -> Option<ServiceId>) {
+    pub fn record(&mut self, given: &AssignedAddresses, service: impl Fn(TaskId) -> Option<ServiceId>) {
         let owners = |network| -> Owners {
             let given = given.within(network).into_iter().flatten();
             given.map(|(address, task)| (*address, service(*task))).collect()
@@ -87,7 +87,7 @@ mod tests {
             given.adopt(TaskId(u128::from(*task)), &BTreeMap::from([(NETWORK, address(*task))]));
         }
         resting.follow(&given, |_| true, Time(secs * 1000));
-        resting.note(&given, |task| Some(ServiceId(task.0 % 10)));
+        resting.record(&given, |task| Some(ServiceId(task.0 % 10)));
     }
 
     #[test]

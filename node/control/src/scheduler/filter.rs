@@ -45,7 +45,7 @@ impl Refusals {
     }
 
     /// Returns the number of nodes that `filter` refused.
-    pub fn of(&self, filter: Filter) -> usize {
+    pub fn refused_by(&self, filter: Filter) -> usize {
         self.counts.get(&filter).copied().unwrap_or(0)
     }
 }

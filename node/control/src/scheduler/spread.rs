@@ -46,21 +46,21 @@ impl<'a> Branches<'a> {
 
     /// Returns the standing of a node that may get the task.
     pub(super) fn standing(&self, request: &Request<'_>, node: &Node, rank: Rank) -> Standing {
-        let mut standing = Standing::of(rank);
+        let mut standing = Standing::from_rank(rank);
         let path = path(&request.spread, node);
         for depth in 1..=path.len().min(PREFERENCES_MAX) {
-            standing.tasks[depth - 1] = self.of(&path[..depth]);
+            standing.tasks[depth - 1] = self.tasks_in(&path[..depth]);
         }
         standing
     }
 
-    fn of(&self, path: &[&str]) -> u64 {
+    fn tasks_in(&self, path: &[&str]) -> u64 {
         self.tasks.get(path).copied().unwrap_or(0)
     }
 }
 
 impl Standing {
-    fn of(rank: Rank) -> Self {
+    fn from_rank(rank: Rank) -> Self {
         Self { last_resort: (rank.suspect, rank.avoided), tasks: [0; PREFERENCES_MAX], rank }
     }
 }
@@ -117,7 +117,7 @@ impl Tree {
             return Self::of_nodes(fitting);
         }
         let branch = |members: Vec<(Vec<&str>, Rank)>| Branch {
-            tasks: members.first().map_or(0, |(path, _)| counts.of(&path[..=level])),
+            tasks: members.first().map_or(0, |(path, _)| counts.tasks_in(&path[..=level])),
             tree: Self::build(counts, level + 1, members),
         };
         let branches: Vec<Branch> = by_value.into_values().map(branch).collect();
@@ -147,7 +147,7 @@ impl Tree {
 
     pub(super) fn best(&self) -> Option<Standing> {
         match self {
-            Self::Nodes(heap) => heap.peek().map(|Reverse(rank)| Standing::of(*rank)),
+            Self::Nodes(heap) => heap.peek().map(|Reverse(rank)| Standing::from_rank(*rank)),
             Self::Branches { best, .. } => best.peek().map(|Reverse((standing, _))| *standing),
         }
     }

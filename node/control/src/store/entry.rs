@@ -21,7 +21,7 @@ struct Marker {
 }
 
 impl Marker {
-    fn of(record: &Record) -> Self {
+    fn from_record(record: &Record) -> Self {
         Self { stamp: record.stamp, author: record.author, hash: record.hash() }
     }
 }
@@ -53,7 +53,7 @@ pub(super) struct Register {
 impl Register {
     /// Merges a record that [`super::check()`] accepts. The merge is commutative, associative and idempotent.
     pub(super) fn merge(&mut self, record: &Record) -> Change {
-        let marker = Marker::of(record);
+        let marker = Marker::from_record(record);
         let theirs = LWWReg { val: Payload { schema: record.schema, body: record.body.clone() }, marker };
         let Some(ours) = &mut self.newest else {
             self.newest = Some(theirs);

@@ -40,7 +40,11 @@ impl Tombstones {
     }
 
     /// Updates the tracked tombstones to the present ones, and returns those that `node` has not confirmed yet.
-    pub fn ask(&mut self, node: NodeId, tombstones: impl Iterator<Item = (Key, Stamp)>) -> Vec<(Key, Stamp)> {
+    pub fn unconfirmed_by(
+        &mut self,
+        node: NodeId,
+        tombstones: impl Iterator<Item = (Key, Stamp)>,
+    ) -> Vec<(Key, Stamp)> {
         let now: BTreeMap<Key, Stamp> = tombstones.take(TOMBSTONES_ASKED_MAX).collect();
         self.asked.retain(|key, (stamp, _)| now.get(key) == Some(stamp));
         for (key, stamp) in &now {
@@ -80,19 +84,19 @@ mod tests {
         let [a, b] = [NodeId(1), NodeId(2)];
         let listed = BTreeSet::from([a, b]);
         let mut tracker = Tombstones::new();
-        assert_eq!(tracker.ask(a, [(key, old)].into_iter()), [(key, old)]);
+        assert_eq!(tracker.unconfirmed_by(a, [(key, old)].into_iter()), [(key, old)]);
         tracker.confirmed(a, &[(key, old)]);
-        assert_eq!(tracker.ask(a, [(key, old)].into_iter()), []);
+        assert_eq!(tracker.unconfirmed_by(a, [(key, old)].into_iter()), []);
         assert_eq!(tracker.ready(&listed), []);
         // The key was written and removed again, so a confirmation of the old tombstone does not count for the new one.
-        assert_eq!(tracker.ask(b, [(key, new)].into_iter()), [(key, new)]);
+        assert_eq!(tracker.unconfirmed_by(b, [(key, new)].into_iter()), [(key, new)]);
         tracker.confirmed(b, &[(key, old)]);
         tracker.confirmed(b, &[(key, new)]);
         assert_eq!(tracker.ready(&listed), []);
         tracker.confirmed(a, &[(key, new)]);
         assert_eq!(tracker.ready(&listed), [key]);
         assert_eq!(tracker.ready(&BTreeSet::from([a, b, NodeId(3)])), []);
-        assert_eq!(tracker.ask(b, std::iter::empty()), []);
+        assert_eq!(tracker.unconfirmed_by(b, std::iter::empty()), []);
         assert_eq!(tracker.ready(&listed), []);
     }
 }

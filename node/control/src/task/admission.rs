@@ -37,7 +37,7 @@ pub struct Capacity {
 
 impl Capacity {
     /// Returns the capacity of a node from its status.
-    pub fn of(status: &NodeStatus) -> Self {
+    pub fn from_status(status: &NodeStatus) -> Self {
         Self { nano_cpus: status.nano_cpus, memory_bytes: status.memory_bytes, generic: status.generic.clone() }
     }
 }

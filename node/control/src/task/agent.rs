@@ -36,7 +36,7 @@ impl NodeIdentity {
     /// Returns the identity of a node from its status.
     pub fn new(id: NodeId, cluster: ClusterId, status: &NodeStatus) -> Self {
         let NodeStatus { hostname, os, architecture, .. } = status.clone();
-        Self { id, hostname, os, architecture, cluster, capacity: Capacity::of(status) }
+        Self { id, hostname, os, architecture, cluster, capacity: Capacity::from_status(status) }
     }
 }
 

@@ -93,7 +93,7 @@ pub(super) fn take_up_no_open_connections() -> io::Result<()> {
 /// Removes the tracked connections to a task that were made through a virtual address, or those to a virtual address
 /// that led to no task.
 pub(super) fn forget(address: Ipv4Addr) -> io::Result<()> {
-    let socket = ask(Marks::like(&[address]), DELETE, REQUEST_WITH_ANSWER)?;
+    let socket = send_request(Marks::like(&[address]), DELETE, REQUEST_WITH_ANSWER)?;
     let mut answer = [0; 1024];
     let (length, _) = recv(&socket, &mut answer, RecvFlags::empty())?;
     match error_of(&answer[..length]) {
@@ -114,7 +114,7 @@ pub(super) fn tracked(addresses: &[Ipv4Addr]) -> io::Result<BTreeMap<Ipv4Addr, V
         return Ok(found);
     }
     let marked: BTreeMap<u32, Ipv4Addr> = addresses.iter().map(|address| (mark(*address), *address)).collect();
-    let (socket, mut buffer) = (ask(Marks::like(addresses), LIST, REQUEST_FOR_LIST)?, vec![0; LIST_BYTES]);
+    let (socket, mut buffer) = (send_request(Marks::like(addresses), LIST, REQUEST_FOR_LIST)?, vec![0; LIST_BYTES]);
     loop {
         let (length, _) = recv(&socket, &mut buffer, RecvFlags::empty())?;
         let mut rest = &buffer[..length];
@@ -135,7 +135,7 @@ pub(super) fn tracked(addresses: &[Ipv4Addr]) -> io::Result<BTreeMap<Ipv4Addr, V
     }
 }
 
-fn ask(marks: Marks, kind: u16, flags: u16) -> io::Result<OwnedFd> {
+fn send_request(marks: Marks, kind: u16, flags: u16) -> io::Result<OwnedFd> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(NETFILTER))?;
     sendto(&socket, &request(marks, kind, flags), SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
     Ok(socket)

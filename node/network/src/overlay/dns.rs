@@ -239,7 +239,7 @@ impl Server {
         });
         let passed_on = match self.passed_on.try_acquire() {
             Ok(_permit) if !servers.is_empty() => {
-                self.host.spawn(upstream::ask(question, servers, is_stream)).await.ok().flatten()
+                self.host.spawn(upstream::forward(question, servers, is_stream)).await.ok().flatten()
             }
             Ok(_) | Err(_) => None,
         };
@@ -318,7 +318,7 @@ mod tests {
 
     /// Asks for a name in a network with the service `web`, which may have IPv6. Returns `None` if the query would be
     /// forwarded.
-    fn ask(name: &str, kind: RecordType, ipv6: Option<&str>) -> Option<Vec<String>> {
+    fn query(name: &str, kind: RecordType, ipv6: Option<&str>) -> Option<Vec<String>> {
         let address = Ipv4Addr::new(10, 0, 1, 2);
         let gateway = Ipv4Addr::new(10, 0, 1, 1);
         let network = PlannedNetwork {
@@ -370,7 +370,7 @@ mod tests {
             (reverse, RecordType::PTR, None, None),
         ] {
             let want = want.map(|want| want.into_iter().map(str::to_owned).collect());
-            assert_eq!(ask(name, kind, ipv6), want, "{name} {kind} {ipv6:?}");
+            assert_eq!(query(name, kind, ipv6), want, "{name} {kind} {ipv6:?}");
         }
     }
 }

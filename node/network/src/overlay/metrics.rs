@@ -37,7 +37,7 @@ pub(super) struct Passed {
 
 impl Passed {
     /// Counts one packet. The kernel may hand over several segments of a TCP connection as one packet.
-    pub(super) fn note(&self, bytes: usize) {
+    pub(super) fn count(&self, bytes: usize) {
         self.packets.inc();
         self.bytes.inc_by(bytes as u64);
     }

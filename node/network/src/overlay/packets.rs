@@ -145,7 +145,7 @@ async fn carry(mut packets: mpsc::Receiver<Bytes>, node: NodeId, links: LinksCel
             let length = u16::try_from(packet.len() - HEADER_BYTES).map_err(io::Error::other)?;
             stream.write_u16(length).await?;
             stream.write_all(&packet).await?;
-            metrics.sent.note(packet.len() - HEADER_BYTES);
+            metrics.sent.count(packet.len() - HEADER_BYTES);
             if packets.is_empty() {
                 stream.flush().await?;
             }
@@ -179,7 +179,7 @@ async fn receive(
         if source.is_some_and(|source| plans.borrow().node_of(source) == Some(from)) {
             // The kernel refuses malformed packets, and those for which it has no buffer.
             let _ = rustix::io::write(tun.get_ref(), &buffer[..length]);
-            metrics.received.note(length - HEADER_BYTES);
+            metrics.received.count(length - HEADER_BYTES);
         } else {
             metrics.forged.inc();
         }

@@ -126,9 +126,9 @@ impl Worker {
                         return;
                     }
                     tokio::time::sleep(SETTLE).await;
-                    self.look().await;
+                    self.check_router().await;
                 }
-                () = sleep_until(self.due.unwrap_or_else(Instant::now)), if self.due.is_some() => self.look().await,
+                () = sleep_until(self.due.unwrap_or_else(Instant::now)), if self.due.is_some() => self.check_router().await,
                 machine = rules_changed(&mut self.open) => {
                     if let Err(error) = machine.keep_rules(self.node).await {
                         tracing::warn!(%error, "failed to set the packet rules for bridges again");
@@ -138,7 +138,7 @@ impl Worker {
         }
     }
 
-    async fn look(&mut self) {
+    async fn check_router(&mut self) {
         if let Err(error) = self.reconcile().await {
             tracing::error!(%error, "failed to set up the cluster's networks on this node; trying again");
         }

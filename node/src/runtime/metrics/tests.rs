@@ -172,7 +172,7 @@ fn documented() -> BTreeSet<Shown> {
 async fn one_of_each(all: &Everything) {
     let driver = std::sync::Arc::new(FakeDriver::new("n1", Capacity { nano_cpus: 1, memory_bytes: 1 }));
     Measured::wrap(driver, all.shells.driver.clone()).list().await.unwrap();
-    all.shells.health.note(PEER, shoal_control::view::Health::Suspect);
+    all.shells.health.record(PEER, shoal_control::view::Health::Suspect);
     crate::ingress::metrics::touch(&all.shells.ingress, PublishedPort::tcp(80));
     all.api.note_task(TaskUsage { memory_bytes: Some(1), ..TaskUsage::default() });
     all.api.count_request(&axum::http::Method::GET, axum::http::StatusCode::OK, Duration::ZERO);

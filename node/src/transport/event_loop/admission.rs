@@ -264,7 +264,7 @@ impl Service {
             && self.is_news(address, reason.to_string())
         {
             tracing::warn!(%address, %reason, "the node at this address refused this one");
-            self.tell(self.shared.node, TransportEvent::Refused { address, reason, by });
+            self.emit(self.shared.node, TransportEvent::Refused { address, reason, by });
         }
         self.attempt_ended(member, address, ended);
         let yields = |peer: &Peer| {
@@ -370,7 +370,7 @@ impl Service {
         let node = peer.certificate.node;
         let is_incompatible = self.incompatible.get(&node) == Some(&peer.incarnation);
         if is_incompatible {
-            self.tell(node, TransportEvent::Incompatible { node });
+            self.emit(node, TransportEvent::Incompatible { node });
         }
         is_incompatible
     }

@@ -26,10 +26,10 @@ impl Service {
         let Some(place) = self.shared.accepted.try_take(from) else { return };
         let mut stream = PeerStream::bound(stream, link.carry(), place);
         match protocol {
-            protocol if *protocol == TUNNEL => self.tell(from, TransportEvent::Tunnel { from, stream }),
-            protocol if *protocol == DATAGRAMS => self.tell(from, TransportEvent::Datagrams { from, stream }),
-            protocol if *protocol == PACKETS => self.tell(from, TransportEvent::Packets { from, stream }),
-            protocol if *protocol == API => self.tell(from, TransportEvent::Api { from, stream }),
+            protocol if *protocol == TUNNEL => self.emit(from, TransportEvent::Tunnel { from, stream }),
+            protocol if *protocol == DATAGRAMS => self.emit(from, TransportEvent::Datagrams { from, stream }),
+            protocol if *protocol == PACKETS => self.emit(from, TransportEvent::Packets { from, stream }),
+            protocol if *protocol == API => self.emit(from, TransportEvent::Api { from, stream }),
             protocol if *protocol == RENEW => {
                 let (shared, events) = (self.shared.clone(), self.events.clone());
                 tokio::spawn(async move {

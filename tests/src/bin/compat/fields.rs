@@ -196,8 +196,8 @@ mod tests {
         ];
         let whole = service("a", "b", "c");
         let paths = paths(&whole);
-        for (parent, name) in Zeros::of::<ServiceSpec>().names() {
-            let is_refused = Zeros::of::<ServiceSpec>().is_opaque(parent, name);
+        for (parent, name) in Zeros::of_type::<ServiceSpec>().names() {
+            let is_refused = Zeros::of_type::<ServiceSpec>().is_opaque(parent, name);
             let is_there = paths.iter().any(|path| path.ends_with(&format!("/{name}")));
             assert!(is_refused || is_there || OTHERS.contains(&name), "{parent}.{name}");
         }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_control::images::{Reason, Room, Rules, Usage, note, superfluous};
+use shoal_control::images::{Reason, Room, Rules, Usage, mark_needed, superfluous};
 use shoal_protocol::WallTime;
 
 use super::{Aside, Changing, ImageError, ImageStore, Uses};
@@ -31,7 +31,7 @@ impl ImageStore {
         let needed: BTreeSet<String> = uses.images.keys().cloned().chain(wanted).collect();
         let usage = |(id, record): (&String, &super::Record)| (id.clone(), record.usage.clone());
         let mut images: BTreeMap<String, Usage> = index.images.iter().map(usage).collect();
-        note(&mut images, &needed, now);
+        mark_needed(&mut images, &needed, now);
         let next = superfluous(&images, self.room(), rules, now);
         let mut is_changed = false;
         for (id, record) in &mut index.images {

@@ -14,7 +14,7 @@ pub async fn answer(directory: &BundleDir, bundle: &Bundle, supervisor: u32) -> 
     if !asks_daemon(&directory.0, &bundle.plan) {
         return Ok(());
     }
-    let (supervisor, server) = (Identity::of(supervisor)?, answer_outsider(supervisor).await?);
+    let (supervisor, server) = (Identity::from_pid(supervisor)?, answer_outsider(supervisor).await?);
     tokio::spawn(async move {
         if let Err(error) = supervisor.ended().await {
             tracing::warn!(%error, "failed to wait for the end of a container; it finds no names any more");

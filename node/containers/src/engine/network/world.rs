@@ -78,7 +78,7 @@ impl Network {
     /// reason for isolating them.
     pub(super) async fn connect_to_world(&self) -> io::Result<Option<String>> {
         let mut forwarding = self.forwarding.lock().await;
-        let forwarded = async { self.forward(self.look(*forwarding).await?).await };
+        let forwarded = async { self.forward(self.inspect_machine(*forwarding).await?).await };
         let Err(error) = forwarded.await.map(|now| *forwarding = Some(now)) else {
             self.move_route(OWN_ROUTES, MAIN_ROUTES).await?;
             return Ok(firewall::obstacle().await);
@@ -140,7 +140,7 @@ impl Network {
     }
 
     async fn restore(&self, forwarding: &mut Option<Forwarding>) -> io::Result<()> {
-        let machine = self.look(*forwarding).await?;
+        let machine = self.inspect_machine(*forwarding).await?;
         let faults = [
             (!machine.has_own_rules, "the packet rules of containers were removed"),
             (!machine.shared_rules.is_empty(), "the chain FORWARD refuses packets of containers"),
@@ -180,7 +180,7 @@ impl Network {
     }
 
     /// Looks at the machine. `before` is whose packets it forwarded when this was last known.
-    async fn look(&self, before: Option<Forwarding>) -> io::Result<Machine> {
+    async fn inspect_machine(&self, before: Option<Forwarding>) -> io::Result<Machine> {
         let is_forwarding = is_forwarding()?;
         let own = listing(nft(&format!("list table {} {}\n", family(), table_name(self.node))).await)?;
         let chain = Chain::read(&listing(nft("list chain ip filter FORWARD\n").await)?);

@@ -26,7 +26,7 @@ impl Refusals {
     }
 
     /// Remembers why an image cannot be stored.
-    pub(super) fn note(&self, manifest: &str, error: &Arc<ImageError>, now: Instant) {
+    pub(super) fn remember(&self, manifest: &str, error: &Arc<ImageError>, now: Instant) {
         let mut refusals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if refusals.len() >= IMAGES_MAX {
             refusals.clear();
@@ -42,13 +42,13 @@ mod tests {
     #[test]
     fn an_image_is_remembered_for_a_while() {
         let (refusals, start) = (Refusals::default(), Instant::now());
-        refusals.note("a", &Arc::new(ImageError::Invalid("odd".to_owned())), start);
+        refusals.remember("a", &Arc::new(ImageError::Invalid("odd".to_owned())), start);
         let at = |manifest, after| refusals.get(manifest, start + after).map(|error| error.to_string());
         assert_eq!(at("a", REMEMBERED_MAX / 2), Some("odd".to_owned()));
         assert_eq!(at("a", REMEMBERED_MAX), None);
         assert_eq!(at("b", Duration::ZERO), None);
         for number in 0..1000 {
-            refusals.note(&number.to_string(), &Arc::new(ImageError::Invalid(String::new())), start);
+            refusals.remember(&number.to_string(), &Arc::new(ImageError::Invalid(String::new())), start);
         }
         assert!(refusals.0.lock().unwrap().len() <= IMAGES_MAX);
     }

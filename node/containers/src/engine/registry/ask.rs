@@ -32,7 +32,7 @@ const REDIRECTS_MAX: usize = 5;
 
 impl Repository<'_> {
     /// Asks for a manifest or a blob. `from` is the place in a blob at which the answer may begin.
-    pub(super) async fn ask(
+    pub(super) async fn fetch(
         &mut self,
         path: &str,
         accept: &str,
@@ -191,7 +191,7 @@ impl Repository<'_> {
         self.registries.silences.check(&authority, began).map_err(unreachable)?;
         let stream = connection::connect(place, tls, proxy).await.map_err(|error| {
             let error = tls::explained(error, &self.place.to_string());
-            self.registries.silences.note(&authority, &error, began, Instant::now());
+            self.registries.silences.remember(&authority, &error, began, Instant::now());
             unreachable(error)
         })?;
         connection::exchange(stream, request, patience.answer_max).await.map_err(|error| self.broken(error))

@@ -18,7 +18,7 @@ impl Registries {
             return Err(RegistryError::Denied("a login needs a user name and a password, or a token".to_owned()));
         }
         let mut repository = self.open(registry, String::new(), Some(auth));
-        let asked = tokio::time::timeout(RESOLVE_MAX, repository.ask("/v2/", "*/*", 0, self.document)).await;
+        let asked = tokio::time::timeout(RESOLVE_MAX, repository.fetch("/v2/", "*/*", 0, self.document)).await;
         match asked {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RegistryError::Missing(_))) => {

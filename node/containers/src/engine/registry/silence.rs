@@ -40,7 +40,7 @@ impl Silences {
     }
 
     /// Remembers a failed attempt that began at `began`, if it was slow.
-    pub(super) fn note(&self, host: &str, error: &io::Error, began: Instant, now: Instant) {
+    pub(super) fn remember(&self, host: &str, error: &io::Error, began: Instant, now: Instant) {
         if now.duration_since(began) < SLOW {
             return;
         }
@@ -61,14 +61,14 @@ mod tests {
     fn a_registry_that_timed_out_is_left_alone_for_a_while() {
         let (silences, start) = (Silences::default(), Instant::now());
         let failed = io::Error::new(io::ErrorKind::TimedOut, "nobody knows that name");
-        silences.note("quick.example", &failed, start, start + SLOW / 2);
-        silences.note("slow.example", &failed, start, start + SLOW);
+        silences.remember("quick.example", &failed, start, start + SLOW / 2);
+        silences.remember("slow.example", &failed, start, start + SLOW);
         let at = |host: &str, after: Duration| silences.check(host, start + SLOW + after).map_err(|e| e.to_string());
         assert_eq!(at("quick.example", Duration::ZERO), Ok(()));
         assert_eq!(at("slow.example", SILENCE / 2), Err("nobody knows that name".to_owned()));
         assert_eq!(at("slow.example", SILENCE), Ok(()));
         for number in 0..1000 {
-            silences.note(&number.to_string(), &failed, start, start + SLOW);
+            silences.remember(&number.to_string(), &failed, start, start + SLOW);
         }
         assert!(silences.0.lock().unwrap().len() <= HOSTS_MAX);
     }

@@ -40,7 +40,7 @@ impl Repository<'_> {
     async fn tags(&mut self) -> Result<Vec<String>, RegistryError> {
         let (path, mut query, mut tags) = (format!("/v2/{}/tags/list", self.name), String::new(), Vec::new());
         loop {
-            let answer = self.ask(&format!("{path}{query}"), "application/json", 0, self.registries.document).await?;
+            let answer = self.fetch(&format!("{path}{query}"), "application/json", 0, self.registries.document).await?;
             let next = answer.header(LINK).and_then(|link| next_query(&link));
             let bytes = answer.whole(DOCUMENT_BYTES_MAX).await.map_err(|error| self.broken(error))?;
             let page: Page = serde_json::from_slice(&bytes)

@@ -25,12 +25,12 @@ impl Repository<'_> {
     pub async fn has_blob(&mut self, digest: &str) -> Result<bool, RegistryError> {
         let path = format!("/v2/{}/blobs/{digest}", self.name);
         // Some registries refuse to say that of a repository that does not exist yet. An upload tells the reason.
-        Ok(self.tell(Method::HEAD, &path, None).await?.status.is_success())
+        Ok(self.send_change(Method::HEAD, &path, None).await?.status.is_success())
     }
 
     pub async fn put_blob(&mut self, blob: &Descriptor, content: Files) -> Result<(), RegistryError> {
         let path = format!("/v2/{}/blobs/uploads/", self.name);
-        let begun = self.tell(Method::POST, &path, None).await?;
+        let begun = self.send_change(Method::POST, &path, None).await?;
         let Some(location) = begun.header(LOCATION).filter(|_| begun.status == StatusCode::ACCEPTED) else {
             return Err(self.refused(&path, begun).await);
         };
@@ -51,11 +51,16 @@ impl Repository<'_> {
 
     pub async fn put_manifest(&mut self, tag: &str, media_type: &str, manifest: Bytes) -> Result<(), RegistryError> {
         let path = format!("/v2/{}/manifests/{tag}", self.name);
-        let answer = self.tell(Method::PUT, &path, Some((media_type, manifest))).await?;
+        let answer = self.send_change(Method::PUT, &path, Some((media_type, manifest))).await?;
         if answer.status.is_success() { Ok(()) } else { Err(self.refused(&path, answer).await) }
     }
 
-    async fn tell(&mut self, method: Method, path: &str, body: Option<(&str, Bytes)>) -> Result<Answer, RegistryError> {
+    async fn send_change(
+        &mut self,
+        method: Method,
+        path: &str,
+        body: Option<(&str, Bytes)>,
+    ) -> Result<Answer, RegistryError> {
         let request = Request::builder().method(&method).uri(path);
         let request = match body {
             Some((media_type, bytes)) => request.header(CONTENT_TYPE, media_type).body(Full::new(bytes)),

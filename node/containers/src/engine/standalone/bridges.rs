@@ -69,7 +69,7 @@ impl EmbeddedDriver {
         let network = LocalNetwork { id: ObjectId(rand::random()), request, block, created: wall_now() };
         networks.push(network.clone());
         self.kept.bridges.replace(networks).await?;
-        self.kept.tell(network_event(&network, "create"));
+        self.kept.emit(network_event(&network, "create"));
         Ok(network.id)
     }
 
@@ -86,7 +86,7 @@ impl EmbeddedDriver {
             )));
         }
         self.kept.bridges.replace(networks).await?;
-        self.kept.tell(network_event(&network, "destroy"));
+        self.kept.emit(network_event(&network, "destroy"));
         Ok(())
     }
 }

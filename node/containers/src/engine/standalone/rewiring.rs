@@ -85,7 +85,7 @@ impl EmbeddedDriver {
             let _ = self.leave(own, network, pid).await;
             return Err(error);
         }
-        self.kept.tell(event);
+        self.kept.emit(event);
         Ok(())
     }
 
@@ -98,7 +98,7 @@ impl EmbeddedDriver {
         own.change(|bundle, standing| retain(bundle, standing, |place, _| place.network != network)).await?;
         let rewired = self.rewire_running(own, pid, Some(left.0.clone())).await;
         self.kept.publish();
-        self.kept.tell(network_event(&before, left, "disconnect"));
+        self.kept.emit(network_event(&before, left, "disconnect"));
         // The router's DNS server leaves a container with its last network.
         if let Life::Running(state) = own.life()?
             && let Err(error) = loopback::answer(&own.directory, &own.bundle(), state.supervisor.pid).await

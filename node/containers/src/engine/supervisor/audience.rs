@@ -59,7 +59,7 @@ impl Audience {
     }
 
     /// Gives further output to all clients, after what still waits for them.
-    pub(super) fn tell(&mut self, bytes: &[u8]) {
+    pub(super) fn broadcast(&mut self, bytes: &[u8]) {
         self.0.retain_mut(|listener| {
             listener.waiting.extend_from_slice(bytes);
             listener.flush()
@@ -91,13 +91,13 @@ mod tests {
         let mut audience = Audience::default();
         let (mut slow, gone) = (File::from(audience.add(b"$ ").unwrap()), audience.add(b"").unwrap());
         let much = vec![b'x'; 200_000];
-        audience.tell(&much);
+        audience.broadcast(&much);
         assert_eq!(audience.full().count(), 2);
         drop(gone);
-        audience.tell(b"");
+        audience.broadcast(b"");
         assert_eq!(audience.full().count(), 1);
         audience.widen();
-        audience.tell(b"end");
+        audience.broadcast(b"end");
         assert_eq!(audience.full().count(), 0);
         drop(audience);
         let mut got = Vec::new();
@@ -113,7 +113,7 @@ mod tests {
             File::from(audience.add(b"").unwrap())
         };
         let ends: Vec<File> = (0..=CLIENTS_MAX).map(&mut add).collect();
-        audience.tell(b"x");
+        audience.broadcast(b"x");
         let counts: Vec<usize> = ends.iter().map(|mut end| end.read(&mut [0; 2]).unwrap()).collect();
         assert_eq!(counts, [&[0][..], &[1; CLIENTS_MAX]].concat());
     }

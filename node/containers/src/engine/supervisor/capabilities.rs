@@ -32,7 +32,7 @@ pub fn unsafe_without_device_limits(settings: &ContainerSpec) -> Option<&'static
 }
 
 /// Returns the capabilities of a container. `limited_devices` is true if its control group limits devices.
-pub fn of(settings: &ContainerSpec, limited_devices: bool) -> Vec<&'static str> {
+pub fn granted(settings: &ContainerSpec, limited_devices: bool) -> Vec<&'static str> {
     let mut default: Vec<&str> = DEFAULT.to_vec();
     if limited_devices {
         default.push("CAP_MKNOD");

@@ -11,10 +11,10 @@ const DIRECTORY: &str = "rehearsal";
 /// Fails if the container cannot start because of its settings. Says nothing if that depends on a volume that is not
 /// here yet.
 pub fn rehearse(directory: &BundleDir, bundle: &Bundle) -> Result<(), SuperviseError> {
-    rootfs::in_own_mounts(|| look(directory, bundle))
+    rootfs::in_own_mounts(|| check_bundle(directory, bundle))
 }
 
-fn look(directory: &BundleDir, bundle: &Bundle) -> Result<(), SuperviseError> {
+fn check_bundle(directory: &BundleDir, bundle: &Bundle) -> Result<(), SuperviseError> {
     let failed = |error| SuperviseError::io("failed to mount the layers of the image", error);
     // A writable layer of its own, as the kernel allows each for one mount only.
     let place = BundleDir(directory.path(DIRECTORY));

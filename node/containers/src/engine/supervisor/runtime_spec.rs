@@ -57,7 +57,7 @@ const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// Builds the specification. It names no network namespace, because the container uses the supervisor's.
 pub fn build(bundle: &Bundle, directory: &Path, user: &User, mounted: &Mounted, limited_devices: bool) -> Result<Spec> {
     let settings = &bundle.plan.spec;
-    let bounding = capabilities::of(settings, limited_devices);
+    let bounding = capabilities::granted(settings, limited_devices);
     let bounding = bounding.iter().filter_map(|name| name.strip_prefix("CAP_")?.parse().ok()).collect();
     let mut process = ProcessBuilder::default();
     if let Some(profile) = &bundle.profile {

@@ -91,14 +91,14 @@ impl Recorder {
         if is_last {
             self.audience.widen();
         }
-        self.audience.tell(&[]);
+        self.audience.broadcast(&[]);
         for _ in 0..READS_PER_TURN {
             let is_held_up = !is_last && self.audience.full().next().is_some();
             let Some(pipe) = self.pipe.as_mut().filter(|_| !is_held_up) else { return };
             match pipe.read(buffer) {
                 Ok(0) => self.close(),
                 Ok(count) => {
-                    self.audience.tell(&buffer[..count]);
+                    self.audience.broadcast(&buffer[..count]);
                     if self.limits.files > 0 {
                         self.record(&buffer[..count]);
                     }

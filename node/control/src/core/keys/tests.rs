@@ -346,6 +346,6 @@ fn the_unlock_key_is_replaced_when_it_is_wanted() {
         (true, false, true, None),
         (false, false, true, None),
     ] {
-        assert_eq!(Relocking::of(was, is, rotates).ok(), want, "{was} {is} {rotates}");
+        assert_eq!(Relocking::decide(was, is, rotates).ok(), want, "{was} {is} {rotates}");
     }
 }

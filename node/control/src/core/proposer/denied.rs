@@ -18,7 +18,7 @@ pub(super) struct Denied {
 }
 
 impl Denied {
-    pub(super) fn note(&mut self, origin: Origin, error: WriteError) {
+    pub(super) fn remember(&mut self, origin: Origin, error: WriteError) {
         let Origin { node, request, .. } = origin;
         let waits_from = self.waits_from.entry(node).or_default();
         *waits_from = (*waits_from).max((request.incarnation, request.waits_from));
@@ -52,17 +52,17 @@ mod tests {
             Origin { node: NodeId(1), via: NodeId(2), request, epoch: 3 }
         };
         let mut denied = Denied::default();
-        denied.note(origin(1, 7, 5), WriteError::OutOfSequence);
+        denied.remember(origin(1, 7, 5), WriteError::OutOfSequence);
         assert_eq!(denied.get(&origin(1, 7, 5)), Some(&WriteError::OutOfSequence), "it may still be waited for");
         assert!(!denied.is_no_longer_awaited(&origin(1, 6, 5)), "nothing was said about it");
 
-        denied.note(origin(1, 9, 8), WriteError::OutOfSequence);
+        denied.remember(origin(1, 9, 8), WriteError::OutOfSequence);
         assert!(
             denied.is_no_longer_awaited(&origin(1, 7, 5)),
             "answered, and another copy went by way of a third manager"
         );
         assert!(!denied.is_no_longer_awaited(&origin(1, 8, 8)));
-        denied.note(origin(2, 1, 1), WriteError::OutOfSequence);
+        denied.remember(origin(2, 1, 1), WriteError::OutOfSequence);
         assert!(denied.is_no_longer_awaited(&origin(1, 9, 8)), "the daemon was started again since");
         assert_eq!(denied.answers.len(), 1);
     }

@@ -31,7 +31,7 @@ impl StaleRecords {
     /// Compares this node's records in some buckets with what a manager has. `excess` has the records that differ.
     /// Returns the keys to remove because the manager has no record of them. Keys for which it has had another record
     /// for long are added to `given_up`.
-    pub(super) fn note(&mut self, buckets: &[u16], excess: &BTreeMap<Key, Excess>, now: Time) -> Vec<Key> {
+    pub(super) fn track(&mut self, buckets: &[u16], excess: &BTreeMap<Key, Excess>, now: Time) -> Vec<Key> {
         self.watched.retain(|key, _| excess.contains_key(key) || !buckets.contains(&key.bucket()));
         let mut forgotten = Vec::new();
         for (key, &seen) in excess {
@@ -72,27 +72,27 @@ mod tests {
 
     const KEY: Key = Key::Service(ServiceId(7));
 
-    fn note(yielding: &mut StaleRecords, seen: Excess, secs: u64) -> (bool, bool) {
-        let forgotten = yielding.note(&[KEY.bucket()], &BTreeMap::from([(KEY, seen)]), Time(secs * 1000));
+    fn track(yielding: &mut StaleRecords, seen: Excess, secs: u64) -> (bool, bool) {
+        let forgotten = yielding.track(&[KEY.bucket()], &BTreeMap::from([(KEY, seen)]), Time(secs * 1000));
         (forgotten == [KEY], yielding.given_up.contains(&KEY))
     }
 
     #[test]
     fn only_what_is_refused_for_long_is_given_up() {
         let mut yielding = StaleRecords::default();
-        assert_eq!(note(&mut yielding, (1, Some(2)), 0), (false, false));
-        assert_eq!(note(&mut yielding, (1, Some(2)), 9), (false, false));
-        assert_eq!(note(&mut yielding, (1, Some(3)), 10), (false, false), "they have moved on");
-        assert_eq!(note(&mut yielding, (1, Some(3)), 19), (false, false));
-        assert_eq!(note(&mut yielding, (1, Some(3)), 20), (false, true));
+        assert_eq!(track(&mut yielding, (1, Some(2)), 0), (false, false));
+        assert_eq!(track(&mut yielding, (1, Some(2)), 9), (false, false));
+        assert_eq!(track(&mut yielding, (1, Some(3)), 10), (false, false), "they have moved on");
+        assert_eq!(track(&mut yielding, (1, Some(3)), 19), (false, false));
+        assert_eq!(track(&mut yielding, (1, Some(3)), 20), (false, true));
     }
 
     #[test]
     fn a_record_that_the_others_never_had_is_forgotten() {
         let mut yielding = StaleRecords::default();
-        assert_eq!(note(&mut yielding, (1, None), 0), (false, false));
-        yielding.note(&[KEY.bucket()], &BTreeMap::new(), Time(1_000)); // they have it now
-        assert_eq!(note(&mut yielding, (1, None), 10), (false, false));
-        assert_eq!(note(&mut yielding, (1, None), 20), (true, false));
+        assert_eq!(track(&mut yielding, (1, None), 0), (false, false));
+        yielding.track(&[KEY.bucket()], &BTreeMap::new(), Time(1_000)); // they have it now
+        assert_eq!(track(&mut yielding, (1, None), 10), (false, false));
+        assert_eq!(track(&mut yielding, (1, None), 20), (true, false));
     }
 }

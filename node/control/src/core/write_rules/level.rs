@@ -20,7 +20,7 @@ pub(super) fn raise(to: Level, store: &Store, at: Moment) -> Result<PlannedWrite
 pub(in crate::core) fn check(to: Level, store: &Store) -> Result<(), WriteError> {
     let behind = store.listed().filter_map(|node| {
         let name = store.hostname_or_id(node);
-        match store.node_status(node).map(|status| (status.version.as_str(), Level::of(&status.version))) {
+        match store.node_status(node).map(|status| (status.version.as_str(), Level::from_version(&status.version))) {
             Some((_, Some(level))) if level >= to => None,
             Some((version, Some(_))) => Some(format!("{name} runs {version}")),
             Some((_, None)) | None => Some(format!("the version of {name} is not known")),

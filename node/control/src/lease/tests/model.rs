@@ -147,7 +147,7 @@ impl State {
         match message.content {
             Content::Release { used } => drop(slot.release(message.holder, message.epoch, used)),
             Content::Ask { at } => {
-                let verdict = slot.ask(message.holder, message.epoch, self.now);
+                let verdict = slot.vote(message.holder, message.epoch, self.now);
                 let is_current = self.holder(message.candidate) == message.holder;
                 let candidate = &mut self.candidates[message.candidate];
                 if !is_answered || !is_current || candidate.epoch != Some(message.epoch) {

@@ -158,7 +158,11 @@ impl Reconciler<'_, '_> {
     fn wait_for(&self, id: NodeId) -> Result<(), String> {
         let Some(node) = self.cluster.nodes.get(&id) else { return Ok(()) };
         if let Some(until) = self.waited_for_until(id, true) {
-            return Err(format!("waiting for node {}, which has its data, until {}", node.hostname, self.tell(until)));
+            return Err(format!(
+                "waiting for node {}, which has its data, until {}",
+                node.hostname,
+                self.describe(until)
+            ));
         }
         if !node.ready && !node.failed {
             return Err(format!("waiting for node {}, which has its data and is restarting", node.hostname));

@@ -60,10 +60,10 @@ impl Reconciler<'_, '_> {
 
     /// Returns the note to show for a task whose lost node is waited for.
     pub(super) fn waiting_for_node(&self, task: &SlotTask) -> Option<String> {
-        Some(format!("waiting for its node until {}", self.tell(self.node_waited_for_until(task)?)))
+        Some(format!("waiting for its node until {}", self.describe(self.node_waited_for_until(task)?)))
     }
 
-    pub(super) fn tell(&self, until: Time) -> String {
+    pub(super) fn describe(&self, until: Time) -> String {
         if until == NEVER {
             return "it is back, or removed".to_owned();
         }

@@ -174,7 +174,7 @@ fn a_collected_tombstone_does_not_resurrect() {
     let mut tracker = Tombstones::new();
     for (node, store) in stores.iter().enumerate() {
         assert_eq!(tracker.ready(&listed), []);
-        let asked = tracker.ask(NodeId(node as u128), stores[0].tombstones());
+        let asked = tracker.unconfirmed_by(NodeId(node as u128), stores[0].tombstones());
         tracker.confirmed(NodeId(node as u128), &store.confirm(&asked));
     }
     assert_eq!(tracker.ready(&listed), [key]);

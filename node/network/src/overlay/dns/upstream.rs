@@ -31,7 +31,7 @@ pub(super) fn of_machine() -> Vec<NameServer> {
 
 /// Forwards a query to one server after the other, from this task's network, until one has an answer. If none has,
 /// returns the first refusal.
-pub(super) async fn ask(question: Vec<u8>, servers: Vec<NameServer>, is_stream: bool) -> Option<Vec<u8>> {
+pub(super) async fn forward(question: Vec<u8>, servers: Vec<NameServer>, is_stream: bool) -> Option<Vec<u8>> {
     ask_at(PORT, question, servers, is_stream).await
 }
 

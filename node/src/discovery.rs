@@ -84,7 +84,7 @@ async fn keep(config: BeaconConfig, announce: Arc<Notify>, heard: mpsc::Sender<(
             Ok((link, sender, receiver)) => {
                 told = false;
                 tracing::debug!(%link, group = %GROUP, port = config.port, "listening for members on the local link");
-                serve(&config, &datagram, &announce, &heard, (&sender, &receiver)).await
+                serve(&config, &datagram, &announce, &heard, &sender, &receiver).await
             }
             Err(error) => error,
         };
@@ -101,7 +101,8 @@ async fn serve(
     datagram: &[u8],
     announce: &Notify,
     heard: &mpsc::Sender<(NodeId, SocketAddr)>,
-    (sender, receiver): (&UdpSocket, &UdpSocket),
+    sender: &UdpSocket,
+    receiver: &UdpSocket,
 ) -> io::Error {
     // One byte more than the longest announcement, so that longer datagrams are recognized.
     let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];

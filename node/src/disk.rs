@@ -230,7 +230,7 @@ fn open_on(mount: &Mount, data_dir: &Path) -> Result<(Disk, Loaded), DiskError> 
     let metrics = DiskMetrics::default();
     let failure = LastFailure::default();
     failure.set(loaded.failure.clone());
-    let writer = Writer::new((mount.clone(), path.clone()), opened, (metrics.clone(), failure.clone()), lock);
+    let writer = Writer::new(mount.clone(), path.clone(), opened, metrics.clone(), failure.clone(), lock);
     std::thread::Builder::new()
         .name("disk".to_owned())
         .spawn(move || writer.run(queue))

@@ -86,7 +86,7 @@ impl Gossip {
             .await
             .map_err(|error| GossipError { reason: format!("{error:#}") })?;
         let stop = CancellationToken::new();
-        tokio::spawn(attend(own, chitchat, (met, taken_in), known, stop.clone()));
+        tokio::spawn(attend(own, chitchat, met, taken_in, known, stop.clone()));
         Ok(Self { to_meet, inbound, is_resting, _stop: Arc::new(stop.drop_guard()) })
     }
 
@@ -134,7 +134,8 @@ fn chitchat_config(config: GossipConfig) -> ChitchatConfig {
 async fn attend(
     own: NodeId,
     chitchat: ChitchatHandle,
-    (mut to_meet, taken_in): (mpsc::Receiver<SocketAddr>, Arc<Notify>),
+    mut to_meet: mpsc::Receiver<SocketAddr>,
+    taken_in: Arc<Notify>,
     known: watch::Sender<Advertised>,
     stop: CancellationToken,
 ) {

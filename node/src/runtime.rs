@@ -112,9 +112,6 @@ struct Daemon {
     quitting: Option<Reply>,
 }
 
-/// The parts that the daemon shares with its API.
-type Shared = (axum::Router, Arc<OnceLock<Arc<Engine>>>, Arc<StorageOnDemand>, Arc<Hub>);
-
 /// The inputs that the event loop waits for.
 enum Input {
     Command(Asked),
@@ -158,20 +155,30 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
 
     let forwarders = Forwarders::start().context("failed to start the threads that forward connections")?;
     let links = OwnThread::start("links".to_owned()).context("failed to start the thread for links to other nodes")?;
-    let shared = (router, engine, storage, events);
-    let mut daemon =
-        Daemon::new((config, addresses), (locked, waiting), (disk, &loaded), shared, counters, (forwarders, links));
+    let mut daemon = Daemon {
+        config,
+        addresses,
+        machine: locating::watch(),
+        disk,
+        incarnation: loaded.incarnation,
+        settings: loaded.settings.clone(),
+        engine,
+        storage,
+        events,
+        router,
+        metrics: counters,
+        forwarders,
+        links,
+        member: None,
+        joining: None,
+        parting: None,
+        locked,
+        waiting,
+        leaving: false,
+        quitting: None,
+    };
     daemon.start(loaded).await?;
-    tracing::info!(advertised = %daemon.addresses.advertised, data_dir = %daemon.config.data_dir.display(), "ready");
-    if let Err(error) = machine::notify("READY=1") {
-        tracing::warn!(%error, "failed to tell the service manager that this daemon is ready");
-    }
-    let mut outcome = Ok(true);
-    while matches!(outcome, Ok(true)) {
-        outcome = daemon.turn(&mut commands, &mut signals).await;
-    }
-    let _ = machine::notify("STOPPING=1");
-    daemon.farewell().await;
+    let outcome = daemon.serve(&mut commands, &mut signals).await;
     ended.cancel();
     for serving in serving {
         // Requests that are still waiting are aborted after a short time.
@@ -217,39 +224,19 @@ fn own_status(config: &Config, advertised: SocketAddr) -> NodeStatus {
 }
 
 impl Daemon {
-    fn new(
-        (config, addresses): (Config, Addresses),
-        (locked, waiting): (Locked, Waiting),
-        (disk, loaded): (Disk, &Loaded),
-        (router, engine, storage, events): Shared,
-        metrics: ShellMetrics,
-        (forwarders, links): (Forwarders, OwnThread),
-    ) -> Self {
-        let incarnation = loaded.incarnation;
-        let settings = loaded.settings.clone();
-        let (member, joining, parting, leaving, quitting) = (None, None, None, false, None);
-        Self {
-            config,
-            addresses,
-            machine: locating::watch(),
-            disk,
-            incarnation,
-            settings,
-            engine,
-            storage,
-            events,
-            router,
-            metrics,
-            forwarders,
-            links,
-            member,
-            joining,
-            parting,
-            locked,
-            waiting,
-            leaving,
-            quitting,
+    /// Handles inputs until the daemon has to end. The service manager hears of the beginning and the end.
+    async fn serve(&mut self, commands: &mut mpsc::Receiver<Asked>, signals: &mut Signals) -> anyhow::Result<()> {
+        tracing::info!(advertised = %self.addresses.advertised, data_dir = %self.config.data_dir.display(), "ready");
+        if let Err(error) = machine::notify("READY=1") {
+            tracing::warn!(%error, "failed to tell the service manager that this daemon is ready");
         }
+        let mut outcome = Ok(true);
+        while matches!(outcome, Ok(true)) {
+            outcome = self.turn(commands, signals).await;
+        }
+        let _ = machine::notify("STOPPING=1");
+        self.farewell().await;
+        outcome.map(drop)
     }
 
     async fn start(&mut self, loaded: Loaded) -> anyhow::Result<()> {

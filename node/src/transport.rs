@@ -263,7 +263,7 @@ impl TransportHandle {
     /// Does the same, unless the node's daemon was restarted since the link with this `incarnation` began. An owner
     /// that is behind with its events would otherwise answer the new daemon a question of the old one, whose memory
     /// may have held more than its disk.
-    pub fn send_to_run(&self, (to, incarnation): (NodeId, u64), message: &PeerMessage, priority: Priority) -> bool {
+    pub fn send_to_run(&self, to: NodeId, incarnation: u64, message: &PeerMessage, priority: Priority) -> bool {
         let link = self.shared.link(to).filter(|link| link.peer.incarnation == incarnation);
         link.is_some_and(|link| send_on(&link, message, priority))
     }

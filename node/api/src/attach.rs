@@ -94,14 +94,14 @@ pub(super) async fn attach(
     Ok(hijack(client, raw, move |mut client| async move {
         // The stored lines of a container that does not run are there before its next start.
         if wish.from_start && !runs {
-            replay(&api, task, (wish, None), raw, &mut client).await;
+            replay(&api, task, wish, None, raw, &mut client).await;
         }
         let attached = tokio::select! {
             attached = attaching => attached,
             Some(()) = OptionFuture::from(hangup.as_ref().map(Hangup::gone)) => None,
         };
         if wish.from_start && runs {
-            replay(&api, task, (wish, attached.as_ref().map(|attached| attached.since)), raw, &mut client).await;
+            replay(&api, task, wish, attached.as_ref().map(|attached| attached.since), raw, &mut client).await;
         }
         let Some(Attached { stdin, stdout, stderr, .. }) = attached else { return drop(client.shutdown().await) };
         let ended = CancellationToken::new();
@@ -119,13 +119,7 @@ pub(super) async fn attach(
 }
 
 /// Sends the stored lines of the wished streams, up to a time if there is one. A container may store none.
-async fn replay(
-    api: &Api,
-    task: TaskId,
-    (wish, until): (Wish, Option<WallTime>),
-    raw: bool,
-    client: &mut Box<dyn Duplex>,
-) {
+async fn replay(api: &Api, task: TaskId, wish: Wish, until: Option<WallTime>, raw: bool, client: &mut Box<dyn Duplex>) {
     let Ok(mut lines) = api.backend.logs(task, LogQuery::default()).await else { return };
     while let Some(Ok(line)) = lines.next().await {
         let is_wished = match line.stream {

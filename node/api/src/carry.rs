@@ -123,8 +123,8 @@ pub(super) async fn carry(ends: Ends, client: impl AsyncRead + AsyncWrite, raw: 
     let ends_with_output = until != Until::Ended && (stdout.is_some() || stderr.is_some());
     let outbound = async {
         tokio::join!(
-            pass_on(stdout, LogStream::Stdout, &to_client, (&ended, until), raw),
-            pass_on(stderr, LogStream::Stderr, &to_client, (&ended, until), raw)
+            pass_on(stdout, LogStream::Stdout, &to_client, &ended, until, raw),
+            pass_on(stderr, LogStream::Stderr, &to_client, &ended, until, raw)
         );
         if !ends_with_output {
             ended.cancelled().await;
@@ -168,7 +168,8 @@ async fn pass_on<C: AsyncRead + AsyncWrite>(
     end: Option<End>,
     stream: LogStream,
     client: &Mutex<Option<WriteHalf<C>>>,
-    (ended, until): (&CancellationToken, Until),
+    ended: &CancellationToken,
+    until: Until,
     raw: bool,
 ) {
     let Some(end) = end else { return };

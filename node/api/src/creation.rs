@@ -199,9 +199,11 @@ impl Wished {
     /// mounts of other containers.
     pub(super) fn container(
         &self,
-        (id, name): (String, String),
+        id: String,
+        name: String,
         named: &Named,
-        (image, inherited): (&str, Vec<Mount>),
+        image: &str,
+        inherited: Vec<Mount>,
     ) -> Result<NewContainer, ApiError> {
         let image =
             serde_json::from_str::<Value>(image).ok().and_then(|mut image| image.get_mut("config").map(Value::take));

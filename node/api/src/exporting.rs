@@ -33,7 +33,7 @@ pub(super) async fn save(api: &Api, names: Vec<String>) -> Result<Response, ApiE
 }
 
 /// `POST /images/{name}/push`. Without a tag, it pushes all tags of the repository.
-pub(super) async fn push(api: &Api, (name, tag): (&str, &str), headers: &HeaderMap) -> Result<Response, ApiError> {
+pub(super) async fn push(api: &Api, name: &str, tag: &str, headers: &HeaderMap) -> Result<Response, ApiError> {
     let image = if tag.is_empty() { name.to_owned() } else { format!("{name}:{tag}") };
     let reference = Reference::parse(&image).filter(|_| !image.contains('@'));
     let reference =

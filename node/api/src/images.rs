@@ -129,7 +129,7 @@ pub(super) async fn tag(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     if let Some(name) = path.strip_suffix("/push") {
-        return exporting::push(&api, (name, &tag), &headers).await;
+        return exporting::push(&api, name, &tag, &headers).await;
     }
     let Some(image) = path.strip_suffix("/tag") else {
         return Err(ApiError::unsupported(&format!("this operation on images (POST /images/{path})")));

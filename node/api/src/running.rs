@@ -34,7 +34,7 @@ pub(super) async fn create(
     let (id, named) = (hex::encode(rand::random::<[u8; 32]>()), wished.networks()?);
     api.keeper().await?;
     let image = api.backend.inventory().await?.image(wished.image()).await?;
-    let mut new = wished.container((id.clone(), name), &named, (&image.config, api.inherited(&wished).await?))?;
+    let mut new = wished.container(id.clone(), name, &named, &image.config, api.inherited(&wished).await?)?;
     let (endpoints, reserved) = api.places(&named.networks).await?;
     new.endpoints = endpoints;
     let created = api.keep(|keeper| async move { keeper.create(new).await }).await;

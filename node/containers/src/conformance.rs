@@ -340,7 +340,7 @@ impl Suite<'_> {
             },
             ..TaskTemplate::default()
         };
-        plan_of((ServiceId(fresh_id()), TaskId(fresh_id())), &template, self.node)
+        plan_of(ServiceId(fresh_id()), TaskId(fresh_id()), &template, self.node)
     }
 
     async fn start(&self, plan: &ContainerPlan) -> anyhow::Result<Running> {
@@ -429,7 +429,7 @@ fn wall_now() -> WallTime {
 }
 
 /// Returns the plan of the first task of a service. `template` must not contain placeholders such as `{{.Task.Name}}`.
-pub fn plan_of((service, task): (ServiceId, TaskId), template: &TaskTemplate, node: &NodeIdentity) -> ContainerPlan {
+pub fn plan_of(service: ServiceId, task: TaskId, template: &TaskTemplate, node: &NodeIdentity) -> ContainerPlan {
     let wanted = Wanted {
         service,
         slot: SlotName::Replica(1),

@@ -353,7 +353,7 @@ impl Control {
         self.watch_strays(now);
         self.start_comparisons(now);
         let holder = self.leadership.leases().holder(LeaseId::CATALOG).map(|(holder, _)| holder);
-        self.requests.expire(holder, (self.replica.store(), &self.nodes), now.time, &mut self.outbox);
+        self.requests.expire(holder, self.replica.store(), &self.nodes, now.time, &mut self.outbox);
         if !self.proposer.is_busy() {
             let is_alone = self.outlive_strays(now);
             self.leadership.propose_voters(self.replica.store(), &self.nodes, is_alone, now.time);

@@ -435,7 +435,7 @@ impl Leases {
             LeaseMessage::Decided(set) => self.learn_voters(set, now),
             LeaseMessage::GrantsWanted { version } => self.on_grants_wanted(from, version, now),
             LeaseMessage::Grants { version, is_complete, grants } => {
-                self.on_grants(from, (version, is_complete), grants, now);
+                self.on_grants(from, version, is_complete, grants, now);
             }
         }
     }

@@ -57,19 +57,20 @@ pub fn route_table(store: &Store, health: impl Fn(NodeId) -> Health) -> RouteTab
     // In the host's network namespace, tasks open their ports themselves.
     let is_routed = |spec: &ServiceSpec| NodeNetwork::among(spec.networks()) == NodeNetwork::Bridge;
     for (service, object, spec) in store.services().filter(|(_, _, spec)| is_routed(spec)) {
-        add_routes(&mut table, (service, &spec.name), &object.ports, &spec.labels, store, &health);
+        add_routes(&mut table, service, &spec.name, &object.ports, &spec.labels, store, &health);
     }
     // The tasks of a service whose spec cannot be read keep running, so their ports stay open as well.
     for service in store.unreadable_services() {
         let (name, ports) = (service.to_string(), store.ports_of_tasks(service));
-        add_routes(&mut table, (service, &name), &ports, &BTreeMap::new(), store, &health);
+        add_routes(&mut table, service, &name, &ports, &BTreeMap::new(), store, &health);
     }
     table
 }
 
 fn add_routes(
     table: &mut RouteTable,
-    (service, service_name): (ServiceId, &str),
+    service: ServiceId,
+    service_name: &str,
     ports: &[PortConfig],
     labels: &BTreeMap<String, String>,
     store: &Store,

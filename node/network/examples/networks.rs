@@ -59,7 +59,7 @@ async fn measure() -> Result<()> {
     let mut given = AssignedAddresses::default();
     given.adopt(MINE, &BTreeMap::from([(NETWORK, address(FIRST))]));
     let (templates, standalones) = (BTreeMap::new(), Standalones::default());
-    let derive = |store: &Store| plan(store, ME, &given, (&templates, &standalones), |_| Health::Alive);
+    let derive = |store: &Store| plan(store, ME, &given, &templates, &standalones, |_| Health::Alive);
     report("derive", &(0..ROUNDS).map(|_| timed(|| derive(&store)).1).collect::<Vec<_>>());
 
     let overlay = Overlay::start(ME, Handle::current(), OverlayMetrics::default())?;

@@ -93,7 +93,7 @@ impl Overlay {
         let (plans, planned) = watch::channel(Arc::default());
         let (requests, requested) = mpsc::channel(REQUESTS_MAX);
         let links = LinksCell::default();
-        router_thread::spawn(node, (planned, requested), (links.clone(), carrier), metrics)?;
+        router_thread::spawn(node, planned, requested, links.clone(), carrier, metrics)?;
         Ok(Self { parts: Arc::default(), plans, requests, links })
     }
 
@@ -158,7 +158,8 @@ impl Overlay {
     /// it has no longer.
     pub async fn rewire(
         &self,
-        (task, pid): (TaskId, u32),
+        task: TaskId,
+        pid: u32,
         places: Vec<(String, Attachment)>,
         left: Option<Attachment>,
         way: Option<WayOut>,

@@ -52,7 +52,7 @@ impl Bench {
             },
             ..TaskTemplate::default()
         };
-        plan_of((ServiceId(1), task), &template, &self.node)
+        plan_of(ServiceId(1), task, &template, &self.node)
     }
 
     async fn next(&mut self) -> (TaskId, DriverReport) {

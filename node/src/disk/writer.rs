@@ -53,9 +53,11 @@ struct Doubt {
 
 impl Writer {
     pub(super) fn new(
-        (mount, path): (Mount, PathBuf),
+        mount: Mount,
+        path: PathBuf,
         opened: Opened,
-        (metrics, failure): (DiskMetrics, LastFailure),
+        metrics: DiskMetrics,
+        failure: LastFailure,
         lock: File,
     ) -> Self {
         Self { mount, path, opened: Some(opened), doubt: None, metrics, failure, _lock: lock }

@@ -146,7 +146,7 @@ async fn connect(
             Some(counted) => {
                 tried.insert(counted.task);
                 pending.insert(counted.task);
-                attempts.push(attempt(shared, port, counted, (client, permit)));
+                attempts.push(attempt(shared, port, counted, client, permit));
                 ATTEMPT_WAIT
             }
             None if attempts.is_empty() && !port.is_served() => return None,
@@ -188,7 +188,8 @@ async fn attempt(
     shared: &Shared,
     port: &Port,
     counted: Counted,
-    (client, permit): (&TcpStream, &Permit),
+    client: &TcpStream,
+    permit: &Permit,
 ) -> (Counted, Result<Upstream, TunnelError>) {
     let backend = &counted.backend;
     let result = if backend.node == shared.config.node {

@@ -131,7 +131,7 @@ async fn accept(shared: &Arc<Shared>, port: &Arc<Port>, listener: std::net::TcpL
             .try_io(|listener| Ok(rustix::net::accept_with(listener, SocketFlags::NONBLOCK | SocketFlags::CLOEXEC)?));
         match accepted {
             Err(_nobody) => {}
-            Ok(Ok(client)) => spawn_forwarding(shared, (port, admitted), client.into()),
+            Ok(Ok(client)) => spawn_forwarding(shared, port, admitted, client.into()),
             Ok(Err(error)) => {
                 shared.metrics.accept_errors.add(1);
                 debug!(port = %port.published, %error, "failed to accept");
@@ -142,7 +142,7 @@ async fn accept(shared: &Arc<Shared>, port: &Arc<Port>, listener: std::net::TcpL
 }
 
 /// Forwards `client` in a tokio task of its own.
-fn spawn_forwarding(shared: &Arc<Shared>, (port, admitted): (&Arc<Port>, Admitted), client: std::net::TcpStream) {
+fn spawn_forwarding(shared: &Arc<Shared>, port: &Arc<Port>, admitted: Admitted, client: std::net::TcpStream) {
     port.metrics.add(|port| &port.accepted, 1);
     let (shared, port) = (shared.clone(), port.clone());
     let (forwarders, number) = (shared.config.forwarders.clone(), port.published.number);

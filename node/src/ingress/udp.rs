@@ -69,7 +69,7 @@ fn forward(shared: &Arc<Shared>, port: &Arc<Port>, socket: &Arc<PortSocket>, key
             Ok(false) => return shared.metrics.datagrams_dropped.add(1),
             Err(error) => {
                 tried.insert(task);
-                flow::end(shared, port, &key, (id, task), &error);
+                flow::end(shared, port, &key, id, task, &error);
             }
         }
     }
@@ -100,7 +100,7 @@ fn begin(
     let (now, task) = ((shared.config.clock)(), counted.task);
     let mut sent = None;
     let ended = shared.flows().begin(key, task, now, |id| {
-        let flow = Flow::new(shared, port, socket, key, (id, task));
+        let flow = Flow::new(shared, port, socket, key, id, task);
         let upstream = Upstream::start(flow, counted, way);
         sent = Some((id, task, upstream.send(shared, key.client.ip(), datagram)));
         upstream

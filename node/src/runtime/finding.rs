@@ -29,10 +29,12 @@ pub(super) struct Finder {
 impl Finder {
     pub(super) fn start(
         config: &Config,
-        (me, cluster): (NodeId, ClusterId),
+        me: NodeId,
+        cluster: ClusterId,
         transport: TransportHandle,
         seeds: Vec<String>,
-        (seed, now): (u64, Time),
+        seed: u64,
+        now: Time,
     ) -> Self {
         let (sender, heard) = mpsc::channel(discovery::HEARD_MAX);
         let advertised = transport.advertise_address();

@@ -267,7 +267,7 @@ impl Member {
                     let priority = if bulk { Priority::Bulk } else { Priority::Own };
                     self.notes.sending(to, &message);
                     if let Some(&incarnation) = self.incarnations.get(&to) {
-                        self.transport.send_to_run((to, incarnation), &message, priority);
+                        self.transport.send_to_run(to, incarnation, &message, priority);
                     }
                 }
                 Action::Spread { to, message } => self.transport.send_all(&to, &message),

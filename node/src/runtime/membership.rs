@@ -173,12 +173,12 @@ impl Daemon {
         let (transport, transport_events) = or_undo(opened, driver.as_ref(), is_new && !start.restarted).await?;
         let (gossip, gossiped) = self.start_gossip(node, cluster, &start.addresses, &transport).await?;
         let (now, seed) = (clock::now(), self.incarnation ^ node.0 as u64 ^ clock::now().wall.0);
-        let finder = Finder::start(&self.config, (node, cluster), transport.clone(), start.seeds, (seed, now.time));
+        let finder = Finder::start(&self.config, node, cluster, transport.clone(), start.seeds, seed, now.time);
         let renewing = Renewing::start(start.key, expires, self.disk.clone(), seed, now);
-        let ingress = self.start_ingress((node, seed), driver.returns_answers(), &transport);
+        let ingress = self.start_ingress(node, seed, driver.returns_answers(), &transport);
         let (files, file_asks) = files::start(node, transport.clone(), self.config.socket());
         let ((reports, driver_reports), (sender, events)) = (mpsc::channel(EVENTS_MAX), mpsc::channel(EVENTS_MAX));
-        let (agent, moves) = self.start_agent(node, &driver, &transport, files, (ingress.serving(), reports))?;
+        let (agent, moves) = self.start_agent(node, &driver, &transport, files, ingress.serving(), reports)?;
         let boot = Boot {
             me: node,
             cluster,
@@ -204,7 +204,7 @@ impl Daemon {
             membership: start.membership,
             port_errors: ingress.port_errors(),
             volumes: Moves::watch(moves.as_ref(), status.volumes),
-            shells: Shells::new(node, (driver, overlay), transport.clone(), &renewing, sender.clone(), moves),
+            shells: Shells::new(node, driver, overlay, transport.clone(), &renewing, sender.clone(), moves),
             notes: self.metrics.notes(),
             incarnations: Default::default(),
             renewing,
@@ -260,7 +260,8 @@ impl Daemon {
         driver: &Arc<dyn driver::Driver>,
         transport: &TransportHandle,
         files: TaskFiles,
-        (serving, reports): (Arc<ConnectionTracker>, mpsc::Sender<(TaskId, DriverReport)>),
+        serving: Arc<ConnectionTracker>,
+        reports: mpsc::Sender<(TaskId, DriverReport)>,
     ) -> anyhow::Result<(AgentHandle, Option<Arc<Moves>>)> {
         let sources = || Arc::new(TransportSources(transport.clone()));
         let moves = driver.volumes().map(|volumes| Moves::open(node, &self.config.data_dir, volumes, sources()));
@@ -330,7 +331,8 @@ impl Daemon {
 
     fn start_ingress(
         &self,
-        (node, seed): (NodeId, u64),
+        node: NodeId,
+        seed: u64,
         containers: Option<Subnet>,
         transport: &TransportHandle,
     ) -> IngressHandle {

@@ -107,7 +107,7 @@ impl Reporter {
             let after = object.facts(control);
             let name = (object.kind(), object.id());
             let before = self.objects.get(&object);
-            if let Some(event) = difference((name.0, &name.1), before, after.as_ref(), self.started, now) {
+            if let Some(event) = difference(name.0, &name.1, before, after.as_ref(), self.started, now) {
                 self.hub.publish(event);
             }
             match after {

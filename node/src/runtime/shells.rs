@@ -51,7 +51,8 @@ pub struct Shells {
 impl Shells {
     pub(super) fn new(
         node: NodeId,
-        (driver, overlay): (Arc<dyn Driver>, Overlay),
+        driver: Arc<dyn Driver>,
+        overlay: Overlay,
         transport: TransportHandle,
         renewing: &Renewing,
         events: mpsc::Sender<Event>,

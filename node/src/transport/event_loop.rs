@@ -164,7 +164,7 @@ pub(super) fn start(
     }
     let admission = Admission::new(membership)?;
     let incarnation = u64::from_le_bytes(shoal_identity::random()?);
-    let shared = Shared::new(key.public_key(), (listen, advertise), incarnation, clock, admission);
+    let shared = Shared::new(key.public_key(), listen, advertise, incarnation, clock, admission);
     let mut swarm = build(&key)?;
     swarm
         .listen_on(multiaddr(listen))
@@ -309,7 +309,7 @@ impl Service {
             Note::Control { connection, stream, level } => {
                 if let Some(Connection { state: State::Admitted(peer), .. }) = self.connections.get(&connection) {
                     let peer = *peer;
-                    self.start_link(connection, peer, (stream, level));
+                    self.start_link(connection, peer, stream, level);
                 }
             }
             Note::LinkEnded { link, violation } => {

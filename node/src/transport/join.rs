@@ -163,7 +163,7 @@ impl TransportHandle {
     ) -> Result<Answer, JoinError> {
         let unreachable = |source| JoinError::Unreachable { address, source };
         let (peer, connection) = self.connect(address).await.map_err(unreachable)?;
-        let answer = self.ask_on((peer, connection), address, token, availability).await;
+        let answer = self.ask_on(peer, connection, address, token, availability).await;
         let _ = self.commands.send(Command::Close { connection }).await;
         answer
     }
@@ -177,7 +177,8 @@ impl TransportHandle {
 
     async fn ask_on(
         &self,
-        (peer, connection): (PeerId, ConnectionId),
+        peer: PeerId,
+        connection: ConnectionId,
         address: SocketAddr,
         token: &JoinToken,
         availability: Availability,
@@ -255,7 +256,9 @@ enum Answer {
 /// Serves a joining node. Returns true if it was admitted.
 pub(super) async fn serve(
     shared: &Shared,
-    (public_key, source, level): ([u8; 32], SocketAddr, Level),
+    public_key: [u8; 32],
+    source: SocketAddr,
+    level: Level,
     events: &mpsc::Sender<TransportEvent>,
     stream: &mut PeerStream,
 ) -> io::Result<bool> {

@@ -122,7 +122,8 @@ impl Link {
     /// Creates a link and the queues for [`Link::run`].
     pub(super) fn new(
         connection: ConnectionId,
-        (peer_id, remote): (PeerId, SocketAddr),
+        peer_id: PeerId,
+        remote: SocketAddr,
         peer: Peer,
         level: Level,
     ) -> (Arc<Self>, Queues) {

@@ -99,7 +99,8 @@ impl Admission {
 impl Shared {
     pub(super) fn new(
         public_key: [u8; 32],
-        (listen, advertise): (SocketAddr, SocketAddr),
+        listen: SocketAddr,
+        advertise: SocketAddr,
         incarnation: u64,
         clock: fn() -> WallTime,
         admission: Admission,

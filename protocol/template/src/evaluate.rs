@@ -51,7 +51,7 @@ impl<'v> Evaluator<'v> {
                 }
                 Node::Branch { kind, pipeline, body, otherwise } => {
                     let outer = self.variables.len();
-                    self.branch((*kind, pipeline), body, otherwise, dot)?;
+                    self.branch(*kind, pipeline, body, otherwise, dot)?;
                     self.variables.truncate(outer);
                 }
             }
@@ -65,7 +65,8 @@ impl<'v> Evaluator<'v> {
 
     fn branch(
         &mut self,
-        (kind, pipeline): (BranchKind, &'v Pipeline),
+        kind: BranchKind,
+        pipeline: &'v Pipeline,
         body: &'v [Node],
         otherwise: &'v [Node],
         dot: &Item<'v>,

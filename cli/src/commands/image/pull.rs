@@ -30,7 +30,7 @@ pub(crate) async fn run(client: &Client, args: PullArgs) -> Result<(), CliError>
     let image = Reference::parse(&args.image).ok_or_else(invalid)?.with_default_tag().to_string();
     let auth = header(&image, RegistryArgs { with_registry_auth: true, no_resolve_image: false }).await?;
     let path = format!("/images/create?fromImage={}", escape(&image));
-    if !follow(client, (&path, auth.as_deref()), args.quiet, |status| status.starts_with("Status: ")).await? {
+    if !follow(client, &path, auth.as_deref(), args.quiet, |status| status.starts_with("Status: ")).await? {
         return Err(CliError::Failed(format!("the daemon ended before {image} was pulled: try again")));
     }
     print(&format!("{image}\n"))
@@ -39,7 +39,8 @@ pub(crate) async fn run(client: &Client, args: PullArgs) -> Result<(), CliError>
 /// Sends a request, and shows the progress that the daemon answers with. Returns true if a status was the last one.
 pub(super) async fn follow(
     client: &Client,
-    (path, auth): (&str, Option<&str>),
+    path: &str,
+    auth: Option<&str>,
     is_quiet: bool,
     is_last: impl Fn(&str) -> bool,
 ) -> Result<bool, CliError> {

@@ -36,7 +36,7 @@ pub(crate) async fn run(client: &Client, args: PushArgs) -> Result<(), CliError>
     let auth = auth.as_deref().unwrap_or("e30=");
     let name = image.strip_suffix(&format!(":{tag}")).unwrap_or(&image);
     let path = format!("/images/{name}/push?tag={}", escape(tag));
-    if !follow(client, (&path, Some(auth)), args.quiet, |status| status.contains(": digest: ")).await? {
+    if !follow(client, &path, Some(auth), args.quiet, |status| status.contains(": digest: ")).await? {
         return Err(CliError::Failed(format!("the daemon ended before {image} was pushed: try again")));
     }
     print(&format!("{image}\n"))

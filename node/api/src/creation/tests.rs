@@ -10,7 +10,7 @@ fn made(mut body: Value) -> Result<NewContainer, String> {
     body["Image"] = json!("web");
     let make = || {
         let wished = Wished::read(&body.to_string())?;
-        wished.container((String::new(), String::new()), &wished.networks()?, (IMAGE, Vec::new()))
+        wished.container(String::new(), String::new(), &wished.networks()?, IMAGE, Vec::new())
     };
     make().map_err(|error| error.message)
 }

@@ -48,7 +48,8 @@ pub struct Facts {
 ///
 /// Writes from before `started`, when this node began to watch, give no event: the node only learns of them now.
 pub fn difference(
-    (kind, id): (Kind, &str),
+    kind: Kind,
+    id: &str,
     before: Option<&Facts>,
     after: Option<&Facts>,
     started: WallTime,
@@ -210,7 +211,7 @@ mod tests {
             ("the state of an update is gone", Some(&completed), Some(&scaled), 0, None),
             ("removed", Some(&one), None, 900, Some("999 service remove (name=web)")),
         ] {
-            let event = difference((Kind::Service, "id"), before, after, WallTime(started), WallTime(999));
+            let event = difference(Kind::Service, "id", before, after, WallTime(started), WallTime(999));
             assert_eq!(event.as_ref().map(shown).as_deref(), want, "{name}");
         }
     }

@@ -321,7 +321,7 @@ mod tests {
         let container_spec = ContainerSpec { image: image.to_owned(), ..ContainerSpec::default() };
         let template = TaskTemplate { container_spec, ..TaskTemplate::default() };
         let node = NodeIdentity::new(NodeId(1), ClusterId(1), &NodeStatus::default());
-        plan_of((ServiceId(1), TaskId(7)), &template, &node)
+        plan_of(ServiceId(1), TaskId(7), &template, &node)
     }
 
     #[tokio::test]

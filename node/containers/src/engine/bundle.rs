@@ -434,7 +434,7 @@ mod tests {
         /// Returns the bundle of a task with these settings.
         pub(crate) fn for_test(spec: ContainerSpec) -> Self {
             let template = TaskTemplate { container_spec: spec, ..TaskTemplate::default() };
-            let plan = plan_of((ServiceId(1), TaskId(7)), &template, &test_node());
+            let plan = plan_of(ServiceId(1), TaskId(7), &template, &test_node());
             Self {
                 plan,
                 cluster: ClusterId(1),

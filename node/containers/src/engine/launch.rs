@@ -43,7 +43,7 @@ impl EmbeddedDriver {
             .stderr(errors)
             .spawn()
             .map_err(failed(what))?;
-        let result = match timeout(START_MAX, self.converse(&mut child, (directory, bundle), clients)).await {
+        let result = match timeout(START_MAX, self.converse(&mut child, directory, bundle, clients)).await {
             Ok(result) => result,
             Err(elapsed) => Err(failed("the container took too long to start")(elapsed)),
         };
@@ -58,7 +58,8 @@ impl EmbeddedDriver {
     async fn converse(
         &self,
         child: &mut Child,
-        (directory, bundle): (&BundleDir, &Bundle),
+        directory: &BundleDir,
+        bundle: &Bundle,
         mut clients: Vec<Early>,
     ) -> Result<(), DriverError> {
         let what = "failed to talk to the supervisor of the container";

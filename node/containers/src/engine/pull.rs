@@ -171,7 +171,7 @@ impl Puller {
                 return Err(PullError::Store(error));
             }
             let nodes = self.sharing.to_ask(&reference.to_string()).await;
-            self.receive_and_store(found, (nodes, &mut repository), stages).await
+            self.receive_and_store(found, nodes, &mut repository, stages).await
         };
         let pulled = tokio::time::timeout(PULL_MAX, pull).await.unwrap_or(Err(PullError::TooLong));
         match &pulled {
@@ -188,7 +188,8 @@ impl Puller {
     async fn receive_and_store(
         &self,
         found: Found,
-        (mut nodes, repository): (Vec<NodeId>, &mut Repository<'_>),
+        mut nodes: Vec<NodeId>,
+        repository: &mut Repository<'_>,
         stages: &Stages,
     ) -> Result<(), PullError> {
         let Found { manifest_digest, digest, source, layers, diff_ids, layout } = found;

@@ -32,7 +32,8 @@ pub enum BlockError {
 /// `in_use`: tasks may take a while to end after their network was removed.
 pub fn allocate_blocks(
     wanted: &[Block],
-    (pools, prefix): (&[Subnet], u8),
+    pools: &[Subnet],
+    prefix: u8,
     taken: &[Subnet],
     in_use: &BTreeSet<Ipv4Addr>,
 ) -> Result<Vec<Block>, BlockError> {
@@ -103,7 +104,7 @@ mod tests {
         ] {
             let wanted: Vec<Block> = wanted.into_iter().map(|text| Block::new(subnet(text))).collect();
             let taken: Vec<Subnet> = taken.into_iter().map(subnet).collect();
-            let got = allocate_blocks(&wanted, (&[subnet("10.0.0.0/8")], 24), &taken, &BTreeSet::new());
+            let got = allocate_blocks(&wanted, &[subnet("10.0.0.0/8")], 24, &taken, &BTreeSet::new());
             let got = got.map(|blocks| blocks[0].subnet.to_string()).map_err(|error| error.to_string());
             assert_eq!(got, want.map(str::to_owned).map_err(str::to_owned));
         }
@@ -123,7 +124,7 @@ mod tests {
             ),
         ] {
             let taken: Vec<Subnet> = taken.into_iter().map(subnet).collect();
-            let got = allocate_blocks(&[], (&pools, 30), &taken, &BTreeSet::new());
+            let got = allocate_blocks(&[], &pools, 30, &taken, &BTreeSet::new());
             let got = got.map(|blocks| blocks[0].subnet.to_string()).map_err(|error| error.to_string());
             assert_eq!(got, want.map(str::to_owned).map_err(str::to_owned));
         }
@@ -134,7 +135,7 @@ mod tests {
         let taken = [subnet("10.0.0.0/24")];
         for (in_use, want) in [(vec![], "10.0.1.0/24"), (vec![[10, 0, 1, 3], [10, 0, 2, 2]], "10.0.3.0/24")] {
             let in_use = in_use.into_iter().map(Ipv4Addr::from).collect();
-            let free = |wanted: &[Block]| allocate_blocks(wanted, (&[subnet("10.0.0.0/8")], 24), &taken, &in_use);
+            let free = |wanted: &[Block]| allocate_blocks(wanted, &[subnet("10.0.0.0/8")], 24, &taken, &in_use);
             assert_eq!(free(&[]).unwrap()[0].subnet, subnet(want));
             assert!(free(&[Block::new(subnet("10.0.1.0/24"))]).is_ok(), "a user may ask for it");
         }

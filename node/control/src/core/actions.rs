@@ -114,7 +114,7 @@ impl Control {
         let stamp = voters_stamp(&voters);
         let is_new = self.replica.store().stamp(&Key::Voters).is_none_or(|stored| stored < stamp);
         let Some(&first) = voters.members.first().filter(|_| is_new) else { return };
-        let record = self.replica.add_common(Key::Voters, stamp, (first, &Value::Voters(voters)), &mut self.outbox);
+        let record = self.replica.add_common(Key::Voters, stamp, first, &Value::Voters(voters), &mut self.outbox);
         if let Some(record) = record.filter(|_| self.roles().is_manager(self.me)) {
             self.outbox.spread(record);
         }

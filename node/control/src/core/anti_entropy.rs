@@ -107,7 +107,7 @@ impl Control {
             // Records that were merged before may have changed the role of the sender.
             let vouches = record.key == Key::Cluster && self.roles().vouches_for_root(from);
             let role = if vouches { Role::Manager } else { self.roles().role_of(from) };
-            let is_new = self.replica.receive(&record, (from, role), &mut self.outbox);
+            let is_new = self.replica.receive(&record, from, role, &mut self.outbox);
             self.outbox.news.counts.repair_records_received += 1;
             self.outbox.news.counts.repair_records_new += u64::from(is_new);
         }

@@ -84,7 +84,7 @@ impl Attachments {
 
     /// Returns the plan for this node's part of the overlay networks, in which its tasks run `templates`.
     pub(super) fn plan(&self, store: &Store, templates: &Templates, health: impl Fn(NodeId) -> Health) -> Plan {
-        overlay::plan::plan(store, self.me, &self.given, (templates, &self.standalones), health)
+        overlay::plan::plan(store, self.me, &self.given, templates, &self.standalones, health)
     }
 
     /// Gives addresses to the tasks that should run on this node, as far as there are any.
@@ -110,10 +110,10 @@ impl Attachments {
                 // A task that already has a container keeps its addresses and gets no others.
                 && !agent.is_prepared(*task)
             {
-                wanted.attachments = round.attach((*task, wanted.service), &template.networks);
+                wanted.attachments = round.attach(*task, wanted.service, &template.networks);
             }
         }
-        self.standalones.place(|id, network| round.place((id, None), network));
+        self.standalones.place(|id, network| round.place(id, None, network));
         let lacking = round.lacking;
         self.resting.record(&self.given, |task| wanted.get(&task).map(|wanted| wanted.service));
         let is_kept_waiting = lacking.keys().any(|network| self.resting.count(*network) > 0);
@@ -167,19 +167,20 @@ impl Round<'_> {
     /// Returns a task's addresses in networks of the cluster, or the reason why it has to wait.
     fn attach(
         &mut self,
-        (task, service): (TaskId, ServiceId),
+        task: TaskId,
+        service: ServiceId,
         networks: &[NetworkAttachment],
     ) -> Result<Vec<Attachment>, String> {
         let networks = networks.iter().filter(|network| NodeNetwork::named(&network.target).is_none());
         // All networks are tried before the first error is returned, so that all missing addresses are requested at
         // once.
         let id = |target: &str| target.parse().map_err(|_| format!("network {target} not found"));
-        let places: Vec<_> = networks.map(|network| self.place((task, Some(service)), id(&network.target)?)).collect();
+        let places: Vec<_> = networks.map(|network| self.place(task, Some(service), id(&network.target)?)).collect();
         places.into_iter().collect()
     }
 
     /// Returns the place of a container in a network; one without a service is a standalone container.
-    fn place(&mut self, (task, service): (TaskId, Option<ServiceId>), id: ObjectId) -> Result<Attachment, String> {
+    fn place(&mut self, task: TaskId, service: Option<ServiceId>, id: ObjectId) -> Result<Attachment, String> {
         let block = self.store.network(id).and_then(NetworkState::block_in_use);
         let known = self.store.object(Kind::Network, id).zip(block);
         let (head, block) = known.ok_or_else(|| format!("the record of network {id} has not arrived yet"))?;

@@ -98,7 +98,8 @@ impl CatchUp {
     pub(super) fn join(
         &mut self,
         version: SetVersion,
-        (from, need): (BTreeSet<NodeId>, usize),
+        from: BTreeSet<NodeId>,
+        need: usize,
         serial: u64,
         read: QuorumRead,
     ) {
@@ -140,7 +141,7 @@ impl Control {
             self.repair.want(node);
         }
         let read = self.proposer.new_read();
-        self.catch_up.join(version, (BTreeSet::from_iter(from), need), serial, read);
+        self.catch_up.join(version, BTreeSet::from_iter(from), need, serial, read);
     }
 
     /// Makes this node a voter of a new set once it has everything that the previous voters had, and that is on its

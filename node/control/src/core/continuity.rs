@@ -95,7 +95,7 @@ impl Continuity {
 
     /// Notes whether the voters have a majority, and whether it is one of the managers as well. `said` are the names
     /// that other managers report, each with the time by its clock.
-    fn tick(&mut self, (voters, whole): (bool, bool), said: &[(WallTime, WallTime)], now: Now) {
+    fn tick(&mut self, voters: bool, whole: bool, said: &[(WallTime, WallTime)], now: Now) {
         let start = |at: Option<Time>| if at.is_none() { Some(now.time) } else { at };
         self.voters_at = if voters { Some(now.time) } else { start(self.voters_at) };
         self.whole_at = if whole { Some(now.time) } else { start(self.whole_at) };
@@ -139,7 +139,7 @@ impl Control {
             let stays = |voter: &&NodeId| is_alive(**voter) && !self.strays.ignores(**voter);
             let voters = leases.voters();
             let has_voters = voters.members.iter().filter(stays).count() >= voters.majority();
-            self.continuity.tick((has_voters, false), &[], now);
+            self.continuity.tick(has_voters, false, &[], now);
         } else {
             let has_voters = leases.has_quorum(now.time);
             let managers = || store.nodes().filter(|(_, _, spec)| spec.role == Role::Manager).map(|(node, ..)| node);
@@ -148,7 +148,7 @@ impl Control {
             let is_whole = has_voters && (store.lineage().is_none_or(Lineage::is_of_majority) || do_most_vote());
             let said = self.continuity.said.iter().filter(|(node, _)| !self.strays.ignores(**node));
             let names: Vec<_> = said.map(|(node, name)| (*name, self.clocks.time_of(*node, now.wall))).collect();
-            self.continuity.tick((has_voters, is_whole), &names, now);
+            self.continuity.tick(has_voters, is_whole, &names, now);
             let name = self.continuity.name();
             let is_member = |node: &NodeId| store.node_status(*node).is_some_and(|status| status.quorum_since == name);
             self.continuity.members.extend(managers().filter(|_| name != WallTime(0)).filter(is_member));

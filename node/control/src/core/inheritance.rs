@@ -50,7 +50,7 @@ impl Control {
         let records = keys.iter().filter_map(|key| self.replica.store().record(key));
         let records = records.map(|record| Record { stamp, author: holder, ..record });
         for record in claim.into_iter().chain(records).collect::<Vec<_>>() {
-            self.replica.receive(&record, (holder, Role::Manager), &mut self.outbox);
+            self.replica.receive(&record, holder, Role::Manager, &mut self.outbox);
         }
     }
 }

@@ -93,7 +93,7 @@ impl Control {
                 self.handle_write_reply(Origin { node, via: from, request, epoch }, result);
             }
             PeerMessage::Probe { request, target } => {
-                let probe = self.nodes.probe_for((from, request), target, self.replica.store(), now.time);
+                let probe = self.nodes.probe_for(from, request, target, self.replica.store(), now.time);
                 probe.into_iter().for_each(|probe| self.outbox.push(probe));
             }
             PeerMessage::Probed { request, target, alive } => {
@@ -142,7 +142,7 @@ impl Control {
             // Records of the catalog are sent with `Decided`, together with their position in the history.
             if !is_catalog(&record.key) && !self.replica.is_fenced(&record) {
                 let role = self.roles().role_of(from);
-                self.replica.receive(&record, (from, role), &mut self.outbox);
+                self.replica.receive(&record, from, role, &mut self.outbox);
             }
         }
         if let Some(status) = self.replica.store().node_status(from).filter(|_| has_status) {

@@ -240,7 +240,8 @@ impl Nodes {
     /// be worth nothing.
     pub(super) fn probe_for(
         &mut self,
-        (asker, request): (NodeId, u64),
+        asker: NodeId,
+        request: u64,
         node: NodeId,
         store: &Store,
         now: Time,

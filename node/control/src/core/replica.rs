@@ -109,7 +109,8 @@ impl Replica {
         &mut self,
         key: Key,
         stamp: Stamp,
-        (author, value): (NodeId, &Value),
+        author: NodeId,
+        value: &Value,
         outbox: &mut Outbox,
     ) -> Option<Record> {
         let record = self.store.put(key, stamp, author, Some(value)).ok()?;
@@ -129,7 +130,7 @@ impl Replica {
 
     /// Merges a record of another node, which has this role, if that node may send it. Returns whether the state
     /// changed.
-    pub(super) fn receive(&mut self, record: &Record, (from, role): (NodeId, Role), outbox: &mut Outbox) -> bool {
+    pub(super) fn receive(&mut self, record: &Record, from: NodeId, role: Role, outbox: &mut Outbox) -> bool {
         let key = record.key;
         if authority(record, from, role).is_err()
             || !self.is_of_present_lineage(record, outbox)

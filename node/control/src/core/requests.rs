@@ -173,7 +173,7 @@ impl Requests {
     pub(super) fn answer(&mut self, origin: Origin, result: Option<Result<Written, WriteError>>, outbox: &mut Outbox) {
         let Origin { node, via, request, epoch } = origin;
         if node == self.me {
-            self.take_answer((node, epoch), request, result, outbox);
+            self.take_answer(node, epoch, request, result, outbox);
         } else {
             outbox.send(via, PeerMessage::WriteReply { node, request, epoch, result });
         }
@@ -183,7 +183,8 @@ impl Requests {
     /// for which it was sent.
     pub(super) fn take_answer(
         &mut self,
-        (from, epoch): (NodeId, u64),
+        from: NodeId,
+        epoch: u64,
         request: RequestNumber,
         result: Option<Result<Written, WriteError>>,
         outbox: &mut Outbox,
@@ -242,7 +243,8 @@ impl Requests {
     pub(super) fn expire(
         &mut self,
         holder: Option<NodeId>,
-        (store, nodes): (&Store, &Nodes),
+        store: &Store,
+        nodes: &Nodes,
         now: Time,
         outbox: &mut Outbox,
     ) {

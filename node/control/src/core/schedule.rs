@@ -98,7 +98,8 @@ impl Planner {
     /// tasks.
     fn plan(
         &mut self,
-        (service, is_gone): (ServiceId, bool),
+        service: ServiceId,
+        is_gone: bool,
         store: &Store,
         cluster: &mut Cluster,
         random: &mut StdRng,
@@ -203,7 +204,7 @@ impl Control {
         let mut moved = false;
         for (service, epoch) in services {
             let is_gone = self.replica.is_service_gone(service);
-            let plan = self.planner.plan((service, is_gone), self.replica.store(), &mut cluster, &mut self.random, now);
+            let plan = self.planner.plan(service, is_gone, self.replica.store(), &mut cluster, &mut self.random, now);
             self.outbox.news.counts.services_planned += 1;
             let writes = self.write_plan(service, epoch, plan);
             if writes > 0 {
@@ -268,7 +269,7 @@ impl Control {
         let stamp = self.leadership.next_stamp(lease, epoch, self.replica.store());
         let value = match (key, value) {
             (Key::Slot(service, _), Some(Value::Slot(slot))) => {
-                Some(Value::Slot(self.share_templates((lease, service), key, stamp, slot)))
+                Some(Value::Slot(self.share_templates(lease, service, key, stamp, slot)))
             }
             (_, value) => value,
         };

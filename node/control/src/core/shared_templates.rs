@@ -18,7 +18,8 @@ impl Control {
     /// Returns a slot as it is to be written with `stamp`. Writes the templates that it names, if they lack.
     pub(super) fn share_templates(
         &mut self,
-        (lease, service): (LeaseId, ServiceId),
+        lease: LeaseId,
+        service: ServiceId,
         key: Key,
         stamp: Stamp,
         slot: Slot,

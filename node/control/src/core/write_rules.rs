@@ -85,10 +85,10 @@ pub fn plan_write(
     match write {
         Write::CreateService { id, spec, credentials } => create_service(*id, spec, credentials.as_ref(), store, at),
         Write::UpdateService { id, version, spec, rollback, credentials } => {
-            update_service(*id, *version, (spec, credentials), *rollback, store, at)
+            update_service(*id, *version, spec, credentials, *rollback, store, at)
         }
         Write::ResealCredentials { id, version, credentials, previous } => {
-            credentials::reseal(*id, *version, (credentials, previous), store)
+            credentials::reseal(*id, *version, credentials, previous, store)
         }
         Write::RemoveService { id } => match Key::Service(*id) {
             key if store.is_removed(&key) => Err(not_found("service", *id)),
@@ -96,17 +96,17 @@ pub fn plan_write(
             key if store.stamp(&key).is_some() => Ok(PlannedWrite::one(key, None, 0)),
             _ => Err(not_found("service", *id)),
         },
-        Write::AdmitNode { id, role, availability } => admit_node(*id, (*role, *availability), store, at),
+        Write::AdmitNode { id, role, availability } => admit_node(*id, *role, *availability, store, at),
         Write::UpdateNode { id, version, spec } => update_node(*id, *version, spec, store, is_down, at),
         Write::StepAside { id, is_back } => step_aside(*id, *is_back, store, at),
         Write::RemoveNode { id, force } => remove_node(*id, *force, store, is_down, at),
         Write::UpdateCluster { cluster } => update_cluster(cluster, store, at),
         Write::CreateObject { kind, id, spec, data, key_generation } => {
-            objects::create((*kind, *id), spec, (data, *key_generation), store, at)
+            objects::create(*kind, *id, spec, data, *key_generation, store, at)
         }
         Write::ResealSecret { id, key_generation, data } => objects::reseal(*id, *key_generation, data, store),
-        Write::UpdateObject { kind, id, version, spec } => objects::update((*kind, *id), *version, spec, store, at),
-        Write::RemoveObject { kind, id } => objects::remove((*kind, *id), store),
+        Write::UpdateObject { kind, id, version, spec } => objects::update(*kind, *id, *version, spec, store, at),
+        Write::RemoveObject { kind, id } => objects::remove(*kind, *id, store),
         Write::RaiseLevel { to } => level::raise(*to, store, at),
     }
 }
@@ -171,7 +171,8 @@ fn create_service(
 fn update_service(
     id: ServiceId,
     version: u64,
-    (json, credentials): (&str, &CredentialsChange),
+    json: &str,
+    credentials: &CredentialsChange,
     rollback: bool,
     store: &Store,
     at: Moment,
@@ -204,7 +205,7 @@ fn update_service(
     objects::check_used(&spec, store)?;
     let ports = allocate_ports(id, &spec, &current.ports, store)?;
     let History { previous_spec, previous_credentials, rolled_back, update } =
-        updates::history(id, current, (&spec, rollback), store);
+        updates::history(id, current, &spec, rollback, store);
     let index = at.index;
     let service = ServiceObject {
         index,
@@ -243,7 +244,8 @@ fn allocate_ports(
 
 fn admit_node(
     id: NodeId,
-    (role, availability): (Role, Availability),
+    role: Role,
+    availability: Availability,
     store: &Store,
     at: Moment,
 ) -> Result<PlannedWrite, WriteError> {

@@ -96,7 +96,7 @@ impl Control {
             // answer.
             self.repair.want(from);
         }
-        self.requests.take_answer((from, epoch), request, result, &mut self.outbox);
+        self.requests.take_answer(from, epoch, request, result, &mut self.outbox);
     }
 
     /// Adds members again that have a valid certificate but are missing in the state. That happens after a recovery

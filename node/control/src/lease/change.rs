@@ -384,7 +384,8 @@ impl Leases {
     pub(super) fn on_grants(
         &mut self,
         from: NodeId,
-        (version, is_complete): (SetVersion, bool),
+        version: SetVersion,
+        is_complete: bool,
         grants: Vec<Grant>,
         now: Time,
     ) {

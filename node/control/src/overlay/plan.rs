@@ -39,7 +39,8 @@ pub fn plan(
     store: &Store,
     me: NodeId,
     given: &AssignedAddresses,
-    (templates, standalones): (&Templates, &Standalones),
+    templates: &Templates,
+    standalones: &Standalones,
     health: impl Fn(NodeId) -> Health,
 ) -> Plan {
     let mut plan = Plan { goes_back: goes_back(store.level()), ..Plan::default() };
@@ -69,7 +70,7 @@ pub fn plan(
         for attachment in spec.networks() {
             let network = attachment.target.parse().ok().and_then(|id| Some((id, plan.networks.get_mut(&id)?)));
             if let Some((id, network)) = network {
-                add_service(network, (service, spec), (id, attachment), store, &health);
+                add_service(network, service, spec, id, attachment, store, &health);
             }
         }
     }
@@ -119,8 +120,10 @@ fn gone(store: &Store, plan: &Plan, health: &impl Fn(NodeId) -> Health) -> BTree
 
 fn add_service(
     network: &mut PlannedNetwork,
-    (service, spec): (ServiceId, &ServiceSpec),
-    (id, attachment): (ObjectId, &NetworkAttachment),
+    service: ServiceId,
+    spec: &ServiceSpec,
+    id: ObjectId,
+    attachment: &NetworkAttachment,
     store: &Store,
     health: &impl Fn(NodeId) -> Health,
 ) {
@@ -130,7 +133,7 @@ fn add_service(
             let Some((address, container, is_suspect)) = address(task, id, store, health) else { continue };
             let name = format!("{}.{slot}.{}", spec.name, task.id);
             add_name(network, &name, [address]);
-            for host in host_names((service, spec), slot, task, store).chain(short_id(container)) {
+            for host in host_names(service, spec, slot, task, store).chain(short_id(container)) {
                 network.hosts.entry(host.to_ascii_lowercase()).or_default().insert(address);
             }
             network.tasks.insert(address, name);
@@ -158,7 +161,8 @@ fn stack(labels: &BTreeMap<String, String>) -> String {
 /// Returns the names that a task's container has for itself: programs tell them to each other. As with Docker, that is
 /// the short ID, and the host name that the service says.
 fn host_names(
-    (service, spec): (ServiceId, &ServiceSpec),
+    service: ServiceId,
+    spec: &ServiceSpec,
     slot: SlotName,
     task: &SlotTask,
     store: &Store,

@@ -250,7 +250,7 @@ mod tests {
         let mut given = AssignedAddresses::default();
         given.adopt(TaskId(70), &BTreeMap::from([(NETWORK, address(4))]));
         let health = |node| if node == LOST { Health::Failed } else { Health::Alive };
-        plan(store, ME, &given, (&BTreeMap::new(), &Standalones::default()), health)
+        plan(store, ME, &given, &BTreeMap::new(), &Standalones::default(), health)
     }
 
     #[test]

@@ -107,7 +107,7 @@ impl Machine {
         })?;
         let (inner, outer) = port(node, bridge);
         if link_index(router.handle(), &inner).await?.is_none() || link_index(&self.handle, &outer).await?.is_none() {
-            self.add_port(router, node, network.mtu, (&inner, &outer)).await?;
+            self.add_port(router, node, network.mtu, &inner, &outer).await?;
         }
         let index = set_up_link(router.handle(), &inner, network.ipv6).await?;
         for block in blocks(network.subnet, network.ipv6) {
@@ -124,7 +124,8 @@ impl Machine {
         router: &Router,
         node: NodeId,
         mtu: u16,
-        (inner, outer): (&str, &str),
+        inner: &str,
+        outer: &str,
     ) -> io::Result<()> {
         // One end without the other belongs to an earlier router.
         delete_link(&self.handle, outer).await?;

@@ -51,7 +51,7 @@ impl Machine {
         let bridge = bridge.ok_or_else(|| io::Error::other(format!("the bridge {} is gone", way.bridge)))?;
         let is_there = link_index(router.handle(), INTERFACE).await?.is_some();
         if !is_there || link_index(&self.handle, &outer).await?.is_none() {
-            self.add_port(router, node, MTU, (INTERFACE, &outer)).await?;
+            self.add_port(router, node, MTU, INTERFACE, &outer).await?;
         }
         let name = outer.clone();
         self.runtime.spawn(async move { disable_ipv6(&name) }).await.map_err(io::Error::other)??;

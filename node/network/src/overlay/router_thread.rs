@@ -67,8 +67,10 @@ pub(super) struct Rewiring {
 /// Starts the thread. It ends with the last sender of plans or requests.
 pub(super) fn spawn(
     node: NodeId,
-    (plans, requests): (watch::Receiver<Arc<Plan>>, mpsc::Receiver<Request>),
-    (links, carrier): (LinksCell, Handle),
+    plans: watch::Receiver<Arc<Plan>>,
+    requests: mpsc::Receiver<Request>,
+    links: LinksCell,
+    carrier: Handle,
     metrics: OverlayMetrics,
 ) -> io::Result<()> {
     let (on_bridges, host) = (BTreeMap::new(), Handle::current());

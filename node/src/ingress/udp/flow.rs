@@ -140,7 +140,8 @@ impl Flow {
         port: &Arc<Port>,
         socket: &Arc<PortSocket>,
         key: FlowKey,
-        (id, task): (FlowId, TaskId),
+        id: FlowId,
+        task: TaskId,
     ) -> Self {
         Self { shared: shared.clone(), port: port.clone(), socket: Arc::downgrade(socket), key, id, task }
     }
@@ -206,12 +207,12 @@ impl Flow {
     }
 
     fn fail(&self, error: &dyn fmt::Display) {
-        end(&self.shared, &self.port, &self.key, (self.id, self.task), error);
+        end(&self.shared, &self.port, &self.key, self.id, self.task, error);
     }
 }
 
 /// Ends a flow whose backend failed, unless it has ended already. The client's next datagram gets another backend.
-pub(super) fn end(shared: &Shared, port: &Port, key: &FlowKey, (id, task): (FlowId, TaskId), error: &dyn fmt::Display) {
+pub(super) fn end(shared: &Shared, port: &Port, key: &FlowKey, id: FlowId, task: TaskId, error: &dyn fmt::Display) {
     let Some(upstream) = shared.flows().end(key, id) else { return };
     debug!(port = %port.published, %task, node = %upstream.counted.backend.node, %error, "backend failed a flow");
     port.failed(task, &upstream.counted.counts, (shared.config.clock)());

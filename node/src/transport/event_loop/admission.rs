@@ -117,7 +117,7 @@ impl Service {
             }
             // If the node is missed, this becomes its link.
             Dial::Probe(_, replies) if self.may_link(node) => {
-                self.greet(id, (peer, public_key), None, address, replies);
+                self.greet(id, peer, public_key, None, address, replies);
             }
             Dial::Probe(_, replies) => {
                 self.set_state(id, State::Closing, UNADMITTED_MAX);
@@ -135,7 +135,7 @@ impl Service {
                     self.attempt_ended(member, address, admitted_as(member, node));
                     return self.close(id);
                 }
-                self.greet(id, (peer, public_key), member, address, Vec::new());
+                self.greet(id, peer, public_key, member, address, Vec::new());
             }
         }
     }
@@ -151,7 +151,8 @@ impl Service {
     fn greet(
         &mut self,
         id: ConnectionId,
-        (peer, public_key): (PeerId, [u8; 32]),
+        peer: PeerId,
+        public_key: [u8; 32],
         member: Option<NodeId>,
         address: SocketAddr,
         probes: Vec<oneshot::Sender<bool>>,
@@ -185,13 +186,13 @@ impl Service {
             }
             (State::New, protocol) if !connection.dialled => {
                 if let Some(level) = level_of(&protocol, &JOIN) {
-                    self.serve_join(id, (public_key, remote, level), PeerStream::new(stream));
+                    self.serve_join(id, public_key, remote, level, PeerStream::new(stream));
                 }
             }
             (State::Admitted(peer), protocol) if !connection.dialled => {
                 let peer = *peer;
                 if let Some(level) = level_of(&protocol, &CONTROL) {
-                    self.start_link(id, peer, (stream, level));
+                    self.start_link(id, peer, stream, level);
                 }
             }
             (State::Linked(link), protocol) => {
@@ -206,7 +207,9 @@ impl Service {
     fn serve_join(
         &mut self,
         id: ConnectionId,
-        (public_key, remote, level): ([u8; 32], SocketAddr, Level),
+        public_key: [u8; 32],
+        remote: SocketAddr,
+        level: Level,
         mut stream: PeerStream,
     ) {
         self.set_state(id, State::Joining, JOINING_MAX);
@@ -218,7 +221,7 @@ impl Service {
         };
         let (shared, events, notes) = (self.shared.clone(), self.events.clone(), self.notes.clone());
         tokio::spawn(async move {
-            let served = join::serve(&shared, (public_key, remote, level), &events, &mut stream).await;
+            let served = join::serve(&shared, public_key, remote, level, &events, &mut stream).await;
             drop(place);
             let admitted = served.unwrap_or_else(|error| {
                 tracing::debug!(source = %remote, %error, "failed to serve a joining node");
@@ -327,7 +330,7 @@ impl Service {
         tokio::spawn(async move { handshake::answer(&shared, refusal, &mut stream).await });
     }
 
-    pub(super) fn start_link(&mut self, id: ConnectionId, peer: Peer, (stream, level): (Stream, Level)) {
+    pub(super) fn start_link(&mut self, id: ConnectionId, peer: Peer, stream: Stream, level: Level) {
         let node = peer.certificate.node;
         if level < self.shared.admission().level() {
             self.incompatible.insert(node, peer.incarnation);
@@ -347,7 +350,7 @@ impl Service {
                 false => old.close(),
             }
         }
-        let (link, queues) = Link::new(id, (connection.peer, connection.remote), peer, level);
+        let (link, queues) = Link::new(id, connection.peer, connection.remote, peer, level);
         connection.state = State::Linked(link.clone());
         connection.deadline = None;
         self.shared.insert_link(link.clone());

@@ -127,8 +127,8 @@ async fn a_message_for_one_run_of_a_daemon_does_not_reach_the_next() {
     let mut b = start().await;
     b.knows(&[&a]);
     let second = a.expect("the second run", incarnation).await;
-    assert!(!a.handle.send_to_run((b.id, first), &gossip(1), Priority::Own));
-    assert!(a.handle.send_to_run((b.id, second), &gossip(2), Priority::Own));
+    assert!(!a.handle.send_to_run(b.id, first, &gossip(1), Priority::Own));
+    assert!(a.handle.send_to_run(b.id, second, &gossip(2), Priority::Own));
     assert_eq!(number(&b.expect_message(a.id).await), 2);
 }
 

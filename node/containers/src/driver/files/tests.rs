@@ -23,7 +23,7 @@ fn node() -> NodeIdentity {
 
 fn plan(node: &NodeIdentity, files: &[(u128, u32)]) -> ContainerPlan {
     let template = TaskTemplate::default();
-    let mut plan = plan_of((ServiceId(1), TaskId(1)), &template, node);
+    let mut plan = plan_of(ServiceId(1), TaskId(1), &template, node);
     let uid = rustix::process::geteuid().as_raw();
     let gid = rustix::process::getegid().as_raw();
     let file = |(id, mode): &(u128, u32)| PlannedFile {

@@ -112,7 +112,7 @@ impl EmbeddedDriver {
     async fn rewire_running(&self, own: &Own, pid: Option<u32>, left: Option<Attachment>) -> Result<(), DriverError> {
         let (Some(pid), bundle) = (pid, own.bundle()) else { return Ok(()) };
         let (places, way) = (bundle.interfaces(), self.network.way_of(&bundle));
-        let rewired = self.config.overlay.rewire((bundle.plan.task, pid), places, left, way).await;
+        let rewired = self.config.overlay.rewire(bundle.plan.task, pid, places, left, way).await;
         rewired
             .and_then(|()| write_names(&own.directory.0, &bundle))
             .map_err(failed("failed to change the container's networks"))

@@ -41,7 +41,8 @@ pub(super) fn changed(
 pub(super) fn reseal(
     id: ServiceId,
     version: u64,
-    (credentials, previous): (&Option<Sealed>, &Option<Sealed>),
+    credentials: &Option<Sealed>,
+    previous: &Option<Sealed>,
     store: &Store,
 ) -> Result<PlannedWrite, WriteError> {
     let current = store.service(id).ok_or_else(|| not_found("service", id))?;

@@ -29,9 +29,11 @@ pub const DATA_BYTES_TOTAL_MAX: usize = 64 << 20;
 
 /// Checks and carries out the creation of an object.
 pub(super) fn create(
-    (kind, id): (Kind, ObjectId),
+    kind: Kind,
+    id: ObjectId,
     spec: &str,
-    (data, key_generation): (&[u8], u64),
+    data: &[u8],
+    key_generation: u64,
     store: &Store,
     at: Moment,
 ) -> Result<PlannedWrite, WriteError> {
@@ -79,7 +81,7 @@ fn allocate(spec: &NetworkSpec, id: ObjectId, store: &Store) -> Result<Vec<u8>, 
     check_machines(spec, store)?;
     let taken = taken(id, store)?;
     let allocate =
-        |taken: &[Subnet]| allocator::allocate_blocks(&spec.blocks, (&pools.0, pools.1), taken, &in_use(store));
+        |taken: &[Subnet]| allocator::allocate_blocks(&spec.blocks, &pools.0, pools.1, taken, &in_use(store));
     let beside_machines: Vec<Subnet> =
         taken.iter().copied().chain(of_machines(store).map(|(range, _)| range)).collect();
     // A pool may lie where the machines are. Then containers do not reach machines with the same addresses.
@@ -145,7 +147,8 @@ fn check_room(kind: Kind, bytes: usize, store: &Store) -> Result<(), WriteError>
 
 /// Checks and carries out the replacement of an object's labels.
 pub(super) fn update(
-    (kind, id): (Kind, ObjectId),
+    kind: Kind,
+    id: ObjectId,
     version: u64,
     spec: &str,
     store: &Store,
@@ -192,7 +195,7 @@ pub(super) fn reseal(
 }
 
 /// Checks and carries out the removal of an object.
-pub(super) fn remove((kind, id): (Kind, ObjectId), store: &Store) -> Result<PlannedWrite, WriteError> {
+pub(super) fn remove(kind: Kind, id: ObjectId, store: &Store) -> Result<PlannedWrite, WriteError> {
     let key = Key::Object(kind, id);
     if store.is_removed(&key) || store.stamp(&key).is_none() {
         return Err(not_found(kind.name(), id));

@@ -28,7 +28,8 @@ pub(super) struct History {
 pub(super) fn history(
     id: ServiceId,
     current: &ServiceObject,
-    (spec, rollback): (&ServiceSpec, bool),
+    spec: &ServiceSpec,
+    rollback: bool,
     store: &Store,
 ) -> History {
     if let Some(unfinished) = unfinished(id, current, spec, store).filter(|_| !rollback) {

@@ -326,13 +326,13 @@ impl Shared {
 
     /// Reports each tenth of a pull, and no more, as all nodes hear of it. Never returns.
     async fn follow_pull(&self, task: TaskId, arrived: &Arrived) -> Infallible {
-        let mut told = None;
+        let mut reported = None;
         loop {
             tokio::time::sleep(PULL_LOOK_EVERY).await;
             let (received, total) = *arrived.borrow();
             let tenths = received.saturating_mul(10).checked_div(total);
-            if tenths.is_some() && tenths != told {
-                told = tenths;
+            if tenths.is_some() && tenths != reported {
+                reported = tenths;
                 self.report(task, DriverReport::Pulling { received, total }).await;
             }
         }

@@ -78,17 +78,17 @@ async fn keep(config: BeaconConfig, announce: Arc<Notify>, heard: mpsc::Sender<(
         Ok(datagram) => datagram,
         Err(error) => return tracing::error!(%error, "failed to encode the announcement for other members"),
     };
-    let mut told = false;
+    let mut has_warned = false;
     loop {
         let error = match open(&config) {
             Ok((link, sender, receiver)) => {
-                told = false;
+                has_warned = false;
                 tracing::debug!(%link, group = %GROUP, port = config.port, "listening for members on the local link");
                 serve(&config, &datagram, &announce, &heard, &sender, &receiver).await
             }
             Err(error) => error,
         };
-        if !std::mem::replace(&mut told, true) {
+        if !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(%error, "failed to use multicast on the local link; trying again");
         }
         tokio::time::sleep(OPEN_AGAIN_AFTER).await;

@@ -385,6 +385,12 @@ fn names_of_tests_name_their_subject() {
     expect_none(findings);
 }
 
+#[test]
+fn functions_say_what_they_do() {
+    let vague = ["fn of(", "fn of<", "fn ask(", "fn ask<", "fn look(", "fn look<", "fn note(", "fn tell(", "fn told("];
+    expect_none(find(&sources(), |source| !source.name().contains("test"), &vague));
+}
+
 /// Help texts are short by custom. They have no full stop.
 #[test]
 fn documentation_is_more_than_two_words() {

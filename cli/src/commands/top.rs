@@ -81,11 +81,11 @@ async fn show(mut state: State, mut news: Receiver<News>, logged: &Sender<Option
                 Some(Input::Lost(error)) => return Err(CliError::Failed(format!("failed to read from the terminal: {error}"))),
                 None => return Err(CliError::Failed("failed to read from the terminal".to_owned())),
             },
-            Some(told) = news.recv() => {
-                apply_news(&mut state, told);
+            Some(item) = news.recv() => {
+                apply_news(&mut state, item);
                 // Events come in bursts, so all waiting ones are taken before the next redraw.
-                while let Ok(told) = news.try_recv() {
-                    apply_news(&mut state, told);
+                while let Ok(item) = news.try_recv() {
+                    apply_news(&mut state, item);
                 }
             }
             _ = tick.tick() => state.tick(now_nanos()),
@@ -96,8 +96,8 @@ async fn show(mut state: State, mut news: Receiver<News>, logged: &Sender<Option
     }
 }
 
-fn apply_news(state: &mut State, told: News) {
-    match told {
+fn apply_news(state: &mut State, item: News) {
+    match item {
         News::Look(look) => state.take_look(*look, now_nanos()),
         News::Failed(failure) => state.take_failure(&failure, now_nanos()),
         News::Usages(usages) => state.take_usages(usages, now_nanos()),

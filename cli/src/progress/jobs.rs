@@ -59,7 +59,7 @@ pub(super) fn measure(service: &Service, tasks: &[Task]) -> (Look, Stand) {
     };
     // The total of a global job is 0 until its nodes are known.
     let may_be_over = total > 0 || matches!(service.spec.mode.kind(), ModeKind::ReplicatedJob { .. });
-    let told = |task: &Task| {
+    let describe = |task: &Task| {
         let number = task.slot.map_or_else(|| task.node_id.clone(), |slot| (slot + 1).to_string());
         (number, (task.status.state, super::remark(task).to_owned()))
     };
@@ -71,7 +71,8 @@ pub(super) fn measure(service: &Service, tasks: &[Task]) -> (Look, Stand) {
         }
         Some(_) | None => Stand::UnderWay,
     };
-    let look = Look { sums, total, running: active, given_up: None, slots: by_slot.into_values().map(told).collect() };
+    let look =
+        Look { sums, total, running: active, given_up: None, slots: by_slot.into_values().map(describe).collect() };
     (look, stand)
 }
 

@@ -63,12 +63,12 @@ pub(crate) async fn looks(client: &Client, interval: Duration, news: &Sender<New
     loop {
         sleep(pause).await;
         let started = Instant::now();
-        let told = match read_cluster(client).await {
+        let item = match read_cluster(client).await {
             Ok(look) => News::Look(Box::new(look)),
             Err(error) => News::Failed(error.to_string()),
         };
         pause = interval.max(started.elapsed() * PAUSE_TIMES);
-        if news.send(told).await.is_err() {
+        if news.send(item).await.is_err() {
             return;
         }
     }

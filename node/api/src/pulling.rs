@@ -127,7 +127,7 @@ impl Pulling {
     async fn one(&self, reference: &Reference) -> Result<bool, DriverError> {
         let name = reference.to_string();
         let id = async || self.inventory.image(&name).await.ok().map(|image| image.info.id);
-        let (before, mut told) = (id().await, PullState::default());
+        let (before, mut reported) = (id().await, PullState::default());
         let mut pull = self.inventory.pull(&name, self.auth.as_ref()).await?;
         loop {
             tokio::select! {
@@ -135,12 +135,12 @@ impl Pulling {
                 Ok(()) = pull.state.changed() => {}
             }
             let state = pull.state.borrow_and_update().clone();
-            self.send_lines(news(reference, &told, &state)).await;
-            told = state;
+            self.send_lines(news(reference, &reported, &state)).await;
+            reported = state;
             tokio::time::sleep(PAUSE).await;
         }
         let state = pull.state.borrow().clone();
-        let mut last = news(reference, &told, &state);
+        let mut last = news(reference, &reported, &state);
         last.extend(state.digest.map(|digest| json!({"status": format!("Digest: {digest}")})));
         self.send_lines(last).await;
         Ok(id().await != before)

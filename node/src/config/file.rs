@@ -395,11 +395,11 @@ mod tests {
     fn keys_of_a_later_version_are_named_and_skipped() {
         let loaded = loaded("x = 1\nhostname = 'a'\n[config]\nb = 1", &[], &[]).unwrap();
         assert_eq!(loaded.config.hostname.as_deref(), Some("a"));
-        let told: Vec<String> = loaded.unknown.iter().map(ToString::to_string).collect();
-        assert_eq!(told.len(), 2, "{told:?}");
+        let warnings: Vec<String> = loaded.unknown.iter().map(ToString::to_string).collect();
+        assert_eq!(warnings.len(), 2, "{warnings:?}");
         assert!(
-            told.iter().any(|text| text.contains("f.toml:1: unknown key 'x': keys are the long names")),
-            "{told:?}"
+            warnings.iter().any(|text| text.contains("f.toml:1: unknown key 'x': keys are the long names")),
+            "{warnings:?}"
         );
     }
 

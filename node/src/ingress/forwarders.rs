@@ -115,11 +115,11 @@ mod tests {
 
     /// Gives a connection to a forwarder. Returns its place there and the name of the thread that forwards it.
     async fn placed(forwarders: &Forwarders, port: u16) -> (Place, Option<String>) {
-        let (told, telling) = tokio::sync::oneshot::channel();
+        let (sender, receiver) = tokio::sync::oneshot::channel();
         forwarders.spawn(port, |place| async move {
-            let _ = told.send((place, thread::current().name().map(str::to_owned)));
+            let _ = sender.send((place, thread::current().name().map(str::to_owned)));
         });
-        telling.await.unwrap()
+        receiver.await.unwrap()
     }
 
     #[tokio::test]

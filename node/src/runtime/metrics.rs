@@ -298,7 +298,7 @@ impl Notes {
         }
     }
 
-    /// Logs and counts a single happening.
+    /// Logs and counts a notice.
     pub(super) fn record(&self, notice: Notice) {
         match notice {
             Notice::Health { node, health } => self.health.record(node, health),

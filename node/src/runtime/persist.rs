@@ -119,20 +119,20 @@ async fn write<'a>(disk: &Disk, batches: impl Iterator<Item = &'a PersistBatch>)
     disk.write(batch).await.map_err(WriteFailure::Disk)
 }
 
-/// Reports a change in the disk's refusal of writes. `told` is the last reported state.
+/// Reports a change in the disk's refusal of writes. `reported` is the last reported state.
 async fn tell_room(
     disk: &Disk,
-    told: &mut Option<String>,
+    reported: &mut Option<String>,
     reports: &mpsc::Sender<Event>,
 ) -> Result<(), mpsc::error::SendError<Event>> {
     let refusal = disk.refusal().map(|error| error.to_string());
-    if refusal == *told {
+    if refusal == *reported {
         return Ok(());
     }
     if refusal.is_none() {
         tracing::info!("the disk has room again; this node accepts writes");
     }
-    told.clone_from(&refusal);
+    reported.clone_from(&refusal);
     reports.send(Event::Storage(refusal)).await
 }
 

@@ -60,24 +60,24 @@ pub(super) async fn arrive<B: Serialize>(
     body: &B,
     quiet: bool,
 ) -> Result<BTreeMap<String, Arriving>, CliError> {
-    let mut told =
-        Told { rest: Vec::new(), volumes: BTreeMap::new(), failure: None, bars: MultiProgress::new(), quiet };
-    let answered = client.post_to(path, body, &mut told).await;
-    told.volumes.values().for_each(|volume| volume.bar.finish_and_clear());
+    let mut tracker =
+        Tracker { rest: Vec::new(), volumes: BTreeMap::new(), failure: None, bars: MultiProgress::new(), quiet };
+    let answered = client.post_to(path, body, &mut tracker).await;
+    tracker.volumes.values().for_each(|volume| volume.bar.finish_and_clear());
     answered?;
-    if let Some(failure) = told.failure {
+    if let Some(failure) = tracker.failure {
         return Err(CliError::Failed(failure));
     }
-    if let Some(name) = told.volumes.iter().find(|(_, volume)| volume.arrived.is_none()).map(|(name, _)| name) {
+    if let Some(name) = tracker.volumes.iter().find(|(_, volume)| volume.arrived.is_none()).map(|(name, _)| name) {
         return Err(CliError::Failed(format!(
             "the progress of volume {name} ended without a result; see 'shoal volume ls'"
         )));
     }
-    Ok(told.volumes)
+    Ok(tracker.volumes)
 }
 
 /// The progress of volumes, read from the lines of an answer.
-struct Told {
+struct Tracker {
     /// The beginning of a line that has not arrived completely.
     rest: Vec<u8>,
     volumes: BTreeMap<String, Arriving>,
@@ -104,7 +104,7 @@ impl Arriving {
     }
 }
 
-impl Told {
+impl Tracker {
     fn handle_line(&mut self, line: &[u8]) -> Result<(), serde_json::Error> {
         let progress: MoveProgress = serde_json::from_slice(line)?;
         if progress.stage == "failed" {
@@ -128,7 +128,7 @@ impl Told {
     }
 }
 
-impl Write for Told {
+impl Write for Tracker {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.rest.extend(bytes);
         while let Some(end) = self.rest.iter().position(|byte| *byte == b'\n') {
@@ -149,17 +149,22 @@ mod tests {
 
     #[test]
     fn progress_of_volumes_is_read_from_any_pieces() {
-        let mut told =
-            Told { rest: Vec::new(), volumes: BTreeMap::new(), failure: None, bars: MultiProgress::new(), quiet: true };
+        let mut tracker = Tracker {
+            rest: Vec::new(),
+            volumes: BTreeMap::new(),
+            failure: None,
+            bars: MultiProgress::new(),
+            quiet: true,
+        };
         let text = "{\"Volume\":\"db\",\"Stage\":\"copying\",\"Bytes\":7}\n{\"Volume\":\"db\",\"Stage\":\"moved\",\"Bytes\":9}\n";
         for piece in text.as_bytes().chunks(10) {
-            told.write_all(piece).unwrap();
+            tracker.write_all(piece).unwrap();
         }
-        let moving = &told.volumes["db"];
-        assert!(moving.bytes == 9 && moving.arrived.is_some() && told.failure.is_none());
+        let moving = &tracker.volumes["db"];
+        assert!(moving.bytes == 9 && moving.arrived.is_some() && tracker.failure.is_none());
         assert!(moving.describe("db").starts_with("db: 9B in 0.0 s"));
-        told.write_all(b"{\"Stage\":\"failed\",\"Error\":\"no\"}\n").unwrap();
-        assert_eq!(told.failure.as_deref(), Some("no"));
-        assert!(told.write_all(b"oops\n").is_err());
+        tracker.write_all(b"{\"Stage\":\"failed\",\"Error\":\"no\"}\n").unwrap();
+        assert_eq!(tracker.failure.as_deref(), Some("no"));
+        assert!(tracker.write_all(b"oops\n").is_err());
     }
 }

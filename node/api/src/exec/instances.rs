@@ -201,12 +201,12 @@ mod tests {
         assert_eq!(instances.start(&id, now).unwrap().0, TaskId(1));
         assert_eq!(instances.start(&id, now).unwrap_err().status, StatusCode::CONFLICT);
         instances.runs(&id, 7, None);
-        let told = instances.get(&id).unwrap().render(&id);
-        assert_eq!((&told["Running"], &told["ExitCode"], &told["Pid"]), (&json!(true), &Value::Null, &json!(7)));
+        let shown = instances.get(&id).unwrap().render(&id);
+        assert_eq!((&shown["Running"], &shown["ExitCode"], &shown["Pid"]), (&json!(true), &Value::Null, &json!(7)));
         instances.ended(&id, 3, now + KNOWN_FOR);
-        let told = instances.get(&id).unwrap().render(&id);
-        assert_eq!((&told["Running"], &told["ExitCode"], &told["Pid"]), (&json!(false), &json!(3), &json!(7)));
-        assert_eq!(told["ProcessConfig"]["arguments"], json!(["-c"]));
+        let shown = instances.get(&id).unwrap().render(&id);
+        assert_eq!((&shown["Running"], &shown["ExitCode"], &shown["Pid"]), (&json!(false), &json!(3), &json!(7)));
+        assert_eq!(shown["ProcessConfig"]["arguments"], json!(["-c"]));
         assert!(instances.start(&id, now).unwrap_err().message.ends_with("has already run"));
         add(&mut instances, 2, 1, now + KNOWN_FOR);
         assert!(instances.get(&id).is_ok(), "its time counts from its end");

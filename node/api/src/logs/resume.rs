@@ -318,19 +318,19 @@ mod tests {
         let well = Some(Standing { node_down: false, has_ended: false });
         let broke = |lasted| Last::Break { reason: "why".to_owned(), lasted };
         let mut progress = Progress::new(query(None, None));
-        let (mut told, mut waited) = (0, Duration::ZERO);
+        let (mut notices, mut waited) = (0, Duration::ZERO);
         let steps = loop {
             match progress.step(well, broke(Duration::ZERO)) {
                 Step::Wait { pause, tell } => {
                     assert!(pause <= BREAK_WAIT_MAX);
                     waited += pause;
-                    told += usize::from(tell.is_some());
+                    notices += usize::from(tell.is_some());
                 }
                 Step::End { tell } => break tell,
                 Step::Read => panic!("nothing was waited for"),
             }
         };
-        assert_eq!((steps.as_deref(), told), (Some("why"), 1));
+        assert_eq!((steps.as_deref(), notices), (Some("why"), 1));
         assert!(waited > Duration::from_secs(240), "{waited:?}");
 
         let mut progress = Progress::new(query(None, None));

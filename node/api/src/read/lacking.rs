@@ -68,16 +68,16 @@ impl Source<'_> {
         }
         let report = |task: &SlotTask| task.node.and_then(|node| self.store.report(node, task.id));
         let has_failed = |task: &&SlotTask| matches!(state(task), TaskState::Failed | TaskState::Rejected);
-        let told = |task: &SlotTask| {
+        let reason_of = |task: &SlotTask| {
             let error = report(task).map_or("", |report| &*report.error);
             [&*task.note, error].into_iter().find(|text| !text.is_empty()).map(str::to_owned)
         };
         // A task that begins again after a failure is likely to fail for the same reason.
         let before = slot.tasks.get(1).filter(|task| is_wanted && has_failed(task));
-        let reason = Some(newest).filter(|task| is_wanted || has_failed(task)).and_then(told);
+        let reason = Some(newest).filter(|task| is_wanted || has_failed(task)).and_then(reason_of);
         let on = newest.node.map_or_else(String::new, |node| format!(" on {}", self.hostname(node)));
         let for_long = age(report(newest).map_or(newest.created, |report| report.since), now);
-        reason.or_else(|| before.and_then(told)).or_else(|| match state(newest) {
+        reason.or_else(|| before.and_then(reason_of)).or_else(|| match state(newest) {
             TaskState::Orphaned => Some(format!("it ran{on}, which is down")),
             TaskState::Failed | TaskState::Rejected => Some(format!("it has failed{on}")),
             state => (for_long >= STARTING_MAX).then(|| format!("{}{on} for {} s", state.name(), for_long.as_secs())),
@@ -109,9 +109,9 @@ mod tests {
 
     /// A task as its slot and its node tell of it, newest first: whether it should run, its note, and its state with
     /// the seconds since then and an error.
-    type Told = (bool, &'static str, Option<(TaskState, u64, &'static str)>);
+    type Tracker = (bool, &'static str, Option<(TaskState, u64, &'static str)>);
 
-    fn lacking(mode: &str, updated: u64, slots: &[&[Told]], is_down: bool) -> Vec<(u64, u64, String)> {
+    fn lacking(mode: &str, updated: u64, slots: &[&[Tracker]], is_down: bool) -> Vec<(u64, u64, String)> {
         let mut store = Store::new();
         let mut put = |key: Key, author, value| {
             store.put(key, Stamp { lineage: 0, epoch: 1, seq: 1 }, author, Some(&value)).unwrap();
@@ -133,10 +133,10 @@ mod tests {
             update: None,
         };
         put(Key::Service(SERVICE), NODE, Value::Service(service));
-        for (number, told) in (1..).zip(slots) {
+        for (number, tasks_of_slot) in (1..).zip(slots) {
             let name = SlotName::Replica(number);
             let mut tasks = Vec::new();
-            for (is_wanted, note, reported) in *told {
+            for (is_wanted, note, reported) in *tasks_of_slot {
                 let id = TaskId(u128::from(number) * 100 + tasks.len() as u128);
                 tasks.push(SlotTask {
                     id,
@@ -178,7 +178,7 @@ mod tests {
         use TaskState::{Complete, Failed, Preparing, Rejected, Running, Shutdown};
         let two = r#""Replicated":{"Replicas":2}"#;
         let one = r#""Replicated":{"Replicas":1}"#;
-        let runs: &[Told] = &[(true, "", Some((Running, 60, "")))];
+        let runs: &[Tracker] = &[(true, "", Some((Running, 60, "")))];
         for (name, mode, slots, want) in [
             ("all run", two, &[runs, runs][..], None),
             ("none is wanted", r#""Replicated":{"Replicas":0}"#, &[], None),

@@ -131,11 +131,11 @@ impl Api {
 /// move fails. The node counts as listened to until the result is dropped.
 async fn follow(answer: Response, lines: &mpsc::Sender<MoveProgress>, until: &str) -> Result<impl Send, ApiError> {
     let bytes = answer.into_body().into_data_stream().map_err(io::Error::other);
-    let mut told = BufReader::new(StreamReader::new(bytes)).lines();
+    let mut progress_lines = BufReader::new(StreamReader::new(bytes)).lines();
     let broken = |error: &dyn std::fmt::Display| {
         ApiError::unavailable(format!("lost the connection to the node that gets the volume: {error}"))
     };
-    while let Some(line) = told.next_line().await.map_err(|error| broken(&error))? {
+    while let Some(line) = progress_lines.next_line().await.map_err(|error| broken(&error))? {
         let progress: MoveProgress =
             serde_json::from_str(&line).map_err(|error| ApiError::internal(error.to_string()))?;
         let stage = progress.stage.clone();
@@ -149,7 +149,7 @@ async fn follow(answer: Response, lines: &mpsc::Sender<MoveProgress>, until: &st
             let _ = lines.try_send(progress);
         }
         if stage == until {
-            return Ok(told);
+            return Ok(progress_lines);
         }
     }
     Err(broken(&"its answer ended early"))

@@ -72,17 +72,17 @@ impl Device {
 
     /// Mounts the storage on a directory.
     pub fn mount(self, place: &Path) -> io::Result<()> {
-        let told = self.with_address(|host| {
+        let resolved = self.with_address(|host| {
             let found = (host, 0).to_socket_addrs()?.next().map(|address| address.ip());
             found.ok_or_else(|| io::Error::other(format!("{host} has no address")))
         })?;
-        let data = CString::new(told.data.as_str())?;
-        mount(told.source.as_str(), place, told.kind.as_str(), told.flags, data.as_c_str())
-            .and_then(|()| match told.flags.contains(MountFlags::BIND | MountFlags::RDONLY) {
-                true => mount_remount(place, told.flags, c""),
+        let data = CString::new(resolved.data.as_str())?;
+        mount(resolved.source.as_str(), place, resolved.kind.as_str(), resolved.flags, data.as_c_str())
+            .and_then(|()| match resolved.flags.contains(MountFlags::BIND | MountFlags::RDONLY) {
+                true => mount_remount(place, resolved.flags, c""),
                 false => Ok(()),
             })
-            .map_err(|error| io::Error::new(io::Error::from(error).kind(), format!("{told}: {error}")))
+            .map_err(|error| io::Error::new(io::Error::from(error).kind(), format!("{resolved}: {error}")))
     }
 
     /// Replaces the name of a server by its address, because the kernel cannot look up names.

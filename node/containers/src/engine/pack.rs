@@ -276,7 +276,7 @@ impl<'a, W: Write> Packer<'a, W> {
         let head = |is_new: bool| [&size.to_le_bytes()[..], &[u8::from(is_new)]].concat();
         let mut reader = Whole { file: File::from(file), offset: 0, size };
         let (mut patch, mut hashes) = (head(earlier.is_none()), Vec::new());
-        let (mut block, mut told) = (vec![0; BLOCK_BYTES], 0);
+        let (mut block, mut reported) = (vec![0; BLOCK_BYTES], 0);
         loop {
             let offset = reader.offset;
             let length = reader.read(&mut block)?;
@@ -291,10 +291,10 @@ impl<'a, W: Write> Packer<'a, W> {
                 let length = u32::try_from(length).map_err(io::Error::other)?;
                 patch.extend([&offset.to_le_bytes()[..], &length.to_le_bytes(), block].concat());
             }
-            if patch.len() > PATCH_BYTES || reader.offset - told >= SILENT_BYTES {
+            if patch.len() > PATCH_BYTES || reader.offset - reported >= SILENT_BYTES {
                 self.send_patch(status, &reader.file, path, &patch)?;
                 self.out.flush()?;
-                (patch, told) = (head(false), reader.offset);
+                (patch, reported) = (head(false), reader.offset);
             }
         }
         self.send_patch(status, &reader.file, path, &patch)?;

@@ -189,11 +189,11 @@ mod tests {
         assert!(answers.iter().all(|(_, result)| result.is_ok()), "{answers:?}");
         let News { notices, counts, .. } = control.take_news();
         assert!(counts.services_planned >= 1 && counts.plan_writes >= 2, "{counts:?}");
-        let told = notices.iter().filter_map(|notice| match notice {
+        let writes = notices.iter().filter_map(|notice| match notice {
             Notice::Planned { service: ServiceId(7), epoch: 1, writes } => Some(*writes as u64),
             _ => None,
         });
-        assert_eq!(told.sum::<u64>(), counts.plan_writes);
+        assert_eq!(writes.sum::<u64>(), counts.plan_writes);
     }
 
     #[test]

@@ -130,11 +130,11 @@ impl Standalones {
     /// Returns the running containers in a network with their names, limited to what other nodes accept.
     pub fn within(&self, network: ObjectId) -> BTreeMap<Ipv4Addr, Vec<String>> {
         let places = self.containers.values().filter_map(|container| container.places.get(&network));
-        let told = |place: &StandalonePlace| {
+        let with_names = |place: &StandalonePlace| {
             let names = place.names.iter().filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
             (place.address, names.take(NAMES_MAX).cloned().collect::<Vec<_>>())
         };
-        places.map(told).filter(|(_, names)| !names.is_empty()).take(STANDALONE_MAX).collect()
+        places.map(with_names).filter(|(_, names)| !names.is_empty()).take(STANDALONE_MAX).collect()
     }
 }
 

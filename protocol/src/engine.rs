@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn every_object_can_be_read_from_nothing() {
-        // `Zeros::of` panics on a type that cannot be read from nothing.
+        // `Zeros::of_type` panics on a type that cannot be read from nothing.
         let all = [
             Zeros::of_type::<Node>(),
             Zeros::of_type::<Service>(),

@@ -102,7 +102,7 @@ pub(super) fn check_ticket(text: &str) -> Result<(), ApiError> {
 }
 
 /// `POST /shoal/moves/{ticket}/finish`: completes the move of a volume that this node has copied. Sent by managers.
-/// Answers with the progress, as [`take`] does.
+/// Answers with the progress, as [`receive_volume`] does.
 pub(crate) async fn finish(State(api): State<Api>, Path(ticket): Path<String>) -> Result<Response, ApiError> {
     Ok(lines(api.backend.moves().await?.finish(&ticket)?))
 }

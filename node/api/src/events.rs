@@ -2,6 +2,8 @@
 //!
 //! Cluster events are derived from this node's copy of the replicated state: every node reports them, each when it
 //! learns of the change. Container events come from the engine behind this node or, without one, from the node itself.
+//!
+//! An event of the cluster is the difference between two states of an object.
 
 use std::io;
 use std::sync::Arc;

@@ -1,5 +1,7 @@
 //! The steps that every request passes: API version, what the socket allows, choice between cluster and engine, share
 //! of the caller, timeout, metrics, and the log of what changes something.
+//!
+//! Events, followed output and `exec` have no timeout once their response has begun.
 
 use std::pin::Pin;
 use std::sync::Arc;

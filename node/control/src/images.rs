@@ -6,6 +6,9 @@
 //!
 //! This does not know which images share layers. So it names one image at a time, and is asked again with the room that
 //! this has made.
+//!
+//! The daemon asks every 30 s, and when a task's pull leaves little room; all unneeded images go if the new one does
+//! not fit otherwise. None goes while the node has no quorum, or cannot read a service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

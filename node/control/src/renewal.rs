@@ -4,6 +4,8 @@
 //! the node was promoted or demoted, and if it ends later than it should, because a clock was wrong when it was issued.
 //! Renewal starts long before a certificate expires, so a cluster may be without managers for weeks. Time, the
 //! reachable managers and randomness are arguments; the daemon issues and stores the certificates.
+//!
+//! Managers issue their own certificates. A node shows a new certificate on the links that it has.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

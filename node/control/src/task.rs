@@ -3,6 +3,9 @@
 //! [`Agent`] manages all tasks of a node. [`life`] is the state machine of a single task, [`admission`] decides whether
 //! the node has room for it, [`plan`] resolves what the driver needs, and [`health`] evaluates health checks. Which
 //! task runs on which node is decided elsewhere and arrives as [`Wanted`].
+//!
+//! A node prepares a task only once it knows the service as it was when the task was made, as names and volumes may
+//! depend on it.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};

@@ -4,6 +4,9 @@
 //! A small cluster is a *mesh*: all nodes are linked. A larger one is a *star*: its managers are linked to all nodes,
 //! and a worker only to the managers and to its neighbours on a ring. Such a worker is a *spoke*. It hears of the other
 //! nodes from a manager, and is linked to them only while it has traffic for them.
+//!
+//! During an upgrade from 0.1, the cluster becomes a star once all managers have the new version. Older workers keep
+//! links to all nodes.
 
 use std::collections::BTreeSet;
 

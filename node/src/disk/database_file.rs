@@ -3,6 +3,8 @@
 //! redb repairs a store while it opens it, so a damaged store could be altered before the damage is noticed. In a
 //! rehearsal, writes are kept in memory, in order. Once everything was read and found valid, they are carried out in
 //! that order with their syncs, so a crash in between has the same effect as one during redb's own repair.
+//!
+//! Opening a copy instead would keep a node with a full disk from starting.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

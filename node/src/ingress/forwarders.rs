@@ -5,6 +5,8 @@
 //! the kernel divides the processors between them. Only one forwarder accepts the connections of a port, and gives each
 //! to the forwarder that has the fewest. If all forwarders accepted, each new connection would wake all of them, and
 //! one forwarder could end up with all long connections while the others are idle.
+//!
+//! Forwarders preempt no other thread, so on a busy machine a byte may wait some milliseconds.
 
 use std::io;
 use std::sync::Arc;

@@ -4,6 +4,8 @@
 //! Lines have no numbers, only times from the clock of the task's node. So after an interruption lines are requested
 //! from a little before the last one, and as many as were passed on are skipped. That is counted per stream, because
 //! the order between the two streams may differ from one reading to the next.
+//!
+//! A reader loses or repeats a line only if the task's clock was set back.
 
 use std::time::Duration;
 

@@ -3,6 +3,8 @@
 //!
 //! From outside of this host only answers reach containers: published ports are served by the daemon's ingress. Several
 //! nodes may share a host, so every name includes the node's identifier.
+//!
+//! The bridge has no IPv6, or a container could become the router of its host.
 
 use std::fs::File;
 use std::io;

@@ -2,6 +2,8 @@
 //!
 //! Registries are untrusted: every answer has a limit of size and time, and manifests and blobs have to match their
 //! digests. A user's credentials are sent only to the registry itself and to the token server that it names.
+//!
+//! The client follows no redirect from TLS to plain HTTP.
 
 use std::io;
 use std::path::PathBuf;

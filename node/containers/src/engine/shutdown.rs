@@ -1,4 +1,6 @@
 //! Ends all containers of a node without its daemon, as at a shutdown of the machine.
+//!
+//! A systemd unit does this before the containers lose their disks and networks.
 
 use std::io;
 use std::path::Path;

@@ -3,6 +3,9 @@
 //! Each is a [`Bundle`] with a [`Standing`], in the directory of all containers. What a user does to one, and what
 //! follows from its end, happens one after the other in its *turn*. They stay when the node leaves its cluster, and
 //! can start again in the next one.
+//!
+//! The driver does not list them to the agent; a watcher applies their restart policies. A container has its ports and
+//! addresses only while it runs, so stopped ones take none from tasks. The kernel alone knows that one is paused.
 
 use std::collections::BTreeMap;
 use std::path::Path;

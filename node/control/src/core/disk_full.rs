@@ -1,5 +1,7 @@
 //! Decides which writes a disk without free space still accepts: those that need no more space, because they may free
 //! some.
+//!
+//! Leases, slots and empty writes go into the store's reserve, too. The node tries refused writes again each second.
 
 use shoal_protocol::Key;
 use shoal_protocol::record::Record;

@@ -1,5 +1,7 @@
 //! Reports what a node has decided, for logs, metrics and the events that users see. No decision depends on these
 //! reports.
+//!
+//! Decisions have no clock, so they only count; the event loop measures times around them.
 
 use std::collections::BTreeSet;
 

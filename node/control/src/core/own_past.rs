@@ -8,6 +8,9 @@
 //! with the same number.
 //!
 //! Does not know what was forgotten: [`crate::lease`] has the node vote again only under voters that were chosen since.
+//!
+//! If a yet later start answers, another machine has this node's identity: this node does not vote, and names the
+//! other.
 
 use std::time::Duration;
 

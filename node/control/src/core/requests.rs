@@ -1,4 +1,7 @@
 //! Writes that this node's users wait for: where each one was sent, and when it is sent again or given up.
+//!
+//! A manager that does not reach the holder goes through another manager. If the holder dies during a write, the
+//! manager asks its successor until [`GIVE_UP_AFTER`], then answers that the write may still take effect.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,7 @@
 //! Decides whether a manager gives a secret, a config or registry credentials to a node. The node gets them only for a
 //! task that should run there and uses them.
+//!
+//! A node asks up to three managers. One whose state may lag behind answers "not yet", and the node asks again.
 
 use shoal_protocol::object::Sealed;
 use shoal_protocol::record::{Key, SlotName};

@@ -3,6 +3,8 @@
 //! A template is written just before a slot that names it, and only if that slot will be: so no template is there
 //! without a task, and no slot of this node lacks one. Like slots, templates are written again under each epoch. They
 //! go a while after the last slot that names them.
+//!
+//! Tasks name a template by its hash, so 1,000 tasks with a template of 430 bytes take 75 kB, not 475 kB.
 
 use std::collections::BTreeMap;
 

@@ -12,6 +12,9 @@
 //! a machine gets a cable. Who has heard a majority of its voters lately ignores that machine, and operators are told.
 //!
 //! Knows by `continuity.rs` whether a majority went on.
+//!
+//! The cluster has a single voter for some 0.3 s. So that the majority can meet first, a node that comes back alone
+//! waits up to 10 s before it follows a recovered manager.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -7,6 +7,8 @@
 //!
 //! A node does not list collected tombstones. So a peer that missed one learns of it only in a round in which the peer
 //! itself lists its records. That is why each of two nodes begins rounds with the other.
+//!
+//! An answer reaches only the run of the daemon that asked, as the next run may lack what the last had in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -219,6 +219,7 @@ fn probe_layer() -> anyhow::Result<Vec<u8>> {
     Ok(layer.into_inner()?)
 }
 
+/// Guards against GHSA-6fw5-f8r9-fgfm: a processor's heat tells what others do.
 #[test]
 fn a_container_is_confined() {
     isolated(async {

@@ -282,24 +282,28 @@ fn source_files_that_the_documentation_names_exist() {
     expect_none(findings);
 }
 
-/// Each row of the tables of advisories and of shared limits names its tests in the last column.
+/// Each row of the table of shared limits names its tests in the last column. Tests name their advisories themselves.
 #[test]
 fn tests_that_prove_something_about_security_exist() {
     let (sources, pages) = (sources(), pages());
     let exists = |name: &str| sources.iter().any(|source| source.text.contains(&format!("fn {name}(")));
     let mut findings = Vec::new();
-    for page in ["security.md", "design/limits.md"] {
-        let (_, text) = pages.iter().find(|(path, _)| path.ends_with(page)).unwrap();
-        let table = prose(text).skip_while(|line| !line.ends_with("| test |")).skip(2);
-        let rows: Vec<&str> = table.take_while(|line| line.starts_with('|')).collect();
-        assert!(rows.len() > 10, "the table of {page} was not found");
-        for row in rows {
-            let named: Vec<&str> = row.rsplit('|').nth(1).unwrap().split('`').skip(1).step_by(2).collect();
-            if named.is_empty() || !named.into_iter().all(exists) {
-                findings.push(format!("{page}: there is no test for {row}"));
-            }
+    let page = "design/limits.md";
+    let (_, text) = pages.iter().find(|(path, _)| path.ends_with(page)).unwrap();
+    let table = prose(text).skip_while(|line| !line.ends_with("| test |")).skip(2);
+    let rows: Vec<&str> = table.take_while(|line| line.starts_with('|')).collect();
+    assert!(rows.len() > 10, "the table of {page} was not found");
+    for row in rows {
+        let named: Vec<&str> = row.rsplit('|').nth(1).unwrap().split('`').skip(1).step_by(2).collect();
+        if named.is_empty() || !named.into_iter().all(exists) {
+            findings.push(format!("{page}: there is no test for {row}"));
         }
     }
+    let lines: Vec<&str> = sources.iter().flat_map(|source| source.text.lines()).map(str::trim).collect();
+    let is_guard = |line: &str| line.starts_with("/// Guards against ");
+    let is_test = |line: &str| line == "#[test]" || line == "#[tokio::test]";
+    let guards = lines.windows(2).filter(|pair| is_guard(pair[0]) && (is_guard(pair[1]) || is_test(pair[1])));
+    assert_eq!(guards.count(), 20, "a test of an advisory is gone, or a new one has to be counted here");
     expect_none(findings);
 }
 

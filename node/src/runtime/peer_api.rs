@@ -72,6 +72,7 @@ pub(super) async fn serve_peer(stream: PeerStream, router: Router, from: NodeId,
 mod tests {
     use super::*;
 
+    /// Guards against CVE-2026-115539: a manager lends a worker its rights.
     #[test]
     fn other_nodes_may_ask_for_little() {
         for (method, path, manager, want) in [

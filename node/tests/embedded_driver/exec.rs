@@ -72,6 +72,7 @@ fn a_program_is_confined_as_its_container() {
     });
 }
 
+/// Guards against CVE-2024-21626: open files of the host are in reach.
 #[test]
 fn a_process_that_enters_a_container_shows_it_nothing_of_the_host() {
     isolated(async {

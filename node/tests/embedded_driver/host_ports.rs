@@ -138,6 +138,7 @@ fn node_address(running: &Running) -> anyhow::Result<std::net::IpAddr> {
     }
 }
 
+/// Guards against CVE-2025-54388, CVE-2025-54410: ports are open after the firewall was loaded again.
 #[test]
 fn rules_that_are_flushed_are_back_within_a_second() {
     isolated(async {

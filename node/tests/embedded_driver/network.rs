@@ -18,6 +18,8 @@ fn ipv6_settings() -> anyhow::Result<BTreeMap<String, [String; 2]>> {
 
 /// With the kernel's defaults, a container that sends router advertisements becomes the default route of its host and
 /// neighbours.
+///
+/// Guards against CVE-2020-13401, CVE-2024-32473: containers have IPv6 unasked.
 #[test]
 fn no_interface_has_ipv6() {
     isolated(async {

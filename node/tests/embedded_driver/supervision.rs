@@ -141,6 +141,7 @@ fn programs(node: &Node) -> anyhow::Result<Vec<fs::File>> {
     Ok(processes.filter_map(|process| fs::File::open(process.join("exe")).ok()).collect())
 }
 
+/// Guards against CVE-2019-5736: the program that enters a container is overwritten.
 #[test]
 fn a_container_cannot_change_the_program_that_enters_it() {
     isolated(async {

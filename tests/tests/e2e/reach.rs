@@ -47,6 +47,7 @@ const REACHED: [(&str, &[&str]); 7] = [
 /// The network namespace of each task, by its service.
 type Namespaces = BTreeMap<&'static str, PathBuf>;
 
+/// Guards against CVE-2024-29018: internal networks leak.
 #[test]
 fn tasks_reach_their_own_networks_alone() -> Result<()> {
     on(Driver::Embedded)

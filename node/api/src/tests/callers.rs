@@ -142,6 +142,7 @@ async fn a_socket_that_only_reads_gives_out_no_tokens() {
     }
 }
 
+/// Guards against CVE-2026-115539: a manager lends a worker its rights.
 #[tokio::test]
 async fn a_worker_reads_the_output_of_its_own_services() {
     let router = api(Fake::new());

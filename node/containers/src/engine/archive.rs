@@ -312,6 +312,7 @@ mod tests {
 
     use super::*;
 
+    /// Guards against CVE-2023-25153, CVE-2026-32288: documents and sizes fill the memory.
     #[test]
     fn a_large_document_that_is_named_often_does_not_fill_the_memory() {
         let config = vec![b' '; 4 << 20];

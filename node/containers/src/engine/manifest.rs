@@ -176,6 +176,7 @@ mod tests {
         format!(r#"{{"mediaType":"m","size":1,"digest":"sha256:{}"{more}}}"#, digit.to_string().repeat(64))
     }
 
+    /// Guards against CVE-2021-21285, CVE-2021-41190, CVE-2026-95839: manifests that are malformed, or are two things.
     #[test]
     fn manifests_and_indexes_are_recognised_and_nonsense_is_refused() {
         let (one, two) = (descriptor('1', ""), descriptor('2', ""));

@@ -223,6 +223,8 @@ mod tests {
     }
 
     /// An image may have as many as fit into its configuration, and other containers of the node wait meanwhile.
+    ///
+    /// Guards against CVE-2026-47262: an image's text costs the daemon its time.
     #[test]
     fn many_variables_take_no_longer_than_they_are() {
         let image: Vec<String> = (0..200_000).map(|number| format!("V{number}=")).collect();

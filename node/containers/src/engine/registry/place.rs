@@ -126,6 +126,7 @@ pub(super) fn split(authority: &str) -> (String, Option<u16>) {
 mod tests {
     use super::*;
 
+    /// Guards against CVE-2026-92543: more registries than named need no certificate.
     #[test]
     fn only_listed_and_local_registries_are_insecure() {
         let listed: Vec<Insecure> = ["a.example", "b.example:5000"].iter().map(|text| text.parse().unwrap()).collect();

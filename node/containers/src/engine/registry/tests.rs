@@ -195,6 +195,7 @@ async fn a_token_is_fetched_where_the_registry_says() {
     }
 }
 
+/// Guards against CVE-2020-15157: a login is sent to another host.
 #[tokio::test]
 async fn another_host_is_not_told_who_asks() {
     let (manifest, path) = (manifest(CONFIG, CONFIG.len()), config_path());

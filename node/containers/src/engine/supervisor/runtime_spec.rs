@@ -332,6 +332,7 @@ mod tests {
         }
     }
 
+    /// Guards against CVE-2022-24769, CVE-2022-29162, CVE-2025-27612: programs inherit capabilities.
     #[test]
     fn another_process_has_no_more_rights_than_the_containers_own() {
         let rights = ["CAP_CHOWN", "CAP_KILL"];

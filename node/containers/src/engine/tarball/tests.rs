@@ -74,6 +74,8 @@ fn headers_are_limited_and_content_is_not() {
 }
 
 /// The map of a sparse file is kept in memory, and an archive can make it as long as it likes.
+///
+/// Guards against CVE-2023-25153, CVE-2026-32288: documents and sizes fill the memory.
 #[test]
 fn maps_of_sparse_files_are_headers_too() {
     let mut sparse = header(EntryType::GNUSparse, 0);

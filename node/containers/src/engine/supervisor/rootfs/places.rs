@@ -89,6 +89,7 @@ mod tests {
 
     use super::*;
 
+    /// Guards against CVE-2026-41579: an image with `/dev` as a link writes on the host.
     #[test]
     fn links_at_the_system_directories_of_an_image_are_replaced() {
         let (outside, root) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

@@ -133,6 +133,8 @@ fn id(field: &str) -> u32 {
 mod tests {
     use super::*;
 
+    /// Guards against CVE-2024-40635, CVE-2026-46680: very large user numbers become root.
+    /// Guards against CVE-2022-36109, CVE-2023-25173: groups are missing, and so what they are refused.
     #[test]
     fn users_are_found_as_docker_finds_them() {
         let passwd = "root:x:0:0:root:/root:/bin/sh\n\nbroken\nweb:x:33:34:::/bin/false\n short:x:40:41 \n\

@@ -172,6 +172,7 @@ fn the_filter_allows_what_dockers_newest_profile_allows() {
     assert_eq!(found, DIFFERENCES.iter().map(|(name, _)| *name).collect::<BTreeSet<_>>());
 }
 
+/// Guards against CVE-2026-31431: a kernel's `AF_ALG` lets programs become root.
 #[test]
 fn sockets_and_other_calls_with_rules_are_those_of_docker() {
     let filters = Filters::compile(&DEFAULT).unwrap();

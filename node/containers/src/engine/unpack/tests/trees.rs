@@ -37,6 +37,7 @@ fn names_are_those_of_a_container() {
     ]);
 }
 
+/// Guards against CVE-2021-32760, CVE-2021-41089, CVE-2025-47290: unpacking changes files of the host.
 #[test]
 fn links_of_the_layer_lead_on_within_its_root() {
     check(&[

@@ -149,13 +149,14 @@ fn families(text: &str) -> BTreeSet<Shown> {
     families
 }
 
-/// Reads the table in the documentation. Its first column is as in `shoal_ingress_open{port,protocol}`.
+/// Reads the table in the documentation. Its first column lists names such as `shoal_ingress_open{port,protocol}`.
 fn documented() -> BTreeSet<Shown> {
     let page = include_str!("../../../../docs/metrics.md");
     let (_, below) = page.split_once("## All metrics").expect("the page has the table");
     let rows = below.lines().filter_map(|line| line.strip_prefix("| `"));
-    let row = |line: &str| {
-        let (metric, meaning) = line.split_once("` | ").unwrap_or_else(|| panic!("{line}"));
+    let rows = rows.map(|line| line.split_once("` | ").unwrap_or_else(|| panic!("{line}")));
+    let rows = rows.flat_map(|(metrics, meaning)| metrics.split("`, `").map(move |metric| (metric, meaning)));
+    let row = |(metric, meaning): (&str, &str)| {
         let (name, labels) = metric.trim_end_matches('}').split_once('{').unwrap_or((metric, ""));
         let labels = labels.split(',').filter(|label| !label.is_empty()).map(str::to_owned).collect();
         let kind = match meaning {

@@ -1,4 +1,4 @@
-//! The multicast datagram with which a node announces itself on its local link when it has lost members of its cluster.
+//! The multicast datagram with which a node announces itself on its local link. It has 36 bytes.
 //!
 //! A datagram tells where one node listens and nothing else. Its tag is a digest over its content and the identifier of
 //! the cluster, which the datagram does not contain: without that identifier one can neither forge a datagram nor tell

@@ -13,6 +13,9 @@
 //! This module keeps the records of all moves of a node. [`source`] is the part of the node that has the volume,
 //! [`destination`] that of the node that gets it. A backup copies a volume in the same way, within its node: see
 //! [`archives`].
+//!
+//! The destination asks the source until it has an answer, and tasks wait meanwhile. If one of the two is removed from
+//! the cluster, the other gets the volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -5,7 +5,6 @@
 //! observations. Policies and messages are Swarm's. Source: SwarmKit, `orchestrator/update`. Unlike there, the first
 //! batch is watched before others are replaced, and the rest follows while it is watched: a version that fails early
 //! costs one batch, and a good one is rolled out sooner.
-//!
 //! A version that fails later costs the replicas that were replaced by then. An update is complete when only replicas
 //! without a place are left, unless the new version runs nowhere.
 

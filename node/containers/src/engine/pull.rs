@@ -3,8 +3,7 @@
 //! The archive has the registry's manifests, so that the image is found by their digests, and only the layers that this
 //! node lacks. Pulls of one image at the same time with the same credentials are one pull, which ends when nobody waits
 //! for it any more. A pull that fails or ends early leaves no image, but what it has received is kept for a while.
-//!
-//! Those layers go when the disk is short of room or the daemon restarts. A pull lasts 30 minutes at most.
+//! It goes sooner if the disk is short of room.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,4 +1,7 @@
 //! Ranks the nodes that may get a task.
+//!
+//! The better node is, in this order: not suspect and without recent failures of the service; in the emptier group of
+//! each placement preference; with fewer of the service's tasks; emptier.
 
 use std::cmp::Reverse;
 

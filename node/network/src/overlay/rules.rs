@@ -9,6 +9,8 @@
 //! the same own address.
 //!
 //! IPv6 has a table of its own with the same rules, for the IPv6 addresses that belong to the IPv4 ones.
+//!
+//! Changes touch sets and maps alone, so they are short however many services there are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;

@@ -4,7 +4,6 @@
 //! A successor that may not run beside its predecessor begins with the desired state `ready`. Its node gets the image,
 //! checks what the container needs and creates it. Only then the predecessor is told to end, and once it has ended the
 //! successor is to run. If it cannot be prepared, the predecessor has lost nothing.
-//!
 //! In that case the update fails, or other nodes are tried with growing pauses. Two steps can still fail later: Docker
 //! Engine checks the user at the start, and a container with named volumes is created when the old task has ended. The
 //! successor takes over the memory, ports and named resources of its predecessor. Nodes of version 0.1 cannot hold a

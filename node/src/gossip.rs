@@ -22,7 +22,7 @@ use shim::Shim;
 
 /// Interval at which each node gossips with three others. News does not wait for it: nodes gossip whenever they meet,
 /// and failures are found by pings.
-const INTERVAL: Duration = Duration::from_secs(10);
+const INTERVAL: Duration = Duration::from_secs(30);
 
 /// Number of heartbeat intervals that the failure detector keeps for each node.
 const PHI_WINDOW: usize = 100;

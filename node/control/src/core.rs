@@ -205,6 +205,11 @@ impl Control {
             return;
         }
         self.nodes.run_overdue(now.time);
+        // A calm node pings whenever it wakes for its leases. So the two timers fall into step, and it wakes less.
+        if self.is_calm(now.time) && self.leadership.poll_timeout().is_some_and(|due| due <= now.time) {
+            self.nodes.tell_view(view::Event::Tick, now.time);
+            self.next_tick = now.time;
+        }
         if !event.is_routine() {
             self.nodes.tell_view(view::Event::Stir, now.time);
             self.next_tick = self.next_tick.min(now.time + view::TICK_EVERY);
@@ -275,8 +280,12 @@ impl Control {
             self.outbox.timeout(),
         ];
         // A calm node does not wake for `next_tick`: that can wait for the tick of the view.
-        let is_calm = self.nodes.tick_period(self.next_tick) > view::TICK_EVERY;
+        let is_calm = self.is_calm(self.next_tick);
         parts.into_iter().flatten().chain((!is_calm).then_some(self.next_tick)).min().unwrap_or(self.next_tick)
+    }
+
+    fn is_calm(&self, at: Time) -> bool {
+        self.nodes.tick_period(at) > view::TICK_EVERY
     }
 
     /// Passes on what follows from an event, from part to part, until nothing changes any more.
@@ -431,6 +440,22 @@ mod tests {
 
     use super::testing::{Disk, alone, at, watch};
     use super::*;
+
+    #[test]
+    fn a_calm_node_wakes_once_for_pings_and_leases() {
+        for stirred in (5_000..6_000).step_by(130) {
+            let (mut control, mut disk) = (alone(NodeStatus::default()), Disk::default());
+            watch(&mut control, &mut disk, 0, stirred);
+            control.handle_event(Event::Storage(None), at(stirred));
+            let mut wakes = 0;
+            while let Time(due @ ..30_000) = control.poll_timeout() {
+                // Real timers are a little late.
+                control.handle_event(Event::Tick, at(due.max(stirred) + 1));
+                wakes += usize::from(due >= 20_000);
+            }
+            assert!((19..=20).contains(&wakes), "{wakes} times in 10 s, after an event at {stirred} ms");
+        }
+    }
 
     #[test]
     fn a_node_that_connects_during_the_farewell_hears_it_too() {

@@ -252,13 +252,12 @@ impl Leases {
                 }
             }
             Event::PersistFailed(token) => self.journal.failed(token),
-            Event::Candidates { mut eligible, settled } => {
-                eligible.sort_unstable();
-                eligible.dedup();
+            Event::Candidates { eligible, settled } => {
                 if self.candidate.eligible.is_empty() {
                     self.candidate.next_round = now;
                 }
-                (self.candidate.eligible, self.candidate.settled) = (eligible, settled);
+                self.candidate.set_eligible(self.me, eligible);
+                self.candidate.settled = settled;
             }
             Event::ClaimSeen { lease, holder, epoch } => self.on_claim_seen(lease, holder, epoch),
             Event::VotersSeen(set) => self.learn_voters(set, now),

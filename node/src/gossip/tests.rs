@@ -4,7 +4,7 @@ use super::*;
 use std::sync::{Arc, Mutex};
 use tokio::time::timeout;
 
-const DEADLINE: Duration = Duration::from_secs(30);
+const DEADLINE: Duration = INTERVAL.saturating_mul(3);
 
 /// Carries frames between the connected gossips.
 #[derive(Clone, Default)]

@@ -71,6 +71,8 @@ pub(super) struct Candidate {
     /// Time in which a voter last granted a new epoch, which it has to write to its disk first.
     grant_took: Duration,
     pub(super) eligible: Vec<NodeId>,
+    /// The place of this node among the eligible ones, for each lease. Every event needs it, and it costs digests.
+    ranks: BTreeMap<LeaseId, u32>,
     pub(super) settled: Vec<NodeId>,
     pub(super) next_round: Time,
     pub(super) leaving: bool,
@@ -79,6 +81,22 @@ pub(super) struct Candidate {
 impl Candidate {
     pub(super) fn new(now: Time) -> Self {
         Self { next_round: now, ..Self::default() }
+    }
+
+    /// Takes the managers that may hold leases.
+    pub(super) fn set_eligible(&mut self, me: NodeId, mut eligible: Vec<NodeId>) {
+        eligible.sort_unstable();
+        eligible.dedup();
+        if eligible != self.eligible {
+            let place = |lease| u32::try_from(rank(lease, me, &eligible)).unwrap_or(u32::MAX);
+            self.ranks = LeaseId::all().map(|lease| (lease, place(lease))).collect();
+            self.eligible = eligible;
+        }
+    }
+
+    /// Returns the time for which this node leaves a free lease to the managers that rank before it.
+    fn delay(&self, lease: LeaseId) -> Duration {
+        self.ranks.get(&lease).map_or(Duration::ZERO, |rank| RANK_DELAY * *rank)
     }
 
     pub(super) fn know_epoch(&mut self, lease: LeaseId, epoch: u64) {
@@ -151,8 +169,7 @@ impl Leases {
         }
         open.sort_unstable();
         let free_at = *open.get(self.voters().majority() - 1)?;
-        let delay = RANK_DELAY * u32::try_from(rank(lease, self.me, &candidate.eligible)).unwrap_or(u32::MAX);
-        Some(free_at.max(pause) + delay)
+        Some(free_at.max(pause) + candidate.delay(lease))
     }
 
     /// Returns the time at which the next lease expires or the next attempt is given up.
@@ -308,8 +325,7 @@ impl Leases {
         let Some(claim) = self.candidate.claims.remove(&lease) else { return };
         let used = claim.held_until.is_some();
         self.candidate.releases.push(Release { lease, epoch: claim.epoch, used });
-        let rank = u32::try_from(rank(lease, self.me, &self.candidate.eligible)).unwrap_or(u32::MAX);
-        self.candidate.pauses.insert(lease, now + RANK_DELAY * rank.saturating_add(1));
+        self.candidate.pauses.insert(lease, now + self.candidate.delay(lease) + RANK_DELAY);
         if used {
             self.act(Action::Lost { lease, epoch: claim.epoch, expired });
         }

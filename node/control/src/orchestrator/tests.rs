@@ -551,3 +551,17 @@ fn a_service_that_is_scaled_to_nothing_while_nodes_are_lost_comes_back_whole() {
     let steps = vec![Fail(1), Agents, drain, Fail(3), Scale(2), Agents, StartFirst(true), Scale(0), Scale(2)];
     converges(steps, false).unwrap();
 }
+
+#[test]
+fn a_successor_takes_the_place_of_one_running_task_only() {
+    use Step::{Agents, Fail, Image, Scale, StartFirst};
+    let two_run = [Fail(1), Scale(2), Fail(3), StartFirst(true), Agents, Image(true), Scale(3), Fail(4), Agents];
+    converges([&two_run[..], &[StartFirst(false), Image(false)]].concat(), false).unwrap();
+}
+
+#[test]
+fn a_successor_takes_the_place_of_a_task_that_still_ends_on_a_returned_node() {
+    use Step::{Agents, Fail, Return, StartFirst};
+    let drain = |node| Step::Availability(node, Availability::Drain);
+    converges(vec![drain(2), Agents, Fail(3), Agents, drain(4), drain(1), StartFirst(true), Return(3)], false).unwrap();
+}

@@ -24,12 +24,15 @@ pub fn occupy<'a>(
             || !slot::should_run(task) && report(task).is_some_and(|report| report.state <= TaskState::Ready)
     };
     let held = slot.tasks.iter().position(|task| has_not_started(&task) && takes_room(&task));
+    let mut has_predecessor = false;
     for (position, task) in slot.tasks.iter().enumerate().filter(|(_, task)| takes_room(task)) {
         let Some(node) = task.node else { continue };
         let own = reservations(task);
         let resources = TaskResources { reservations: &own, ports: &task.ports, generic: &task.generic };
-        // Only older ones leave it their place.
-        match held.filter(|held| *held < position).map(|held| &slot.tasks[held]).filter(|next| next.node == task.node) {
+        // Only older ones leave it their place, and only one of those that have started: they run side by side.
+        let next = held.filter(|held| *held < position).map(|held| &slot.tasks[held]);
+        let next = next.filter(|next| next.node == task.node);
+        match next.filter(|_| has_not_started(&task) || !std::mem::replace(&mut has_predecessor, true)) {
             Some(next) => {
                 let wanted = reservations(next);
                 let next = TaskResources { reservations: &wanted, ports: &next.ports, generic: &next.generic };

@@ -19,7 +19,7 @@ use crate::orchestrator::slot::{is_held, should_run};
 use crate::orchestrator::{is_lost, occupies, replicas, template_of};
 use crate::scheduler::{self, Placed, Placer, TaskResources};
 
-/// A task that goes on until its successor is ready, and then leaves it its place.
+/// A task that leaves its place to its successor, which is held until then.
 struct Leaver {
     node: NodeId,
     reservations: Reservations,
@@ -27,6 +27,11 @@ struct Leaver {
 }
 
 impl Leaver {
+    fn new(task: &SlotTask) -> Option<Self> {
+        let reservations = Reservations::clone(&template_of(task)?.resources.reservations);
+        Some(Self { node: task.node?, reservations, task: task.clone() })
+    }
+
     fn resources(&self) -> TaskResources<'_> {
         TaskResources { reservations: &self.reservations, ports: &self.task.ports, generic: &self.task.generic }
     }
@@ -108,6 +113,19 @@ impl Reconciler<'_, '_> {
     /// Chooses the node for the next task of a slot, or returns the reason why the task has to wait. If the running
     /// task has to end before the next one starts, the next one may have its place.
     pub(super) fn place(&mut self, name: SlotName, slot: &Slot, ends_first: bool) -> Result<Placed, String> {
+        let placed = self.choose(name, slot, ends_first)?;
+        // The next task is held until that one has ended, so the two count as one, as the next plan will count them.
+        if let Some(ending) = self.ending_on(placed.node, slot).filter(|_| ends_first && self.prepares) {
+            let (reservations, ports) = (&self.request.reservations, self.request.ports);
+            let next = TaskResources { reservations, ports, generic: &placed.generic };
+            self.cluster.vacate(placed.node, self.input.service, ending.resources());
+            self.cluster.occupy_beyond(placed.node, ending.resources(), next);
+            self.placer = None;
+        }
+        Ok(placed)
+    }
+
+    fn choose(&mut self, name: SlotName, slot: &Slot, ends_first: bool) -> Result<Placed, String> {
         let leaver = if ends_first { self.leaver(slot) } else { None };
         if let Some(leaver) = &leaver {
             self.cluster.vacate(leaver.node, self.input.service, leaver.resources());
@@ -139,9 +157,16 @@ impl Reconciler<'_, '_> {
     }
 
     fn leaver(&self, slot: &Slot) -> Option<Leaver> {
-        let task = slot.current().find(|task| !is_held(task) && self.goes_on(task))?;
-        let reservations = Reservations::clone(&template_of(task)?.resources.reservations);
-        Some(Leaver { node: task.node?, reservations, task: task.clone() })
+        Leaver::new(slot.current().find(|task| !is_held(task) && self.goes_on(task))?)
+    }
+
+    /// Returns the newest task of a slot that takes room on a node, unless one goes on there.
+    fn ending_on(&self, node: NodeId, slot: &Slot) -> Option<Leaver> {
+        let is_there = |task: &&SlotTask| task.node == Some(node) && occupies(task, (self.input.report)(node, task.id));
+        if slot.current().filter(is_there).any(|task| self.goes_on(task)) {
+            return None;
+        }
+        Leaver::new(slot.tasks.iter().find(is_there)?)
     }
 
     /// Gives a node its next task, in the place of the one that leaves it if that is there.

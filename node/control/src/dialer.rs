@@ -197,6 +197,11 @@ impl Dialer {
         self.far.contains(&node)
     }
 
+    /// Returns whether any member is far.
+    pub fn has_far(&self) -> bool {
+        !self.far.is_empty()
+    }
+
     /// Has a far member dialled once: at once, or after the pause if the last attempt failed. Returns false if the node
     /// is not such a member.
     pub fn ask_for(&mut self, node: NodeId, now: Time) -> bool {

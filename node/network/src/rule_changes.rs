@@ -19,6 +19,10 @@ const NFTABLES: u32 = 1 << 6;
 /// `RTNLGRP_IPV4_ROUTE`, `RTNLGRP_IPV4_RULE` and `RTNLGRP_IPV4_NETCONF`.
 const ROUTING: u32 = 1 << 6 | 1 << 7 | 1 << 23;
 
+/// Bits of the groups that get changes of interfaces and their addresses. Source: `linux/rtnetlink.h`, `RTNLGRP_LINK`,
+/// `RTNLGRP_IPV4_IFADDR` and `RTNLGRP_IPV6_IFADDR`.
+const INTERFACES: u32 = 1 | 1 << 4 | 1 << 8;
+
 /// Time for which changes are gathered. Programs make many in a row, and some never stop.
 const GATHER_FOR: Duration = Duration::from_millis(200);
 
@@ -44,6 +48,11 @@ impl RuleChanges {
         Self::open(None, ROUTING)
     }
 
+    /// Watches the interfaces, their addresses and the routing.
+    pub fn of_addresses() -> Self {
+        Self::open(None, INTERFACES | ROUTING)
+    }
+
     fn open(protocol: Option<Protocol>, groups: u32) -> Self {
         let open = || {
             let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -52,7 +61,7 @@ impl RuleChanges {
             // SAFETY: the descriptor is owned, so it stays open and the same for as long as it is registered.
             unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }.map_err(io::Error::from)
         };
-        let late = |error: &io::Error| tracing::warn!(%error, "changes of packet rules are noticed only every 30 s");
+        let late = |error: &io::Error| tracing::warn!(%error, "changes of the network are noticed only every 30 s");
         Self { socket: open().inspect_err(late).ok(), due: None }
     }
 

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use shoal_api::GivenAddresses;
 use shoal_control::core::Event;
+use shoal_network::rule_changes::RuleChanges;
 use shoal_protocol::value::NodeStatus;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::command::MembershipError;
 use super::{Daemon, machine};
@@ -25,15 +26,21 @@ const RESOLVED: &str = "addresses";
 /// The setting with the daemon's address flags of that time. If the flags have changed since, they take precedence.
 const FLAGS: &str = "address-flags";
 
-/// Interval at which the machine's addresses and routes are read.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// Interval at which the machine's addresses and routes are read even if the kernel reports no change.
+const LOOK_EVERY: Duration = Duration::from_secs(30);
+
+/// Time from a change until they are read, since a DHCP client may remove an address before it adds it again.
+const SETTLE_FOR: Duration = Duration::from_secs(3);
 
 /// Watches the machine's addresses and routes until the receiver is dropped.
 pub(super) fn watch() -> watch::Receiver<Machine> {
+    let mut changes = RuleChanges::of_addresses();
     let (sender, receiver) = watch::channel(machine::addresses());
     tokio::spawn(async move {
         while !sender.is_closed() {
-            sleep(LOOK_EVERY).await;
+            if timeout(LOOK_EVERY, changes.changed()).await.is_ok() {
+                sleep(SETTLE_FOR).await;
+            }
             let now = machine::addresses();
             sender.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
         }

@@ -416,7 +416,8 @@ impl Service {
 
     fn next_timer(&self) -> Instant {
         let deadlines = self.connections.values().filter_map(|connection| connection.deadline);
-        deadlines.chain(self.next_dial()).fold(self.expiry_check.min(self.unused_check), Instant::min)
+        let unused_check = self.dialer.has_far().then_some(self.unused_check);
+        deadlines.chain(self.next_dial()).chain(unused_check).fold(self.expiry_check, Instant::min)
     }
 
     fn open(

@@ -2,6 +2,7 @@
 
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
+use axum::response::Response;
 use axum::{Extension, Json};
 use serde::Deserialize;
 use shoal_protocol::engine::TlsInfo;
@@ -32,14 +33,11 @@ pub(super) struct UpdateQuery {
 }
 
 /// `GET /nodes`.
-pub(super) async fn list(
-    State(api): State<Api>,
-    Query(query): Query<ListQuery>,
-) -> Result<Json<Vec<impl serde::Serialize>>, ApiError> {
+pub(super) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Response, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
     let snapshot = api.backend.snapshot(Want { nodes: Pick::All, ..Want::default() }).await?;
     let fitting = snapshot.nodes.iter().filter(|node| fits(node, &filters));
-    Ok(Json(fitting.map(|node| render::node(node, &tls_info(&snapshot, node))).collect()))
+    render::listing(&fitting.map(|node| render::node(node, &tls_info(&snapshot, node))).collect::<Vec<_>>())
 }
 
 /// Returns the root certificate under which a node's certificate was issued, as far as the node's status tells.

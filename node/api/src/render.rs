@@ -1,6 +1,11 @@
 //! Renders objects in the format of Docker's API. Source: Docker Engine API v1.50, and the fields that its clients were
 //! seen to read.
 
+use axum::http::{HeaderValue, header};
+use axum::response::{IntoResponse, Response};
+
+use crate::ApiError;
+
 mod container;
 mod network;
 mod node;
@@ -28,6 +33,12 @@ pub use tls::tls_info;
 pub const API_VERSION: &str = "1.50";
 /// The oldest supported API version.
 pub const API_VERSION_MIN: &str = "1.24";
+
+/// Returns a long list as JSON. That is many short writes, which a `Vec` takes faster than the buffer of axum's `Json`.
+pub(crate) fn listing(list: &impl serde::Serialize) -> Result<Response, ApiError> {
+    let body = serde_json::to_vec(list).map_err(|error| ApiError::internal(error.to_string()))?;
+    Ok(([(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))], body).into_response())
+}
 
 /// Returns the number of earlier runs of a job at this index: every change of a job runs it again.
 fn iteration(index: u64) -> u64 {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
 use serde::Deserialize;
 use shoal_protocol::engine::{Created, Updated};
 use shoal_protocol::spec::ServiceSpec;
@@ -44,17 +45,14 @@ pub(super) struct UpdateQuery {
 }
 
 /// `GET /services`.
-pub(super) async fn list(
-    State(api): State<Api>,
-    Query(query): Query<ListQuery>,
-) -> Result<Json<Vec<impl serde::Serialize>>, ApiError> {
+pub(super) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Response, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
     let status = query::is_on(query.status.as_deref());
     let want = Want { services: Pick::All, counts: status, ..Want::default() };
     let snapshot = api.backend.snapshot(want).await?;
     let extras = Extras { status, defaults: false };
     let services = snapshot.services.iter().filter(|service| fits(service, &filters));
-    Ok(Json(services.map(|service| render::service(service, extras)).collect()))
+    render::listing(&services.map(|service| render::service(service, extras)).collect::<Vec<_>>())
 }
 
 fn fits(service: &ServiceView, filters: &Filters) -> bool {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::extract::{Path, Query, State};
+use axum::response::Response;
 use serde::Deserialize;
 use shoal_control::orchestrator::Desired;
 use shoal_protocol::ServiceId;
@@ -22,10 +23,7 @@ pub(super) struct ListQuery {
 }
 
 /// `GET /tasks`.
-pub(super) async fn list(
-    State(api): State<Api>,
-    Query(query): Query<ListQuery>,
-) -> Result<Json<impl serde::Serialize>, ApiError> {
+pub(super) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Response, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
     let states = filters.values("desired-state");
     if let Some(state) = states.iter().find(|state| !matches!(state.as_str(), "running" | "shutdown" | "accepted")) {
@@ -46,7 +44,7 @@ pub(super) async fn list(
         let Some(service) = services.get(&task.service) else { return false };
         fits(task, service, &filters) && (!checks_current || is_current(task) == wants_current)
     });
-    Ok(Json(render::tasks(fitting)))
+    render::listing(&render::tasks(fitting))
 }
 
 fn fits(task: &TaskView, service: &ServiceView, filters: &Filters) -> bool {

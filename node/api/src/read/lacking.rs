@@ -37,7 +37,6 @@ impl Source<'_> {
         up: &BTreeSet<NodeId>,
         now: WallTime,
     ) -> Option<LackingService> {
-        let counts = self.counts(id, object, &spec.mode, up);
         let slots =
             || self.store.slots(id).filter(|(_, slot)| slot.tasks.iter().any(|task| task.desired != TaskState::Remove));
         let lack = slots().find_map(|(name, slot)| Some((name, self.lack_of_slot(slot, spec, up, now)?)));
@@ -54,6 +53,7 @@ impl Source<'_> {
                 _ => return None,
             },
         };
+        let counts = self.counts(id, object, &spec.mode, up);
         Some(LackingService { id, name: spec.name.clone(), running: counts.running, desired: counts.desired, reason })
     }
 

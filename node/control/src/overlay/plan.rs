@@ -227,7 +227,7 @@ pub fn virtual_networks(store: &Store, object: &ServiceObject, spec: &ServiceSpe
     }
     let is_published = object.ports.iter().any(|port| port.publish_mode == PublishMode::Ingress);
     let networks = spec.networks().iter().filter_map(|network| network.target.parse().ok());
-    networks.chain(store.ingress().filter(|_| is_published)).collect()
+    networks.chain(is_published.then(|| store.ingress()).flatten()).collect()
 }
 
 /// Returns the virtual address of a service in each of its networks, as shown to users. Those of networks that it has

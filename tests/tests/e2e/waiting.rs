@@ -46,6 +46,23 @@ fn late_address(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_subnet_that_the_machine_gets_later_is_refused_for_networks() -> Result<()> {
+    let cluster = formed(1)?;
+    check(&cluster, late_subnet(cluster.node(1)))
+}
+
+fn late_subnet(node: Node<'_>) -> Result<()> {
+    ensure!(inside(node, &["ip", "address", "add", "10.99.0.1/24", "dev", "eth0"])?, "the address was not added");
+    wait_until("the subnet is refused", WAIT, || {
+        match node.shoal().ok(&["network", "create", "--driver", "overlay", "--subnet", "10.99.0.0/16", "late"]) {
+            Ok(_) => node.shoal().ok(&["network", "rm", "late"]).map(|_| false),
+            Err(error) => Ok(format!("{error:#}").contains("10.99.0.0/24")),
+        }
+    })?;
+    Ok(())
+}
+
 /// Runs a command in the node's network. Returns true if it succeeded.
 fn inside(node: Node<'_>, command: &[&str]) -> Result<bool> {
     let namespace = node.namespace().context("the node has no namespace")?;

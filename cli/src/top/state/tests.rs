@@ -294,7 +294,7 @@ fn events_are_kept_in_order_and_bounded() {
     press(&mut state, "\n");
     let Some(Overlay::Details(lines)) = state.overlay() else { panic!("no details") };
     assert!(lines.contains(&("replicas.new".to_owned(), "3".to_owned())), "{lines:?}");
-    for number in 0..2000 {
+    for number in (0..).take(EVENTS_MAX) {
         state.take_event(happened(NOW + 100 + number, "x"), NOW);
     }
     assert_eq!(state.rows().len(), EVENTS_MAX);

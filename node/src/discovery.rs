@@ -108,9 +108,10 @@ async fn serve(
     let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
     let (mut window, mut read) = (Instant::now(), 0);
     loop {
-        let may_read_at = if read < READ_MAX { Instant::now() } else { window + WINDOW };
         let received = async {
-            tokio::time::sleep_until(may_read_at).await;
+            if read >= READ_MAX {
+                tokio::time::sleep_until(window + WINDOW).await;
+            }
             receiver.recv_from(&mut buffer).await
         };
         tokio::select! {

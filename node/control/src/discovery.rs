@@ -31,6 +31,11 @@ const CONTENT: Duration = Duration::from_secs(60);
 /// themselves together.
 const JITTER: Duration = Duration::from_millis(300);
 
+/// Time by which each far member delays an announcement, at least; at most it is twice that. Every node reads every
+/// announcement, and all workers of a star miss a lost manager at once. Together they so send five a second at most.
+/// Managers have no far members, so their workers still find them within a second.
+const DELAY_PER_FAR: Duration = Duration::from_millis(200);
+
 /// Time in which an announcing node is dialled at most once. Its other announcements are dropped.
 const DIAL_EVERY: Duration = Duration::from_millis(700);
 
@@ -46,8 +51,13 @@ const ACTIONS_MAX: usize = 64;
 pub enum Event {
     /// Time has passed; due at [`Discovery::poll_timeout`].
     Tick,
-    /// The list of members changed. This node may be among them.
-    Known(BTreeSet<NodeId>),
+    /// The list of members changed.
+    Known {
+        /// The members to which this node keeps links. It may be among them itself.
+        near: BTreeSet<NodeId>,
+        /// The other members.
+        far: BTreeSet<NodeId>,
+    },
     /// A connection to this node is open.
     Up(NodeId),
     /// The last connection to this node has ended.
@@ -85,7 +95,8 @@ enum Missed {
 pub struct Discovery {
     me: NodeId,
     random: StdRng,
-    known: BTreeSet<NodeId>,
+    near: BTreeSet<NodeId>,
+    far: BTreeSet<NodeId>,
     linked: BTreeSet<NodeId>,
     /// Time at which another member last went missing.
     missed_at: Time,
@@ -106,7 +117,8 @@ impl Discovery {
         Self {
             me,
             random: StdRng::seed_from_u64(seed),
-            known: BTreeSet::new(),
+            near: BTreeSet::new(),
+            far: BTreeSet::new(),
             linked: BTreeSet::new(),
             missed_at: now,
             announce_at: now,
@@ -122,19 +134,20 @@ impl Discovery {
     pub fn handle_event(&mut self, event: Event, now: Time) {
         match event {
             Event::Tick => {}
-            Event::Known(mut known) => {
-                known.remove(&self.me);
-                if known.difference(&self.known).any(|node| !self.linked.contains(node)) {
+            Event::Known { mut near, far } => {
+                near.remove(&self.me);
+                self.far = far;
+                if near.difference(&self.near).any(|node| !self.linked.contains(node)) {
                     self.miss(now);
                 }
-                self.dialled.retain(|node, _| known.contains(node));
-                self.known = known;
+                self.dialled.retain(|node, _| near.contains(node));
+                self.near = near;
             }
             Event::Up(node) => {
                 self.linked.insert(node);
             }
             Event::Down(node) => {
-                if self.linked.remove(&node) && self.known.contains(&node) {
+                if self.linked.remove(&node) && self.near.contains(&node) {
                     self.miss(now);
                 }
             }
@@ -157,7 +170,7 @@ impl Discovery {
     }
 
     fn missed(&self) -> Missed {
-        match (self.known.is_subset(&self.linked), self.linked.is_empty()) {
+        match (self.near.is_subset(&self.linked), self.linked.is_empty()) {
             (true, _) => Missed::Nobody,
             (false, false) => Missed::Some,
             (false, true) => Missed::Everybody,
@@ -168,7 +181,7 @@ impl Discovery {
     fn miss(&mut self, now: Time) {
         self.missed_at = now;
         let soon = now + self.jitter();
-        self.announce_at = self.announce_at.min(soon);
+        self.announce_at = self.announce_at.min(soon + self.delay());
         self.names_at = self.names_at.min(soon);
     }
 
@@ -180,7 +193,7 @@ impl Discovery {
             Missed::Some | Missed::Everybody => EAGER,
         };
         if self.announce_at <= now {
-            self.announce_at = now + eager + self.jitter();
+            self.announce_at = now + eager + self.jitter() + self.delay();
             self.act(Action::Announce);
         }
         if self.names_at <= now && missed != Missed::Nobody {
@@ -190,10 +203,10 @@ impl Discovery {
     }
 
     fn heard(&mut self, node: NodeId, address: SocketAddr, now: Time) {
-        if node == self.me || self.linked.contains(&node) || !is_dialable(address) {
+        if node == self.me || self.linked.contains(&node) || self.far.contains(&node) || !is_dialable(address) {
             return;
         }
-        let is_known = self.known.contains(&node);
+        let is_known = self.near.contains(&node);
         let due = match is_known {
             true => self.dialled.get(&node).copied().unwrap_or(now),
             // An unknown node may have joined while this node was away, and may be the only one that is left. A node
@@ -224,6 +237,10 @@ impl Discovery {
 
     fn jitter(&mut self) -> Duration {
         JITTER.mul_f64(self.random.random())
+    }
+
+    fn delay(&mut self) -> Duration {
+        DELAY_PER_FAR.mul_f64(self.far.len() as f64 * self.random.random_range(1.0..2.0))
     }
 }
 
@@ -272,7 +289,7 @@ mod tests {
         for node in linked {
             discovery.handle_event(Event::Up(NodeId(*node)), Time(0));
         }
-        discovery.handle_event(Event::Known(nodes(known)), Time(0));
+        discovery.handle_event(Event::Known { near: nodes(known), far: BTreeSet::new() }, Time(0));
         actions(&mut discovery);
         discovery
     }
@@ -305,6 +322,43 @@ mod tests {
         assert_eq!(count(&done, Action::AskNames), 0);
         let mut single = discovery(&[], &[]);
         assert_eq!(count(&run(&mut single, Time(0) + SECOND * 600), Action::AskNames), 0);
+    }
+
+    /// Returns a worker of a star with `size` nodes. It keeps links to the nodes 2 to 10, and has none yet.
+    fn spoke(size: u128, seed: u64) -> Discovery {
+        let mut discovery = Discovery::new(ME, seed, Time(0));
+        let (near, far) = ((2..=10).map(NodeId).collect(), (11..=size).map(NodeId).collect());
+        discovery.handle_event(Event::Known { near, far }, Time(0));
+        assert!(actions(&mut discovery).contains(&Action::Announce), "a node that starts announces itself at once");
+        discovery
+    }
+
+    #[test]
+    fn the_announcements_of_a_star_do_not_grow_with_it() {
+        const SECONDS: u32 = 600;
+        for size in [33, 100, 1000] {
+            let mut announcements = 0;
+            for seed in 4..=size {
+                let mut worker = spoke(size.into(), seed);
+                // An overloaded manager loses its links again and again.
+                for now in (10..=SECONDS).step_by(10).map(|second| Time(0) + SECOND * second) {
+                    announcements += count(&run(&mut worker, now), Action::Announce);
+                    worker.handle_event(Event::Up(NodeId(2)), now);
+                    worker.handle_event(Event::Down(NodeId(2)), now);
+                }
+            }
+            let rate = announcements as f64 / f64::from(SECONDS);
+            assert!((1.0..=5.0).contains(&rate), "{size} nodes: {rate} a second");
+        }
+    }
+
+    #[test]
+    fn a_worker_of_a_star_dials_near_members_at_once_and_far_ones_never() {
+        let mut worker = spoke(1000, 7);
+        for node in [200, 2] {
+            worker.handle_event(Event::Heard { node: NodeId(node.into()), address: address(node) }, Time(0));
+        }
+        assert_eq!(actions(&mut worker), [Action::Dial(address(2))]);
     }
 
     #[test]

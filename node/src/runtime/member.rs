@@ -194,8 +194,6 @@ impl Member {
             MemberEvent::Transport(event) => self.transport_event(event),
             MemberEvent::Driver(task, report) => self.handle(Event::Driver { task, report }),
             MemberEvent::Gossip => self.take_gossip(),
-            // Discovery knows only the members to which this node keeps links, and would take the others for strangers.
-            MemberEvent::Heard(node, _) if !self.control.nodes().wiring().are_near(self.control.me(), node) => {}
             MemberEvent::Heard(node, address) => self.find(discovery::Event::Heard { node, address }),
             MemberEvent::File(ask) => self.answer_file(ask),
             MemberEvent::Renewed(renewed) => {
@@ -361,7 +359,7 @@ impl Member {
         }
         self.transport.set_banned(banned);
         let near = || known.iter().filter(|(node, _)| !far.contains(node));
-        self.find(discovery::Event::Known(near().map(|(node, _)| *node).collect()));
+        self.find(discovery::Event::Known { near: near().map(|(node, _)| *node).collect(), far: far.clone() });
         let book: Vec<_> = near().map(|(id, addresses)| KnownPeer { id: *id, addresses: addresses.clone() }).collect();
         if *self.peers.borrow() != book {
             self.peers.send_replace(book);

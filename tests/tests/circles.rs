@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use regex::Regex;
 
@@ -94,9 +95,10 @@ fn modules(root: &Path) -> BTreeMap<Module, String> {
 
 /// Returns the paths in a text that begin at a module of the same package. Groups in braces become one path each.
 fn paths(text: &str) -> Vec<Vec<String>> {
-    let start = Regex::new(r"\b(crate|super|self)((?:::\w+)*)(::\{)?").unwrap();
+    static START: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"(?-u)\b(crate|super|self)((?:::\w+)*)(::\{)?").unwrap());
     let mut found = Vec::new();
-    for capture in start.captures_iter(text) {
+    for capture in START.captures_iter(text) {
         let path = format!("{}{}", &capture[1], &capture[2]);
         match capture.get(3) {
             Some(group) => expand(&path, &text[group.end()..], &mut found),

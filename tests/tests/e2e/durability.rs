@@ -32,7 +32,11 @@ fn tasks_outlive(lab: &Lab) -> Result<()> {
     serve(lab, 6)?;
     let all = |lab: &Lab| -> Containers { lab.nodes().flat_map(containers_of).collect() };
     let before = all(lab);
-    for announced in [false, true] {
+    for announced in [true, false] {
+        if !announced {
+            // A crashed daemon counts as a lost node, whose tasks may otherwise move before it is back.
+            lab.node(1).shoal().ok(&["service", "update", "--detach", "--patience", "2m", "http"])?;
+        }
         for node in lab.nodes() {
             if announced {
                 node.stop()?

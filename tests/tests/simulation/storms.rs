@@ -4,7 +4,7 @@ use super::*;
 
 /// Number of seeds of the random workload. They are divided into `PARTS` tests, so that they use all cores.
 /// The nightly run has thousands.
-const SEEDS: u64 = 80;
+const SEEDS: u64 = 120;
 
 /// Number of seeds within which a missing safety rule has to show.
 const SEARCHED: u64 = 260;

@@ -16,7 +16,7 @@ fn workers_of_a_star_reach_each_other_when_they_need_to() -> Result<()> {
     let cluster = cluster(5, Driver::Embedded, |config| (config.managers, config.mesh_limit) = (1, Some(3)))?;
     cluster.form()?;
     cluster.load_image()?;
-    check(&cluster, talk(&cluster))
+    check(&cluster, talk(&cluster).and_then(|()| change_all_addresses(&cluster)))
 }
 
 fn talk(lab: &Lab) -> Result<()> {
@@ -49,6 +49,21 @@ fn talk(lab: &Lab) -> Result<()> {
     lab.node(5).start_and_wait(START_WAIT)?;
     wait_found(lab, "http", 4)?;
     wait_until("the port reaches the node again", WAIT, || Ok(evidence::ask_all(lab, 2, PUBLISHED, 4)?.len() == 4))?;
+    Ok(())
+}
+
+/// No remembered address is valid any more, and workers rarely announce theirs.
+fn change_all_addresses(lab: &Lab) -> Result<()> {
+    lab.nodes().try_for_each(|node| node.kill_daemon())?;
+    lab.nodes().try_for_each(|node| node.start_on(3000 + u16::try_from(node.index)?))?;
+    lab.nodes().try_for_each(|node| node.wait_answers(START_WAIT))?;
+    wait_until("all nodes know that all are ready", WAIT, || lab.all_ready())?;
+    wait_found(lab, "http", 4)?;
+    for worker in 2..=5 {
+        wait_until("the port of a worker reaches all tasks at their nodes' new addresses", WAIT, || {
+            Ok(evidence::ask_all(lab, worker, PUBLISHED, 4)?.len() == 4)
+        })?;
+    }
     Ok(())
 }
 

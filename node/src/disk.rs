@@ -18,6 +18,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use redb::{Builder, Database};
 use serde::{Deserialize, Serialize};
@@ -51,6 +52,11 @@ const STORE_FILE: &str = "store.redb";
 const NEW_FILE: &str = "store.redb.new";
 /// Lock file in the data directory, held by the process that uses it.
 const LOCK_FILE: &str = "store.lock";
+/// Timeout for the lock. A killed daemon holds it until the kernel has closed its files, and so does a child of it that
+/// has not started its own program yet.
+const LOCK_WAIT: Duration = Duration::from_secs(2);
+/// Pause between two attempts to take the lock.
+const LOCK_RETRY: Duration = Duration::from_millis(5);
 
 /// Upper bound on batches that wait for the disk. Callers of [`Disk::write`] wait while the queue is full.
 const QUEUE_MAX: usize = 256;
@@ -282,10 +288,14 @@ fn lock(data_dir: &Path) -> Result<File, DiskError> {
     let path = data_dir.join(LOCK_FILE);
     let lock = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
     let lock = lock.map_err(|source| io_error("open", &path, source))?;
-    match lock.try_lock() {
-        Ok(()) => Ok(lock),
-        Err(TryLockError::WouldBlock) => Err(DiskError::Locked { path: data_dir.to_owned() }),
-        Err(TryLockError::Error(source)) => Err(io_error("lock", &path, source)),
+    let deadline = Instant::now() + LOCK_WAIT;
+    loop {
+        match lock.try_lock() {
+            Ok(()) => return Ok(lock),
+            Err(TryLockError::WouldBlock) if Instant::now() < deadline => std::thread::sleep(LOCK_RETRY),
+            Err(TryLockError::WouldBlock) => return Err(DiskError::Locked { path: data_dir.to_owned() }),
+            Err(TryLockError::Error(source)) => return Err(io_error("lock", &path, source)),
+        }
     }
 }
 

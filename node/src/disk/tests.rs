@@ -163,6 +163,15 @@ async fn a_second_process_learns_that_the_directory_is_in_use() {
     open(dir.path()).unwrap();
 }
 
+#[test]
+fn open_waits_until_an_ending_process_releases_the_lock() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut ending = Command::new("sleep").arg("0.2").stdin(lock(dir.path()).unwrap()).spawn().unwrap();
+    let opened = open(dir.path());
+    ending.wait().unwrap();
+    opened.unwrap();
+}
+
 #[tokio::test]
 async fn permissions_that_are_too_wide_are_narrowed() {
     let dir = tempfile::tempdir().unwrap();
@@ -534,14 +543,7 @@ fn a_disk_full_on_the_first_start_leaves_no_half_store() {
             let flags = rustix::mount::MountFlags::empty();
             rustix::mount::mount_remount(dir.path(), flags, c"size=16m").unwrap();
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-            let opened_within = Instant::now() + Duration::from_secs(5);
-            let (disk, _) = loop {
-                match open(dir.path()) {
-                    // The thread of a store that could be opened needs a moment to release the lock.
-                    Err(DiskError::Locked { .. }) if Instant::now() < opened_within => std::thread::yield_now(),
-                    opened => break opened.unwrap(),
-                }
-            };
+            let (disk, _) = open(dir.path()).unwrap();
             runtime.block_on(disk.write(storing(vec![record(1, 1, b"one")]))).unwrap();
             runtime.block_on(disk.close());
         });

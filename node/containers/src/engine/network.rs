@@ -25,7 +25,9 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use sha2::{Digest, Sha256};
 use shoal_network::interfaces::disable_ipv6;
-use shoal_network::kernel::{EEXIST, RUNTIME_DIR, create_runtime_dir, delete_link, link_index, name_of_link};
+use shoal_network::kernel::{
+    EEXIST, ENODEV, RUNTIME_DIR, create_runtime_dir, delete_link, link_index, name_of_link, unless,
+};
 use shoal_network::overlay::{Overlay, WayOut};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{NodeId, TaskId};
@@ -198,12 +200,8 @@ impl Network {
     /// not always a network.
     async fn isolate(&self, name: &str) -> io::Result<()> {
         let Some(index) = link_index(&self.handle, name).await? else { return Ok(()) };
-        self.handle
-            .link()
-            .set_port(LinkBridgePort::new(index).isolated(true).build())
-            .execute()
-            .await
-            .map_err(io::Error::other)
+        // The interface vanishes when its container ends, which may be now.
+        unless(ENODEV, self.handle.link().set_port(LinkBridgePort::new(index).isolated(true).build()).execute().await)
     }
 
     /// Removes a container's interface at once. Without this, the kernel removes it some time after the container's

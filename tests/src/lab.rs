@@ -393,10 +393,7 @@ impl Lab {
     pub fn print_logs(&self) {
         const LINES: usize = 60;
         for node in self.nodes() {
-            let log = fs::read_to_string(node.log_path()).unwrap_or_default();
-            let lines: Vec<&str> = log.lines().collect();
-            eprintln!("--- log of node {} (last {LINES} of {} lines)", node.index, lines.len());
-            lines.iter().skip(lines.len().saturating_sub(LINES)).for_each(|line| eprintln!("{line}"));
+            eprintln!("--- end of the log of node {}\n{}", node.index, node.log_tail(LINES));
         }
     }
 }

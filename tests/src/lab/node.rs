@@ -177,7 +177,8 @@ impl Node<'_> {
         let what = format!("node {} answers", self.index);
         wait_until(&what, limit, || {
             if self.daemon().is_none() {
-                bail!("its daemon does not run; see {}", self.log_path().display());
+                // The log is removed with the cluster, often before anyone reads this.
+                bail!("its daemon does not run; {} ends with:\n{}", self.log_path().display(), self.log_tail(10));
             }
             // Any answer will do: a daemon without a cluster refuses the request.
             let output = self.shoal().run_within(&["node", "ls"], limit)?;
@@ -185,6 +186,13 @@ impl Node<'_> {
             Ok(output.code == 0 || !silent)
         })
         .map(|_| ())
+    }
+
+    /// Returns the last lines of the daemon's log.
+    pub(super) fn log_tail(self, count: usize) -> String {
+        let log = fs::read_to_string(self.log_path()).unwrap_or_default();
+        let lines: Vec<&str> = log.lines().collect();
+        lines[lines.len().saturating_sub(count)..].join("\n")
     }
 
     /// Returns a command that runs one of shoal's binaries inside the node's network namespace.

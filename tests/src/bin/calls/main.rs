@@ -107,6 +107,7 @@ fn run(args: &Args) -> Result<bool> {
         seen: Mutex::default(),
         is_over: AtomicBool::new(false),
     };
+    println!("seed {}", args.run.seed);
     run.create()?;
     let outcome = std::thread::scope(|scope| {
         scope.spawn(|| run.watch());
@@ -128,6 +129,9 @@ fn run(args: &Args) -> Result<bool> {
         outcome
     });
     let is_well = run.verdict();
+    if !is_well || outcome.is_err() {
+        run.lab.print_logs();
+    }
     outcome.map(|()| is_well)
 }
 
@@ -348,7 +352,7 @@ impl Run {
             seen.calls, seen.longest_excused
         );
         println!("longest time without an answer for a name: {:?}", seen.name_waited);
-        seen.violations.iter().for_each(|violation| println!("violation: {violation}"));
+        seen.violations.iter().take(VIOLATIONS_MAX).for_each(|violation| println!("violation: {violation}"));
         println!("{}", if seen.violations.is_empty() { "pass" } else { "fail" });
         seen.violations.is_empty()
     }

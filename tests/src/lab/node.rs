@@ -190,7 +190,7 @@ impl Node<'_> {
 
     /// Returns the last lines of the daemon's log.
     pub(super) fn log_tail(self, count: usize) -> String {
-        let log = fs::read_to_string(self.log_path()).unwrap_or_default();
+        let log = fs::read_to_string(self.log_path()).unwrap_or_else(|error| format!("failed to read it: {error}"));
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(count)..].join("\n")
     }

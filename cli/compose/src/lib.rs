@@ -1,6 +1,6 @@
 //! Compose files, read into the objects of a stack. Pure: the caller reads the files and talks to the cluster.
 //!
-//! The way of a file: bytes become text ([`mod@text`]), then a tree that knows its lines (`yaml`), in which variables
+//! The way of a file: bytes become text, then a tree that knows its lines (`yaml`), in which variables
 //! are filled in (`interpolate`). The keys are checked, and every value gets its one form (`schema`, `shape`). The
 //! files are merged (`merge`), and become specs (`convert`). Whatever refers to another file ends with [`Step::Read`];
 //! the caller adds that file and begins again.

@@ -1,4 +1,4 @@
-//! Certificates of simulated nodes, by the real rules: [`certificates`] decides who is admitted, [`Renewal`] when a
+//! Certificates of simulated nodes, by the real rules: [`Members`] decides who is admitted, [`Renewal`] when a
 //! node gets the next one and from whom, [`keys`] which managers may sign. Only the signatures are simulated: a
 //! certificate names its root.
 //!

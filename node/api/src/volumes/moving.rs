@@ -34,7 +34,7 @@ struct Destination {
 }
 
 /// `POST /shoal/volumes/{name}/move`: moves a volume with the tasks that use it and their other volumes. Answers with
-/// the progress, a [`MoveProgress`] on each line. The move continues if the client disconnects.
+/// the progress, a `MoveProgress` on each line. The move continues if the client disconnects.
 pub(crate) async fn move_volume(
     State(api): State<Api>,
     Path(name): Path<String>,

@@ -104,6 +104,18 @@ def prepare(docker, files):
     docker.must("service", "rm", "host")
 
 
+def counted(docker, words):
+    """Lists services once each global one wants replicas. Swarm counts none while a failed task waits for its restart."""
+    lines = []
+
+    def wanted():
+        lines[:] = docker.lines(*words)
+        return not any(" global 0/0" in line for line in lines)
+
+    wait(wanted, WHOLE_SECONDS)
+    return lines
+
+
 def deploy(docker, name):
     """Yields what the client says, and what runs in the end."""
     done = docker.run("stack", "deploy", "-c", f"{name}.yml", name)
@@ -119,7 +131,7 @@ def deploy(docker, name):
         return bool(is_whole) and all(is_whole)
 
     is_whole = done.returncode == 0 and wait(whole, WHOLE_SECONDS)
-    yield from sorted(docker.lines(*services))
+    yield from sorted(counted(docker, services))
     if not is_whole:
         # Each runtime has its own words for the same failure.
         print(*docker.lines("stack", "ps", name, "--no-trunc", "--format", "{{.Name}}: {{.Error}}"), sep="\n", file=docker.log)

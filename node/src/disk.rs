@@ -6,9 +6,9 @@
 //! The last of the space is kept for what the node must be able to promise, so records are refused a little earlier
 //! than leases.
 //!
-//! A damaged store is never altered: see [`backend`]. One kind of damage looks like a crash, as detecting it would take
-//! a second fsync for each write: if the process was killed and exactly its last write is damaged as well, the store
-//! opens in the state before that write.
+//! A damaged store is never altered: see [`database_file`]. One kind of damage looks like a crash, as detecting it
+//! would take a second fsync for each write: if the process was killed and exactly its last write is damaged as well,
+//! the store opens in the state before that write.
 
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File, OpenOptions, Permissions, TryLockError};

@@ -413,6 +413,12 @@ fn update_cluster(cluster: &ClusterObject, store: &Store, at: Moment) -> Result<
             "fewer than a majority of the managers that vote would get the new keys; create them again".to_owned(),
         ));
     }
+    if !is_same_root && !store.nodes().any(|(node, _, spec)| spec.role == Role::Manager && has_key(&&node)) {
+        // A demoted node votes until it is replaced, but hands the key to nobody: all secrets would be lost.
+        return Err(WriteError::Precondition(
+            "the managers that would get the new keys were demoted meanwhile; create the keys again".to_owned(),
+        ));
+    }
     if !(current.lock..=current.lock + 1).contains(&cluster.lock) || cluster.settings.auto_lock && cluster.lock == 0 {
         return Err(WriteError::Invalid("a new unlock key needs the next number".to_owned()));
     }

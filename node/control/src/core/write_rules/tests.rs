@@ -193,3 +193,23 @@ fn a_manager_whose_loss_would_end_the_quorum_is_neither_demoted_nor_removed() {
         }
     }
 }
+
+#[test]
+fn keys_that_only_a_demoted_manager_would_get_are_refused() {
+    let mut store = cluster();
+    let rotation = |store: &Store, keys: [(NodeId, Vec<u8>); 2]| {
+        let next = store.cluster().unwrap().next_edition();
+        let cluster = ClusterObject { root_pem: "another root".to_owned(), keys: keys.into(), ..next };
+        Write::UpdateCluster { cluster: Box::new(cluster) }
+    };
+    let for_both = ClusterObject { keys: [(ONE, vec![1]), (TWO, vec![1])].into(), ..store.cluster().unwrap().clone() };
+    carry_out(&mut store, &Write::UpdateCluster { cluster: Box::new(for_both) }).unwrap();
+    let for_one = rotation(&store, [(ONE, vec![2]), (TWO, Vec::new())]);
+    let for_two = rotation(&store, [(ONE, Vec::new()), (TWO, vec![2])]);
+
+    let spec = serde_json::to_string(&NodeSpec { role: Role::Worker, ..NodeSpec::default() }).unwrap();
+    carry_out(&mut store, &Write::UpdateNode { id: ONE, version: FIRST, spec }).unwrap();
+    let refused = carry_out(&mut store, &for_one).unwrap_err();
+    assert!(refused.contains("demoted meanwhile"), "{refused}");
+    carry_out(&mut store, &for_two).unwrap();
+}

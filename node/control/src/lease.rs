@@ -89,7 +89,7 @@ pub enum Event {
     Candidates {
         /// All live managers, including this node if it is one.
         eligible: Vec<NodeId>,
-        /// The eligible managers that have been stable for long enough to take over leases from other holders.
+        /// The eligible managers that have been stable for long enough to take over shard leases from other holders.
         settled: Vec<NodeId>,
     },
     /// The replicated state names the holder of a lease.

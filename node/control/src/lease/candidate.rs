@@ -358,15 +358,16 @@ impl Leases {
         }
     }
 
-    /// Hands over one lease to a settled node that should hold it instead, if there is one. Only one lease moves per
-    /// round, so that most work goes on.
+    /// Hands over one shard lease to a settled node that should hold it instead, if there is one. Only one lease moves
+    /// per round, so that most work goes on. The catalog lease stays: moving it would delay writes and spread no work.
     fn hand_over_one(&mut self, now: Time) {
         let candidate = &self.candidate;
         let settled = candidate.settled.iter().copied().filter(|node| candidate.eligible.contains(node));
         let settled: Vec<NodeId> = settled.chain([self.me]).collect();
         let rests =
             |lease: &LeaseId| candidate.handed_over.get(lease).is_none_or(|&at| now.since(at) >= HANDOVER_REPEAT);
-        let held = candidate.claims.iter().filter(|(_, claim)| claim.held_until.is_some());
+        let shards = candidate.claims.iter().filter(|(lease, _)| **lease != LeaseId::CATALOG);
+        let held = shards.filter(|(_, claim)| claim.held_until.is_some());
         let wanted = held.map(|(&lease, claim)| (lease, claim.epoch)).filter(|(lease, _)| rests(lease));
         let mut moves = wanted.filter_map(|(lease, epoch)| {
             favourite(lease, settled.iter().copied()).filter(|&heir| heir != self.me).map(|heir| (lease, epoch, heir))

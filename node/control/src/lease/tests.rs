@@ -214,7 +214,7 @@ fn without_the_fence_the_checks_fail() {
     assert!(found.as_ref().is_some_and(|found| found.contains("accepts writes")), "{found:?}");
 }
 
-/// Returns a cluster without faults in which every lease is at the node that should hold it.
+/// Returns a cluster without faults in which every shard lease is at the node that should hold it.
 fn settled(seed: u64, size: u128) -> Cluster {
     let mut cluster = Cluster::new(seed, size, Faults::default());
     cluster.expect_within(Duration::from_secs(10), "start", Cluster::is_well);
@@ -231,13 +231,26 @@ fn the_first_node_holds_everything_at_once() {
 }
 
 #[test]
-fn leases_move_to_settled_nodes_and_stay_there() {
+fn shard_leases_move_to_settled_nodes_and_stay_there() {
     for seed in seeds(10) {
         let mut cluster = settled(seed, 3 + u128::from(seed % 3));
         let before = cluster.counts.clone();
         cluster.run(20_000).unwrap();
         assert_eq!(cluster.counts, before, "SHOAL_SEED={seed}: peace is eventless");
     }
+}
+
+#[test]
+fn the_catalog_lease_stays_with_its_holder_when_a_manager_of_higher_rank_returns() {
+    let mut cluster = settled(1, 3);
+    let first = cluster.nodes[0].id;
+    assert_eq!(favourite(LeaseId::CATALOG, cluster.listed.iter().copied()), Some(first));
+    cluster.crash(0, 10_000);
+    cluster.expect_within(Duration::from_secs(5), "take-over", |cluster| !cluster.holders(LeaseId::CATALOG).is_empty());
+    let successor = cluster.holders(LeaseId::CATALOG);
+
+    cluster.expect_within(Duration::from_secs(90), "rebalancing", |cluster| cluster.is_well() && cluster.is_balanced());
+    assert_eq!(cluster.holders(LeaseId::CATALOG), successor);
 }
 
 #[test]

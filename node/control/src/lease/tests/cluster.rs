@@ -435,9 +435,9 @@ pub(super) fn chaos(seed: u64, faults: Faults) -> Result<Counts, Violation> {
 }
 
 impl Cluster {
-    /// Returns whether every lease is held by the node that should hold it.
+    /// Returns whether every shard lease is held by the node that should hold it.
     pub fn is_balanced(&self) -> bool {
-        LeaseId::all().all(|lease| {
+        LeaseId::all().filter(|&lease| lease != LeaseId::CATALOG).all(|lease| {
             let wanted = favourite(lease, self.nodes.iter().map(|node| node.id));
             self.holders(lease).first().map(|(holder, _)| *holder) == wanted
         })

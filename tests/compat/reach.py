@@ -90,7 +90,7 @@ def main():
     for name, flags in SERVICES.items():
         place = ["--mode=global", "--env", f"NAME={name}", "--env", "NODE={{.Node.Hostname}}"]
         nodes.serve(name, *place, *flags.split(), "reach", "sh", "-c", SERVE)
-    nodes.wait_running()
+        nodes.wait_running()  # an emulated engine that starts all containers together takes minutes for each
     places = Places(nodes)
     # Each waits for places that do not answer.
     with ThreadPoolExecutor(len(SERVICES)) as askers:

@@ -82,6 +82,8 @@ pub(crate) trait Cluster {
     fn workers(&self) -> Vec<usize>;
     /// Returns the manager whose loss has most effect: the holder of most leases, or Swarm's leader.
     fn holder(&self) -> Result<usize>;
+    /// Returns whether a node runs a task. Not all do if there are more nodes than replicas.
+    fn has_task(&self, node: usize) -> Result<bool>;
     /// Makes a node fail. Returns the seconds until all its slots have new tasks that answer.
     fn lose(&self, loss: Loss, victim: usize) -> Result<f64>;
     /// Restores the node and spreads the service evenly again.
@@ -112,15 +114,20 @@ pub(crate) fn compare(printer: &Printer, args: &LabArgs, loss: Loss, ours: usize
     Ok(())
 }
 
-/// Makes one node fail in each round: workers and the holder in turn, or only the holder if there are no workers.
+/// Makes one node fail in each round: workers and the holder in turn, or only the holder if there are no workers. A
+/// worker with a task takes the place of a node without one.
 pub(crate) fn rounds(name: &str, cluster: &dyn Cluster, loss: Loss, rounds: usize) -> Result<Took> {
     let mut took = Took::new();
     let workers = cluster.workers();
     for round in 0..rounds {
-        let (kind, victim) = match workers.get(round / 2 % workers.len().max(1)) {
+        let (mut kind, mut victim) = match workers.get(round / 2 % workers.len().max(1)) {
             Some(worker) if round % 2 == 0 => ("-worker", *worker),
             Some(_) | None => ("-holder", cluster.holder()?),
         };
+        let mut others = workers.iter();
+        while !cluster.has_task(victim)? {
+            (kind, victim) = ("-worker", *others.next().context("no worker runs a task")?);
+        }
         let what = format!("{name}, round {}: {} of {} {victim}", round + 1, loss.name(), &kind[1..]);
         let load = load_average();
         let seconds = cluster.lose(loss, victim).with_context(|| what.clone())?;
@@ -141,6 +148,10 @@ impl Cluster for Lab {
 
     fn holder(&self) -> Result<usize> {
         evidence::holder_of_most(self, self.config.nodes)?.context("no holder is known")
+    }
+
+    fn has_task(&self, node: usize) -> Result<bool> {
+        Ok(!self.node(node).tasks().is_empty())
     }
 
     fn lose(&self, loss: Loss, victim: usize) -> Result<f64> {

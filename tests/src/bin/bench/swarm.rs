@@ -203,6 +203,10 @@ impl Cluster for Swarm {
         Ok(leader + 1)
     }
 
+    fn has_task(&self, node: usize) -> Result<bool> {
+        Ok(self.running_tasks(0)?.iter().any(|task| task.node == self.ids[node - 1]))
+    }
+
     fn lose(&self, loss: Loss, victim: usize) -> Result<f64> {
         let lost: BTreeMap<String, u64> = self
             .running_tasks(0)?

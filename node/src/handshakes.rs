@@ -1,7 +1,7 @@
 //! Checks that the messages of handshakes and tunnels are still those of released versions.
 //!
 //! `tests/released/` has them for each released commit, in `handshakes.txt`. With `SHOAL_RELEASE=DIR` the file is
-//! written into that directory: `scripts/release` does so.
+//! written into that directory: `scripts/record-release` does so.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

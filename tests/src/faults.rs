@@ -1,8 +1,7 @@
-//! The faults that `scripts/chaos`, `scripts/rivals` and `scripts/calls` cause in a test cluster, and the flags that
-//! these programs share. Each of them decides when a fault begins and ends, and what has to hold meanwhile.
+//! The faults that `chaos`, `rivals` and `calls` of `scripts/lab` cause in a test cluster, and the flags that these
+//! commands share. Each of them decides when a fault begins and ends, and what has to hold meanwhile.
 
-use std::path::PathBuf;
-use std::process::{Command, ExitCode};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -19,9 +18,6 @@ const LOSS_PERCENT: u32 = 40;
 /// Flags of a run with faults.
 #[derive(Debug, clap::Args)]
 pub struct RunArgs {
-    /// The test cluster's directory, as given to `scripts/lab up`
-    #[arg(long, env = "SHOAL_LAB_DIR", default_value_os_t = std::env::temp_dir().join("shoal-lab"))]
-    pub dir: PathBuf,
     /// Seed of the faults: equal seeds cause the same faults in the same order
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
@@ -117,12 +113,6 @@ impl Ongoing<'_> {
         std::thread::sleep(length);
         self.end()
     }
-}
-
-/// Returns the exit code of a run that tells whether all held. Prints the error of one that broke off.
-pub fn exit_code(program: &str, has_held: Result<bool>) -> ExitCode {
-    let has_held = has_held.inspect_err(|error| eprintln!("{program}: {error:#}"));
-    if matches!(has_held, Ok(true)) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Promotes or demotes a node that began as a manager, through any node. If none accepts that, the roles stay.

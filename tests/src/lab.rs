@@ -140,19 +140,18 @@ impl LabConfig {
         }
         for binary in ["shoal", "shoald"] {
             if !self.bin_dir.join(binary).is_file() {
-                bail!("no {binary} in {}: cargo build --profile fast --bins", self.bin_dir.display());
+                bail!("no {binary} in {}: run scripts/build", self.bin_dir.display());
             }
         }
         Ok(())
     }
 }
 
-/// Returns the directory of the binaries under test: `SHOAL_BIN_DIR`, or else the build directory of the `fast`
-/// profile.
+/// Returns the directory of the binaries under test: `SHOAL_BIN_DIR`, or else where `scripts/build` puts them.
 pub fn bin_dir() -> Result<PathBuf> {
     match std::env::var_os("SHOAL_BIN_DIR") {
         Some(dir) => fs::canonicalize(&dir).with_context(|| format!("SHOAL_BIN_DIR {}", dir.display())),
-        None => Ok(repository().join("target/fast")),
+        None => Ok(repository().join("target/debug")),
     }
 }
 
@@ -168,9 +167,9 @@ pub fn debian_image(name: &str, packages: &[&str]) -> Result<String> {
     Ok(shoal::run(command, PACKAGES_WAIT)?.success()?.trim().to_owned())
 }
 
-/// Returns the directory of the programs of a released commit, which `scripts/released` builds at the first time.
+/// Returns the directory of the programs of a released commit, which `scripts/build-release` builds at the first time.
 pub fn released_programs(commit: &str) -> Result<PathBuf> {
-    let mut command = outside(&repository().join("scripts/released"));
+    let mut command = outside(&repository().join("scripts/build-release"));
     command.arg(commit);
     Ok(PathBuf::from(shoal::run(command, PROGRAMS_WAIT)?.success()?.trim()))
 }

@@ -1,8 +1,8 @@
 //! The shared parts of the tests of whole clusters: test clusters of real daemons, clients for them, and checks from
 //! outside.
 //!
-//! Except for the simulator, nothing here knows shoal's internals. It starts `shoald`, calls `shoal`, looks at
-//! processes and sends HTTP requests, as a user could.
+//! Nothing here knows shoal's internals. It starts `shoald`, calls `shoal`, looks at processes and sends HTTP requests,
+//! as a user could. The simulator is the package `shoal-sim`.
 
 pub mod apart;
 pub mod browser;
@@ -16,7 +16,6 @@ pub mod lab;
 pub mod load;
 pub mod released;
 pub mod shoal;
-pub mod sim;
 pub mod terminal;
 pub mod wait;
 pub mod walk;

@@ -462,6 +462,8 @@ mod tests {
         let node = conformance::test_node();
         let capacity = Capacity { nano_cpus: 2_000_000_000, memory_bytes: 1 << 30 };
         let driver = FakeDriver::new(&node.hostname, capacity);
-        conformance::run(&driver, &node, &conformance::TestImage::build().unwrap()).await.unwrap();
+        // This driver runs no program of the image, so an empty archive will do as its layer.
+        let image = conformance::TestImage::from_layer("shoal-test/busybox:latest", &[0; 1024]).unwrap();
+        conformance::run(&driver, &node, &image).await.unwrap();
     }
 }

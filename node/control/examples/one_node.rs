@@ -1,6 +1,6 @@
 //! Drives the decisions of one node by hand: events and the time go in, actions come out. No thread, no clock, no disk.
 //!
-//! Run with `cargo run --profile fast -p shoal-control --example one_node`.
+//! Run with `cargo run --example one_node`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Measures how many placements a second the pure scheduler makes over 1,000 nodes.
 //!
-//! Run with `cargo run --profile fast -p shoal-control --example placement`.
+//! Run with `cargo run --example placement`.
 
 use std::time::Instant;
 

@@ -440,6 +440,7 @@ fn on_a_small_disk(dir: &Path, bytes: u64, test: impl FnOnce() + Send) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_is_reported_and_works_again_when_it_has_space() {
     let dir = tempfile::tempdir().unwrap();
     on_a_small_disk(dir.path(), 16 << 20, || {
@@ -486,6 +487,7 @@ async fn fill_and_recover(dir: &Path) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_still_takes_leases_and_what_is_urgent() {
     let dir = tempfile::tempdir().unwrap();
     on_a_small_disk(dir.path(), 16 << 20, || {
@@ -530,6 +532,7 @@ fn fill(path: &Path) {
 
 /// Checks that wherever the first start runs out of space, the next start with more space works.
 #[test]
+#[ignore = "needs root"]
 fn a_disk_full_on_the_first_start_leaves_no_half_store() {
     let mut refusals = 0;
     for kilobytes in (4..80).step_by(4) {

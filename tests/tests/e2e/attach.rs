@@ -20,11 +20,13 @@ const PIPED_BYTES: usize = 4 << 20;
 const DETACH: &str = "\u{10}\u{11}";
 
 #[test]
+#[ignore = "needs root"]
 fn a_user_runs_a_shell_on_another_node() -> Result<()> {
     interact(Driver::Embedded)
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn a_user_runs_a_shell_on_another_node_on_the_docker_driver() -> Result<()> {
     interact(Driver::Docker)
 }

@@ -21,11 +21,13 @@ const COMMAND_WAIT: Duration = Duration::from_secs(30);
 const ADDRESSES: &str = "{{range $name, $place := .NetworkSettings.Networks}}{{$name}}={{$place.IPAddress}} {{end}}";
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn containers_without_a_service_join_networks() -> Result<()> {
     on_driver(Driver::Docker)
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containers_without_a_service_join_networks_without_an_engine() -> Result<()> {
     on_driver(Driver::Embedded)
 }

@@ -19,11 +19,13 @@ use crate::{START_WAIT, WAIT, check, cluster};
 const LARGE_BYTES: usize = 4 << 20;
 
 #[test]
+#[ignore = "needs root"]
 fn a_user_copies_files_and_ends_containers() -> Result<()> {
     by_hand(Driver::Embedded)
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn a_user_copies_files_and_ends_containers_on_the_docker_driver() -> Result<()> {
     by_hand(Driver::Docker)
 }

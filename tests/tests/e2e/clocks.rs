@@ -80,6 +80,7 @@ const CASES: [Case; 5] = [
 ];
 
 #[test]
+#[ignore = "needs root"]
 fn wrong_clocks_lock_nobody_out() -> Result<()> {
     let cluster = formed(4)?;
     check(&cluster, locked_out(&cluster))

@@ -114,11 +114,13 @@ impl Member {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn programs_form_clusters_that_outlive_nodes_and_updates_on_the_embedded_driver() -> Result<()> {
     form_clusters(Driver::Embedded)
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn programs_form_clusters_that_outlive_nodes_and_updates_on_the_docker_driver() -> Result<()> {
     form_clusters(Driver::Docker)
 }

@@ -19,12 +19,14 @@ use crate::{CREATE, START_WAIT, WAIT, check, cluster, formed};
 const ANSWER_WAIT: Duration = Duration::from_secs(20);
 
 #[test]
+#[ignore = "needs root"]
 fn connections_outlive_changes_of_everything_but_their_server() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, outlive(&cluster))
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn connections_outlive_changes_of_everything_but_their_server_with_engines() -> Result<()> {
     let cluster = cluster(3, Driver::Docker, |_| {})?;
     cluster.form()?;

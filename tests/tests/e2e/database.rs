@@ -22,6 +22,7 @@ use crate::{START_WAIT, WAIT, ballast, check, cluster};
 const COMMAND_WAIT: Duration = Duration::from_secs(300);
 
 #[test]
+#[ignore = "needs root"]
 fn a_database_on_a_volume_keeps_what_it_acknowledged() -> Result<()> {
     on("## Run a database on one machine's disk", "/srv/db", |trial| {
         let shoal = trial.lab.node(1).shoal();
@@ -48,6 +49,7 @@ fn a_database_on_a_volume_keeps_what_it_acknowledged() -> Result<()> {
 
 /// Disconnects the node for longer than the managers wait before they replace a task without local data.
 #[test]
+#[ignore = "needs root"]
 fn a_database_waits_for_a_machine_that_is_away_for_a_minute() -> Result<()> {
     on("## Run a database on one machine's disk", "/srv/db", |trial| {
         trial.perform("## Run a database on one machine's disk", 3, &[])?;
@@ -88,6 +90,7 @@ fn drained(trial: &Trial<'_>) -> Result<()> {
 
 /// Kills a machine at a random moment of each of `SHOAL_ROUNDS` moves.
 #[test]
+#[ignore = "needs root"]
 fn a_database_is_whole_whichever_machine_dies_as_it_moves() -> Result<()> {
     let rounds: u32 = std::env::var("SHOAL_ROUNDS").map_or(Ok(2), |rounds| rounds.parse())?;
     let seed = std::env::var("SHOAL_SEED").map_or_else(|_| Ok(rand::rng().random()), |seed| seed.parse())?;
@@ -119,6 +122,7 @@ fn a_database_is_whole_whichever_machine_dies_as_it_moves() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_database_on_a_shared_directory_never_runs_twice() -> Result<()> {
     let shared = tempfile::tempdir()?;
     on("## Run a database on shared storage", &shared.path().to_string_lossy(), |trial| {

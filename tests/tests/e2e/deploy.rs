@@ -38,6 +38,7 @@ volumes: {data: }
 "#;
 
 #[test]
+#[ignore = "needs root"]
 fn a_stack_is_deployed_changed_and_removed_with_shoal_alone() -> Result<()> {
     let cluster = formed(1)?;
     check(&cluster, walk(&cluster))
@@ -45,6 +46,7 @@ fn a_stack_is_deployed_changed_and_removed_with_shoal_alone() -> Result<()> {
 
 /// `docker` has to be installed.
 #[test]
+#[ignore = "needs root"]
 fn either_client_goes_on_with_a_stack_of_the_other() -> Result<()> {
     let cluster = formed(1)?;
     check(&cluster, take_turns(&cluster))

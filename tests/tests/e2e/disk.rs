@@ -19,6 +19,7 @@ use crate::{WAIT, check, cluster, formed, serve, wait_well};
 const DISK_BYTES: u64 = 64 << 20;
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_refuses_writes_and_nothing_else() -> Result<()> {
     let cluster = cluster(3, Driver::Embedded, |_| {})?;
     let small = cluster.node(2).data_dir();
@@ -110,6 +111,7 @@ fn fill(path: &Path) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_corrupt_store_is_named_and_kept() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, corrupt_store(&cluster, cluster.node(3)))

@@ -13,6 +13,7 @@ use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, formed, serve, wait_well
 const LABEL: &str = "shoal.drained";
 
 #[test]
+#[ignore = "needs root"]
 fn a_node_gives_its_tasks_up_before_its_daemon_ends() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, drained(&cluster))
@@ -55,6 +56,7 @@ fn drained(lab: &Lab) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn tasks_are_moved_and_scaled_away_without_loss() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, moved(&cluster))
@@ -87,6 +89,7 @@ fn moved(lab: &Lab) -> Result<()> {
 
 /// The only node cannot give its tasks to another one, so its daemon does not wait at all.
 #[test]
+#[ignore = "needs root"]
 fn a_node_that_is_alone_ends_at_once() -> Result<()> {
     let cluster = formed(1)?;
     check(&cluster, alone(&cluster))
@@ -104,6 +107,7 @@ fn alone(lab: &Lab) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_second_signal_waits_for_nothing() -> Result<()> {
     let cluster = formed(2)?;
     check(&cluster, impatient(&cluster))

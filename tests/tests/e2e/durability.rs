@@ -15,6 +15,7 @@ use shoal_tests::wait::wait_until;
 use crate::{START_WAIT, WAIT, check, formed, serve, wait_well};
 
 #[test]
+#[ignore = "needs root"]
 fn tasks_outlive_their_daemon() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, tasks_outlive(&cluster))
@@ -54,6 +55,7 @@ fn tasks_outlive(lab: &Lab) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn acknowledged_writes_survive_the_death_of_all() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, writes_survive(&cluster))

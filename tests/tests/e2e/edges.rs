@@ -28,6 +28,7 @@ const FORGED: Ipv4Addr = Ipv4Addr::new(10, 79, 0, 99);
 const REPEATS: usize = 50;
 
 #[test]
+#[ignore = "needs root"]
 fn a_network_keeps_others_out() -> Result<()> {
     let cluster = formed(2)?;
     check(&cluster, keep(&cluster))

@@ -57,6 +57,7 @@ impl Drop for Events {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nodes_report_events_that_others_caused() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, events(&cluster))

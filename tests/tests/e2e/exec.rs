@@ -22,6 +22,7 @@ const PIPED_BYTES: usize = 8 << 20;
 type Exec<'a> = &'a dyn Fn(&[&str], &[&str]) -> Command;
 
 #[test]
+#[ignore = "needs root"]
 fn a_user_works_in_a_container_by_dockers_client() -> Result<()> {
     let cluster = cluster(1, Driver::Embedded, |_| {})?;
     cluster.form()?;
@@ -29,11 +30,13 @@ fn a_user_works_in_a_container_by_dockers_client() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_user_works_in_a_task_of_another_node() -> Result<()> {
     from_afar(Driver::Embedded)
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn a_user_works_in_a_task_of_another_node_on_the_docker_driver() -> Result<()> {
     from_afar(Driver::Docker)
 }

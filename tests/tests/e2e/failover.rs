@@ -19,6 +19,7 @@ use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, formed, serve, wait_well
 const BREAK_WAIT: Duration = Duration::from_secs(30);
 
 #[test]
+#[ignore = "needs root"]
 fn tasks_move_when_a_node_dies_and_requests_go_on() -> Result<()> {
     let cluster = formed(5)?;
     check(&cluster, tasks_move(&cluster))
@@ -54,6 +55,7 @@ fn tasks_move(lab: &Lab) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn connections_to_a_node_that_fell_silent_break() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, connections_break(&cluster))
@@ -79,6 +81,7 @@ fn connections_break(lab: &Lab) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_client_reaches_a_node_that_is_back_from_the_same_port() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, reached_from_the_same_port(&cluster))
@@ -115,6 +118,7 @@ fn reached_from_the_same_port(lab: &Lab) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn without_quorum_writes_are_refused_and_tasks_stay() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, without_quorum(&cluster))

@@ -27,6 +27,7 @@ const RATE: u32 = 500;
 const RATE_ON_DOCKER: u32 = 200;
 
 #[test]
+#[ignore = "needs root"]
 fn tasks_get_requests_when_they_are_well_and_while_they_are() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, health(&cluster))
@@ -87,6 +88,7 @@ fn health(lab: &Lab) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn updates_lose_no_request_on_docker() -> Result<()> {
     let cluster = cluster(3, Driver::Docker, |_| {})?;
     cluster.form()?;

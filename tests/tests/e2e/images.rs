@@ -20,6 +20,7 @@ const RELEASE_BYTES: usize = 4 << 20;
 
 /// Releases a service often. Goes back and forth each time while the registry is down.
 #[test]
+#[ignore = "needs root"]
 fn old_releases_leave_the_disk_and_every_rollback_starts() -> Result<()> {
     let cluster = cluster(1, Driver::Embedded, |_| {})?;
     cluster.form()?;
@@ -65,6 +66,7 @@ fn many_releases(lab: &Lab) -> Result<()> {
 /// Releases faster than a node looks for old images, and at last an image that needs most of the disk. With
 /// `SHOAL_RELEASES=COUNT,MEGABYTES` this measures a larger case; the disk has room for 43 releases.
 #[test]
+#[ignore = "needs root"]
 fn old_releases_leave_a_small_disk_in_time() -> Result<()> {
     let sizes = std::env::var("SHOAL_RELEASES").unwrap_or_else(|_| "50,5".to_owned());
     let (count, megabytes) = sizes.split_once(',').unwrap_or_default();
@@ -133,6 +135,7 @@ fn has_two_releases(node: Node<'_>) -> Result<bool> {
 /// Logs in at a registry with a password, pulls an image, removes it and logs out. No password is given in any other
 /// way.
 #[test]
+#[ignore = "needs root"]
 fn an_operator_logs_in_pulls_and_prunes() -> Result<()> {
     let cluster = cluster(1, Driver::Embedded, |_| {})?;
     cluster.form()?;

@@ -36,6 +36,7 @@ shoal() { "$SHOAL" "${@/#NODE/n1}"; }
 "#;
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn a_swarm_on_docker_is_imported_with_its_data() -> Result<()> {
     let (cluster, dir) = (formed(1)?, tempfile::tempdir()?);
     let engine = |verb: &str| {

@@ -20,11 +20,13 @@ const LIMIT: Duration = Duration::from_secs(2);
 const SUBNET: &str = "fd5a:1::/64";
 
 #[test]
+#[ignore = "needs root"]
 fn services_reach_each_other_over_ipv6() -> Result<()> {
     run(Driver::Embedded)
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn services_reach_each_other_over_ipv6_with_engines() -> Result<()> {
     run(Driver::Docker)
 }

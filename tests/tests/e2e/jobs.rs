@@ -9,6 +9,7 @@ use shoal_tests::wait::{wait_for, wait_until};
 use crate::{WAIT, check, formed};
 
 #[test]
+#[ignore = "needs root"]
 fn jobs_complete_although_a_node_dies() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, complete(&cluster))

@@ -27,6 +27,7 @@ const HIDDEN: &str = "hidden-before-the-keys-were-replaced";
 /// Nodes 1 to 3 are managers. The thief has a copy of node 1's disk from the start. Node 5 is off while the keys are
 /// replaced, and node 6 joins later.
 #[test]
+#[ignore = "needs root"]
 fn replaced_keys_open_nothing_and_drop_no_link() -> Result<()> {
     let cluster = formed(6)?;
     check(&cluster, replaced(&cluster))
@@ -105,6 +106,7 @@ fn replaced(lab: &Lab) -> Result<()> {
 
 /// Node 5 knows nodes 1 to 3 as managers, and no root that the only remaining manager has a certificate of.
 #[test]
+#[ignore = "needs root"]
 fn a_node_that_was_off_while_all_its_managers_were_demoted_comes_back() -> Result<()> {
     let cluster = formed(5)?;
     check(&cluster, demoted_meanwhile(&cluster))

@@ -9,6 +9,7 @@ use shoal_tests::wait::wait_until;
 use crate::{WAIT, check, formed};
 
 #[test]
+#[ignore = "needs root"]
 fn a_node_answers_while_its_last_containers_end() -> Result<()> {
     let cluster = formed(1)?;
     check(&cluster, answers_while_it_leaves(cluster.node(1), Duration::from_secs(15)))
@@ -16,6 +17,7 @@ fn a_node_answers_while_its_last_containers_end() -> Result<()> {
 
 /// Client and daemon give up on most requests after a minute. A node that leaves kills its containers only then.
 #[test]
+#[ignore = "needs root"]
 fn leave_may_take_over_a_minute() -> Result<()> {
     let cluster = formed(1)?;
     check(&cluster, answers_while_it_leaves(cluster.node(1), Duration::from_secs(65)))

@@ -31,11 +31,13 @@ const NETWORKS: [&str; 3] = ["one", "two", "three"];
 const SERVICES: usize = 4;
 
 #[test]
+#[ignore = "needs root"]
 fn fifty_killed_daemons_leave_nothing_over() -> Result<()> {
     on(Driver::Embedded)
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn fifty_killed_daemons_leave_nothing_over_on_the_docker_driver() -> Result<()> {
     on(Driver::Docker)
 }

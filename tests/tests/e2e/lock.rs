@@ -23,6 +23,7 @@ const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// Nodes 1 to 3 are managers, node 4 is a worker.
 #[test]
+#[ignore = "needs root"]
 fn a_locked_managers_disk_opens_nothing_without_the_key() -> Result<()> {
     let cluster = formed(4)?;
     check(&cluster, locked(&cluster).and_then(|()| promoted(&cluster)).and_then(|()| made_locked(&cluster)))

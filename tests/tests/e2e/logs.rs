@@ -137,6 +137,7 @@ fn node_of<'a>(lab: &'a Lab, task: &str) -> Result<Node<'a>> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn output_is_followed_wherever_tasks_go() -> Result<()> {
     let cluster = prepared(ASKED)?;
     check(&cluster, wherever(&cluster))
@@ -183,6 +184,7 @@ fn wherever(lab: &Lab) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn following_goes_on_where_a_link_broke() -> Result<()> {
     let cluster = prepared(ASKED)?;
     check(&cluster, cut(&cluster))
@@ -226,6 +228,7 @@ fn cut(lab: &Lab) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_worker_reads_the_output_of_other_services_only_where_that_is_allowed() -> Result<()> {
     let cluster = prepared(1)?;
     check(&cluster, on_workers(&cluster))
@@ -246,6 +249,7 @@ fn on_workers(lab: &Lab) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn output_is_shown_as_docker_shows_it() -> Result<()> {
     let cluster = prepared(ASKED)?;
     check(&cluster, as_docker(&cluster))

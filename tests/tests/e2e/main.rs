@@ -1,5 +1,5 @@
-//! Whole clusters of real daemons in network namespaces. Needs root, iproute2 and the demo image; `scripts/test` runs
-//! it.
+//! Whole clusters of real daemons in network namespaces. Needs root, iproute2 and the demo image, so each test is
+//! ignored unless `scripts/test` asks for it. `scripts/lib/parts.sh` says which part has which module.
 
 use std::time::Duration;
 
@@ -144,15 +144,17 @@ fn wait_well(lab: &Lab, replicas: usize, excused: &[usize]) -> Result<()> {
 
 fn walk_on(driver: Driver) -> Result<()> {
     let cluster = cluster(3, driver, |config| config.bare = true)?;
-    check(&cluster, walk::walk(&cluster, &repository().join("target/demo/whoami.tar")))
+    check(&cluster, walk::walk(&cluster, &repository().join("target/demo/whoami.tar"), true))
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_walk_on_the_embedded_driver() -> Result<()> {
     walk_on(Driver::Embedded)
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn the_walk_on_the_docker_driver() -> Result<()> {
     walk_on(Driver::Docker)
 }

@@ -12,6 +12,7 @@ use shoal_tests::wait::wait_until;
 use crate::{CREATE, WAIT, check, cluster};
 
 #[test]
+#[ignore = "needs root"]
 fn a_service_that_stops_first_never_runs_twice() -> Result<()> {
     let cluster = cluster(3, Driver::Embedded, |config| config.managers = 1)?;
     cluster.form()?;

@@ -47,6 +47,7 @@ images.pack(sys.argv[2], ['greedy'], variables=[f'VARIABLE_{number}=x' for numbe
 
 /// `SHOAL_SECONDS` is how long it goes on, by default a minute.
 #[test]
+#[ignore = "needs root"]
 fn a_greedy_neighbour_takes_nothing_that_others_need() -> Result<()> {
     let seconds = std::env::var("SHOAL_SECONDS").map_or(Ok(60), |text| text.parse())?;
     let cluster = cluster(3, Driver::Embedded, |_| {})?;

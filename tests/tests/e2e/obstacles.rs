@@ -90,11 +90,13 @@ impl Obstacle {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn every_obstacle_leaves_the_running_task_alone() -> Result<()> {
     meet_all(Driver::Embedded)
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn every_obstacle_leaves_the_running_task_alone_on_the_docker_driver() -> Result<()> {
     meet_all(Driver::Docker)
 }

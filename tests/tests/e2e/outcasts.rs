@@ -21,6 +21,7 @@ const LONG_AGO: Duration = Duration::from_secs(100 * 86_400);
 
 /// Nodes 1 and 2 are managers, node 3 has an expired certificate, and node 4 was removed.
 #[test]
+#[ignore = "needs root"]
 fn a_removed_node_is_refused_and_one_that_was_off_for_long_is_not() -> Result<()> {
     let cluster = cluster(4, Driver::Embedded, |config| config.bare = true)?;
     check(&cluster, coming_back(&cluster))

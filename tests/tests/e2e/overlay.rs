@@ -31,12 +31,14 @@ const BETWEEN_REQUESTS: Duration = Duration::from_millis(15);
 const QUESTION_MAX: Duration = Duration::from_secs(15);
 
 #[test]
+#[ignore = "needs root"]
 fn services_find_each_other_by_name() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, talk(&cluster))
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn services_find_each_other_by_name_with_engines() -> Result<()> {
     let cluster = cluster(3, Driver::Docker, |_| {})?;
     cluster.form()?;

@@ -12,6 +12,7 @@ const URL: &str = "http://127.0.0.1:2375/";
 const SIZES: [(u32, u32); 3] = [(390, 844), (820, 1180), (1280, 900)];
 
 #[test]
+#[ignore = "needs root"]
 fn a_browser_shows_the_cluster_as_it_changes() -> Result<()> {
     let cluster = formed(2)?;
     check(&cluster, look(&cluster))

@@ -21,6 +21,7 @@ const PAUSE: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 #[test]
+#[ignore = "needs root"]
 fn a_worker_answers_alone() -> Result<()> {
     let cluster = cluster(4, Driver::Embedded, |config| config.managers = 3)?;
     cluster.form()?;
@@ -62,6 +63,7 @@ fn reads_work(worker: Node<'_>) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_holder_that_stood_still_changes_nothing() -> Result<()> {
     let cluster = cluster(5, Driver::Embedded, |config| config.managers = 3)?;
     cluster.form()?;

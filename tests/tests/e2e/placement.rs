@@ -12,6 +12,7 @@ use shoal_tests::wait::wait_until;
 use crate::{CREATE, START_WAIT, WAIT, check, formed};
 
 #[test]
+#[ignore = "needs root"]
 fn replicas_are_spread_over_zones_and_get_their_own_resources() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, spread(&cluster).and_then(|()| resources(&cluster)))

@@ -8,6 +8,7 @@ use shoal_tests::wait::wait_until;
 use crate::{PUBLISHED, WAIT, check, formed, serve, wait_well};
 
 #[test]
+#[ignore = "needs root"]
 fn a_taken_port_is_reported() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, taken_port(&cluster))
@@ -34,6 +35,7 @@ fn taken_port(lab: &Lab) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn two_services_cannot_publish_one_port() -> Result<()> {
     let cluster = formed(1)?;
     check(&cluster, one_port(&cluster))

@@ -35,16 +35,19 @@ const QUESTION_INTERVAL: Duration = Duration::from_millis(10);
 const QUICK: [&str; 2] = ["redis", "nginx"];
 
 #[test]
+#[ignore = "needs root"]
 fn some_programs_outlive_updates_reboots_and_drains() -> Result<()> {
     outlive(Driver::Embedded, &QUICK)
 }
 
 #[test]
+#[ignore = "needs root"]
 fn every_program_outlives_updates_reboots_and_drains() -> Result<()> {
     outlive(Driver::Embedded, &chosen()?)
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn every_program_outlives_updates_reboots_and_drains_on_the_docker_driver() -> Result<()> {
     outlive(Driver::Docker, &chosen()?)
 }
@@ -92,6 +95,7 @@ fn row(name: &str, cells: &[impl AsRef<str>]) -> String {
 /// Moves a database to a node without its image, and then to one that has it, `SHOAL_ROUNDS` times. Prints how long it
 /// was away. `SHOAL_BALLAST_MIB` is its size.
 #[test]
+#[ignore = "needs root"]
 fn a_database_moves_to_a_node_without_its_image_as_it_moves_to_others() -> Result<()> {
     let cluster = cluster(3, Driver::Embedded, |config| config.managers = 1)?;
     cluster.form()?;

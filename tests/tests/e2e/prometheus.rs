@@ -37,11 +37,13 @@ scrape_configs:
 "#;
 
 #[test]
+#[ignore = "needs root"]
 fn prometheus_finds_services_and_asks_their_tasks() -> Result<()> {
     watch_with(Driver::Embedded)
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn prometheus_finds_services_on_the_docker_driver() -> Result<()> {
     watch_with(Driver::Docker)
 }

@@ -12,6 +12,7 @@ use shoal_tests::wait::wait_until;
 use crate::{CREATE, PUBLISHED, WAIT, check, formed};
 
 #[test]
+#[ignore = "needs root"]
 fn tasks_learn_who_their_clients_are() -> Result<()> {
     let cluster = formed(2)?;
     check(&cluster, learn(&cluster))

@@ -49,11 +49,13 @@ type Namespaces = BTreeMap<&'static str, PathBuf>;
 
 /// Guards against CVE-2024-29018: internal networks leak.
 #[test]
+#[ignore = "needs root"]
 fn tasks_reach_their_own_networks_alone() -> Result<()> {
     on(Driver::Embedded)
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn tasks_reach_their_own_networks_alone_with_engines() -> Result<()> {
     on(Driver::Docker)
 }

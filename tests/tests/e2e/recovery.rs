@@ -18,6 +18,7 @@ const RECOVERED_WITHIN: Duration = Duration::from_secs(5);
 /// Two of three managers are lost. The cluster is recovered from the third one and keeps its worker. Later the lost
 /// managers come back with their old disks.
 #[test]
+#[ignore = "needs root"]
 fn one_manager_of_three_goes_on() -> Result<()> {
     let cluster = formed(4)?;
     check(&cluster, recovered(&cluster))
@@ -80,6 +81,7 @@ fn recovered(lab: &Lab) -> Result<()> {
 /// A manager and a worker are cut off, and somebody recovers that manager. The others are a majority and go on. When
 /// all meet again, the two come back by themselves.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_that_was_only_cut_off_comes_back() -> Result<()> {
     let cluster = formed(4)?;
     check(&cluster, strayed(&cluster))
@@ -131,6 +133,7 @@ fn strayed(lab: &Lab) -> Result<()> {
 /// The only manager is lost with its disk. A new machine restores the cluster from a backup, and the worker follows
 /// with its tasks.
 #[test]
+#[ignore = "needs root"]
 fn a_backup_begins_the_cluster_again() -> Result<()> {
     let cluster = cluster(3, Driver::Embedded, |config| config.bare = true)?;
     check(&cluster, restored(&cluster))

@@ -23,6 +23,7 @@ mod server;
 
 /// Nodes 1 and 2 pull the image before its tag moves. Node 3 pulls it after that, and after all keys were replaced.
 #[test]
+#[ignore = "needs root"]
 fn a_private_image_is_pinned_and_pulled_by_every_node() -> Result<()> {
     let cluster = cluster(3, Driver::Embedded, |_| {})?;
     cluster.form()?;

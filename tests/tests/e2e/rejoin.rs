@@ -80,6 +80,7 @@ fn create(lab: &Lab, name: &str) -> Result<bool> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn half_of_them_on_other_ports() -> Result<()> {
     find_each_other_again(5, Layout::Namespaces, |index| if index % 2 == 0 { PORT } else { 3000 })
 }
@@ -87,11 +88,13 @@ fn half_of_them_on_other_ports() -> Result<()> {
 /// No remembered address is valid any more, and neither is the seed's. The nodes can only find each other on the local
 /// link.
 #[test]
+#[ignore = "needs root"]
 fn all_of_them_on_other_ports() -> Result<()> {
     find_each_other_again(5, Layout::Namespaces, |index| u16::try_from(3000 + index).unwrap_or(PORT))
 }
 
 #[test]
+#[ignore = "needs root"]
 fn all_of_them_on_other_ports_of_one_machine() -> Result<()> {
     find_each_other_again(3, Layout::Loopback, |index| u16::try_from(3000 + index).unwrap_or(PORT))
 }

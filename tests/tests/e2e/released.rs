@@ -43,6 +43,7 @@ fn open(release: &Release) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn clusters_of_released_versions_go_on_with_all_that_they_had() -> Result<()> {
     Release::all()?.iter().try_for_each(open)
 }

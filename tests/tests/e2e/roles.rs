@@ -8,6 +8,7 @@ use shoal_tests::wait::wait_until;
 use crate::{WAIT, check, formed, serve, wait_well};
 
 #[test]
+#[ignore = "needs root"]
 fn managers_can_be_replaced_by_workers() -> Result<()> {
     let cluster = formed(4)?;
     check(&cluster, replaced(&cluster))

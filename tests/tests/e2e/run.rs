@@ -12,6 +12,7 @@ use shoal_tests::wait::wait_until;
 use crate::{CREATE, WAIT, check, formed};
 
 #[test]
+#[ignore = "needs root"]
 fn a_program_runs_once_on_another_node() -> Result<()> {
     let cluster = formed(2)?;
     check(&cluster, run(&cluster))

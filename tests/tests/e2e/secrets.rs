@@ -26,6 +26,7 @@ const REPEATS: usize = 200;
 
 /// Nodes 1 to 3 are managers, nodes 4 and 5 are workers. The service runs on the workers.
 #[test]
+#[ignore = "needs root"]
 fn secrets_reach_the_tasks_that_use_them_and_nobody_else() -> Result<()> {
     let cluster = formed(5)?;
     check(&cluster, secrets(&cluster))

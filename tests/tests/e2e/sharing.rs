@@ -16,6 +16,7 @@ use crate::{CREATE, WAIT, check, cluster};
 
 /// With `SHOAL_SHARING=NODES,MEGABYTES` this measures a larger case.
 #[test]
+#[ignore = "needs root"]
 fn an_image_is_saved_and_pushed_and_the_cluster_pulls_it_once() -> Result<()> {
     let sizes = std::env::var("SHOAL_SHARING").unwrap_or_else(|_| "5,4".to_owned());
     let (nodes, megabytes) = sizes.split_once(',').unwrap_or_default();

@@ -23,11 +23,13 @@ const LIMIT: Duration = Duration::from_secs(5);
 const COMMAND_WAIT: Duration = Duration::from_secs(60);
 
 #[test]
+#[ignore = "needs root"]
 fn a_stack_of_five_services_works_by_names_alone() -> Result<()> {
     on(Driver::Embedded)
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn a_stack_of_five_services_works_on_the_docker_driver() -> Result<()> {
     on(Driver::Docker)
 }

@@ -223,6 +223,7 @@ const AFTER_POWER_LOSS: &[Step] = &[
 ];
 
 #[test]
+#[ignore = "needs root"]
 fn a_user_runs_containers_on_a_node() -> Result<()> {
     on_a_node(Driver::Embedded, |node| {
         follow(node, BEFORE_POWER_LOSS)?;
@@ -233,6 +234,7 @@ fn a_user_runs_containers_on_a_node() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn a_user_runs_containers_on_a_node_on_the_docker_driver() -> Result<()> {
     on_a_node(Driver::Docker, |_| Ok(()))
 }

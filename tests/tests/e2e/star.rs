@@ -12,6 +12,7 @@ use crate::overlay::wait_found;
 use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, cluster};
 
 #[test]
+#[ignore = "needs root"]
 fn workers_of_a_star_reach_each_other_when_they_need_to() -> Result<()> {
     let cluster = cluster(5, Driver::Embedded, |config| (config.managers, config.mesh_limit) = (1, Some(3)))?;
     cluster.form()?;

@@ -41,6 +41,7 @@ impl Share {
 
 /// `SHOAL_STARVED` sets the numbers of nodes, tasks and rounds, such as `40,40,5`.
 #[test]
+#[ignore = "needs root"]
 fn starved_daemons_are_linked_once_they_have_a_core() -> Result<()> {
     let text = std::env::var("SHOAL_STARVED").unwrap_or_else(|_| "10,20,1".to_owned());
     let numbers = text.split(',').map(str::parse).collect::<Result<Vec<usize>, _>>()?;

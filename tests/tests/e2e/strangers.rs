@@ -17,6 +17,7 @@ const REPEATS: usize = 20;
 
 /// Nodes 1 and 2 form the cluster, node 3 forms another one, and node 4 is in none.
 #[test]
+#[ignore = "needs root"]
 fn strangers_are_refused_and_leave_no_trace() -> Result<()> {
     let cluster = cluster(4, Driver::Embedded, |config| config.bare = true)?;
     check(&cluster, strangers(&cluster))

@@ -61,6 +61,7 @@ const CASES: [Case; 9] = [
 ];
 
 #[test]
+#[ignore = "needs root"]
 fn a_task_goes_on_when_its_successor_cannot_start() -> Result<()> {
     let cluster = formed(2)?;
     check(&cluster, go_on(&cluster))

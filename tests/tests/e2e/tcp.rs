@@ -64,6 +64,7 @@ impl Certificates<'_> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn clients_with_a_certificate_drive_the_cluster_over_tcp() -> Result<()> {
     let cluster = cluster(1, Driver::Embedded, |_| {})?;
     check(&cluster, over_tcp(&cluster))

@@ -13,6 +13,7 @@ const TAKEN: &str = "\u{1b}[?1049h";
 const GIVEN_BACK: &str = "\u{1b}[?1049l";
 
 #[test]
+#[ignore = "needs root"]
 fn the_live_view_follows_the_cluster_and_gives_the_terminal_back() -> Result<()> {
     let cluster = cluster(2, Driver::Embedded, |_| {})?;
     cluster.form()?;

@@ -17,6 +17,7 @@ const REPLICAS: usize = 6;
 const RESEND: Duration = Duration::from_millis(100);
 
 #[test]
+#[ignore = "needs root"]
 fn datagrams_are_answered_through_every_node_while_a_task_dies() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, datagrams(&cluster))
@@ -25,6 +26,7 @@ fn datagrams_are_answered_through_every_node_while_a_task_dies() -> Result<()> {
 /// The nodes have only IPv6 addresses for each other. Ports published over TCP and UDP answer clients with IPv6
 /// addresses.
 #[test]
+#[ignore = "needs root"]
 fn published_ports_are_answered_over_ipv6() -> Result<()> {
     let cluster = cluster(3, Driver::Embedded, |config| config.layout = Layout::NamespacesV6)?;
     cluster.form()?;

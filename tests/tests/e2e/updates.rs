@@ -7,6 +7,7 @@ use shoal_tests::shoal::text;
 use crate::{WAIT, check, formed, serve, wait_well};
 
 #[test]
+#[ignore = "needs root"]
 fn a_failed_update_is_rolled_back() -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, rolled_back(&cluster))

@@ -111,6 +111,7 @@ fn check_requests(lab: &Lab, requests: &[Request], restarts: &[(usize, (Instant,
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_cluster_is_upgraded_node_by_node_and_back_while_it_works() -> Result<()> {
     let seed = std::env::var("SHOAL_SEED").map_or_else(|_| Ok(rand::rng().random()), |seed| seed.parse())?;
     println!("repeat with SHOAL_SEED={seed}");
@@ -180,6 +181,7 @@ fn stays_out(lab: &Lab, old: &Path) -> Result<()> {
 
 /// All daemons are stopped and started with this version, as docs/upgrades.md tells for the first builds.
 #[test]
+#[ignore = "needs root"]
 fn a_cluster_of_the_first_version_is_upgraded_at_once() -> Result<()> {
     let (old, new) = (released_programs(FIRST)?, bin_dir()?);
     let cluster = cluster(3, Driver::Embedded, |config| config.bin_dir = old)?;

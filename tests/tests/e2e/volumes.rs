@@ -20,6 +20,7 @@ const WRITER: &str = "n=$(grep -c . /data/rows); [ ! \"$n\" ] || [ -e /log/last 
     while :; do n=$((n+1)); echo $n > /log/last; echo $n >> /data/rows; sleep 0.02; done";
 
 #[test]
+#[ignore = "needs root"]
 fn a_volume_is_whole_on_one_node_whichever_dies() -> Result<()> {
     let cluster = cluster(3, Driver::Embedded, |config| config.managers = 1)?;
     cluster.form()?;
@@ -27,6 +28,7 @@ fn a_volume_is_whole_on_one_node_whichever_dies() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn volumes_move_with_engines() -> Result<()> {
     let cluster = cluster(3, Driver::Docker, |config| config.managers = 1)?;
     cluster.form()?;

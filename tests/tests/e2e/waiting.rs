@@ -12,6 +12,7 @@ use crate::{WAIT, check, cluster, formed, serve, wait_well};
 const METRICS: &str = "192.0.2.7";
 
 #[test]
+#[ignore = "needs root"]
 fn a_member_waits_for_its_listen_address() -> Result<()> {
     let cluster = formed(1)?;
     check(&cluster, late_address(&cluster))
@@ -47,6 +48,7 @@ fn late_address(lab: &Lab) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_subnet_that_the_machine_gets_later_is_refused_for_networks() -> Result<()> {
     let cluster = formed(1)?;
     check(&cluster, late_subnet(cluster.node(1)))
@@ -70,6 +72,7 @@ fn inside(node: Node<'_>, command: &[&str]) -> Result<bool> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine"]
 fn a_member_waits_for_its_engine_on_docker() -> Result<()> {
     let cluster = cluster(1, Driver::Docker, |_| {})?;
     cluster.form()?;

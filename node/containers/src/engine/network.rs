@@ -333,10 +333,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn only_root_can_hold_up_the_choice_of_addresses() {
-        if !rustix::process::geteuid().is_root() {
-            return;
-        }
         let lock = exclusive().await.unwrap();
         assert_eq!(lock.metadata().unwrap().mode() & 0o077, 0, "others can open and lock it");
         assert_eq!(std::fs::metadata(RUNTIME_DIR).unwrap().mode() & 0o022, 0, "others can put something in its way");

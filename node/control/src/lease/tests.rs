@@ -197,6 +197,7 @@ fn violation(faults: Faults) -> Option<String> {
 }
 
 #[test]
+#[ignore = "searches for minutes"]
 fn without_a_restarted_voters_wait_the_checks_fail() {
     let found = violation(Faults { no_restart_wait: true, ..Faults::default() });
     assert!(found.as_ref().is_some_and(|found| found.contains("two holders")), "{found:?}");

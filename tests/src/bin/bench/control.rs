@@ -38,7 +38,7 @@ const API_PATHS: [&str; 7] = ["/_ping", "/info", "/nodes", "/services/many-0", "
 /// Measures the scheduler alone by running its example. Each result is a line of its output that ends with `a second`.
 pub(crate) fn placement(printer: &Printer) -> Result<()> {
     let mut command = Command::new("cargo");
-    let profile = std::env::var("SHOAL_BENCH_PROFILE").unwrap_or_else(|_| "fast".to_owned());
+    let profile = std::env::var("SHOAL_BENCH_PROFILE").unwrap_or_else(|_| "dev".to_owned());
     command.current_dir(repository()).args(["run", "--quiet", "--profile", &profile]);
     command.args(["--package", "shoal-control", "--example", "placement"]);
     let printed = shoal::run(command, EXAMPLE_WAIT)?.success()?;

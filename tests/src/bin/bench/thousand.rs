@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use shoal_control::store::Store;
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::{NodeId, TaskState};
-use shoal_tests::sim::create;
+use shoal_sim::create;
 
 use super::Printer;
 use world::{MANAGERS, WORKER, World};

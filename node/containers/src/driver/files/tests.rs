@@ -112,10 +112,8 @@ async fn files_of_an_earlier_daemon_stay_only_for_tasks_that_need_them() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn files_of_another_user_are_neither_used_nor_touched() {
-    if !rustix::process::geteuid().is_root() {
-        return; // only root can create files of another user
-    }
     let node = node();
     let taken = Path::new("/dev/shm").join(format!("shoal-{}", node.id));
     fs::create_dir_all(taken.join("theirs")).unwrap();

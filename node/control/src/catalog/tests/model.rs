@@ -534,6 +534,7 @@ const WALKS_WELL: u64 = 30_000;
 const STATES_MAX: usize = 400_000;
 
 #[test]
+#[ignore = "searches for minutes"]
 fn each_rule_is_needed() {
     for broken in BROKEN {
         assert!((0..WALKS_MAX).any(|seed| goes_wrong(broken, seed)), "nothing notices {broken:?}");

@@ -15,7 +15,7 @@ use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::{NodeStatus, Value};
 use shoal_protocol::write::Write;
 use shoal_protocol::{ClusterId, Key, Level, NodeId, Now, Time, WallTime};
-use shoal_tests::sim::founding;
+use shoal_sim::founding;
 
 use super::stand_in::StandIn;
 

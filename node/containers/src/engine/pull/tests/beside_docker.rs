@@ -1,7 +1,7 @@
 //! Registries as they behave in the world: this node and Docker Engine have to get the same from each.
 //!
-//! Each row is a registry on this machine. Without `SHOAL_TEST_DOCKER_HOST`, which `scripts/test` sets, the results of
-//! this node are compared with the written ones alone.
+//! Each row is a registry on this machine. Without `SHOAL_TEST_DOCKER_HOST`, which `scripts/test docker` sets, the
+//! results of this node are compared with the written ones alone.
 
 use std::fs::File;
 use std::os::fd::AsFd;

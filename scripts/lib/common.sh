@@ -1,0 +1,73 @@
+# What the scripts share: notices, the installation of tools, and the build.
+# shellcheck shell=bash
+
+root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
+
+loudly() {
+  printf '\n!!! %s\n' "$*" >&2
+}
+
+fail() {
+  echo "${0##*/}: $*" >&2
+  exit 1
+}
+
+# Installs the Debian package $2, because $1 is missing.
+install_package() {
+  if [ "$(id -u)" != 0 ] || ! command -v apt-get >/dev/null; then
+    fail "there is no $1: install it (Debian's package is $2)"
+  fi
+  loudly "no $1: installing the Debian package $2"
+  local apt=(env DEBIAN_FRONTEND=noninteractive apt-get --quiet --quiet -o DPkg::Lock::Timeout=300 -o Dpkg::Use-Pty=0)
+  "${apt[@]}" install --no-install-recommends "$2" >/dev/null 2>&1 ||
+    { "${apt[@]}" update >&2 && "${apt[@]}" install --no-install-recommends "$2" >&2; }
+}
+
+# Installs the Debian package $2 unless the command $1 exists.
+need() {
+  command -v "$1" >/dev/null || install_package "$1" "$2"
+}
+
+need_venv() {
+  python3 -c 'import ensurepip' 2>/dev/null || install_package "Python with venv" python3-venv
+}
+
+# Prints the directory in which Cargo puts the programs of the profile SHOAL_PROFILE.
+bin_dir() {
+  local profile=${SHOAL_PROFILE:-dev}
+  [ "$profile" != dev ] || profile=debug
+  (cd "$root" && realpath -m "${CARGO_TARGET_DIR:-target}/$profile")
+}
+
+# Runs 'cargo build' with these flags, so that all scripts and the tests share what it has built.
+compile() {
+  local flags=(--manifest-path "$root/Cargo.toml" --target-dir "$(dirname "$(bin_dir)")" --workspace)
+  if [ "${SHOAL_PROFILE:-dev}" = dist ]; then
+    # The daemon uses if-watch, which is also a C library. With LTO that changes the flags of all that if-watch uses.
+    flags+=(--bin shoald)
+  else
+    flags+=(--features 'shoal-containers/testing,shoal-api/testing')
+  fi
+  [ -t 2 ] || flags+=(--quiet) # a first build takes minutes, so a person gets its progress
+  cargo build --profile "${SHOAL_PROFILE:-dev}" "${flags[@]}" "$@" >&2
+}
+
+# Builds these programs, unless SHOAL_BIN_DIR already says where they are.
+need_programs() {
+  [ -n "${SHOAL_BIN_DIR:-}" ] || SHOAL_BIN_DIR=$("$root/scripts/build" "$@")
+  export SHOAL_BIN_DIR
+}
+
+# Runs a program that makes clusters. If it fails or is ended by a signal, a second run with --down removes them.
+run_and_clean_up() {
+  local process status=0
+  # Commands in the background ignore an interrupt, so only this script gets it.
+  "$@" &
+  process=$!
+  trap 'kill -TERM "$process" 2>/dev/null; wait "$process" || true' INT TERM HUP
+  wait "$process" || status=$?
+  trap - INT TERM HUP
+  # Status 2 is a wrong command line.
+  [ "$status" = 0 ] || [ "$status" = 2 ] || "$@" --down
+  return "$status"
+}

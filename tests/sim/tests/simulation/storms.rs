@@ -1,0 +1,106 @@
+//! Many seeds with random faults, and proof that the checks can fail.
+
+use super::*;
+
+/// Number of seeds of the random workload. They are divided into `PARTS` tests, so that they use all cores.
+/// `scripts/test seeds` tries new ones.
+const SEEDS: u64 = 120;
+
+/// Number of seeds within which a missing safety rule has to show.
+const SEARCHED: u64 = 260;
+
+const PARTS: u64 = 4;
+
+/// Returns the seeds to run: those of a part, or only `SHOAL_SEED` if it is set.
+fn seeds(part: u64) -> Vec<u64> {
+    match std::env::var("SHOAL_SEED").ok().and_then(|seed| seed.parse().ok()) {
+        Some(seed) => vec![seed],
+        None => (0..SEEDS).filter(|seed| seed % PARTS == part).collect(),
+    }
+}
+
+fn storm(part: u64) {
+    let mut counts = Counts::default();
+    let mut acknowledged = 0;
+    let seeds = seeds(part);
+    for &seed in &seeds {
+        let options = Options::new(seed, 3 + (seed % 7) as usize);
+        let Report { violations, counts: seen, acknowledged: writes } = workload::run(options);
+        assert!(violations.is_empty(), "{violations:#?}");
+        counts += seen;
+        acknowledged += writes;
+    }
+    println!("{} seeds, {acknowledged} acknowledged writes, {counts:?}", seeds.len());
+    if seeds.len() > 1 {
+        let Counts { crashes, cuts, lost, delayed, pauses, roles, rotations, unread: _, .. } = counts;
+        for (name, count) in [
+            ("crashes", crashes),
+            ("cuts", cuts),
+            ("lost messages", lost),
+            ("delays", delayed),
+            ("pauses", pauses),
+            ("changes of role", roles),
+            ("rotations of keys", rotations),
+        ] {
+            assert!(count > 0, "no {name} happened, so the run proves nothing");
+        }
+        assert!(acknowledged > 0, "no write was acknowledged, so the run proves nothing");
+    }
+}
+
+#[test]
+fn storms_part_0() {
+    storm(0);
+}
+
+#[test]
+fn storms_part_1() {
+    storm(1);
+}
+
+#[test]
+fn storms_part_2() {
+    storm(2);
+}
+
+#[test]
+fn storms_part_3() {
+    storm(3);
+}
+
+#[test]
+fn upgrades_in_any_order_restart_nothing() {
+    let (mut upgraded, mut back) = (0, 0);
+    for seed in seeds(0) {
+        let outcome = upgrades::run(seed);
+        assert_eq!(outcome.violations, [], "replay: scripts/sim {seed} --scenario upgrades");
+        (upgraded, back) = (upgraded + outcome.upgraded, back + outcome.back);
+    }
+    println!("{upgraded} upgrades, {back} returns to the version before");
+    assert!(upgraded > 0 && back > 0, "the run proves nothing");
+}
+
+/// Runs seeds until one has a violation, and returns that.
+fn first_violation(faults: Faults) -> Option<String> {
+    (0..SEARCHED).find_map(|seed| {
+        let options = Options { faults, ..Options::new(seed, 3 + (seed % 7) as usize) };
+        workload::run(options).violations.into_iter().next()
+    })
+}
+
+#[test]
+fn without_repair_documents_stay_apart() {
+    let faults = Faults { no_repair: true, ..Faults::default() };
+    let violation = first_violation(faults).expect("lost messages must show");
+    assert!(violation.contains("not settled"), "{violation}");
+}
+
+#[test]
+#[ignore = "searches for minutes"]
+fn without_a_restarted_voters_wait_two_nodes_hold_a_lease() {
+    let leases = lease::Faults { forget_grants_on_restart: true, no_restart_wait: true, ..lease::Faults::default() };
+    // A voter that doubts its disk waits for others, which hides the fault in most runs.
+    let faults = Faults { leases, no_doubt: true, ..Faults::default() };
+    let violation = first_violation(faults).expect("a forgotten grant must show");
+    assert!(violation.contains("lease"), "{violation}");
+}

@@ -1,0 +1,51 @@
+//! `scripts/demo`: runs the walk of [`shoal_tests::walk`] on this machine, with nodes on 127.0.0.1 to 127.0.0.3.
+
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use shoal_tests::lab::{Driver, Guard, Lab, LabConfig, Layout};
+use shoal_tests::walk;
+
+/// Run three shoal nodes on this machine and a service that survives the death of its node
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Archive of the demo image
+    #[arg(long)]
+    image: PathBuf,
+    /// Container driver of the nodes
+    #[arg(long, value_enum, default_value_t = Driver::Embedded)]
+    driver: Driver,
+    /// The Docker Engine for the docker driver
+    #[arg(long, env = "DOCKER_HOST", default_value = "unix:///var/run/docker.sock")]
+    docker_host: String,
+    /// Leave the nodes running at the end
+    #[arg(long)]
+    keep: bool,
+    /// Print every command with its output
+    #[arg(long)]
+    verbose: bool,
+}
+
+pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
+    let start = Instant::now();
+    ensure!(args.image.is_file(), "there is no image at {}", args.image.display());
+    let mut config = LabConfig::new(dir, 3, args.driver)?;
+    config.layout = Layout::Loopback;
+    config.bare = true;
+    config.docker_host = (args.driver == Driver::Docker).then(|| args.docker_host.clone());
+    let lab = Guard(Lab::create(config)?);
+    let result = walk::walk(&lab, &args.image, args.verbose);
+    if result.is_err() {
+        lab.print_logs();
+    } else {
+        let more = if args.verbose { "" } else { " With --verbose the demo shows every command." };
+        println!("All steps passed, in {:.0} s.{more}", start.elapsed().as_secs_f64());
+    }
+    if args.keep {
+        println!("The nodes stay. For example: shoal -H unix://{} service ls", lab.node(1).socket().display());
+        println!("Remove them: scripts/demo --down");
+        std::mem::forget(lab);
+    }
+    result
+}

@@ -1,0 +1,8 @@
+//! Checks of the repository itself: its rules, its licences, its documentation and the files of released versions.
+
+mod circles;
+mod compatibility;
+mod fields;
+mod licences;
+mod released;
+mod tidy;

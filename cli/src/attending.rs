@@ -1,12 +1,13 @@
 //! Stays with the program of one task until it ends, for `run` and `attach`.
 
 use std::cell::Cell;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use shoal_protocol::TaskState;
 use shoal_protocol::detach_keys::DetachKeys;
 use shoal_protocol::engine::Task;
+use shoal_protocol::spec::container::AWAIT_CLIENT_MAX;
 use tokio::time::{sleep, timeout};
 
 use crate::client::{Client, escape};
@@ -21,6 +22,9 @@ pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Pause between two looks at a task whose program is attached, and silence that ends its output once it has
 /// ended. Docker Engine never ends the output of a container that ended just before it was attached.
 const LINGER: Duration = Duration::from_secs(3);
+
+/// The same silence for output that has to be whole. A link that is silent for so long has ended.
+const LINGER_FOR_ALL: Duration = Duration::from_secs(60);
 
 /// Time limit for the cluster to learn of a program's end, once its output has ended.
 const END_WAIT: Duration = Duration::from_secs(10);
@@ -59,18 +63,27 @@ impl<'a> Attended<'a> {
         Self(Session { client, path: format!("/tasks/{}", escape(&task.id)), tty, keys })
     }
 
-    /// Shows all output of the program, from its start on, and gives it the user's input if that is wanted. Returns how
-    /// it has ended.
-    pub(crate) async fn join_from_start(&self) -> Result<Outcome, CliError> {
-        // The log is enough for the others, and a user who reads it slowly does not hold the program up.
-        if self.0.tty || self.0.keys.is_some() {
+    /// Shows all output of a program that awaits its client, and gives it the user's input if that is wanted. `began`
+    /// is a moment before the task started. Returns how it has ended.
+    pub(crate) async fn join_from_start(&self, began: Instant) -> Result<Outcome, CliError> {
+        let (outcome, waited) = loop {
+            let waited = began.elapsed();
             match self.join(true).await {
-                Err(CliError::Daemon { status: 409, .. }) => {} // it has ended already
-                joined => return joined?.ok_or_else(|| self.lost()),
+                Err(CliError::Daemon { status: 409, .. }) => {} // it does not run yet, or not any more
+                joined => break (joined?.ok_or_else(|| self.lost())?, waited),
             }
+            match outcome(&self.0.client.get(&self.0.path).await?) {
+                // It has ended without its client, so the log has what it wrote.
+                Some(outcome @ Outcome::Exited(_)) => break (self.show_log().await.map(|()| outcome)?, waited),
+                Some(outcome @ Outcome::NotRun(_)) => return Ok(outcome),
+                None => sleep(LOOK_EVERY).await,
+            }
+        };
+        if waited >= AWAIT_CLIENT_MAX && outcome == Outcome::Exited(0) {
+            let text = "the beginning of the output may be missing, as this client was attached too late";
+            return Err(CliError::Failed(text.to_owned()));
         }
-        self.show_log().await?;
-        self.end(LOOK_EVERY).await
+        Ok(outcome)
     }
 
     /// Connects the user with the program until its output ends. Returns how it has ended; `None` if it goes on.
@@ -82,7 +95,7 @@ impl<'a> Attended<'a> {
         let lingered = async {
             self.end(LINGER).await?;
             while has_heard.replace(false) {
-                sleep(LINGER).await;
+                sleep(if from_start { LINGER_FOR_ALL } else { LINGER }).await;
             }
             Ok::<_, CliError>(())
         };

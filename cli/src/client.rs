@@ -18,6 +18,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_protocol::endpoint::TcpEndpoint;
+use shoal_protocol::engine::MARK_END;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::OnceCell;
@@ -65,6 +66,13 @@ type RequestBody = BoxBody<Bytes, io::Error>;
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
+/// A connection that carries the streams of a program.
+pub(crate) struct Hijacked {
+    pub(crate) connection: TokioIo<Upgraded>,
+    /// True if the daemon sends an empty piece after the last output.
+    pub(crate) marks_end: bool,
+}
+
 impl Client {
     /// Creates a client. Does not read files or connect yet.
     pub(crate) fn new(target: Target) -> Self {
@@ -106,13 +114,16 @@ impl Client {
     }
 
     /// Sends a POST request that switches from HTTP to another protocol. Returns the connection for further use.
-    pub(crate) async fn upgrade<B: Serialize>(&self, path: &str, body: &B) -> Result<TokioIo<Upgraded>, CliError> {
-        let headers = [(CONNECTION, "Upgrade"), (UPGRADE, "tcp")];
+    pub(crate) async fn upgrade<B: Serialize>(&self, path: &str, body: &B) -> Result<Hijacked, CliError> {
+        let headers =
+            [(CONNECTION, "Upgrade"), (UPGRADE, "tcp"), (hyper::header::HeaderName::from_static(MARK_END), "1")];
         let response = self.send_with(&headers, Method::POST, path, json(body)?, ANSWER_TIMEOUT).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(CliError::Failed("the daemon did not switch protocols".to_owned()));
         }
-        hyper::upgrade::on(response).await.map(TokioIo::new).map_err(|error| self.broken(&error))
+        let marks_end = response.headers().contains_key(MARK_END);
+        let connection = hyper::upgrade::on(response).await.map_err(|error| self.broken(&error))?;
+        Ok(Hijacked { connection: TokioIo::new(connection), marks_end })
     }
 
     /// Sends a POST request and writes the answer to `to` while it arrives. Returns the number of bytes.

@@ -77,8 +77,9 @@ impl Pieces {
         let [stream, _, _, _, length @ ..] = *header;
         let length = u32::from_be_bytes(length) as usize;
         let stream = match stream {
-            0 | 1 => Stream::Stdout,
-            2 => Stream::Stderr,
+            0 | 1 => Some(Stream::Stdout),
+            2 => Some(Stream::Stderr),
+            shoal_protocol::engine::SYSTEM_ERROR_STREAM => None,
             _ => return Err(CliError::Failed("the daemon's answer is not a stream of output".to_owned())),
         };
         if length > PIECE_BYTES_MAX {
@@ -92,6 +93,7 @@ impl Pieces {
         let rest = self.buffer.split_off(HEADER_BYTES + length);
         let mut piece = std::mem::replace(&mut self.buffer, rest);
         piece.drain(..HEADER_BYTES);
+        let stream = stream.ok_or_else(|| CliError::Failed(String::from_utf8_lossy(&piece).trim_end().to_owned()))?;
         Ok(Some((stream, piece)))
     }
 }

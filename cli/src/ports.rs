@@ -1,6 +1,7 @@
 //! Published ports: the short and the long notation of `--publish`, and their form in listings.
 
-use std::net::IpAddr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
@@ -150,14 +151,17 @@ fn protocol(text: &str) -> Result<Transport, String> {
     }
 }
 
-/// Formats published ports as `service ls` and `service ps` do.
-pub(crate) fn show<'a>(ports: impl IntoIterator<Item = &'a PortConfig>, mode: PublishMode) -> String {
-    let mut shown: Vec<&PortConfig> = ports.into_iter().filter(|port| port.publish_mode == mode).collect();
+/// Formats published ports as `service ls` and `service ps` do. `labels` are those of their service.
+pub(crate) fn show(ports: &[PortConfig], mode: PublishMode, labels: &BTreeMap<String, String>) -> String {
+    let settings = PortSettings::from_labels(labels);
+    let address = |port: &PortConfig| match settings.get(&port.published()).and_then(|settings| settings.address) {
+        Some(address) => SocketAddr::new(address, port.published_port).to_string(),
+        None => format!("*:{}", port.published_port),
+    };
+    let mut shown: Vec<&PortConfig> = ports.iter().filter(|port| port.publish_mode == mode).collect();
     shown.sort_by_key(|port| (port.published_port, port.target_port, port.protocol));
-    let texts: Vec<String> = shown
-        .into_iter()
-        .map(|port| format!("*:{}->{}/{}", port.published_port, port.target_port, port.protocol))
-        .collect();
+    let texts: Vec<String> =
+        shown.into_iter().map(|port| format!("{}->{}/{}", address(port), port.target_port, port.protocol)).collect();
     texts.join(", ")
 }
 
@@ -194,8 +198,15 @@ mod tests {
             ("53:53", "*:53->53/tcp"),
         ] {
             let ports = text.parse::<Publish>().unwrap().0;
-            assert_eq!(show(&ports, PublishMode::Ingress), want, "{text}");
+            assert_eq!(show(&ports, PublishMode::Ingress, &BTreeMap::new()), want, "{text}");
         }
+    }
+
+    #[test]
+    fn a_port_is_shown_with_its_address() {
+        let labels = BTreeMap::from([("shoal.publish.80".to_owned(), "::1".to_owned())]);
+        let ports = "80-81:80-81".parse::<Publish>().unwrap().0;
+        assert_eq!(show(&ports, PublishMode::Ingress, &labels), "[::1]:80->80/tcp, *:81->81/tcp");
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use serde::Deserialize;
+use serde_json::Value;
 use shoal_protocol::image::{HUB, Reference};
 use shoal_protocol::registry_auth::{RegistryAuth, host_of};
 use shoal_protocol::spec::{Platform, TaskTemplate};
@@ -108,6 +109,16 @@ async fn is_loaded(client: &Client, reference: &Reference) -> bool {
     image.is_ok_and(|image| image.repo_digests.is_empty())
 }
 
+/// Returns true if the tag of a service's image leads to another image than its tasks run.
+pub(crate) async fn has_new_image(client: &Client, service: &str) -> Result<bool, CliError> {
+    match client.get::<Value>(&format!("/shoal/services/{}/image", crate::client::escape(service))).await {
+        Ok(answer) => Ok(answer["Changed"] == true),
+        // Daemons before 0.3 do not look.
+        Err(CliError::Daemon { status: 404 | 501, .. }) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
 fn write(template: &mut TaskTemplate, mut reference: Reference, answer: Distribution) {
     let digest = answer.descriptor.digest;
     if reference.digest.is_none() && shoal_protocol::image::is_digest(&digest) {
@@ -161,6 +172,18 @@ struct Kept {
     registrytoken: String,
 }
 
+/// Parses `config.json`. For Docker's client, an empty file has no logins.
+fn parse_file(text: &str) -> serde_json::Result<Value> {
+    let file = if text.trim().is_empty() { Value::Null } else { serde_json::from_str(text)? };
+    Ok(if file.is_null() { Value::Object(Default::default()) } else { file })
+}
+
+/// Removes the fields that are `null`, which Go reads as absent.
+fn without_nulls(value: Value) -> Value {
+    let Value::Object(fields) = value else { return value };
+    fields.into_iter().filter(|(_, field)| !field.is_null()).map(|(name, field)| (name, without_nulls(field))).collect()
+}
+
 impl Files {
     fn read() -> Result<Self, CliError> {
         let Some(path) = path() else { return Ok(Self::default()) };
@@ -176,7 +199,8 @@ impl Files {
         }
         let bytes = std::fs::read(&path).map_err(|error| failed(&error))?;
         let text = shoal_protocol::text::decode(&bytes).map_err(|error| failed(&error))?;
-        serde_json::from_str(&text).map_err(|error| failed(&place(&error)))
+        serde_json::from_value(without_nulls(parse_file(&text).map_err(|error| failed(&place(&error)))?))
+            .map_err(|_| failed(&"it does not have the form of Docker's config.json"))
     }
 
     /// Returns the name of the helper that keeps the login for a registry; empty if the file itself does.

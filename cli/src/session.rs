@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use crate::client::Client;
+use crate::client::{Client, Hijacked};
 use crate::error::CliError;
 use crate::multiplex::{Pieces, Stream};
 use crate::terminal::{self, RawTerminal, signalled};
@@ -19,9 +19,11 @@ use crate::terminal::{self, RawTerminal, signalled};
 /// Number of bytes that are read at once.
 const BUFFER_BYTES: usize = 32 * 1024;
 /// Number of attempts to set the size of a new terminal, because an engine may answer before the program has started.
-const RESIZE_ATTEMPTS: u32 = 10;
+const RESIZE_ATTEMPTS: u32 = 250;
 /// Time between two attempts.
 const RESIZE_PAUSE: Duration = Duration::from_millis(20);
+
+const BROKEN_OFF: &str = "the output broke off before its end: a connection failed, or it was read too slowly";
 
 /// The user's connection with a program.
 pub(crate) struct Session<'a> {
@@ -45,11 +47,12 @@ pub(crate) fn check_input(is_typed: bool, tty: bool) -> Result<(), CliError> {
 impl Session<'_> {
     /// Forwards the program's output from an upgraded connection until it ends, and the user's input to it. Calls
     /// `heard` after each piece of output.
-    pub(crate) async fn hold(&self, connection: impl AsyncRead + AsyncWrite, heard: impl Fn()) -> Result<(), CliError> {
+    pub(crate) async fn hold(&self, hijacked: Hijacked, heard: impl Fn()) -> Result<(), CliError> {
+        let Hijacked { connection, marks_end } = hijacked;
         let ((from, to), is_typed) = (tokio::io::split(connection), self.keys.is_some());
         if !self.tty {
             return tokio::select! {
-                output = show(from, false, heard) => output,
+                output = show(from, false, marks_end, heard) => output,
                 never = pass_on(to, is_typed, None) => never,
             };
         }
@@ -57,7 +60,7 @@ impl Session<'_> {
         // Restores the terminal when it is dropped, however this function ends.
         let _raw = if is_typed { Some(RawTerminal::open().map_err(failed)?) } else { None };
         tokio::select! {
-            output = show(from, true, heard) => output,
+            output = show(from, true, false, heard) => output,
             left = pass_on(to, is_typed, self.keys.clone().map(Watch::new)) => left,
             ended = signalled() => ended,
             never = self.follow_size() => never,
@@ -83,16 +86,24 @@ impl Session<'_> {
 }
 
 /// Copies the program's output to the streams of this process until the output ends.
-async fn show(mut from: impl AsyncRead + Unpin, is_raw: bool, heard: impl Fn()) -> Result<(), CliError> {
+async fn show(
+    mut from: impl AsyncRead + Unpin,
+    is_raw: bool,
+    marks_end: bool,
+    heard: impl Fn(),
+) -> Result<(), CliError> {
+    let mut is_whole = !marks_end;
     let (mut buffer, mut pieces) = (vec![0; BUFFER_BYTES], Pieces::default());
     loop {
         let count = from.read(&mut buffer).await;
         match count.map_err(|error| CliError::Failed(format!("the output ended early: {error}")))? {
-            0 => return pieces.end(),
+            0 if is_whole => return pieces.end(),
+            0 => return Err(CliError::Failed(BROKEN_OFF.to_owned())),
             count if is_raw => Stream::Stdout.write(&buffer[..count])?,
             count => {
                 pieces.feed(&buffer[..count]);
                 while let Some((stream, bytes)) = pieces.next()? {
+                    is_whole |= bytes.is_empty();
                     stream.write(&bytes)?;
                 }
             }

@@ -69,11 +69,11 @@ pub(crate) struct SpecArgs {
     #[arg(long, value_name = "DURATION")]
     restart_window: Option<Nanos>,
     /// Action when a node fails: reschedule its tasks on other nodes (they run twice if it is only cut off), or wait
-    /// until it returns or is removed
+    /// until it returns or is removed (default: wait for tasks with data on the node, reschedule for others)
     #[arg(long, value_parser = [RESCHEDULE, WAIT], value_name = "POLICY")]
     on_node_loss: Option<String>,
-    /// Time to wait for a failed node before rescheduling its tasks (ns|us|ms|s|m|h) (default 0s, 30s for tasks with
-    /// data on the node)
+    /// Time to wait for a failed node before rescheduling its tasks (ns|us|ms|s|m|h) (default with reschedule: 0s,
+    /// 30s for tasks with data on the node)
     #[arg(long, value_name = "DURATION")]
     patience: Option<Nanos>,
     /// Time to wait before force killing a container (ns|us|ms|s|m|h)

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use shoal_containers::driver::files::{FileError, TaskFiles};
-use shoal_containers::driver::{Arrived, Driver, DriverError, Exit, HealthReport, shortened};
+use shoal_containers::driver::{Driver, DriverError, Exit, HealthReport, shortened};
 use shoal_containers::moves::Moves;
 use shoal_control::core::Withheld;
 use shoal_control::task::{ContainerPlan, DriverCall, DriverReport, Farewell, Running};
@@ -23,6 +23,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::connection_tracker::ConnectionTracker;
 
 mod checking;
+mod fetching;
+mod lingering;
 
 /// Time limits for calls. A call that takes longer is answered as failed.
 #[derive(Debug, Clone, Copy)]
@@ -249,10 +251,10 @@ impl Shared {
                     Err(error) => failure(task, "start", &error),
                 }
             }
-            DriverCall::Stop { task, grace, farewell: Farewell { notice, drain } } => {
+            DriverCall::Stop { task, grace, farewell: farewell @ Farewell { drain, .. } } => {
                 // `retired` is kept until the container has ended. Nodes that have not heard of the stop are refused
                 // meanwhile, and try another task.
-                let (retired, ()) = tokio::join!(self.serving.retire(task, drain), tokio::time::sleep(notice));
+                let (retired, ()) = tokio::join!(self.serving.retire(task, drain), lingering::wait(farewell));
                 if retired.left > 0 && !drain.is_zero() {
                     tracing::info!(%task, connections = retired.left, ?drain, "stopping task although it still has connections");
                 }
@@ -299,43 +301,16 @@ impl Shared {
     async fn prepare(&self, plan: &ContainerPlan) -> Result<String, FileError> {
         let ContainerPlan { task, service, name, .. } = plan;
         tracing::debug!(%task, %service, name, image = plan.spec.image, "preparing a task");
-        if !within(self.deadlines.start, "look for the image", self.driver.has_image(&plan.spec.image)).await? {
-            let unwanted = self.lock().workers.get(task).map(|worker| worker.unwanted.clone()).unwrap_or_default();
-            // The driver limits the time of a pull. No permit is held meanwhile, so that a slow pull does not delay
-            // tasks whose images are there.
-            let pull = async {
-                let auth = self.files.credentials(*task).await?;
-                let arrived = Arrived::default();
-                tokio::select! {
-                    pulled = self.driver.pull(&plan.spec.image, auth.as_ref(), &arrived) => Ok::<_, FileError>(pulled?),
-                    never = self.follow_pull(*task, &arrived) => match never {},
-                }
-            };
-            let given_up = || DriverError::Refused("the task is not wanted any more".to_owned());
-            unwanted.run_until_cancelled(pull).await.unwrap_or_else(|| Err(given_up().into()))?;
-        }
+        let image = self.provide_image(plan).await?;
         let volumes = volume_names(&plan.spec.mounts, &plan.context);
         let _admission = match self.moves.as_ref().filter(|_| !volumes.is_empty()) {
             Some(moves) => Some(moves.admit(volumes).await?),
             None => None,
         };
-        let plan = self.files.provide(plan).await?;
+        let mut plan = self.files.provide(plan).await?;
+        plan.spec.image = image;
         let _permit = self.prepares.acquire().await.map_err(leaving)?;
         Ok(within(self.deadlines.prepare, "prepare", self.driver.prepare(&plan)).await?)
-    }
-
-    /// Reports each tenth of a pull, and no more, as all nodes hear of it. Never returns.
-    async fn follow_pull(&self, task: TaskId, arrived: &Arrived) -> Infallible {
-        let mut reported = None;
-        loop {
-            tokio::time::sleep(PULL_LOOK_EVERY).await;
-            let (received, total) = *arrived.borrow();
-            let tenths = received.saturating_mul(10).checked_div(total);
-            if tenths.is_some() && tenths != reported {
-                reported = tenths;
-                self.report(task, DriverReport::Pulling { received, total }).await;
-            }
-        }
     }
 
     async fn start(&self, task: TaskId) -> Result<Running, DriverError> {
@@ -369,6 +344,7 @@ impl Shared {
                         never = shared.follow_health(task) => match never {},
                     };
                     shared.files.remove(task);
+                    shared.serving.end(task);
                     shared.report(task, DriverReport::Exited { code, error }).await;
                     sender.send_replace(true);
                 })

@@ -68,6 +68,12 @@ pub struct Config {
         value_parser = clap::builder::BoolishValueParser::new())]
     pub workers_read_all_logs: bool,
 
+    /// Take the layers of images from other nodes before asking the registry, and give them this node's
+    #[arg(long, env = "SHOALD_IMAGE_SHARING", value_name = "BOOL", default_value_t = true,
+        action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true",
+        value_parser = clap::builder::BoolishValueParser::new())]
+    pub image_sharing: bool,
+
     /// Address and port to serve /metrics on, without TLS or authentication
     #[arg(long, env = "SHOALD_METRICS_ADDR", value_name = "HOST:PORT", value_parser = metrics_addr)]
     pub metrics_addr: Option<SocketAddr>,

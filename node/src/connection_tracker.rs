@@ -11,6 +11,10 @@ use std::time::Duration;
 use shoal_protocol::TaskId;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+/// Time for which the last answer of a task that has ended may still be on its way to a slow client.
+const LAST_ANSWER_MAX: Duration = Duration::from_secs(10);
 
 /// The open connections of this node's tasks.
 #[derive(Debug, Default)]
@@ -23,6 +27,7 @@ pub struct ConnectionTracker {
 struct Served {
     open: usize,
     retiring: usize,
+    ended: CancellationToken,
 }
 
 /// A connection to a task, which counts as open until this is dropped.
@@ -30,6 +35,16 @@ struct Served {
 pub struct Connection {
     serving: Arc<ConnectionTracker>,
     task: TaskId,
+    ended: CancellationToken,
+}
+
+impl Connection {
+    /// Completes a while after the task has ended. The connection may not notice that by itself: it does not read from
+    /// the task while its client takes no data.
+    pub async fn task_ended(&self) {
+        self.ended.cancelled().await;
+        tokio::time::sleep(LAST_ANSWER_MAX).await;
+    }
 }
 
 /// Keeps new connections away from a task until this is dropped.
@@ -50,7 +65,12 @@ impl ConnectionTracker {
             return None;
         }
         served.open += 1;
-        Some(Connection { serving: self.clone(), task })
+        Some(Connection { serving: self.clone(), task, ended: served.ended.clone() })
+    }
+
+    /// Tells the connections of a task that it has ended.
+    pub fn end(&self, task: TaskId) {
+        self.change(task, |served| std::mem::take(&mut served.ended).cancel());
     }
 
     /// Returns true if a task is about to be stopped.
@@ -134,6 +154,14 @@ mod tests {
         drop((retired, other));
         assert!(serving.connect(TASK).is_some(), "it was not stopped after all");
         assert!(serving.tasks().is_empty(), "nothing is kept of tasks without connections");
+    }
+
+    #[tokio::test]
+    async fn only_the_connections_of_a_task_that_has_ended_hear_of_it() {
+        let serving = Arc::new(ConnectionTracker::default());
+        let (own, other) = (serving.connect(TASK).unwrap(), serving.connect(TaskId(2)).unwrap());
+        serving.end(TASK);
+        assert!(own.ended.is_cancelled() && !other.ended.is_cancelled());
     }
 
     #[tokio::test]

@@ -183,7 +183,7 @@ pub struct Batch {
 impl Batch {
     /// Returns the lowest level at which a version can read the batch.
     fn needs(&self) -> Level {
-        self.records.iter().map(|record| record.key.level()).fold(self.level, Level::max)
+        self.records.iter().map(Record::level).fold(self.level, Level::max)
     }
 
     /// Returns true if nobody should open the store again as it was before it was converted.

@@ -234,8 +234,13 @@ impl IngressHandle {
     }
 
     /// Serves a tunnel that another node opened. It only reaches tasks that run here and are behind a published port of
-    /// the present table, at exactly that port.
-    pub async fn serve_tunnel(&self, mut stream: impl TunnelStream) -> Result<(), TunnelError> {
+    /// the present table, at exactly that port. It ends with its task, and when `gone` tells that the other node has
+    /// dropped it.
+    pub async fn serve_tunnel(
+        &self,
+        mut stream: impl TunnelStream,
+        gone: impl Future<Output = ()>,
+    ) -> Result<(), TunnelError> {
         let metrics = &self.shared.metrics;
         let Ok(_permit) = self.shared.served.try_acquire() else {
             metrics.tunnels_refused.add(1);
@@ -243,7 +248,7 @@ impl IngressHandle {
         };
         metrics.tunnels_served.add(1);
         let resolve = |task, port| self.connection(task, port);
-        let result = tunnel::serve_tunnel(stream, resolve).await;
+        let result = tunnel::serve_tunnel(stream, resolve, gone).await;
         if matches!(result, Err(TunnelError::Answered(_))) {
             metrics.tunnels_refused.add(1);
         }

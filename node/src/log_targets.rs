@@ -1,4 +1,5 @@
-//! Log filters that name modules as earlier versions did, when the daemon was one package.
+//! Log filters as people write them: with other programs' words for levels, and with the names that modules had when
+//! the daemon was one package.
 
 /// Modules by their former names, with their present ones. The first one that fits counts.
 const MOVED: [(&str, &[&str]); 9] = [
@@ -19,7 +20,21 @@ pub fn present(filter: &str) -> String {
     filter.split(',').map(present_directive).collect::<Vec<_>>().join(",")
 }
 
+/// Returns a word of a filter that is no level, and hardly a module. Alone, it would turn the log off.
+pub fn unknown_word(filter: &str) -> Option<&str> {
+    let is_level = |word: &str| present_directive(word).parse::<tracing::level_filters::LevelFilter>().is_ok();
+    let is_module = |word: &str| word.contains([':', '=', '[', '_']);
+    filter.split(',').map(str::trim).find(|word| !word.is_empty() && !is_level(word) && !is_module(word))
+}
+
 fn present_directive(directive: &str) -> String {
+    let directive = directive.trim();
+    match directive.to_ascii_lowercase().as_str() {
+        "warning" => return "warn".to_owned(),
+        // These are levels of Docker Engine.
+        "fatal" | "panic" => return "error".to_owned(),
+        _ => {}
+    }
     let name_end = directive.find(['=', '[']).unwrap_or(directive.len());
     let (name, rest) = directive.split_at(name_end);
     let name = name.trim();
@@ -36,6 +51,20 @@ fn present_directive(directive: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_word_that_is_no_level_is_named() {
+        for (filter, want) in [
+            ("warning", None),
+            ("info ", None),
+            ("shoal_control,a=debug", None),
+            ("verbose", Some("verbose")),
+            ("info.", Some("info.")),
+        ] {
+            assert_eq!(unknown_word(filter), want, "{filter}");
+        }
+        assert_eq!(present("WARNING, a=debug"), "warn,a=debug");
+    }
 
     #[test]
     fn former_names_of_modules_apply_to_the_present_ones() {

@@ -170,6 +170,9 @@ fn run(Loaded { config, unknown, .. }: Loaded) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
+            if !tracing::enabled!(tracing::Level::ERROR) {
+                eprintln!("shoald: {error:#}");
+            }
             ExitCode::FAILURE
         }
     }
@@ -177,8 +180,15 @@ fn run(Loaded { config, unknown, .. }: Loaded) -> ExitCode {
 
 /// Returns the log filter that `--log-level` describes.
 fn filter(config: &Config) -> anyhow::Result<EnvFilter> {
-    let filter = EnvFilter::try_new(log_targets::present(&config.log_level))
-        .map_err(|error| anyhow::anyhow!("--log-level {}: {error}", config.log_level))?;
+    let mut directives = log_targets::present(&config.log_level);
+    if let Some(word) = log_targets::unknown_word(&config.log_level) {
+        eprintln!("shoald: --log-level: '{word}' is not error, warn, info, debug or trace, and is taken for a module");
+        directives.insert_str(0, "info,");
+    } else if directives.is_empty() {
+        directives.push_str("info");
+    }
+    let filter =
+        EnvFilter::try_new(directives).map_err(|error| anyhow::anyhow!("--log-level {}: {error}", config.log_level))?;
     // This library warns of every cgroup controller that the machine lacks, for every container.
     Ok(filter.add_directive("libcgroups=error".parse()?))
 }

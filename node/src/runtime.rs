@@ -142,7 +142,12 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let (locked, waiting) = (Locked::default(), Waiting::default());
     let status = own_status(&config, addresses.advertised);
     let (insecure, sources) = (config.insecure_registries.clone(), layer_sources::LayerSources(api_loop.clone()));
-    let storage = Arc::new(StorageOnDemand::new(&config.data_dir, &status.hostname, insecure, Arc::new(sources)));
+    let storage = Arc::new(StorageOnDemand::new(
+        &config.data_dir,
+        &status.hostname,
+        insecure,
+        config.image_sharing.then(|| Arc::new(sources) as _),
+    ));
     let (is_locked, missing, is_output_open) = (locked.flag(), waiting.missing(), config.workers_read_all_logs);
     let own = backend::Own { status, is_locked, missing, storage: storage.clone(), is_output_open };
     housekeeping::begin(api_loop.clone(), config.image_rules());

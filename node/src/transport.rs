@@ -34,6 +34,7 @@ use shoal_identity::{Membership, NodeKey};
 mod behaviour;
 mod enrolment;
 mod event_loop;
+mod framing;
 mod handshake;
 mod join;
 mod limiter;
@@ -397,8 +398,10 @@ impl TransportHandle {
         let place = self.shared.opened.try_take(node).ok_or(io::ErrorKind::QuotaExceeded)?;
         let opening = async {
             let link = self.link_to(node).await.ok_or(io::ErrorKind::NotConnected)?;
-            let stream = self.open_on(link.peer_id, link.connection, vec![protocol]).await?;
-            Ok(PeerStream::bound(stream, link.carry(), place))
+            let framed = protocols::framed(&protocol, link.level);
+            let is_framed = framed.is_some();
+            let stream = self.open_on(link.peer_id, link.connection, vec![framed.unwrap_or(protocol)]).await?;
+            Ok(PeerStream::bound(stream, link.carry(), place, is_framed))
         };
         tokio::time::timeout(OPEN_TIMEOUT, opening).await.map_err(|_| io::ErrorKind::TimedOut)?
     }

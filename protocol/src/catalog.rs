@@ -46,7 +46,7 @@ pub struct Proposal {
 impl Proposal {
     /// Returns the lowest level at which a version can read the proposal.
     pub fn level(&self) -> Level {
-        self.records.iter().map(|record| record.key.level()).max().unwrap_or(Level::FIRST)
+        self.records.iter().map(Record::level).max().unwrap_or(Level::FIRST)
     }
 }
 

@@ -33,6 +33,13 @@ pub use task::{ContainerStatus, Driver, NetworkOfTask, NetworkOfTaskSpec, Networ
 pub use upgrade::{NodeVersion, Upgrade};
 pub use usage::{NodeUsage, TaskUsage};
 
+/// A header of `exec` and `attach`. In a request it asks for an empty piece after the last output, and in the response
+/// it promises one. Without that piece, output that broke off looks like the whole.
+pub const MARK_END: &str = "x-shoal-mark-end";
+
+/// The number of the stream whose piece tells that output is missing, and why. Source: moby, `stdcopy.Systemerr`.
+pub const SYSTEM_ERROR_STREAM: u8 = 3;
+
 /// The version of an object, which an update has to name in `?version=`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]

@@ -17,7 +17,7 @@ impl Level {
     pub const FIRST: Level = Level(2);
 
     /// The level of this version, the highest at which it works.
-    pub const OWN: Level = Level(3);
+    pub const OWN: Level = Level(4);
 
     /// From this level on, all members prepare the successor of a task that goes on meanwhile
     /// ([`crate::TaskState::Ready`] as desired state).
@@ -41,6 +41,18 @@ impl Level {
 
     /// Nodes of this level give containers terminals without Docker Engine, too.
     pub const TERMINALS: Level = Level(3);
+
+    /// Between nodes of this level, a stream tells its end from the loss of its other side.
+    pub const FRAMED_STREAMS: Level = Level(4);
+
+    /// From this level on, a cluster can wait for nodes with data
+    /// ([`crate::spec::cluster::ClusterSpec::on_node_loss`]), and tasks that share a volume start on one node
+    /// ([`crate::spec::volume_sharing`]).
+    pub const DATA_RULES: Level = Level(4);
+
+    /// From this level on, a service has the image that its tag led to
+    /// ([`crate::spec::ContainerSpec::resolved_images`]).
+    pub const RESOLVED_IMAGES: Level = Level(4);
 
     /// Returns the level of a version such as `0.2.0`; `None` if this version does not know it.
     pub fn from_version(version: &str) -> Option<Level> {

@@ -192,7 +192,7 @@ impl PeerMessage {
         fn highest<'a>(keys: impl Iterator<Item = &'a Key>) -> Level {
             keys.map(Key::level).max().unwrap_or(Level::FIRST)
         }
-        let of_records = |records: &[Record]| highest(records.iter().map(|record| &record.key));
+        let of_records = |records: &[Record]| records.iter().map(Record::level).max().unwrap_or(Level::FIRST);
         match self {
             Self::Delta(records) | Self::Decided { records, .. } | Self::Sync(SyncMessage::Records(records)) => {
                 of_records(records)

@@ -200,6 +200,14 @@ pub struct Record {
 }
 
 impl Record {
+    /// Returns the lowest level at which a version may have this record. No version before a cluster's level may have
+    /// the record that names it.
+    pub fn level(&self) -> Level {
+        let named = self.body.as_deref().filter(|_| self.key == Key::LEVEL);
+        let named = named.and_then(|body| crate::codec::decode::<Level>(body).ok());
+        named.unwrap_or(Level::FIRST).max(self.key.level())
+    }
+
     /// Returns true for a tombstone that every listed node has on disk.
     pub fn is_collected(&self) -> bool {
         self.schema == SCHEMA_COLLECTED && self.body.is_none()

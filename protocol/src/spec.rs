@@ -31,6 +31,7 @@ mod stored;
 pub mod templates;
 mod update;
 pub mod validate;
+pub mod volume_sharing;
 
 pub use constraint::Constraint;
 pub use container::{ContainerSpec, Isolation, LogDriver, STOP_GRACE_NANOS_DEFAULT};

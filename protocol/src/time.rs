@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
+use time::format_description::well_known::{Rfc2822, Rfc3339};
 
 /// A point in time on this machine's monotonic clock, which also counts while the machine sleeps (`CLOCK_BOOTTIME`).
 ///
@@ -44,6 +44,26 @@ impl WallTime {
     /// after 2554.
     pub fn parse(text: &str) -> Option<Self> {
         u64::try_from(parse_rfc3339(text)?).ok().map(Self)
+    }
+
+    /// Parses a date of HTTP, such as `Wed, 21 Oct 2015 07:28:00 GMT`.
+    pub fn parse_http(text: &str) -> Option<Self> {
+        u64::try_from(OffsetDateTime::parse(text, &Rfc2822).ok()?.unix_timestamp_nanos()).ok().map(Self)
+    }
+
+    /// Parses a time as users of Docker write it: RFC 3339, of which all behind the date may be left out, or seconds
+    /// since 1970. A time without a zone is in UTC. Source: moby, `GetTimestamp`.
+    pub fn parse_loosely(text: &str) -> Option<Self> {
+        let (seconds, fraction) = text.split_once('.').unwrap_or((text, "0"));
+        if let (Ok(seconds), Some(Ok(nanos))) =
+            (seconds.parse::<u64>(), format!("{fraction:0<9}").get(..9).map(str::parse))
+        {
+            return seconds.checked_mul(1_000_000_000)?.checked_add(nanos).map(Self);
+        }
+        let (date, rest) = text.split_at_checked("2006-01-02".len())?;
+        let (clock, zone) = rest.split_at(rest.find(['Z', '+', '-']).unwrap_or(rest.len()));
+        let missing = "T00:00:00".get(clock.len()..).unwrap_or_default();
+        Self::parse(&format!("{date}{clock}{missing}{}", if zone.is_empty() { "Z" } else { zone }))
     }
 
     /// Returns the time since `earlier`, or zero if it lies in the future.
@@ -108,6 +128,21 @@ pub struct Now {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn parts_of_a_time_may_be_left_out() {
+        for (text, want) in [
+            ("2001-02-03", Some("2001-02-03T00:00:00Z")),
+            ("2001-02-03+02:00", Some("2001-02-02T22:00:00Z")),
+            ("2001-02-03T04", Some("2001-02-03T04:00:00Z")),
+            ("2001-02-03T04:05:06.5", Some("2001-02-03T04:05:06.5Z")),
+            ("60.25", Some("1970-01-01T00:01:00.25Z")),
+            ("1.5h", None),
+            ("yesterday at noon", None),
+        ] {
+            assert_eq!(WallTime::parse_loosely(text), want.and_then(WallTime::parse), "{text}");
+        }
+    }
 
     #[test]
     fn times_are_read() {

@@ -121,8 +121,12 @@ impl FromStr for JoinToken {
     type Err = InvalidToken;
 
     fn from_str(text: &str) -> Result<Self, InvalidToken> {
-        let (digest, secret) =
-            text.trim().strip_prefix(PREFIX).and_then(|rest| rest.split_once('-')).ok_or(InvalidToken)?;
+        // Chats and mails break lines, and put invisible characters where they might.
+        let is_added = |char: char| {
+            char.is_whitespace() || matches!(char, '\u{ad}' | '\u{200b}'..='\u{200d}' | '\u{2060}' | '\u{feff}')
+        };
+        let text = text.replace(is_added, "");
+        let (digest, secret) = text.strip_prefix(PREFIX).and_then(|rest| rest.split_once('-')).ok_or(InvalidToken)?;
         if secret.len() != SECRET_CHARS
             || !secret.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase())
         {

@@ -126,9 +126,9 @@ run_membership() {
   run_cluster
 }
 
-part services 10 'real clusters: deployments, updates, drains, jobs and secrets' \
+part services 12 'real clusters: deployments, updates, drains, jobs and secrets' \
   cli/{compose,src/commands,src/progress} node/src/agent node/control/src/{orchestrator,scheduler,task,updater}
-claims_modules deploy drains health jobs moves placement run secrets stack successors updates
+claims_modules deploy drains health jobs moves placement run secrets stack successors surprises updates
 run_services() {
   need docker docker.io
   build_image "${DATABASES[@]}"
@@ -143,9 +143,9 @@ run_containers() {
   run_cluster
 }
 
-part networks 8 'real clusters: overlay networks, names and published ports' \
+part networks 12 'real clusters: overlay networks, names and published ports' \
   node/network node/src/{ingress,transport} node/control/src/{allocator,overlay}
-claims_modules attachable connections edges ipv6 overlay ports prometheus proxy reach udp
+claims_modules attachable connections edges ipv6 overlay ports prometheus proxy reach udp vanishing
 run_networks() {
   need docker docker.io
   build_image prometheus
@@ -196,17 +196,25 @@ run_program-clusters() {
   run_cluster
 }
 
-part upgrade 15 'upgrades from released versions, in clusters and in an emulated machine' \
+part upgrade 30 'upgrades from released versions, in clusters and in an emulated machine' \
   protocol/src node/src/disk tests/released tests/machine/upgrade
 claims_modules upgrades
 run_upgrade() {
   prepare_clusters
   build_image "${DATABASES[@]}"
   stage 'build release c7ddfca' scripts/build-release c7ddfca
+  stage 'build release e5d2c459' scripts/build-release e5d2c459
   stage "build release $OLDER_RELEASE" scripts/build-release "$OLDER_RELEASE"
   run_claimed
   build_package
   story upgrade -- target/package/shoal_*.deb "target/released/$OLDER_RELEASE"/shoal{,d,d.service}
+}
+
+part soak 30 'half an hour of deployments, jobs and clients that vanish, in which nothing grows' tests/src/footprint
+claims_modules soak
+run_soak() {
+  prepare_clusters
+  stage tests nextest --workspace --run-ignored only --success-output final -E "${filters[soak]}"
 }
 
 # With Docker Engine.

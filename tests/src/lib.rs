@@ -11,6 +11,7 @@ pub mod database;
 pub mod dns;
 pub mod evidence;
 pub mod faults;
+pub mod footprint;
 pub mod http;
 pub mod lab;
 pub mod load;

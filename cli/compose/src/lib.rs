@@ -9,6 +9,8 @@
 //! keys that it refuses, the Compose specification.
 
 use std::collections::BTreeMap;
+use std::fmt;
+use std::io::{self, ErrorKind};
 
 use crate::error::Stop;
 
@@ -53,7 +55,31 @@ pub struct Source {
 }
 
 /// The content of files by absolute path, or why they could not be read.
-pub type Contents = BTreeMap<String, Result<Vec<u8>, String>>;
+pub type Contents = BTreeMap<String, Result<Vec<u8>, Unread>>;
+
+/// The reason why a file was not read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unread {
+    /// True if there is no such file. Only then can an optional file be left out.
+    pub is_missing: bool,
+    /// The error, for the user.
+    pub reason: String,
+}
+
+impl From<io::Error> for Unread {
+    fn from(error: io::Error) -> Self {
+        // Python's users have a directory named `.env`, which Compose passes over, too.
+        let is_missing =
+            matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::IsADirectory);
+        Self { is_missing, reason: error.to_string() }
+    }
+}
+
+impl fmt::Display for Unread {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.reason)
+    }
+}
 
 /// What to read.
 #[derive(Debug, Clone, Copy)]

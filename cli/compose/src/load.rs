@@ -140,7 +140,7 @@ fn environment(
         let path = paths::join(&source.directory, &file.path);
         let content = match request.contents.get(&path).ok_or_else(|| Stop::Wanted(path.clone()))? {
             Ok(content) => content,
-            Err(_) if !file.is_required => continue,
+            Err(unread) if unread.is_missing && !file.is_required => continue,
             Err(reason) => return Err(within(Fault::new(0, format!("{path}: {reason}")).within("env_file")).into()),
         };
         let lines = envfile::read(content, request.environment);

@@ -64,9 +64,9 @@ pub(crate) fn load(request: &Request<'_>, source: &Source, notes: &mut Notes, de
 }
 
 /// Returns the content of a file, or asks for it.
-fn wanted<'a>(request: &Request<'a>, path: &str) -> Result<Result<&'a [u8], &'a str>, Stop> {
+fn wanted<'a>(request: &Request<'a>, path: &str) -> Result<Result<&'a [u8], &'a crate::Unread>, Stop> {
     let content = request.contents.get(path).ok_or_else(|| Stop::Wanted(path.to_owned()))?;
-    Ok(content.as_deref().map_err(String::as_str))
+    Ok(content.as_deref())
 }
 
 /// Returns the variables for the files of a directory: those of the user, then those in the files given, or else in
@@ -84,8 +84,8 @@ pub(crate) fn environment(
             Ok(content) => {
                 variables.extend(dotenv::read(content, request.environment).map_err(|fault| fault.in_file(&path))?)
             }
-            Err(reason) if is_given => return Err(Fault::new(0, reason).in_file(&path).into()),
-            Err(_) => {}
+            Err(unread) if unread.is_missing && !is_given => {}
+            Err(unread) => return Err(Fault::new(0, unread.to_string()).in_file(&path).into()),
         }
     }
     variables.extend(request.environment.clone());

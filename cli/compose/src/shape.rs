@@ -13,6 +13,8 @@ use crate::yaml::{Node, Value, as_text, whole};
 
 mod short;
 
+pub(crate) use short::host_ip;
+
 pub(crate) use short::{is_path, split_words};
 
 /// What is worth telling the user about a file.

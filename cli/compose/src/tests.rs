@@ -22,7 +22,7 @@ impl Case {
         Self {
             sources: files.iter().enumerate().map(source).collect(),
             environment: environment.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
-            contents: Contents::from([("/srv/app/.env".to_owned(), Err("no such file".to_owned()))]),
+            contents: Contents::from([("/srv/app/.env".to_owned(), Err(io::Error::from(ErrorKind::NotFound).into()))]),
         }
     }
 
@@ -86,7 +86,7 @@ fn files_are_read_merged_and_printed_as_by_dockers_client() {
 #[test]
 fn fifty_stacks_are_read_as_by_dockers_client() {
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/stacks");
-    let read = |path: &str| std::fs::read(folder.join(path)).map_err(|error| error.to_string());
+    let read = |path: &str| std::fs::read(folder.join(path)).map_err(Unread::from);
     let mut others = Vec::new();
     let printed = String::from_utf8(read("printed.txt").unwrap()).unwrap();
     for (name, want) in printed.lines().filter_map(|line| line.split_once(' ')) {
@@ -99,6 +99,8 @@ fn fifty_stacks_are_read_as_by_dockers_client() {
                 Step::Read(path) => _ = case.contents.insert(path.clone(), read(path.trim_start_matches("/srv/"))),
             }
         };
+        // Docker's client drops the address of a port.
+        let text: String = text.split_inclusive('\n').filter(|line| !line.contains(" host_ip: ")).collect();
         if hex::encode(Sha256::digest(&text)) != want {
             others.push(format!("{name}:\n{text}"));
         }
@@ -285,10 +287,46 @@ fn keys_without_effect_are_named_in_a_warning() {
     let keys = "build: .\nprivileged: false\ncontainer_name: x\npull_policy: always\nports: ['127.0.0.1:80:80']\nuser: $NO\nrestart: 'no'";
     let (_, warnings) = Case::of(&[&web(keys)]).stack().unwrap();
     assert_eq!(warnings[0], "Ignoring unsupported options: build, privileged, pull_policy");
-    for want in
-        ["ignoring container_name", "add the label shoal.publish.80: \"127.0.0.1\"", "the variable NO is not set"]
-    {
+    for want in ["ignoring container_name", "the variable NO is not set"] {
         assert!(warnings.iter().any(|warning| warning.contains(want)), "{want}: {warnings:?}");
+    }
+}
+
+#[test]
+fn a_port_keeps_its_address() {
+    for (keys, want) in [
+        ("ports: ['127.0.0.1:80:80', '81:81']", Ok(json!({"80": "127.0.0.1"}))),
+        ("ports: ['[::1]:53-54:53-54/udp', '0.0.0.0:81:81']", Ok(json!({"53/udp": "::1", "54/udp": "::1"}))),
+        ("ports: [{target: 80, published: 80, host_ip: 10.0.0.1}]", Ok(json!({"80": "10.0.0.1"}))),
+        (
+            "ports: ['127.0.0.1:80:80']\ndeploy: {labels: {shoal.publish.80/tcp: 10.0.0.1}}",
+            Ok(json!({"80/tcp": "10.0.0.1"})),
+        ),
+        ("ports: ['127.0.0.1::80']", Err("would be open on all addresses")),
+        ("ports: [{target: 80, published: 80, host_ip: 127.0.0.1, mode: host}]", Err("would be open on all addresses")),
+        ("ports: [{target: 80, published: 80, host_ip: localhost}]", Err("is no IP address")),
+    ] {
+        match (Case::of(&[&web(keys)]).stack(), want) {
+            (Ok((stack, _)), Ok(want)) => {
+                let labels = stack.services[0].spec.labels.iter();
+                let got: BTreeMap<_, _> =
+                    labels.filter_map(|(name, value)| Some((name.strip_prefix("shoal.publish.")?, value))).collect();
+                assert_eq!(json!(got), want, "{keys}");
+            }
+            (Err(error), Err(want)) => assert!(error.contains(want), "{keys}: {error}"),
+            (got, want) => panic!("{keys}: {:?} instead of {want:?}", got.map(drop)),
+        }
+    }
+}
+
+#[test]
+fn an_optional_file_that_cannot_be_read_is_an_error() {
+    for (path, keys) in [("/srv/app/.env", "user: a"), ("/srv/app/more", "env_file: [{path: more, required: false}]")] {
+        let mut case = Case::of(&[&web(keys)]);
+        case.contents.insert(path.to_owned(), Err(io::Error::from(ErrorKind::NotFound).into()));
+        assert!(case.stack().is_ok(), "{path}");
+        case.contents.insert(path.to_owned(), Err(io::Error::from(ErrorKind::PermissionDenied).into()));
+        assert!(case.stack().is_err_and(|error| error.contains("permission denied")), "{path}");
     }
 }
 

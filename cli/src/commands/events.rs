@@ -1,8 +1,10 @@
 //! The command `shoal events`.
 
 use std::fmt::Write;
+use std::io::{self, IsTerminal};
 
 use serde_json::{Value, json};
+use shoal_template::Template;
 
 use crate::client::Client;
 use crate::error::CliError;
@@ -10,7 +12,6 @@ use crate::filter::{Filter, query};
 use crate::lines::Lines;
 use crate::output::print;
 use crate::time;
-use shoal_template::Template;
 
 /// Flags of `events`.
 #[derive(Debug, clap::Args)]
@@ -66,7 +67,13 @@ pub(crate) async fn run(client: &Client, args: EventsArgs) -> Result<(), CliErro
         format!("/events?{}{}{}", moment("since", &args.since), moment("until", &args.until), query(&args.filter));
     let mut lines = Lines::new(client.stream(&path).await?);
     while let Some(line) = lines.next().await? {
-        print(&format.write(&line)?)?;
+        let text = format.write(&line)?;
+        // A program that names a format gets the values as they are.
+        print(&if args.format.is_some() && !io::stdout().is_terminal() {
+            text
+        } else {
+            crate::table::printable(&text)
+        })?;
         if let Some(error) = overflow(&line) {
             return Err(CliError::Failed(error));
         }

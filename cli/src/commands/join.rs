@@ -34,6 +34,7 @@ pub(crate) struct JoinArgs {
 /// Joins the node to a cluster.
 pub(crate) async fn run(client: &Client, args: JoinArgs) -> Result<(), CliError> {
     let addresses: Vec<String> = args.addresses.iter().map(|address| with_port(address)).collect();
+    let malformed = args.token.parse::<shoal_protocol::token::JoinToken>().err();
     let request = JoinRequest {
         listen_addr: args.listen_addr.unwrap_or_default(),
         advertise_addr: args.advertise_addr.unwrap_or_default(),
@@ -42,7 +43,12 @@ pub(crate) async fn run(client: &Client, args: JoinArgs) -> Result<(), CliError>
         join_token: args.token,
         ..JoinRequest::default()
     };
-    client.post::<_, Value>("/swarm/join", &request).await?;
+    match (client.post::<_, Value>("/swarm/join", &request).await, malformed) {
+        (Err(error @ CliError::Daemon { status: 400, .. }), Some(why)) => {
+            return Err(CliError::Failed(format!("{error}\n{why}; copy it again, without quotes")));
+        }
+        (answer, _) => drop(answer?),
+    }
     let info: Info = client.get("/info").await?;
     let role = if info.swarm.control_available { "manager" } else { "worker" };
     print(&format!("This node joined a swarm as a {role}.\n"))

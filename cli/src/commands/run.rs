@@ -1,10 +1,11 @@
 //! The command `shoal run`: runs a program once, as a job with one task, on whichever node fits.
 
 use std::path::PathBuf;
+use std::time::Instant;
 
 use shoal_protocol::detach_keys::DetachKeys;
 use shoal_protocol::engine::{Created, Task};
-use shoal_protocol::spec::container::STDIN_ONCE;
+use shoal_protocol::spec::container::{AWAIT_CLIENT, STDIN_ONCE};
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 use shoal_protocol::spec::{Mode, ReplicatedJob, RestartCondition, ServiceSpec};
 use shoal_protocol::{Kind, TaskState};
@@ -143,6 +144,9 @@ fn build(args: &RunArgs) -> Result<ServiceSpec, CliError> {
     if args.interactive && !args.tty && !args.detach {
         container.labels.insert(STDIN_ONCE.to_owned(), true.to_string());
     }
+    if !args.detach {
+        container.labels.insert(AWAIT_CLIENT.to_owned(), true.to_string());
+    }
     container.command.extend(args.entrypoint.clone());
     for file in &args.env_file {
         spec::change_env(&mut container.env, &[], &spec::env_from_file(file)?);
@@ -154,21 +158,23 @@ fn build(args: &RunArgs) -> Result<ServiceSpec, CliError> {
 
 /// Connects the user with a job's task, and waits for its end.
 async fn attend(client: &Client, job: &str, args: &RunArgs) -> Result<Outcome, CliError> {
-    let task = started(client, job).await?;
+    let (task, began) = started(client, job).await?;
     if let Some(outcome @ Outcome::NotRun(_)) = attending::outcome(&task) {
         return Ok(outcome);
     }
     let keys = args.interactive.then(|| args.detach_keys.clone().unwrap_or_default());
-    Attended::new(client, &task, args.tty, keys).join_from_start().await
+    Attended::new(client, &task, args.tty, keys).join_from_start(began).await
 }
 
-/// Waits until the first task of a job runs or has ended. Says why, if it waits for a node or an image.
-async fn started(client: &Client, job: &str) -> Result<Task, CliError> {
+/// Waits until the job's task is being started, and says what it waits for. Also returns the time of the look before.
+async fn started(client: &Client, job: &str) -> Result<(Task, Instant), CliError> {
+    let mut looked = Instant::now();
     let (path, mut said) = (format!("/tasks?{}", query(&[Filter::new("service", job)])), String::new());
     loop {
+        let before = std::mem::replace(&mut looked, Instant::now());
         let tasks: Vec<Task> = client.get(&path).await?;
         match tasks.into_iter().min_by_key(|task| shoal_protocol::WallTime::parse(&task.created_at)) {
-            Some(task) if task.status.state >= TaskState::Running => return Ok(task),
+            Some(task) if task.status.state >= TaskState::Starting => return Ok((task, before)),
             Some(task) if !remark(&task).is_empty() && remark(&task) != said => {
                 said = remark(&task).to_owned();
                 eprintln!("waiting: {}", printable(&said));

@@ -12,6 +12,9 @@ pub(super) mod update;
 
 use clap::Subcommand;
 
+use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::spec::volume_sharing::{PER_REPLICA, SHARED, VOLUMES};
+
 use crate::client::Client;
 use crate::commands::volume;
 use crate::error::CliError;
@@ -74,6 +77,18 @@ struct WaitArgs {
 
 pub(crate) fn warn(warnings: &[String]) {
     for warning in warnings {
-        eprintln!("{warning}");
+        eprintln!("{}", crate::table::printable(warning));
+    }
+}
+
+/// Warns if the replicas of a service begin to get a volume each. `old` is its spec up to now.
+pub(crate) fn warn_of_split_volumes(spec: &ServiceSpec, old: Option<&ServiceSpec>) {
+    let known = old.map(ServiceSpec::split_volumes).unwrap_or_default();
+    for volume in spec.split_volumes().difference(&known) {
+        let name = if spec.name.is_empty() { "the service" } else { &spec.name };
+        warn(&[format!(
+            "replicas of {name} on different nodes each get a volume {volume} with files of its own; the label \
+             {VOLUMES}={SHARED} keeps them on one node, and {VOLUMES}={PER_REPLICA} says that this is wanted"
+        )]);
     }
 }

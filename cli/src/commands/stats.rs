@@ -103,7 +103,7 @@ pub(crate) async fn run(client: &Client, args: StatsArgs) -> Result<(), CliError
         } else {
             print(&text)?;
             for warning in warnings.filter(|warning| warned.insert(warning.clone())) {
-                eprintln!("{warning}");
+                eprintln!("{}", crate::table::printable(&warning));
             }
         }
         if args.no_stream {

@@ -25,7 +25,7 @@ const SYNC_POLL: Duration = Duration::from_millis(100);
                         Services that lack tasks are listed with the reason. They change the exit status only with --services: to 3 if the \
                         cluster is well.")]
 pub(crate) struct StatusArgs {
-    /// Exit with status 3 if a service lacks tasks
+    /// Exit with status 3 if a service lacks tasks, or runs on one of two volumes of a name
     #[arg(long)]
     services: bool,
     /// Format output: 'table', 'json', or a Go template

@@ -3,6 +3,7 @@
 use serde_json::Value;
 use shoal_protocol::engine::Swarm;
 use shoal_protocol::spec::cluster::ClusterSpec;
+use shoal_protocol::spec::node_loss::{RESCHEDULE, WAIT};
 
 use super::unlock_key;
 use crate::client::Client;
@@ -17,6 +18,10 @@ pub(crate) struct SettingsArgs {
     /// Validity period for node certificates (ns|us|ms|s|m|h) (default 2160h0m0s)
     #[arg(long, value_name = "DURATION")]
     cert_expiry: Option<Nanos>,
+    /// Action for a task with data on a node that fails, unless its service has one: wait until the node returns or is
+    /// removed, or reschedule it without its data after 30s (default wait; reschedule in clusters from before 0.3)
+    #[arg(long, value_parser = [WAIT, RESCHEDULE], value_name = "POLICY")]
+    on_node_loss: Option<String>,
     /// Task history retention limit, 0 to 20 (default 5)
     #[arg(long, value_name = "NUMBER")]
     task_history_limit: Option<i64>,
@@ -26,6 +31,7 @@ impl SettingsArgs {
     /// Copies the given settings into a spec.
     pub(crate) fn apply(&self, spec: &mut ClusterSpec) {
         set(&mut spec.ca_config.node_cert_expiry, self.cert_expiry.map(|expiry| expiry.0));
+        set(&mut spec.on_node_loss, self.on_node_loss.clone());
         let limit = &mut spec.orchestration.task_history_retention_limit;
         *limit = self.task_history_limit.or(*limit);
     }

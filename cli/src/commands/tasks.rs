@@ -98,7 +98,7 @@ fn render(
             desired_state: capital(task.desired_state.name()),
             current_state: current_state(task, now),
             error: error_text(task, args.no_trunc),
-            ports: ports::show(&task.status.port_status.ports, PublishMode::Host),
+            ports: ports::show(&task.status.port_status.ports, PublishMode::Host, &Default::default()),
         })
         .collect();
     if args.format.starts_with(TABLE) {

@@ -62,7 +62,8 @@ async fn everywhere(client: &Client, sizes: bool) -> Result<Vec<NodeVolumes>, Cl
     let mut nodes: Vec<NodeVolumes> = client.get(&format!("/shoal/volumes?size={}", u8::from(sizes))).await?;
     sort_by_name(&mut nodes, |node| &node.hostname);
     for node in nodes.iter().filter(|node| !node.error.is_empty()) {
-        eprintln!("WARNING: failed to list the volumes of node {}: {}", node.hostname, node.error);
+        let warning = format!("WARNING: failed to list the volumes of node {}: {}", node.hostname, node.error);
+        eprintln!("{}", crate::table::printable(&warning));
     }
     Ok(nodes)
 }

@@ -99,13 +99,18 @@ impl Display {
                     let bar = slots.entry(slot.clone()).or_insert_with(|| all.insert_before(verify, line()));
                     let reason = if reason.is_empty() { String::new() } else { format!("  {reason}") };
                     let (position, name) = (position(slot, look), state.name());
-                    bar.set_message(format!("{position}: {name:<10} [{}]{reason}", arrow(*state)));
+                    bar.set_message(format!(
+                        "{position}: {name:<10} [{}]{}",
+                        arrow(*state),
+                        crate::table::printable(&reason)
+                    ));
                 }
             }
         }
     }
 
     pub(super) fn verify(&mut self, text: &str) {
+        let text = crate::table::printable(text);
         match self {
             Self::Silent => {}
             Self::Row { prefix, bar, .. } => bar.set_message(format!("{prefix}{text}")),
@@ -141,7 +146,7 @@ impl Display {
 fn in_one_line(look: &Look) -> String {
     let reason = look.slots.values().map(|(_, reason)| reason).find(|reason| !reason.is_empty());
     let sum = look.sums.first().map(|sum| sum.split_once(": ").map_or(&**sum, |(_, counts)| counts));
-    sum.into_iter().chain(reason.map(String::as_str)).collect::<Vec<_>>().join("; ")
+    crate::table::printable(&sum.into_iter().chain(reason.map(String::as_str)).collect::<Vec<_>>().join("; "))
 }
 
 fn line() -> ProgressBar {
@@ -161,5 +166,5 @@ fn arrow(state: TaskState) -> String {
 
 fn say(text: &str) {
     // A failure to show the progress must not stop the command.
-    let _ = writeln!(io::stderr().lock(), "{text}");
+    let _ = writeln!(io::stderr().lock(), "{}", crate::table::printable(text));
 }

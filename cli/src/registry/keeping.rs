@@ -75,7 +75,7 @@ fn change(path: &Path, change: impl FnOnce(&mut serde_json::Map<String, Value>))
     let mut file: Value = match fs::read(path) {
         Ok(bytes) => {
             let text = shoal_protocol::text::decode(&bytes).map_err(|error| failed(&error))?;
-            serde_json::from_str(&text).map_err(|error| failed(&super::place(&error)))?
+            super::without_nulls(super::parse_file(&text).map_err(|error| failed(&super::place(&error)))?)
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => json!({}),
         Err(error) => return Err(failed(&error)),

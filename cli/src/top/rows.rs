@@ -237,7 +237,7 @@ impl Source<'_> {
                 plain(used.map_or_else(String::new, |(_, memory)| bytes_size(memory))),
                 toned(update.map_or("", UpdateState::name), update_tone),
                 plain(image_name(&service.spec.task_template.container_spec.image, false)),
-                plain(ports::show(&service.endpoint.ports, PublishMode::Ingress)),
+                plain(ports::show(&service.endpoint.ports, PublishMode::Ingress, &service.spec.labels)),
             ],
         )
     }

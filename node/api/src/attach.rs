@@ -3,6 +3,8 @@
 //!
 //! `shoal` looks for its detach keys itself, so the paths of tasks have none.
 
+use std::time::Duration;
+
 use axum::extract::{Path, Query, Request, State};
 use axum::response::{IntoResponse, Response};
 use futures::future::{OptionFuture, ready};
@@ -13,17 +15,23 @@ use serde::de::DeserializeOwned;
 use shoal_containers::driver::by_hand::{Attached, Wish};
 use shoal_containers::driver::inventory::{ContainerInfo, ContainerState};
 use shoal_containers::driver::{LogQuery, LogStream};
+use shoal_protocol::spec::validate::read_template;
 use shoal_protocol::{TaskId, TaskState, WallTime};
 use tokio::io::AsyncWriteExt;
 use tokio_util::sync::CancellationToken;
 
-use crate::carry::{Duplex, Ends, Until, carry, detach_keys, hijack};
+use crate::carry::{Delivery, Duplex, Ends, Until, carry, detach_keys, hijack};
 use crate::exec::ResizeQuery;
 use crate::frames::frame;
 use crate::listen::Hangup;
 use crate::query::is_on;
+use crate::relay::{StallMax, write_within};
 use crate::snapshot::TaskView;
 use crate::{Api, ApiError, at_task, containers};
+
+/// Time for which a client that only watches may hold up a container by taking no output. The client that has started
+/// the container may do so for as long as it is there, as with a pipe.
+const WATCHER_STALL_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Deserialize)]
 struct AttachQuery {
@@ -55,9 +63,17 @@ pub(super) async fn of_task(
     at_task::answer(&api, &task, request, |name, task, request| of_own_task(api.clone(), name, task, request)).await
 }
 
-async fn of_own_task(api: Api, name: String, task: TaskView, request: Request) -> Result<Response, ApiError> {
-    // An engine would wait for the next start of a container that has ended.
-    let container = at_task::container(&task).filter(|_| task.state() == TaskState::Running);
+async fn of_own_task(api: Api, name: String, task: TaskView, mut request: Request) -> Result<Response, ApiError> {
+    let template = task.task.template.json().and_then(|json| read_template(json).ok());
+    let is_awaited = template.is_some_and(|template| template.container_spec.awaits_client())
+        && query_of::<AttachQuery>(&request)?.wish().from_start;
+    if !is_awaited {
+        request.extensions_mut().insert(StallMax(WATCHER_STALL_MAX));
+    }
+    // An engine starts such a container only when its client is attached. It would also wait for the next start of one
+    // that has ended.
+    let is_due = is_awaited && task.state() == TaskState::Starting && api.backend.engine().is_some();
+    let container = at_task::container(&task).filter(|_| is_due || task.state() == TaskState::Running);
     let container = container.ok_or_else(|| at_task::not_running(&name, &task))?;
     let is_resize = request.uri().path().ends_with("/resize");
     match api.backend.engine() {
@@ -91,17 +107,21 @@ pub(super) async fn attach(
     let until = if plan.spec.is_stdin_once() && !raw { Until::Gone } else { Until::InputEnded };
     let hangup = request.extensions().get::<Hangup>().cloned();
     let client = request.extensions_mut().remove::<OnUpgrade>();
-    Ok(hijack(client, raw, move |mut client| async move {
+    let is_watcher = runs && !(wish.from_start && plan.spec.awaits_client());
+    let stall_max = is_watcher.then_some(WATCHER_STALL_MAX);
+    let delivery = Delivery { stall_max, ..Delivery::new(raw, request.headers()) };
+    Ok(hijack(client, delivery, move |mut client| async move {
         // The stored lines of a container that does not run are there before its next start.
-        if wish.from_start && !runs {
-            replay(&api, task, wish, None, raw, &mut client).await;
+        if wish.from_start && !runs && replay(&api, task, wish, None, delivery, &mut client).await.is_err() {
+            return;
         }
         let attached = tokio::select! {
             attached = attaching => attached,
             Some(()) = OptionFuture::from(hangup.as_ref().map(Hangup::gone)) => None,
         };
-        if wish.from_start && runs {
-            replay(&api, task, wish, attached.as_ref().map(|attached| attached.since), raw, &mut client).await;
+        let since = attached.as_ref().map(|attached| attached.since);
+        if wish.from_start && runs && replay(&api, task, wish, since, delivery, &mut client).await.is_err() {
+            return;
         }
         let Some(Attached { stdin, stdout, stderr, .. }) = attached else { return drop(client.shutdown().await) };
         let ended = CancellationToken::new();
@@ -111,7 +131,7 @@ pub(super) async fn attach(
             std::future::pending().await
         };
         tokio::select! {
-            () = carry(Ends { stdin, stdout, stderr, ended: ended.clone(), until, keys }, client, raw) => {}
+            () = carry(Ends { stdin, stdout, stderr, ended: ended.clone(), until, keys }, client, delivery) => {}
             () = watch => {}
             Some(()) = OptionFuture::from(hangup.as_ref().map(Hangup::gone)) => {}
         }
@@ -119,19 +139,29 @@ pub(super) async fn attach(
 }
 
 /// Sends the stored lines of the wished streams, up to a time if there is one. A container may store none.
-async fn replay(api: &Api, task: TaskId, wish: Wish, until: Option<WallTime>, raw: bool, client: &mut Box<dyn Duplex>) {
-    let Ok(mut lines) = api.backend.logs(task, LogQuery::default()).await else { return };
-    while let Some(Ok(line)) = lines.next().await {
+async fn replay(
+    api: &Api,
+    task: TaskId,
+    wish: Wish,
+    until: Option<WallTime>,
+    delivery: Delivery,
+    client: &mut Box<dyn Duplex>,
+) -> std::io::Result<()> {
+    let Ok(mut lines) = api.backend.logs(task, LogQuery::default()).await else { return Ok(()) };
+    while let Some(line) = lines.next().await.transpose().map_err(std::io::Error::other)? {
+        if until.is_some_and(|until| line.time > until) {
+            break;
+        }
         let is_wished = match line.stream {
             LogStream::Stdout => wish.stdout,
             LogStream::Stderr => wish.stderr,
         };
-        let bytes = if raw { line.bytes } else { frame(line.stream, &[&line.bytes]) };
-        if until.is_some_and(|until| line.time > until) || is_wished && client.write_all(&bytes).await.is_err() {
-            break;
+        if is_wished {
+            let bytes = if delivery.raw { line.bytes } else { frame(line.stream, &[&line.bytes]) };
+            write_within(client, &bytes, delivery.stall_max).await?;
         }
     }
-    let _ = client.flush().await;
+    Ok(())
 }
 
 /// `POST /containers/{id}/resize`.

@@ -1,9 +1,10 @@
 //! Copies bytes between a program and its client, for `exec` and `attach`.
 
 use std::io::{self, Write};
+use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
 use hyper::upgrade::OnUpgrade;
@@ -11,6 +12,7 @@ use hyper_util::rt::TokioIo;
 use shoal_containers::driver::LogStream;
 use shoal_containers::driver::exec::End;
 use shoal_protocol::detach_keys::{DetachKeys, Watch};
+use shoal_protocol::engine::MARK_END;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, WriteHalf};
 use tokio::sync::Mutex;
 use tokio_util::io::ReaderStream;
@@ -18,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::ApiError;
 use crate::frames::{content_type, frame};
-use crate::relay::{CLOSE_MAX, drain};
+use crate::relay::{CLOSE_MAX, drain, write_within};
 
 /// Bytes that are read at once, and the most that wait here for the slower side.
 const BUFFER_BYTES: usize = 32 * 1024;
@@ -32,6 +34,24 @@ pub(super) enum Until {
     Gone,
     /// The client has gone, or its input has ended.
     InputEnded,
+}
+
+/// How a client gets the output.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Delivery {
+    /// True to omit Docker's headers before the pieces of output.
+    pub(super) raw: bool,
+    /// True if an empty piece follows the whole output: see [`MARK_END`].
+    pub(super) marks_end: bool,
+    /// Time after which a client that takes no output is dropped; `None` if the program waits for it.
+    pub(super) stall_max: Option<Duration>,
+}
+
+impl Delivery {
+    /// Returns the delivery that a request with these headers asks for.
+    pub(super) fn new(raw: bool, headers: &HeaderMap) -> Self {
+        Self { raw, marks_end: !raw && headers.contains_key(MARK_END), stall_max: None }
+    }
 }
 
 /// This node's ends of a program's standard streams.
@@ -73,14 +93,17 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 /// client that has not asked for an upgrade gets the output as the body.
 pub(super) fn hijack<F>(
     client: Option<OnUpgrade>,
-    raw: bool,
+    delivery: Delivery,
     attend: impl FnOnce(Box<dyn Duplex>) -> F + Send + 'static,
 ) -> Response
 where
     F: Future<Output = ()> + Send + 'static,
 {
     let mut response = Response::new(Body::empty());
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type(raw)));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type(delivery.raw)));
+    if delivery.marks_end {
+        response.headers_mut().insert(MARK_END, HeaderValue::from_static("1"));
+    }
     let Some(client) = client else {
         let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
         tokio::spawn(attend(Box::new(ours)));
@@ -101,8 +124,8 @@ where
 }
 
 /// Copies bytes in both directions until the program has ended and the client has received all output. The program
-/// keeps running if the client disconnects. `raw` omits Docker's headers before the pieces of output.
-pub(super) async fn carry(ends: Ends, client: impl AsyncRead + AsyncWrite, raw: bool) {
+/// keeps running if the client disconnects.
+pub(super) async fn carry(ends: Ends, client: impl AsyncRead + AsyncWrite, delivery: Delivery) {
     let Ends { stdin, stdout, stderr, ended, until, keys } = ends;
     let (mut from_client, to_client) = tokio::io::split(client);
     let to_client = Mutex::new(Some(to_client));
@@ -117,19 +140,24 @@ pub(super) async fn carry(ends: Ends, client: impl AsyncRead + AsyncWrite, raw: 
                 ended.cancel();
             }
         }
+        // That a client behind another node has gone shows only after the end of its input.
+        let _ = tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await;
         std::future::pending().await
     };
     // The supervisor closes a client's pipes when the container has ended, or to make room for another client.
     let ends_with_output = until != Until::Ended && (stdout.is_some() || stderr.is_some());
     let outbound = async {
         tokio::join!(
-            pass_on(stdout, LogStream::Stdout, &to_client, &ended, until, raw),
-            pass_on(stderr, LogStream::Stderr, &to_client, &ended, until, raw)
+            pass_on(stdout, LogStream::Stdout, &to_client, &ended, until, delivery),
+            pass_on(stderr, LogStream::Stderr, &to_client, &ended, until, delivery)
         );
         if !ends_with_output {
             ended.cancelled().await;
         }
         if let Some(client) = to_client.lock().await.as_mut() {
+            if delivery.marks_end {
+                let _ = client.write_all(&frame(LogStream::Stdout, &[])).await;
+            }
             let _ = client.shutdown().await;
         }
     };
@@ -170,16 +198,16 @@ async fn pass_on<C: AsyncRead + AsyncWrite>(
     client: &Mutex<Option<WriteHalf<C>>>,
     ended: &CancellationToken,
     until: Until,
-    raw: bool,
+    delivery: Delivery,
 ) {
     let Some(end) = end else { return };
     let mut buffer = vec![0; BUFFER_BYTES];
     while let count @ 1.. = end.read(&mut buffer, ended).await {
         let piece = &buffer[..count];
-        let bytes = if raw { Bytes::copy_from_slice(piece) } else { frame(stream, &[piece]) };
+        let bytes = if delivery.raw { Bytes::copy_from_slice(piece) } else { frame(stream, &[piece]) };
         let mut client = client.lock().await;
         let written = match client.as_mut() {
-            Some(writer) => async { writer.write_all(&bytes).await.and(writer.flush().await) }.await,
+            Some(writer) => write_within(writer, &bytes, delivery.stall_max).await,
             None => Err(io::ErrorKind::BrokenPipe.into()),
         };
         if written.is_err() {
@@ -196,6 +224,8 @@ mod tests {
     use std::io::{Read, pipe};
 
     use super::*;
+
+    const RAW: Delivery = Delivery { raw: true, marks_end: false, stall_max: None };
 
     fn end(end: impl Into<std::os::fd::OwnedFd>) -> Option<End> {
         Some(End::new(end.into()).unwrap())
@@ -216,7 +246,7 @@ mod tests {
             keys: None,
         };
         let (client, mut user) = tokio::io::duplex(64);
-        let carried = tokio::spawn(carry(ends, client, false));
+        let carried = tokio::spawn(carry(ends, client, Delivery::default()));
         user.write_all(b"typed").await.unwrap();
         user.shutdown().await.unwrap();
         let read = tokio::task::spawn_blocking(move || {
@@ -251,8 +281,27 @@ mod tests {
         let (client, user) = tokio::io::duplex(64);
         drop(user);
         output.write_all(b"x").unwrap();
-        carry(ends, client, true).await;
+        carry(ends, client, RAW).await;
         assert_eq!(output.write_all(b"x").unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+    }
+
+    #[tokio::test]
+    async fn a_watcher_that_takes_no_output_is_dropped_without_the_mark_of_the_end() {
+        for (size, is_whole) in [(10, true), (1000, false)] {
+            let (stdout, mut output) = pipe().unwrap();
+            let ended = CancellationToken::new();
+            let ends = Ends { stdin: None, stdout: end(stdout), stderr: None, ended, until: Until::Gone, keys: None };
+            output.write_all(&vec![b'x'; size]).unwrap();
+            // The program goes on if it has more to say.
+            let _output = (!is_whole).then_some(output);
+            let (client, mut user) = tokio::io::duplex(64);
+            user.shutdown().await.unwrap();
+            let stall_max = Some(Duration::from_millis(20));
+            carry(ends, client, Delivery { raw: false, marks_end: true, stall_max }).await;
+            let mut got = Vec::new();
+            user.read_to_end(&mut got).await.unwrap();
+            assert_eq!(got.ends_with(&frame(LogStream::Stdout, &[])), is_whole, "{size} bytes");
+        }
     }
 
     #[tokio::test]
@@ -267,7 +316,7 @@ mod tests {
             keys: None,
         };
         let (client, mut user) = tokio::io::duplex(64);
-        tokio::spawn(carry(ends, client, true));
+        tokio::spawn(carry(ends, client, RAW));
         assert_eq!(user.read(&mut [0]).await.unwrap(), 0);
     }
 
@@ -284,7 +333,7 @@ mod tests {
             keys: None,
         };
         let (client, user) = tokio::io::duplex(64);
-        let carried = tokio::spawn(carry(ends, client, true));
+        let carried = tokio::spawn(carry(ends, client, RAW));
         drop(user);
         // This is far more than a pipe holds.
         let written = tokio::task::spawn_blocking(move || output.write_all(&vec![b'x'; 1 << 20]));

@@ -243,6 +243,7 @@ impl Wished {
             is_privileged: host.privileged,
             has_bridge: named.has_bridge,
             ports: port_bindings::read(host, exposed.keys()).map_err(ApiError::invalid)?,
+            tmpfs_options: binds::further_tmpfs_options(host),
             shown,
         };
         let grace = |seconds| u64::try_from(seconds).map_or(GRACE_ENDLESS, Duration::from_secs).min(GRACE_ENDLESS);

@@ -22,7 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 use self::instances::{Instance, Instances, Stage};
-use super::carry::{Ends, Until, carry, detach_keys, hijack};
+use super::carry::{Delivery, Ends, Until, carry, detach_keys, hijack};
 use super::{Api, ApiError, query};
 
 mod instances;
@@ -131,6 +131,7 @@ pub(super) async fn start(
     State(api): State<Api>,
     Path(id): Path<String>,
     client: Option<Extension<OnUpgrade>>,
+    headers: axum::http::HeaderMap,
     body: String,
 ) -> Result<Response, ApiError> {
     let wanted: Start = query::body(&body)?;
@@ -145,21 +146,22 @@ pub(super) async fn start(
     if wanted.detach {
         // Spawned, so that the outcome is recorded even if the client disconnects meanwhile.
         let ends = tokio::spawn(launched).await.map_err(|error| ApiError::internal(error.to_string()))??;
-        tokio::spawn(carry(ends, tokio::io::empty(), true));
+        tokio::spawn(carry(ends, tokio::io::empty(), Delivery::default()));
         return Ok(StatusCode::OK.into_response());
     }
     let client = client.map(|Extension(client)| client);
-    Ok(hijack(client, wanted.tty, move |client| attend(launched, client, wanted.tty)))
+    let delivery = Delivery::new(wanted.tty, &headers);
+    Ok(hijack(client, delivery, move |client| attend(launched, client, delivery)))
 }
 
 /// Starts a program and connects a client with it. Clients expect the reason for a failure in the output.
 async fn attend(
     launched: impl Future<Output = Result<Ends, ApiError>>,
     client: impl AsyncRead + AsyncWrite,
-    raw: bool,
+    delivery: Delivery,
 ) {
     match launched.await.or_else(|error| Ends::saying(&format!("{error}\r\n"))) {
-        Ok(ends) => carry(ends, client, raw).await,
+        Ok(ends) => carry(ends, client, delivery).await,
         Err(error) => tracing::warn!(%error, "failed to tell a client why its program did not start"),
     }
 }

@@ -1,6 +1,7 @@
 //! Images that leave this node, where no engine answers for them: `docker save`, `docker push`, and layers for other
 //! nodes. Source: Docker Engine API v1.50, `ImageGet`, `ImageGetAll` and `ImagePush`.
 
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, header};
@@ -8,12 +9,13 @@ use axum::response::{IntoResponse, Response};
 use futures::stream::{self, StreamExt};
 use serde_json::{Value, json};
 use shoal_containers::driver::images::PushStep;
+use shoal_protocol::NodeId;
 use shoal_protocol::image::Reference;
 
 use crate::events::without_version;
 use crate::pulling::{bar, failure, in_lines, short};
 use crate::registry::login;
-use crate::{Api, ApiError};
+use crate::{Api, ApiError, FromPeer};
 
 /// `GET /images/get`.
 pub(super) async fn save_all(
@@ -69,9 +71,14 @@ fn lines(step: PushStep) -> Vec<Value> {
 }
 
 /// `GET /shoal/layers/{digest}`, for another node that pulls an image.
-pub(super) async fn layer(State(api): State<Api>, Path(digest): Path<String>) -> Result<Body, ApiError> {
+pub(super) async fn layer(
+    State(api): State<Api>,
+    Path(digest): Path<String>,
+    peer: Option<Extension<FromPeer>>,
+) -> Result<Body, ApiError> {
     let missing = || ApiError::not_found("layer", &digest);
     // The storage of a node with an engine is not even opened.
     api.backend.engine().map_or(Ok(()), |_| Err(missing()))?;
-    api.backend.inventory().await?.layer(&digest).await.map(Body::from_stream).ok_or_else(missing)
+    let to = peer.map_or(NodeId(0), |Extension(FromPeer(node, _))| node);
+    api.backend.inventory().await?.layer(&digest, to).await.map(Body::from_stream).ok_or_else(missing)
 }

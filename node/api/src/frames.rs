@@ -24,12 +24,21 @@ pub(super) fn content_type(raw: bool) -> &'static str {
 
 /// Puts a header before the parts of one piece.
 pub(super) fn frame(stream: LogStream, parts: &[&[u8]]) -> Bytes {
+    match stream {
+        LogStream::Stdout => numbered(1, parts),
+        LogStream::Stderr => numbered(2, parts),
+    }
+}
+
+/// Returns the piece at which clients stop with an error.
+pub(super) fn system_error(text: &str) -> Bytes {
+    numbered(shoal_protocol::engine::SYSTEM_ERROR_STREAM, &[text.as_bytes(), b"\n"])
+}
+
+fn numbered(stream: u8, parts: &[&[u8]]) -> Bytes {
     let length: usize = parts.iter().map(|part| part.len()).sum();
     let mut frame = BytesMut::with_capacity(HEADER_BYTES + length);
-    frame.put_u8(match stream {
-        LogStream::Stdout => 1,
-        LogStream::Stderr => 2,
-    });
+    frame.put_u8(stream);
     frame.put_bytes(0, 3);
     frame.put_u32(u32::try_from(length).expect("a line of output is far below 4 GiB"));
     for part in parts {

@@ -77,6 +77,7 @@ mod query;
 mod reach;
 mod read_only;
 mod relay;
+mod resolving;
 mod running;
 mod services;
 mod standalone;
@@ -453,6 +454,8 @@ fn volume_routes(api: &Api) -> Router<Api> {
         .route("/volumes/prune", post(volumes::prune))
         .route("/volumes/{name}", get(volumes::inspect).delete(volumes::remove))
         .route("/shoal/volumes", get(volumes::list_all))
+        .route("/shoal/tagged", get(resolving::tagged))
+        .route("/shoal/services/{name}/image", get(resolving::changed))
         .merge(at_node)
         .route("/shoal/volumes/{name}/move", post(volumes::move_volume))
         .route("/shoal/services/{name}/move", post(volumes::move_service))

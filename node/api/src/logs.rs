@@ -16,13 +16,12 @@ use serde::Deserialize;
 use shoal_containers::driver::{DriverError, LogLine, LogQuery, LogStream};
 use shoal_protocol::token::Role;
 use shoal_protocol::{ServiceId, TaskId, WallTime};
-use tokio::sync::Semaphore;
 
 use super::frames::Frames;
 use super::query::is_on;
 use super::snapshot::{PickTasks, Snapshot, TaskView, Want};
 use super::{Api, ApiError, FromPeer};
-use output::Output;
+use output::{Collection, Output};
 
 mod output;
 mod resume;
@@ -69,6 +68,8 @@ impl Wanted {
         }
         let tail = match query.tail.as_deref().unwrap_or("all") {
             "" | "all" => None,
+            // As with Docker, a negative number means all.
+            number if number.parse::<i64>().is_ok_and(i64::is_negative) => None,
             number => Some(number.parse().map_err(|_| ApiError::invalid(format!("invalid value for tail: {number}")))?),
         };
         let since = moment("since", query.since.as_deref())?;
@@ -148,8 +149,9 @@ pub(super) async fn of_task(
     if let Some(Extension(from)) = peer {
         api.may_read(from, task.service).await?;
     } else if !headers.contains_key(FORWARDED) {
-        let output = Output::new(api, me, task, wanted, Arc::new(Semaphore::new(1))).begun().await?;
-        return Ok(answer(output.frames()));
+        let collection = Collection::new(1);
+        let output = Output::new(api, me, task, wanted, collection.clone()).begun().await?;
+        return Ok(answer(collection.checked(output.frames())));
     }
     if task.task.node != Some(me) {
         return Err(ApiError::not_found("task", &name));
@@ -157,9 +159,8 @@ pub(super) async fn of_task(
     let lines = api.own_lines(&task, wanted).await?;
     let frames = lines.map(move |line| match line {
         Ok(line) => Ok(output::render(&line, wanted)),
-        // The node that follows retries, and it recognises an error by a response that breaks off.
-        Err(reason) if wanted.query.follow => Err(io::Error::other(reason)),
-        Err(reason) => Ok(output::render(&output::notice_line(&task, wanted, api.backend.now(), &reason), wanted)),
+        // The other node recognises an error by a response that breaks off.
+        Err(reason) => Err(io::Error::other(reason)),
     });
     Ok(answer(frames.boxed()))
 }
@@ -169,7 +170,7 @@ pub(super) async fn last_lines(api: Api, task: &str, lines: usize) -> Result<Fra
     let query = LogQuery { tail: Some(lines), since: None, follow: false };
     let wanted = Wanted { stdout: true, stderr: true, timestamps: false, details: false, query, until: None };
     let (Snapshot { me, .. }, task) = api.task(task).await?;
-    Ok(Output::new(api, me, task, wanted, Arc::new(Semaphore::new(1))).begun().await?.frames())
+    Ok(Output::new(api, me, task, wanted, Collection::new(1)).begun().await?.frames())
 }
 
 impl Api {
@@ -197,11 +198,11 @@ pub(super) async fn of_service(
 ) -> Result<Response, ApiError> {
     let wanted = Wanted::of_tasks(&query)?;
     let (_, service) = api.service(&name, false).await?;
-    let room = Arc::new(Semaphore::new(BEGUN_AT_ONCE));
-    let mut search = Search { api, service: service.id, wanted, room, seen: BTreeSet::new() };
+    let collection = Collection::new(BEGUN_AT_ONCE);
+    let mut search = Search { api, service: service.id, wanted, collection: collection.clone(), seen: BTreeSet::new() };
     let first = stream::iter(search.outputs().await?);
     if !wanted.query.follow {
-        return Ok(answer(first.flatten_unordered(BEGUN_AT_ONCE).boxed()));
+        return Ok(answer(collection.checked(first.flatten_unordered(BEGUN_AT_ONCE).boxed())));
     }
     // Tasks come and go while their service is followed. The complete output of later tasks is new, so `tail` does not
     // apply to them.
@@ -213,7 +214,7 @@ pub(super) async fn of_service(
             Err(_) => None, // the service is gone, or this node has left the cluster
         }
     });
-    Ok(answer(first.chain(later.flat_map(stream::iter)).flatten_unordered(TASKS_MAX).boxed()))
+    Ok(answer(collection.checked(first.chain(later.flat_map(stream::iter)).flatten_unordered(TASKS_MAX).boxed())))
 }
 
 /// Answers `GET /containers/{id}/logs` for a container of this node. The output of a terminal is `raw`: it has no
@@ -252,7 +253,7 @@ struct Search {
     api: Api,
     service: ServiceId,
     wanted: Wanted,
-    room: Arc<Semaphore>,
+    collection: Arc<Collection>,
     seen: BTreeSet<TaskId>,
 }
 
@@ -269,7 +270,8 @@ impl Search {
         snapshot.tasks.truncate(TASKS_MAX);
         self.seen.extend(snapshot.tasks.iter().map(|task| task.task.id));
         let me = snapshot.me;
-        let output = |task: TaskView| Output::new(self.api.clone(), me, task, self.wanted, self.room.clone()).frames();
+        let output =
+            |task: TaskView| Output::new(self.api.clone(), me, task, self.wanted, self.collection.clone()).frames();
         Ok(snapshot.tasks.into_iter().map(output).collect())
     }
 }

@@ -224,9 +224,14 @@ pub(super) async fn prune(
     let choices = Filters::parse(filters, &pruning::CHOICES)?;
     let is_chosen = pruning::chooser(&choices, api.backend.now())?;
     for network in api.unused_local_networks().await? {
-        // A container may have started in it meanwhile.
-        if is_chosen(network.created, &network.request.labels) && api.remove_local_network(network.id).await.is_ok() {
-            deleted.push(network.request.name);
+        if !is_chosen(network.created, &network.request.labels) {
+            continue;
+        }
+        match api.remove_local_network(network.id).await {
+            Ok(()) => deleted.push(network.request.name),
+            // A container has started in it meanwhile, or it was removed.
+            Err(error) if matches!(error.status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND) => {}
+            Err(error) => return Err(error),
         }
     }
     if let Some(engine) = engine {

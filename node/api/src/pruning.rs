@@ -110,9 +110,8 @@ fn until(filters: &Filters, now: WallTime) -> Result<Option<WallTime>, ApiError>
         [text] => text,
         _ => return Err(ApiError::invalid("more than one until filter specified")),
     };
-    let seconds = || text.parse::<u64>().ok()?.checked_mul(1_000_000_000).map(WallTime);
     let age = || text.parse::<Nanos>().ok().map(|Nanos(age)| WallTime(now.0.saturating_sub(age)));
-    let time = WallTime::parse(text).or_else(seconds).or_else(age);
+    let time = WallTime::parse_loosely(text).or_else(age);
     let invalid = || ApiError::invalid(format!("invalid filter 'until={text}': expected a time or an age such as 24h"));
     time.map(Some).ok_or_else(invalid)
 }

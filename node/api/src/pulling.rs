@@ -43,13 +43,15 @@ pub(super) struct CreateQuery {
 }
 
 impl CreateQuery {
-    /// Returns the wanted image. As in Docker's API, the tag may be a digest, and may be in the name.
+    /// Returns the wanted image. As in Docker's API, `tag` may be a digest. It replaces a tag in the name, but no
+    /// digest.
     fn reference(&self) -> Result<Reference, ApiError> {
-        let mark = if self.tag.contains(':') { '@' } else { ':' };
-        let text = if self.tag.is_empty() {
-            self.from_image.clone()
-        } else {
-            format!("{}{mark}{}", self.from_image, self.tag)
+        let (name, tag) = (&*self.from_image, &*self.tag);
+        let untagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name);
+        let text = match tag {
+            _ if tag.is_empty() || name.contains('@') => name.to_owned(),
+            digest if digest.contains(':') => format!("{name}@{digest}"),
+            tag => format!("{untagged}:{tag}"),
         };
         Reference::parse(&text).ok_or_else(|| ApiError::invalid(format!("invalid reference format: '{text}'")))
     }

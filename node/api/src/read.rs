@@ -21,6 +21,7 @@ use super::snapshot::{
     find_all,
 };
 
+mod copies;
 mod lacking;
 mod named;
 mod unreadable;
@@ -79,6 +80,7 @@ impl Source<'_> {
             states,
             running,
             lacking: want.lacking.map(|now| self.lacking(now)).unwrap_or_default(),
+            notes: want.lacking.map(|_| self.data_notes()).unwrap_or_default(),
             objects: want.objects.as_ref().map_or_else(Vec::new, |(kind, pick)| self.objects(*kind, pick)),
         }
     }

@@ -2,7 +2,8 @@
 //! `DistributionInspect`, "Authentication".
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::body::Body;
+use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use base64::Engine;
 use base64::alphabet::URL_SAFE;
@@ -66,6 +67,16 @@ fn parse(value: &[u8]) -> Option<RegistryAuth> {
         .collect();
     let json = Zeroizing::new(BASE64.decode(Zeroizing::new(text).as_slice()).ok()?);
     serde_json::from_slice::<Option<RegistryAuth>>(&json).ok().map(Option::unwrap_or_default)
+}
+
+/// Returns the request by which an engine is asked for the digest of an image.
+pub(super) fn question(image: &str, auth: Option<&RegistryAuth>) -> Result<Request, ApiError> {
+    let mut request = Request::builder().uri(format!("/distribution/{image}/json"));
+    if let Some(auth) = auth {
+        let json = serde_json::to_vec(auth).map_err(|error| ApiError::internal(error.to_string()))?;
+        request = request.header(HEADER, BASE64.encode(Zeroizing::new(json)));
+    }
+    request.body(Body::empty()).map_err(|error| ApiError::internal(error.to_string()))
 }
 
 impl Api {

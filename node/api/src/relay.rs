@@ -1,6 +1,7 @@
 //! Forwards requests to the engine or to another node, and joins the two connections if they are upgraded: for `exec`,
 //! `attach` and a build's session.
 
+use std::io;
 use std::time::Duration;
 
 use axum::extract::Request;
@@ -8,7 +9,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, Version, header};
 use axum::response::Response;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::ApiError;
 use super::listen::Hangup;
@@ -27,6 +28,13 @@ const HOP_BY_HOP: [HeaderName; 8] = [
 
 /// Time that a client has to close its end after the other side has closed.
 pub(super) const CLOSE_MAX: Duration = Duration::from_secs(2);
+
+/// Bytes that are read at once.
+const BUFFER_BYTES: usize = 32 * 1024;
+
+/// In a request: the time after which its client is dropped if it takes no data.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct StallMax(pub(super) Duration);
 
 /// Removes the headers that concern a single connection.
 pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap) {
@@ -62,14 +70,16 @@ pub(super) fn outgoing(request: Request) -> Result<Request, ApiError> {
 pub(super) struct Client {
     upgrade: OnUpgrade,
     hangup: Option<Hangup>,
+    stall_max: Option<Duration>,
 }
 
 impl Client {
     /// Returns the client of a request; `None` if it did not ask for an upgrade.
     pub(super) fn from_request(request: &mut Request) -> Option<Self> {
         let hangup = request.extensions().get::<Hangup>().cloned();
+        let stall_max = request.extensions().get::<StallMax>().map(|StallMax(time)| *time);
         let asks = request.headers().contains_key(header::UPGRADE);
-        asks.then(|| Self { upgrade: hyper::upgrade::on(request), hangup })
+        asks.then(|| Self { upgrade: hyper::upgrade::on(request), hangup, stall_max })
     }
 
     /// Joins the client with the other side, which has accepted the upgrade. `held` is dropped when their connection
@@ -79,7 +89,7 @@ impl Client {
         tokio::spawn(async move {
             let _held = held;
             match futures::future::try_join(self.upgrade, far).await {
-                Ok((client, far)) => carry(TokioIo::new(client), TokioIo::new(far), self.hangup).await,
+                Ok((client, far)) => carry(TokioIo::new(client), TokioIo::new(far), self.hangup, self.stall_max).await,
                 Err(error) => tracing::debug!(%error, "failed to upgrade a connection"),
             }
         });
@@ -90,7 +100,7 @@ impl Client {
 ///
 /// A client that has finished sending may still read: `echo x | docker exec -i …` waits for the output. So the end of
 /// its input is passed on, and `hangup` detects if the client disconnects.
-async fn carry<C, F>(client: C, far: F, hangup: Option<Hangup>)
+async fn carry<C, F>(client: C, far: F, hangup: Option<Hangup>, stall_max: Option<Duration>)
 where
     C: AsyncRead + AsyncWrite,
     F: AsyncRead + AsyncWrite,
@@ -101,13 +111,19 @@ where
         // The other side may still send data after it has stopped reading.
         let _ = tokio::io::copy(&mut from_client, &mut to_far).await;
         let _ = to_far.shutdown().await;
+        let _ = tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await;
         match hangup {
             Some(hangup) => hangup.gone().await,
             None => std::future::pending().await,
         }
     };
     let outbound = async {
-        let _ = tokio::io::copy(&mut from_far, &mut to_client).await;
+        let mut buffer = vec![0; BUFFER_BYTES];
+        while let Ok(count @ 1..) = from_far.read(&mut buffer).await {
+            if write_within(&mut to_client, &buffer[..count], stall_max).await.is_err() {
+                return;
+            }
+        }
         let _ = to_client.shutdown().await;
     };
     tokio::select! {
@@ -115,6 +131,22 @@ where
         () = outbound => {}
     }
     drain(&mut from_client, CLOSE_MAX).await;
+}
+
+/// Writes and flushes some bytes. Fails if that takes longer than `limit`.
+pub(super) async fn write_within(
+    client: &mut (impl AsyncWrite + Unpin),
+    bytes: &[u8],
+    limit: Option<Duration>,
+) -> io::Result<()> {
+    let write = async {
+        client.write_all(bytes).await?;
+        client.flush().await
+    };
+    match limit {
+        Some(limit) => tokio::time::timeout(limit, write).await?,
+        None => write.await,
+    }
 }
 
 /// Reads and drops what a client still sends after the last data to it. Closing with unread input would reset the

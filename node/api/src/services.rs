@@ -9,13 +9,15 @@ use axum::response::Response;
 use serde::Deserialize;
 use shoal_protocol::engine::{Created, Updated};
 use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::spec::volume_sharing::{self, SHARED};
 use shoal_protocol::write::{CredentialsChange, Write};
-use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId};
+use shoal_protocol::{Kind, Level, NodeId, ObjectId, ServiceId};
 use tokio::time::timeout;
 
 use super::filters::Filters;
 use super::render::{self, Extras};
 use super::snapshot::{Pick, ServiceView, Want};
+use super::upgrade::require_level;
 use super::{Api, ApiError, names, query, registry};
 
 /// The supported filter keys of listings.
@@ -42,6 +44,8 @@ pub(super) struct UpdateQuery {
     rollback: Option<String>,
     #[serde(rename = "registryAuthFrom")]
     registry_auth_from: Option<String>,
+    #[serde(rename = "resolveImage")]
+    resolve_image: Option<String>,
 }
 
 /// `GET /services`.
@@ -88,14 +92,16 @@ pub(super) async fn create(
     if spec.name.is_empty() {
         spec.name = names::made_up(id.0);
     }
-    let spec = api.with_network_ids(spec.checked()?).await?.to_json();
+    let mut spec = api.accepted(spec, None).await?;
+    let remarks = api.resolve_image(id, &mut spec, None, None, login.auth.as_ref()).await?;
+    let spec = spec.to_json();
     let credentials = match login.auth {
         Some(auth) => api.seal(id, &auth).await?,
         None => None,
     };
     let written = api.backend.write(Write::CreateService { id, spec, credentials }).await?;
     api.wait_for_service(id, written.index).await;
-    let warnings = login.warning.into_iter().chain(written.warnings).collect();
+    let warnings = login.warning.into_iter().chain(remarks).chain(written.warnings).collect();
     Ok((StatusCode::CREATED, Json(Created { id: id.to_string(), warnings })))
 }
 
@@ -116,9 +122,13 @@ pub(super) async fn update(
     };
     let spec: ServiceSpec = query::body(&body)?;
     let (_, service) = api.service(&name, false).await?;
-    let spec = match rollback {
-        true => String::new(), // the lease holder uses the previous spec
-        false => api.with_network_ids(spec.checked()?).await?.to_json(),
+    let (spec, remarks) = if rollback {
+        Default::default() // the lease holder uses the previous spec
+    } else {
+        let mut spec = api.accepted(spec, Some(&service.spec)).await?;
+        let is_asked = query.resolve_image.as_deref().map(|text| query::is_on(Some(text)));
+        let remarks = api.resolve_image(service.id, &mut spec, Some(&service), is_asked, login.auth.as_ref()).await?;
+        (spec.to_json(), remarks)
     };
     let credentials = match (login.auth, query.registry_auth_from.as_deref().unwrap_or_default()) {
         (Some(auth), _) => CredentialsChange::Set(api.seal(service.id, &auth).await?),
@@ -129,7 +139,7 @@ pub(super) async fn update(
     let write = Write::UpdateService { id: service.id, version, spec, rollback, credentials };
     let written = api.backend.write(write).await?;
     api.wait_for_service(service.id, written.index).await;
-    let warnings: Vec<_> = login.warning.into_iter().chain(written.warnings).collect();
+    let warnings: Vec<_> = login.warning.into_iter().chain(remarks).chain(written.warnings).collect();
     Ok(Json(Updated { warnings: Some(warnings).filter(|warnings| !warnings.is_empty()) }))
 }
 
@@ -142,6 +152,16 @@ pub(super) async fn remove(State(api): State<Api>, Path(name): Path<String>) -> 
 }
 
 impl Api {
+    /// Checks a client's spec, and returns it with the identifiers of its networks.
+    async fn accepted(&self, spec: ServiceSpec, before: Option<&ServiceSpec>) -> Result<ServiceSpec, ApiError> {
+        let is_shared = |spec: &ServiceSpec| volume_sharing::chosen(&spec.labels) == Some(SHARED);
+        if is_shared(&spec) && !before.is_some_and(is_shared) {
+            let level = self.backend.snapshot(Want::default()).await?.level;
+            require_level(level, Level::DATA_RULES, "a volume that replicas share")?;
+        }
+        self.with_network_ids(spec.checked()?).await
+    }
+
     /// Waits until this node's own state contains a write, so that the client can read it here. Index 0 waits for a
     /// removal.
     ///

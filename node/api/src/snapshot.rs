@@ -93,6 +93,8 @@ pub struct Snapshot {
     pub running: BTreeMap<NodeId, u64>,
     /// The services that lack tasks; empty unless requested.
     pub lacking: Vec<LackingService>,
+    /// Notes about data that a user has to look after; requested together with `lacking`.
+    pub notes: Vec<String>,
     /// The requested secrets, configs or networks, by identifier.
     pub objects: Vec<ObjectView>,
 }

@@ -319,7 +319,7 @@ mod tests {
     fn an_upgrade_that_can_be_finished_is_a_note() {
         let mut facts = facts();
         facts.level = Level::FIRST;
-        for (versions, want) in [(["0.2.0", "0.1.0"], 0), (["0.2.0", ""], 0), (["0.2.0", "0.2.1"], 1)] {
+        for (versions, want) in [(["0.3.0", "0.2.0"], 0), (["0.3.0", ""], 0), (["0.3.0", "0.3.1"], 1)] {
             for (node, version) in facts.nodes.iter_mut().zip(versions) {
                 node.status.as_mut().unwrap().version = version.to_owned();
             }

@@ -12,12 +12,13 @@ use shoal_protocol::spec::cluster::{ClusterSpec, InitRequest, JoinRequest};
 use shoal_protocol::subnet::InvalidSubnet;
 use shoal_protocol::token::{JoinToken, Role};
 use shoal_protocol::value::ClusterObject;
-use shoal_protocol::{ClusterId, NodeId, WallTime};
+use shoal_protocol::{ClusterId, Level, NodeId, WallTime};
 use zeroize::Zeroizing;
 
 use super::caller::Caller;
 use super::error::ALREADY_IN_CLUSTER;
 use super::snapshot::Want;
+use super::upgrade::require_level;
 use super::{Api, ApiError, Founding, Joining, Rotation, query, render};
 use crate::GivenAddresses;
 
@@ -169,6 +170,9 @@ pub(super) async fn update(
     let snapshot = api.backend.snapshot(Want::default()).await?;
     if snapshot.role != Role::Manager {
         return Err(ApiError::only_managers());
+    }
+    if !spec.on_node_loss.is_empty() {
+        require_level(snapshot.level, Level::DATA_RULES, "the cluster's rule for lost nodes")?;
     }
     let cluster = snapshot.cluster.ok_or_else(settings_missing)?;
     let wanted = settings::read(&spec, &cluster)?;

@@ -105,7 +105,7 @@ pub(super) async fn status(State(api): State<Api>) -> Result<Json<StatusReport>,
     report.leases.extend(catalog.map(|lease| LeaseReport { lease: "registry".to_owned(), ..lease }));
     let want = Want { lacking: Some(api.backend.now()), services: Pick::All, ..Want::default() };
     let snapshot = api.backend.snapshot(want).await?;
-    report.notes.extend(snapshot.services.iter().filter_map(paused));
+    report.notes.extend(snapshot.services.iter().filter_map(paused).chain(snapshot.notes));
     report.services = snapshot.lacking;
     Ok(Json(report))
 }

@@ -37,3 +37,13 @@ pub(super) async fn finish(State(api): State<Api>) -> Result<StatusCode, ApiErro
 pub(super) fn is_behind(status: Option<&NodeStatus>) -> bool {
     status.and_then(|status| Level::from_version(&status.version)).is_none_or(|level| level < Level::OWN)
 }
+
+/// Refuses a feature while the cluster works at a level below the one that has it.
+pub(super) fn require_level(level: Level, needed: Level, what: &str) -> Result<(), ApiError> {
+    if level >= needed {
+        return Ok(());
+    }
+    Err(ApiError::invalid(format!(
+        "{what} needs shoal {needed} on all nodes: upgrade them, then run 'shoal upgrade finish'"
+    )))
+}

@@ -171,7 +171,7 @@ impl Suite<'_> {
                 ensure!(exit.code == code, "{exit:?} and not {code}");
             }
             let found = self.find(plan.task).await?.context("an ended container is listed")?;
-            ensure!(found.state == FoundState::Exited { code }, "{found:?}");
+            ensure!(matches!(found.state, FoundState::Exited { code: got, .. } if got == code), "{found:?}");
             within(self.driver.stop(plan.task)).await.context("stopping what has ended")?;
             self.remove(&plan).await?;
         }

@@ -47,6 +47,7 @@ use self::volumes::EngineVolumes;
 mod create;
 mod egress;
 mod errors;
+mod first_client;
 mod health;
 mod image;
 mod inspected;
@@ -213,7 +214,7 @@ impl DockerDriver {
             if state.and_then(|state| state.running) == Some(true) {
                 FoundState::Running(self.take_up(task, &id, &inspected).await)
             } else {
-                FoundState::Exited { code: exit_code(state.and_then(|state| state.exit_code).unwrap_or_default()) }
+                FoundState::exited(exit_code(state.and_then(|state| state.exit_code).unwrap_or_default()))
             }
         };
         Ok(Some(Found { task, service, slot, state, networks: networks(label(LABEL_NETWORKS)) }))
@@ -301,6 +302,7 @@ impl Driver for DockerDriver {
             self.remove(plan.task).await?;
         }
         self.check_health_plan(plan)?;
+        volumes::check_options(&self.docker, plan).await?;
         let version = self.docker.client_version();
         create::check_mounts(plan, (version.major_version, version.minor_version))?;
         if plan.is_isolated && create::keeps_names_from_internal_networks(self.engine.trim_start_matches("docker ")) {
@@ -340,6 +342,7 @@ impl Driver for DockerDriver {
 
     async fn start(&self, task: TaskId) -> Result<Running, DriverError> {
         let id = self.container(task).await?;
+        first_client::await_client(&self.patient, &id, &self.inspect(task, &id).await?).await;
         if let Err(error) = self.docker.start_container(&id, None).await {
             return Err(match status(&error) {
                 Some(400) => DriverError::Invalid(message(error)),

@@ -110,6 +110,10 @@ fn is_full(error: &(dyn Error + 'static)) -> bool {
         .any(|error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
 }
 
+/// The line that stands for output which was rotated away before a slow reader came to it.
+pub const LOG_GAP: &str =
+    "shoal: output is missing here, as it was rotated away before it was read; raise --log-opt max-size\n";
+
 /// Creates missing sources of bind mounts where the mount asks for it. Fails in Docker's words if another source is
 /// missing.
 pub fn make_sources(plan: &ContainerPlan) -> Result<(), DriverError> {
@@ -258,6 +262,11 @@ pub trait Driver: Send + Sync + 'static {
     /// Returns the reason if this machine keeps all containers from starting, as a text for operators.
     fn obstacle(&self) -> Option<String> {
         None
+    }
+
+    /// Returns a warning for each container that was set aside because its files are damaged.
+    fn damages(&self) -> Vec<String> {
+        Vec::new()
     }
 
     /// Returns a warning for the operator if this node's setup keeps containers from doing something.

@@ -28,7 +28,7 @@ use tokio::sync::OnceCell;
 
 use self::bundle::{Bundle, BundleDir, State};
 use self::confinement::Confinement;
-use self::life::{Life, Remains, clear, end_unreadable, leftovers, read_state};
+use self::life::{Life, Remains, clear, read_state};
 pub use self::manifest::platform_architecture;
 use self::network::{Network, loopback};
 use self::program::SealedProgram;
@@ -80,6 +80,7 @@ mod recipe;
 pub mod registry;
 pub mod settings;
 pub mod shutdown;
+mod sorting;
 mod standalone;
 mod stats;
 mod storage;
@@ -157,16 +158,7 @@ impl EmbeddedDriver {
         let network = Arc::new(network);
         Network::keep_rules(&network);
         let remains = Remains::default();
-        for directory in leftovers(&containers, &config).map_err(failed("failed to list containers"))? {
-            let cleared = match end_unreadable(&directory, &node_group(config.node), &network).await {
-                Ok(()) => clear(&directory, &network, &remains).await.map(drop),
-                // The directory stays, because nothing else leads to processes that may still run.
-                Err(error) => Err(error),
-            };
-            if let Err(error) = cleared {
-                tracing::error!(directory = %directory.0.display(), %error, "failed to clean up; the next start tries again");
-            }
-        }
+        sorting::sort(&containers, &config, &network, &remains).await?;
         let kept = Kept::open(&config, &containers).await?;
         let mut bundles = bundle::list(&containers).map_err(failed("failed to list containers"))?;
         // A standalone container has an address only while it runs.
@@ -261,6 +253,10 @@ impl Driver for EmbeddedDriver {
 
     fn obstacle(&self) -> Option<String> {
         self.obstacle.clone()
+    }
+
+    fn damages(&self) -> Vec<String> {
+        sorting::damaged(&self.config.data_dir)
     }
 
     fn limitation(&self) -> Option<String> {
@@ -387,7 +383,7 @@ impl Driver for EmbeddedDriver {
             let state = match read_state(&directory).map_err(failed("failed to look at container"))? {
                 Life::Created => FoundState::Created,
                 Life::Running(state) => FoundState::Running(running(&directory, &bundle, &state)?),
-                Life::Ended(record) => FoundState::Exited { code: record.code },
+                Life::Ended(record) => FoundState::Exited { code: record.code, error: record.error },
             };
             let networks = bundle.plan.attachments.iter().map(|place| (place.network, place.address)).collect();
             let ContainerPlan { task, service, slot, .. } = bundle.plan;

@@ -324,7 +324,7 @@ impl Driver for FakeDriver {
             let exit = container.exit.borrow().clone();
             let state = match (&container.running, exit) {
                 (None, _) => FoundState::Created,
-                (Some(_), Some(exit)) => FoundState::Exited { code: exit.code },
+                (Some(_), Some(exit)) => FoundState::exited(exit.code),
                 (Some(running), None) => FoundState::Running(container.as_found(running)),
             };
             Found {

@@ -105,7 +105,7 @@ impl ServiceImages {
         }
         let mut images = Self::default();
         for (_, service, spec) in store.services() {
-            images.present.insert(spec.task_template.container_spec.image.clone());
+            images.present.extend(images_of(spec));
             images.previous.extend(service.previous_spec.clone());
         }
         Some(images)
@@ -116,9 +116,14 @@ impl ServiceImages {
         let mut references = self.present;
         // The spec was read before it was stored.
         let previous = self.previous.iter().filter_map(|json| ServiceSpec::read(json).ok());
-        references.extend(previous.map(|spec| spec.task_template.container_spec.image));
+        references.extend(previous.flat_map(|spec| images_of(&spec)));
         references
     }
+}
+
+fn images_of(spec: &ServiceSpec) -> Vec<String> {
+    let container = &spec.task_template.container_spec;
+    container.resolved_images.iter().chain([&container.image]).cloned().collect()
 }
 
 /// Notes for each image whether it is needed now.

@@ -28,11 +28,13 @@ mod global;
 mod memory;
 mod reconcile;
 mod replicas;
+mod sharers;
 mod slot;
 mod usage;
 
 pub use effective::{TaskView, effective, is_complete, occupies};
 pub use memory::Memory;
+pub use sharers::Sharers;
 pub use usage::occupy;
 
 use reconcile::Reconciler;
@@ -53,6 +55,8 @@ pub struct Desired {
     pub spec: ServiceSpec,
     /// True if the spec is the service's previous one, restored by a rollback.
     pub rolled_back: bool,
+    /// True if the last update has no progress yet, and the spec before it had other tasks.
+    pub has_new_tasks: bool,
     /// JSON of the task template.
     pub template: String,
     /// Published ports, including the numbers that the cluster chose.
@@ -76,12 +80,16 @@ impl Desired {
             spec = spec.with_tasks_of(before);
             index = object.update_index() - 1;
         }
+        let before = object.previous_spec.as_deref().filter(|_| state.is_none());
+        let has_new_tasks =
+            before.is_some_and(|json| ServiceSpec::read(json).is_ok_and(|old| !old.has_same_tasks(&spec)));
         spec.task_template = spec.template();
         Ok(Self {
             index,
             update: object.update_index(),
             updated: object.updated,
             rolled_back: object.rolled_back,
+            has_new_tasks,
             template: spec.task_template.to_json(),
             spec,
             ports,
@@ -134,6 +142,10 @@ pub struct Input<'a> {
     pub history: u64,
     /// True if all nodes know tasks that are only prepared. Running tasks then go on until their successor is ready.
     pub prepares: bool,
+    /// The cluster's rule for tasks with data on a lost node.
+    pub waits_for_data: bool,
+    /// The other services that mount volumes of this one.
+    pub sharers: &'a Sharers,
     /// Current time on both clocks.
     pub now: Now,
 }

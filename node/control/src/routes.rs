@@ -81,7 +81,7 @@ fn add_routes(
         return;
     }
     let settings = PortSettings::from_labels(labels);
-    let on_loss = OnNodeLoss::from_labels(labels).unwrap_or(OnNodeLoss::Reschedule(None));
+    let on_loss = OnNodeLoss::in_force(labels, false); // the cluster's rule only makes a long wait longer
     let is_awaited = store.slots(service).any(|(_, slot)| is_awaited(slot, on_loss, store, health));
     let route = |published: PublishedPort| {
         let settings = settings.get(&published).copied().unwrap_or_default();

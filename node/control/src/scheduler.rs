@@ -335,8 +335,10 @@ impl<'a> Request<'a> {
 
 /// Returns whether a template uses a feature that the embedded driver lacks. Has to match the driver's own checks.
 fn needs_engine(template: &TaskTemplate) -> bool {
-    let has_own_log =
-        template.log_driver.as_ref().is_some_and(|driver| !["", "json-file", "none"].contains(&driver.name.as_str()));
+    let has_own_log = template
+        .log_driver
+        .as_ref()
+        .is_some_and(|driver| !["", "json-file", "local", "none"].contains(&driver.name.as_str()));
     has_own_log || template.container_spec.mounts.iter().any(Mount::needs_engine)
 }
 

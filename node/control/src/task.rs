@@ -104,6 +104,8 @@ pub struct Farewell {
     pub notice: Duration,
     /// Maximum time to wait for the container's open connections to end.
     pub drain: Duration,
+    /// A process of the container, if it also has connections that this node does not forward: those of a network.
+    pub pid: Option<u32>,
 }
 
 /// A call from the agent to a driver. Calls for one task are made one after another, in order.
@@ -242,5 +244,14 @@ pub enum FoundState {
     Exited {
         /// Exit code of the container.
         code: i32,
+        /// The reason, if the driver knows more than the code says.
+        error: String,
     },
+}
+
+impl FoundState {
+    /// Returns the state of a container of which only the exit code is known.
+    pub fn exited(code: i32) -> Self {
+        Self::Exited { code, error: String::new() }
+    }
 }

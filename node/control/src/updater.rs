@@ -47,6 +47,17 @@ pub enum Phase {
     Settled,
 }
 
+/// The part of a service that its last write has changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Change {
+    /// Nothing of its tasks.
+    Other,
+    /// Tasks that run for good.
+    Tasks,
+    /// Tasks that end when their work is done.
+    OneOffTasks,
+}
+
 /// The snapshot from which the next step is decided.
 #[derive(Debug, Clone, Copy)]
 pub struct Input<'a> {
@@ -57,6 +68,8 @@ pub struct Input<'a> {
     pub rolls_back: bool,
     /// Index of the change of the service that began the update.
     pub index: u64,
+    /// What that write has changed. It only matters until the update has a progress.
+    pub change: Change,
     /// Stored progress of the last update, if any.
     pub progress: Option<&'a Progress>,
     /// All slots in use with their phases.
@@ -106,6 +119,7 @@ pub fn step(input: &Input<'_>) -> Step {
             (false, _) => begin(input, &dirty),
             // A requested rollback gets a result even if there is no task to change.
             (true, _) if input.rolls_back => begin(input, &dirty),
+            (true, _) if is_unseen(input) => join(input),
             (true, Some(_)) => Step { progress: Some(None), ..Step::default() },
             (true, None) => Step::default(),
         };
@@ -126,6 +140,23 @@ pub fn step(input: &Input<'_>) -> Step {
 /// Returns whether an update to the current spec has failed and its policy asks for a rollback to the previous one.
 pub fn wants_rollback(progress: &Progress, index: u64, rolls_back: bool) -> bool {
     progress.state == UpdateState::RollbackStarted && progress.index == index && !rolls_back
+}
+
+/// Returns whether there is an update although no slot is dirty: slots that were between two tasks have taken the new
+/// version by themselves.
+fn is_unseen(input: &Input<'_>) -> bool {
+    let was_under_way = input.progress.is_some_and(|progress| progress.state == UpdateState::Updating);
+    !input.slots.is_empty() && (was_under_way || input.change != Change::Other)
+}
+
+/// Gives such an update its progress. Tasks that end by themselves are not watched, since a failure would have the
+/// earlier version do its work again.
+fn join(input: &Input<'_>) -> Step {
+    let (state, message) = (UpdateState::Updating, in_progress(input));
+    let progress = Progress { index: input.index, state, started: input.now.wall, completed: None, message };
+    let slots = if input.change == Change::OneOffTasks { &[] } else { input.slots };
+    let next = go_on(&Input { slots, ..*input }, &progress, &[]);
+    Step { progress: next.progress.or(Some(Some(progress))), ..next }
 }
 
 fn begin(input: &Input<'_>, dirty: &[Dirty]) -> Step {

@@ -81,7 +81,7 @@ pub fn load(command: Command, arguments: Vec<OsString>) -> Result<Loaded, LoadEr
 fn load_beside(command: Command, mut arguments: Vec<OsString>, default: &Path) -> Result<Loaded, LoadError> {
     let given = command.clone().try_get_matches_from(&arguments).map_err(LoadError::CommandLine)?;
     let named = given.get_one::<PathBuf>("config").cloned();
-    let path = named.or_else(|| default.exists().then(|| default.to_owned()));
+    let path = named.or_else(|| default.try_exists().unwrap_or(true).then(|| default.to_owned()));
     let (mut entries, unknown) = match &path {
         Some(path) => read(&command, path)?,
         None => Default::default(),

@@ -358,10 +358,12 @@ fn level() -> Record {
 async fn the_layout_rises_with_what_is_stored() {
     let newer = Batch { catalog: Some(Vec::new()), level: Level(3), ..Batch::default() };
     let left = Batch { forget_cluster: true, ..Batch::default() };
+    let next = Record { key: Key::LEVEL, ..record(1, 2, &shoal_protocol::codec::encode(&Level(4)).unwrap()) };
     for (name, batches, want) in [
         ("a new store", vec![], 2),
         ("records that every version knows", vec![storing(vec![record(1, 1, b"a")])], 2),
         ("the record of a finished upgrade", vec![storing(vec![level()]), storing(vec![record(1, 1, b"a")])], 3),
+        ("the record of the next one", vec![storing(vec![level()]), storing(vec![next])], 4),
         ("the proposal of it", vec![newer], 3),
         ("a cluster that was left", vec![storing(vec![level()]), left], 2),
     ] {
@@ -379,7 +381,7 @@ async fn a_newer_layout_is_refused() {
     let Opened { database, .. } = store_in(dir.path());
     layout::set_version(&database, layout::VERSION + 1);
     drop(database);
-    assert!(matches!(refused(dir.path()), DiskError::Newer { version: 4, .. }));
+    assert!(matches!(refused(dir.path()), DiskError::Newer { version: 5, .. }));
 }
 
 /// Writes until the process is killed, and prints what was acknowledged.

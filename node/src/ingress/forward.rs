@@ -67,10 +67,11 @@ async fn forward_permitted(shared: &Shared, port: &Arc<Port>, client: TcpStream,
         return relay::reset(client);
     }
     let result = match upstream {
-        Upstream::Task(task, _connection) => {
+        Upstream::Task(task, connection) => {
             let _place = place;
             let (used, evicted) = permit.watch();
-            relay::relay_tcp(client, task, counters(metrics, &used), evicted).await
+            relay::relay_tcp(client, task, counters(metrics, &used), relay::either(evicted, connection.task_ended()))
+                .await
         }
         Upstream::Tunnel(stream, _to_node) => {
             drop(place);
@@ -95,7 +96,7 @@ async fn relay_on_links(
     let relayed = shared.config.links.spawn(async move {
         let client = TcpStream::from_std(client)?;
         let (used, evicted) = permit.watch();
-        relay::relay(client, stream, counters(&port.metrics, &used), evicted).await
+        relay::relay(client, relay::Party::Client, stream, counters(&port.metrics, &used), evicted).await
     });
     relayed.await.map_err(io::Error::other)?
 }

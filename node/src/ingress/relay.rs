@@ -3,6 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -11,9 +12,9 @@ use nix::sys::socket::sockopt::IpTransparent;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
 use tokio::net::TcpStream;
-use tokio::net::tcp::WriteHalf;
+use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tracing::trace;
 
 /// Initial size of the buffer for one direction. Small, as there may be thousands of idle connections.
@@ -109,9 +110,12 @@ pub(super) async fn relay_tcp(
             false => writer.shutdown().await,
             true => Ok(()),
         };
-        let there = async { end(copy(from_client, to_task, bytes.0).await?).await };
-        let back = async { end(copy(from_task, to_client, bytes.1).await?).await };
-        both(there, back, evicted).await
+        let there = async {
+            let (from_client, to_task) = copy(from_client, to_task, bytes.0).await?;
+            end(to_task).await.map(|()| from_client)
+        };
+        let back = async { end(copy(from_task, to_client, bytes.1).await?.1).await };
+        both(there, back, Party::Client, evicted).await
     };
     if result.is_err() {
         reset(client);
@@ -120,19 +124,40 @@ pub(super) async fn relay_tcp(
     result
 }
 
+/// The program at the other end of a TCP connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Party {
+    /// Its reset ends a relay at once, also after it has finished sending.
+    Client,
+    /// Its answer may have arrived before its reset, and is passed on.
+    Task,
+}
+
+/// Completes with the first of two futures.
+pub(super) async fn either(first: impl Future<Output = ()>, second: impl Future<Output = ()>) {
+    tokio::select! {
+        () = first => {}
+        () = second => {}
+    }
+}
+
 /// Relays between a TCP connection and another kind of stream until both have ended, or until `evicted` completes.
 /// `bytes` are called with the number of bytes from TCP to the stream, and in the other direction.
 pub(super) async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
     mut tcp: TcpStream,
+    party: Party,
     stream: S,
     bytes: (impl Fn(u64), impl Fn(u64)),
     evicted: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let result = {
         let ((from_tcp, to_tcp), (from_stream, to_stream)) = (tcp.split(), tokio::io::split(stream));
-        let there = async { copy(from_tcp, to_stream, bytes.0).await?.shutdown().await };
-        let back = async { copy(from_stream, to_tcp, bytes.1).await?.shutdown().await };
-        both(there, back, evicted).await
+        let there = async {
+            let (from_tcp, mut to_stream) = copy(from_tcp, to_stream, bytes.0).await?;
+            to_stream.shutdown().await.map(|()| from_tcp)
+        };
+        let back = async { copy(from_stream, to_tcp, bytes.1).await?.1.shutdown().await };
+        both(there, back, party, evicted).await
     };
     if result.is_err() {
         reset(tcp);
@@ -146,30 +171,50 @@ pub(super) fn reset(stream: TcpStream) {
     let _ = stream.set_zero_linger();
 }
 
-async fn both<A, B>(first: A, second: B, evicted: impl Future<Output = ()>) -> io::Result<()>
-where
-    A: Future<Output = io::Result<()>>,
-    B: Future<Output = io::Result<()>>,
-{
+/// Waits for both directions. `there` returns the socket that it has read to its end, of `party`.
+async fn both<'a>(
+    there: impl Future<Output = io::Result<ReadHalf<'a>>>,
+    back: impl Future<Output = io::Result<()>>,
+    party: Party,
+    evicted: impl Future<Output = ()>,
+) -> io::Result<()> {
+    let relayed = async {
+        let mut back = pin!(back);
+        let mut there = pin!(there);
+        let socket = tokio::select! {
+            biased;
+            socket = &mut there => socket?,
+            ended = &mut back => {
+                ended?;
+                return there.await.map(drop);
+            }
+        };
+        // A client that has closed looks like one that waits for its answer, until it refuses data or a keep-alive.
+        tokio::select! {
+            biased;
+            ended = back => ended,
+            _ = socket.ready(Interest::ERROR), if party == Party::Client => Err(io::ErrorKind::ConnectionReset.into()),
+        }
+    };
     tokio::select! {
         biased;
-        result = async { tokio::try_join!(first, second) } => result.map(|_| ()),
-        () = evicted => Err(io::Error::other("the connection was ended to make room for another one")),
+        result = relayed => result,
+        () = evicted => Err(io::Error::other("the connection was ended: its other end is gone, or its room was needed")),
     }
 }
 
-/// Copies until the reader ends. Returns the writer, which the caller has to shut down; the other direction may
+/// Copies until the reader ends. Returns both, and the caller has to shut the writer down; the other direction may
 /// continue.
-async fn copy<W: AsyncWrite + Unpin>(
-    mut reader: impl AsyncRead + Unpin,
+async fn copy<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
+    mut reader: R,
     mut writer: W,
     count: impl Fn(u64),
-) -> io::Result<W> {
+) -> io::Result<(R, W)> {
     let mut buffer = vec![0; BUFFER_MIN];
     loop {
         let read = reader.read(&mut buffer).await?;
         if read == 0 {
-            return Ok(writer);
+            return Ok((reader, writer));
         }
         writer.write_all(&buffer[..read]).await?;
         writer.flush().await?;

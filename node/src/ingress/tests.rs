@@ -35,7 +35,7 @@ impl Tunnels for Nodes {
             return std::future::pending().await;
         };
         let (near_end, far_end) = tokio::io::duplex(1 << 16);
-        tokio::spawn(async move { far.serve_tunnel(far_end).await });
+        tokio::spawn(async move { far.serve_tunnel(far_end, std::future::pending()).await });
         Ok(Box::new(near_end))
     }
 
@@ -222,7 +222,7 @@ async fn a_tunnel_reaches_only_published_ports_of_local_tasks() {
     ] {
         let (mut near_end, far_end) = tokio::io::duplex(1024);
         let far = far.clone();
-        tokio::spawn(async move { far.serve_tunnel(far_end).await });
+        tokio::spawn(async move { far.serve_tunnel(far_end, std::future::pending()).await });
         let got = match tunnel::request(&mut near_end, TaskId(id), container_port).await {
             Ok(()) => None,
             Err(TunnelError::Answered(refusal)) => Some(refusal),
@@ -240,7 +240,7 @@ async fn a_dead_task_behind_a_tunnel_is_an_answer_not_a_connection() {
     publish(&far, port, &[(1, HERE, address)]).await;
     task.kill().await;
     let (mut near_end, far_end) = tokio::io::duplex(1024);
-    tokio::spawn(async move { far.serve_tunnel(far_end).await });
+    tokio::spawn(async move { far.serve_tunnel(far_end, std::future::pending()).await });
     let result = tunnel::request(&mut near_end, TaskId(1), address.port()).await;
     assert!(matches!(result, Err(TunnelError::Answered(tunnel::Refusal::Refused))), "{result:?}");
 }
@@ -603,7 +603,7 @@ async fn a_host_port_leads_to_the_local_task_alone() {
     wait_for("host port", || async { connect(port).await.is_ok() }).await;
     let (mut near_end, far_end) = tokio::io::duplex(1024);
     let far = ingress.clone();
-    tokio::spawn(async move { far.serve_tunnel(far_end).await });
+    tokio::spawn(async move { far.serve_tunnel(far_end, std::future::pending()).await });
     let result = tunnel::request(&mut near_end, TaskId::default(), task.address.port()).await;
     assert!(matches!(result, Err(TunnelError::Answered(tunnel::Refusal::NoSuchTask))));
     ingress.apply(BTreeMap::new(), BTreeMap::new());

@@ -15,6 +15,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::relay;
+use crate::connection_tracker::Connection;
 
 /// Maximum size of a message in bytes. Longer ones are refused without reading them.
 const MESSAGE_BYTES_MAX: usize = 64;
@@ -86,16 +87,18 @@ where
     }
 }
 
-/// Serves a tunnel on the far node until it ends. `resolve` returns the address of a task of this node that publishes
-/// the container port, with a value to hold until the tunnel ends. `None` refuses the tunnel.
-pub async fn serve_tunnel<S, H>(
+/// Serves a tunnel on the far node until it ends, its task has ended, or `gone` completes. `resolve` returns the
+/// address of a task of this node that publishes the container port, and counts a connection to it. `None` refuses the
+/// tunnel.
+pub async fn serve_tunnel<S>(
     mut stream: S,
-    resolve: impl Fn(TaskId, u16) -> Option<(SocketAddr, H)>,
+    resolve: impl Fn(TaskId, u16) -> Option<(SocketAddr, Connection)>,
+    gone: impl Future<Output = ()>,
 ) -> Result<(), TunnelError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let Some((address, _held)) = asked_for(&mut stream, resolve).await? else {
+    let Some((address, connection)) = asked_for(&mut stream, resolve).await? else {
         return refuse(&mut stream, Refusal::NoSuchTask).await;
     };
     let task = match timeout(TASK_CONNECT_WAIT, relay::dial(address, None)).await {
@@ -105,7 +108,8 @@ where
     };
     confirm(&mut stream).await?;
     // Not counted here, as the near node counts the connection's bytes.
-    relay::relay(task, stream, (|_| {}, |_| {}), std::future::pending()).await?;
+    relay::relay(task, relay::Party::Task, stream, (|_| {}, |_| {}), relay::either(gone, connection.task_ended()))
+        .await?;
     Ok(())
 }
 
@@ -165,7 +169,7 @@ async fn receive<S: AsyncRead + Unpin, T: DeserializeOwned>(stream: &mut S) -> R
 mod tests {
     use super::*;
 
-    fn nowhere(_task: TaskId, _port: u16) -> Option<(SocketAddr, ())> {
+    fn nowhere(_task: TaskId, _port: u16) -> Option<(SocketAddr, Connection)> {
         None
     }
 
@@ -179,7 +183,7 @@ mod tests {
         ] {
             let (mut near, far) = tokio::io::duplex(64);
             near.write_all(bytes).await.unwrap();
-            let error = serve_tunnel(far, nowhere).await.unwrap_err();
+            let error = serve_tunnel(far, nowhere, std::future::pending()).await.unwrap_err();
             let source = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
             assert!(source.contains(want), "{bytes:?}: {error}: {source}");
         }
@@ -188,6 +192,6 @@ mod tests {
     #[tokio::test]
     async fn a_silent_stream_is_dropped() {
         let (_near, far) = tokio::io::duplex(64);
-        assert!(matches!(serve_tunnel(far, nowhere).await, Err(TunnelError::Silent)));
+        assert!(matches!(serve_tunnel(far, nowhere, std::future::pending()).await, Err(TunnelError::Silent)));
     }
 }

@@ -217,7 +217,12 @@ impl Backend for NodeBackend {
         let failure = shells.disk.failure().and_then(|failure| failure.describe(self.now()));
         let obstacle = shells.driver.obstacle().map(|why| format!("no container can start on this node: {why}"));
         let shells_say = (
-            failure.into_iter().chain(shells.disk.metrics().slowness()).chain(obstacle).collect(),
+            failure
+                .into_iter()
+                .chain(shells.disk.metrics().slowness())
+                .chain(obstacle)
+                .chain(shells.driver.damages())
+                .collect(),
             shells.driver.limitation().into_iter().collect(),
         );
         let certificate = *shells.certificate.borrow();

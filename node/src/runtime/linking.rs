@@ -62,7 +62,8 @@ impl Member {
             TransportEvent::Tunnel { from, stream } => {
                 let ingress = self.ingress.clone();
                 self.ingress.links().spawn(async move {
-                    if let Err(error) = ingress.serve_tunnel(stream).await {
+                    let gone = stream.gone().cancelled_owned();
+                    if let Err(error) = ingress.serve_tunnel(stream, gone).await {
                         tracing::debug!(node = %from, %error, "tunnel failed");
                     }
                 });

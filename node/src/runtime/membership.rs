@@ -118,7 +118,7 @@ impl Daemon {
         let key = NodeKey::generate();
         let (membership, cluster) =
             create_cluster(&key, &settings, wall).map_err(|error| MembershipError::Failed(error.to_string()))?;
-        let cluster = ClusterObject { shown, ..cluster };
+        let cluster = ClusterObject { shown, ..cluster }.with_default_rule();
         let (records, leases) = bootstrap::first_records(key.node_id(), availability, cluster, wall)
             .map_err(|error| MembershipError::Failed(error.to_string()))?;
         let start = Start {

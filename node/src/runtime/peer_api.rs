@@ -44,6 +44,7 @@ fn is_open_to_peers(method: &Method, path: &str, is_manager: bool) -> bool {
         Method::GET | Method::HEAD | Method::PUT if of_task == Some("archive") => is_manager,
         Method::GET if matches!(path, "/shoal/networks/check" | "/shoal/stats" | "/shoal/volumes") => true,
         Method::GET if path.starts_with("/shoal/layers/") => true,
+        Method::GET if path == "/shoal/tagged" => is_manager,
         Method::GET => of_task == Some("logs") || is_manager && (is_volume || is_exec || path == "/shoal/images"),
         Method::POST => {
             matches!(path, "/shoal/self/drain" | "/shoal/self/resume")
@@ -65,7 +66,8 @@ pub(super) async fn serve_peer(stream: PeerStream, router: Router, from: NodeId,
             ApiError::not_found("page", request.uri().path()).into_response()
         }
     });
-    listen::serve_stream(stream, router.layer(guard)).await;
+    let gone = stream.gone();
+    listen::serve_stream(stream, gone, router.layer(guard)).await;
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ use super::limiter::Limiter;
 use super::link::{Link, Peer};
 use super::multiaddr::{multiaddr, public_key, socket_address};
 use super::pending::Handshakes;
-use super::protocols::{API, CONTROL, DATAGRAMS, HELLO, JOIN, PACKETS, RENEW, SECRET, TUNNEL, names};
+use super::protocols::{API, CONTROL, DATAGRAMS, FRAMED, HELLO, JOIN, PACKETS, RENEW, SECRET, TUNNEL, names};
 use super::shared::{Admission, Shared};
 use super::stream::PeerStream;
 use super::wire::Purpose;
@@ -216,6 +216,7 @@ pub(super) fn build(key: &NodeKey) -> Result<Swarm<Behaviour>, TransportError> {
         .with_max_established_per_peer(Some(PER_PEER_MAX))
         .with_max_established(Some(CONNECTIONS_MAX));
     let others = [HELLO, TUNNEL, DATAGRAMS, PACKETS, API, RENEW, SECRET];
+    let others = others.into_iter().chain(FRAMED.map(|(_, framed)| framed));
     let behaviour = Behaviour {
         limits: connection_limits::Behaviour::new(limits),
         handshakes: Handshakes::default(),

@@ -6,12 +6,16 @@ use shoal_protocol::Level;
 pub(super) const HELLO: StreamProtocol = StreamProtocol::new("/shoal/hello/1");
 /// The protocols by which nodes join, in the order in which they are proposed. The messages are the same; the protocol
 /// tells the level that both nodes know.
-pub(super) const JOIN: [(StreamProtocol, Level); 2] =
-    [(StreamProtocol::new("/shoal/join/3"), Level(3)), (StreamProtocol::new("/shoal/join/1"), Level::FIRST)];
+pub(super) const JOIN: [(StreamProtocol, Level); 3] = [
+    (StreamProtocol::new("/shoal/join/4"), Level(4)),
+    (StreamProtocol::new("/shoal/join/3"), Level(3)),
+    (StreamProtocol::new("/shoal/join/1"), Level::FIRST),
+];
 /// The protocols of the control stream, in the order in which they are proposed, each with the level that both nodes
 /// know then. The last one is not spoken any more: it is how a node notices that the other one is too old, or has no
 /// protocol in common with it.
-pub(super) const CONTROL: [(StreamProtocol, Level); 3] = [
+pub(super) const CONTROL: [(StreamProtocol, Level); 4] = [
+    (StreamProtocol::new("/shoal/control/4"), Level(4)),
     (StreamProtocol::new("/shoal/control/3"), Level(3)),
     (StreamProtocol::new("/shoal/control/2"), Level::FIRST),
     (StreamProtocol::new("/shoal/control/1"), Level(1)),
@@ -24,6 +28,25 @@ pub(super) const PACKETS: StreamProtocol = StreamProtocol::new("/shoal/packets/1
 pub(super) const API: StreamProtocol = StreamProtocol::new("/shoal/api/1");
 pub(super) const RENEW: StreamProtocol = StreamProtocol::new("/shoal/renew/1");
 pub(super) const SECRET: StreamProtocol = StreamProtocol::new("/shoal/secret/2");
+
+/// The protocols of streams that last, each with its successor, which has the same bytes in [frames](super::framing).
+pub(super) const FRAMED: [(StreamProtocol, StreamProtocol); 4] = [
+    (TUNNEL, StreamProtocol::new("/shoal/tunnel/2")),
+    (DATAGRAMS, StreamProtocol::new("/shoal/datagrams/2")),
+    (PACKETS, StreamProtocol::new("/shoal/packets/2")),
+    (API, StreamProtocol::new("/shoal/api/2")),
+];
+
+/// Returns the successor of a protocol, if it has one and nodes of this level know it.
+pub(super) fn framed(plain: &StreamProtocol, level: Level) -> Option<StreamProtocol> {
+    let pair = FRAMED.into_iter().find(|(name, _)| name == plain);
+    pair.map(|(_, framed)| framed).filter(|_| level >= Level::FRAMED_STREAMS)
+}
+
+/// Returns the protocol whose bytes this one has in frames; `None` if it has no frames.
+pub(super) fn plain(framed: &StreamProtocol) -> Option<StreamProtocol> {
+    FRAMED.into_iter().find(|(_, name)| name == framed).map(|(plain, _)| plain)
+}
 
 /// Returns the level that two nodes have in common if they agreed on this protocol; `None` if it is none of these.
 pub(super) fn level_of(protocol: &StreamProtocol, known: &[(StreamProtocol, Level)]) -> Option<Level> {

@@ -1,35 +1,58 @@
 //! The stream type for everything that nodes send each other beside messages.
 
-use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::{fmt, io};
 
 use libp2p::swarm::Stream;
 use shoal_network::room::Place;
 use shoal_protocol::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt};
+use tokio_util::compat::FuturesAsyncReadCompatExt;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+
+use super::framing::Framed;
 
 /// A stream to another node: ordered bytes in both directions, authenticated and encrypted, with backpressure. Shutting
 /// it down ends one direction only. The opener must write first, as the other node learns of the stream with its first
 /// bytes.
-#[derive(Debug)]
 pub struct PeerStream {
-    inner: Bound<Compat<Stream>>,
+    inner: Box<dyn Duplex>,
+    gone: CancellationToken,
     _place: Option<Place<NodeId>>,
 }
+
+trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 impl PeerStream {
     /// Returns a stream that does not depend on a link.
     pub(super) fn new(stream: Stream) -> Self {
-        Self { inner: Bound { inner: stream.compat(), ended: None }, _place: None }
+        Self { inner: Box::new(stream.compat()), gone: CancellationToken::new(), _place: None }
     }
 
     /// Returns a stream that fails once `ended` is cancelled. Without that, streams of a dead connection would hang:
     /// libp2p tries to send what is left before it closes the connection, which may take minutes to fail.
-    pub(super) fn bound(stream: Stream, ended: CancellationToken, place: Place<NodeId>) -> Self {
-        Self { inner: Bound::new(stream.compat(), ended), _place: Some(place) }
+    pub(super) fn bound(stream: Stream, ended: CancellationToken, place: Place<NodeId>, is_framed: bool) -> Self {
+        let stream = Bound::new(stream.compat(), ended);
+        let gone = CancellationToken::new();
+        let inner: Box<dyn Duplex> =
+            if is_framed { Box::new(Framed::new(stream, gone.clone())) } else { Box::new(stream) };
+        Self { inner, gone, _place: Some(place) }
+    }
+
+    /// Returns a token that is cancelled when a reader has come to the end of the stream and the other node has dropped
+    /// it. Reading alone cannot tell that from a node that has only finished sending. Nodes before version 0.3 give no
+    /// sign of it.
+    pub fn gone(&self) -> CancellationToken {
+        self.gone.clone()
+    }
+}
+
+impl fmt::Debug for PeerStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PeerStream").finish_non_exhaustive()
     }
 }
 
@@ -57,7 +80,7 @@ impl AsyncWrite for PeerStream {
 #[derive(Debug)]
 struct Bound<S> {
     inner: S,
-    ended: Option<Ended>,
+    ended: Ended,
 }
 
 /// One future for each half of the stream, as two tasks may poll the halves and a future wakes only one of them.
@@ -71,7 +94,7 @@ impl<S> Bound<S> {
     fn new(inner: S, ended: CancellationToken) -> Self {
         let ended =
             Ended { reader: Box::pin(ended.clone().cancelled_owned()), writer: Box::pin(ended.cancelled_owned()) };
-        Self { inner, ended: Some(ended) }
+        Self { inner, ended }
     }
 
     /// Turns a pending operation into an error once the link has ended.
@@ -81,9 +104,7 @@ impl<S> Bound<S> {
         side: fn(&mut Ended) -> &mut Pin<Box<WaitForCancellationFutureOwned>>,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<T>> {
-        if let (Poll::Pending, Some(ended)) = (&polled, &mut self.ended)
-            && side(ended).as_mut().poll(cx).is_ready()
-        {
+        if polled.is_pending() && side(&mut self.ended).as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
                 "the link to the node has ended",

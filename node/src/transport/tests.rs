@@ -1,6 +1,7 @@
 //! Tests with several nodes' transports in one process, on loopback addresses.
 
 mod admission;
+mod endings;
 mod hostile;
 mod joining;
 mod levels;

@@ -344,7 +344,7 @@ fn containers_outlive_the_daemon_and_are_found_again() {
         let states: BTreeMap<TaskId, FoundState> =
             driver.list().await?.into_iter().map(|found| (found.task, found.state)).collect();
         ensure!(states[&runs.task] == FoundState::Running(running.clone()), "{states:?} is not {running:?}");
-        ensure!(states[&ended.task] == FoundState::Exited { code: 9 }, "{states:?}");
+        ensure!(states[&ended.task] == FoundState::exited(9), "{states:?}");
         ensure!(states[&created.task] == FoundState::Created, "{states:?}");
         let other = start(&driver, &node.plan(4, "sleep 1000")).await?;
         ensure!(other.address != running.address, "an address was given twice: {other:?}");

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::node_loss::{RESCHEDULE, WAIT};
 use super::validate::{SpecError, invalid, unsupported};
 use super::{LogDriver, is_zero};
 use crate::json::Unsupported;
@@ -39,6 +40,10 @@ pub struct ClusterSpec {
     /// The data path port of [`InitRequest`], only kept to be shown: tasks' traffic uses the port between nodes.
     #[serde(skip_serializing_if = "is_zero")]
     pub data_path_port: u32,
+    /// The rule for a task with data on a lost node, unless its service has one: [`WAIT`] or [`RESCHEDULE`]. Empty in a
+    /// cluster from before 0.3, which reschedules. Docker's API lacks this field, so it is not shown there.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub on_node_loss: String,
 }
 
 /// The settings for the history of tasks.
@@ -137,6 +142,12 @@ impl ClusterSpec {
         if !["", NAME].contains(&self.name.as_str()) {
             return invalid("modification of cluster name is not allowed"); // SwarmKit's words
         }
+        if !["", WAIT, RESCHEDULE].contains(&self.on_node_loss.as_str()) {
+            return invalid(format!(
+                "OnNodeLoss '{}' is not known: expected {WAIT} or {RESCHEDULE}",
+                self.on_node_loss
+            ));
+        }
         let ca = &self.ca_config;
         for (is_given, what) in [
             (ca.external_cas.is_given, "an external CA (--external-ca) is"),
@@ -150,7 +161,7 @@ impl ClusterSpec {
         Ok(())
     }
 
-    /// Merges the settings of an update into these. Only affects the settings that are kept to be shown. Source: moby,
+    /// Merges the settings of an update into these. Only affects those that are stored as JSON. Source: moby,
     /// `convert.MergeSwarmSpecToGRPC`.
     pub fn merge(&mut self, sent: &Self) {
         if sent.labels.is_some() {
@@ -158,6 +169,9 @@ impl ClusterSpec {
         }
         if sent.orchestration.task_history_retention_limit.is_some() {
             self.orchestration.clone_from(&sent.orchestration);
+        }
+        if !sent.on_node_loss.is_empty() {
+            self.on_node_loss.clone_from(&sent.on_node_loss);
         }
         let or = |new: u64, old: u64| if new == 0 { old } else { new };
         let (new, old) = (&sent.raft, &self.raft);

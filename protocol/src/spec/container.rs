@@ -86,6 +86,13 @@ pub const HOST_GATEWAY: &str = "host-gateway";
 /// `StdinOnce`, which specs of services lack.
 pub const STDIN_ONCE: &str = "shoal.stdin-once";
 
+/// Label of a container whose output waits for a first client to attach, so that this one gets every byte. It stands
+/// for the `attach` that `docker run` sends before `start`.
+pub const AWAIT_CLIENT: &str = "shoal.await-client";
+
+/// Time after which such a container goes on without its client.
+pub const AWAIT_CLIENT_MAX: std::time::Duration = std::time::Duration::from_secs(30);
+
 /// The settings of a container. Empty texts and lists mean the image's own setting.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -93,6 +100,11 @@ pub struct ContainerSpec {
     /// Reference of the image.
     #[serde(skip_serializing_if = "is_zero")]
     pub image: String,
+    /// What the tag in `image` led to when the service was written, so that all of its tasks run the same: the
+    /// reference with a digest, or the IDs of an image that was loaded, one for each kind of node. Empty if each node
+    /// resolves `image` itself. The daemon sets this, whatever a client sends, and does not show it.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub resolved_images: Vec<String>,
     /// Labels of the container.
     #[serde(skip_serializing_if = "is_zero")]
     pub labels: BTreeMap<String, String>,
@@ -409,6 +421,21 @@ impl ContainerSpec {
     /// Returns true if the container's input ends with that of the first client that attaches: see [`STDIN_ONCE`].
     pub fn is_stdin_once(&self) -> bool {
         self.labels.get(STDIN_ONCE).is_some_and(|value| value == "true")
+    }
+
+    /// Returns true if the container's output waits for a first client: see [`AWAIT_CLIENT`].
+    pub fn awaits_client(&self) -> bool {
+        self.labels.get(AWAIT_CLIENT).is_some_and(|value| value == "true")
+    }
+
+    /// Returns the reference that a node pulls if it lacks the image.
+    pub fn image_to_pull(&self) -> &str {
+        self.resolved_images.iter().find(|image| !crate::image::is_digest(image)).unwrap_or(&self.image)
+    }
+
+    /// Returns the IDs of which the image of a task must have one; empty if any will do.
+    pub fn image_ids(&self) -> Vec<&str> {
+        self.resolved_images.iter().map(String::as_str).filter(|image| crate::image::is_digest(image)).collect()
     }
 }
 

@@ -23,8 +23,8 @@ pub const RESCHEDULE: &str = "reschedule";
 /// Value of [`ON_NODE_LOSS`]: start the tasks nowhere else until their node is back or was removed.
 pub const WAIT: &str = "wait";
 
-/// Default time to wait for a failed node if its task has data there. Longer than a switch or a daemon needs to
-/// restart, shorter than a machine needs to reboot.
+/// Default time to wait for a failed node if its task has data there, for a service that is rescheduled. Longer than a
+/// switch or a daemon needs to restart, shorter than a machine needs to reboot.
 pub const PATIENCE_WITH_DATA: Duration = Duration::from_secs(30);
 
 /// A service's policy for tasks whose node failed.
@@ -35,6 +35,8 @@ pub enum OnNodeLoss {
     Reschedule(Option<Duration>),
     /// Wait for the node.
     Wait,
+    /// Wait for the node if they have data there, else start them on other nodes at once.
+    WaitForData,
 }
 
 impl OnNodeLoss {
@@ -55,23 +57,33 @@ impl OnNodeLoss {
         }
     }
 
+    /// Returns the policy in force for a service with these labels. `waits_for_data` is the cluster's rule for those
+    /// that have none. Invalid labels, which an earlier version accepted, count as absent.
+    pub fn in_force(labels: &BTreeMap<String, String>, waits_for_data: bool) -> Self {
+        match Self::from_labels(labels) {
+            Ok(policy) if is_chosen(labels) => policy,
+            Ok(_) | Err(_) if waits_for_data => Self::WaitForData,
+            Ok(_) | Err(_) => Self::Reschedule(None),
+        }
+    }
+
     /// Returns the time to wait for a task's node; `None` means without limit.
     pub fn patience(self, keeps_data: bool) -> Option<Duration> {
         match self {
             Self::Reschedule(Some(patience)) => Some(patience),
             Self::Reschedule(None) => Some(if keeps_data { PATIENCE_WITH_DATA } else { Duration::ZERO }),
             Self::Wait => None,
+            Self::WaitForData => (!keeps_data).then_some(Duration::ZERO),
         }
     }
 }
 
-impl ServiceSpec {
-    /// Returns the policy for tasks whose node failed. Invalid labels, which an earlier version accepted, count as
-    /// absent.
-    pub fn on_node_loss(&self) -> OnNodeLoss {
-        OnNodeLoss::from_labels(&self.labels).unwrap_or(OnNodeLoss::Reschedule(None))
-    }
+/// Returns true if the labels of a service have a policy, so that the cluster's rule does not apply to it.
+pub fn is_chosen(labels: &BTreeMap<String, String>) -> bool {
+    labels.contains_key(ON_NODE_LOSS) || labels.contains_key(PATIENCE)
+}
 
+impl ServiceSpec {
     /// Returns the name or identifier of the node on which the tasks of an update start; see [`NODE`].
     pub fn first_node(&self) -> Option<&str> {
         self.labels.get(NODE).map(String::as_str).filter(|node| !node.is_empty())
@@ -105,5 +117,21 @@ mod tests {
         assert_eq!(patience(OnNodeLoss::Reschedule(None)), (Some(secs(0)), Some(secs(30))));
         assert_eq!(patience(OnNodeLoss::Reschedule(Some(secs(5)))), (Some(secs(5)), Some(secs(5))));
         assert_eq!(patience(OnNodeLoss::Wait), (None, None));
+        assert_eq!(patience(OnNodeLoss::WaitForData), (Some(secs(0)), None));
+    }
+
+    #[test]
+    fn the_clusters_rule_is_for_services_without_one() {
+        for (label, waits_for_data, want) in [
+            (("other", ""), true, OnNodeLoss::WaitForData),
+            (("other", ""), false, OnNodeLoss::Reschedule(None)),
+            ((ON_NODE_LOSS, "stay"), true, OnNodeLoss::WaitForData),
+            ((ON_NODE_LOSS, RESCHEDULE), true, OnNodeLoss::Reschedule(None)),
+            ((PATIENCE, "0s"), true, OnNodeLoss::Reschedule(Some(Duration::ZERO))),
+            ((ON_NODE_LOSS, WAIT), false, OnNodeLoss::Wait),
+        ] {
+            let labels = BTreeMap::from([(label.0.to_owned(), label.1.to_owned())]);
+            assert_eq!(OnNodeLoss::in_force(&labels, waits_for_data), want, "{label:?}");
+        }
     }
 }

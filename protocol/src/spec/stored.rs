@@ -29,6 +29,7 @@ impl ServiceSpec {
             }
         }
         spec.task_template.runtime = Maybe::from(*spec.task_template.runtime);
+        spec.task_template.container_spec.resolved_images.clear();
         spec
     }
 

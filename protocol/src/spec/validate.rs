@@ -141,6 +141,7 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     validate_name(&spec.name)?;
     super::port_labels::validate(spec)?;
     OnNodeLoss::from_labels(&spec.labels)?;
+    super::volume_sharing::validate(spec)?;
     refuse_unsupported(&spec.task_template)?;
     let container = &spec.task_template.container_spec;
     if container.image.trim().is_empty() {

@@ -9,6 +9,7 @@ use crate::id::{ClusterId, NodeId};
 use crate::json;
 use crate::settings::ClusterSettings;
 use crate::spec::cluster::ClusterSpec;
+use crate::spec::node_loss::WAIT;
 use crate::time::WallTime;
 use crate::token::{Role, RoleGrant};
 
@@ -48,16 +49,31 @@ pub struct ClusterObject {
     /// The root's private key, the join secrets and the unlock key, encrypted with the managers' key.
     #[serde(with = "serde_bytes")]
     pub sealed: Vec<u8>,
-    /// JSON of the settings that are only kept to be shown, as a [`ClusterSpec`]; empty while they are those of
-    /// [`ClusterSpec::of_swarm`].
+    /// JSON of the other settings, as a [`ClusterSpec`]; empty while they are those of [`ClusterSpec::of_swarm`]. All
+    /// but [`ClusterSpec::on_node_loss`] are only kept to be shown.
     pub shown: String,
 }
 
 impl ClusterObject {
-    /// Returns the settings that are only kept to be shown.
+    /// Returns the settings that are stored as JSON.
     pub fn shown(&self) -> ClusterSpec {
         // The stored JSON was written by the same type, so reading it does not fail.
         if self.shown.is_empty() { ClusterSpec::of_swarm() } else { json::read(&self.shown).unwrap_or_default() }
+    }
+
+    /// Returns true if a task with data on a lost node waits for it, unless its service has a policy.
+    pub fn waits_for_data(&self) -> bool {
+        self.shown().on_node_loss == WAIT
+    }
+
+    /// Has tasks wait for their data, unless another rule was chosen.
+    #[must_use]
+    pub fn with_default_rule(self) -> Self {
+        let mut spec = self.shown();
+        if spec.on_node_loss.is_empty() {
+            WAIT.clone_into(&mut spec.on_node_loss);
+        }
+        Self { shown: crate::spec::validate::to_json(&spec), ..self }
     }
 
     /// Returns the record of a new cluster, whose founder created the managers' key.

@@ -216,7 +216,7 @@ impl Host {
     /// Returns the lowest level at which a version can open the machine's disk.
     pub fn disk_level(&self) -> Level {
         let pending = self.catalog.as_ref().and_then(|report| report.pending.as_ref()).map(Proposal::level);
-        self.records.keys().map(Key::level).chain(pending).max().unwrap_or(Level::FIRST)
+        self.records.values().map(Record::level).chain(pending).max().unwrap_or(Level::FIRST)
     }
 
     pub(super) fn crash(&mut self, all: bool) {
@@ -252,7 +252,7 @@ impl Host {
                     health: container.is_checked().then_some(HealthStatus::Healthy),
                     ..running.clone()
                 }),
-                (None, Some(code)) => FoundState::Exited { code },
+                (None, Some(code)) => FoundState::exited(code),
                 (None, None) => FoundState::Created,
             };
             let networks = container.networks.clone();

@@ -239,7 +239,7 @@ impl Sim {
     fn found(&mut self, listed_from: usize) {
         let workers = self.hosts[listed_from..].iter().map(|host| host.id);
         let (mut records, leases) = founding::records(self.hosts[0].id, workers, WallTime(WALL_START));
-        records.retain(|record| record.key.level() <= self.options.level);
+        records.retain(|record| record.level() <= self.options.level);
         self.hosts[0].disk_init(records, leases);
         self.start(0);
     }

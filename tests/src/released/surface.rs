@@ -95,6 +95,8 @@ pub fn of(lab: &Lab) -> Result<BTreeSet<String>> {
     commands(lab, "shoald", &mut Vec::new(), &mut lines)?;
     answers(lab, &mut lines)?;
     outputs(lab, &mut lines)?;
+    // Since 0.2 one of the commands makes this network, and would fail the next time.
+    lab.node(1).shoal().run(&["network", "rm", "x"])?;
     Ok(lines)
 }
 

@@ -39,7 +39,10 @@ fn a_database_on_a_volume_keeps_what_it_acknowledged() -> Result<()> {
             trial.lab.node(home).start_and_wait(START_WAIT).map(drop)
         })?;
         ensure!(trial.database()?.index == home, "it left its volume");
-        trial.perform("## Run a database on one machine's disk", 3, &[])?;
+        trial.during("no replica, then one", || {
+            shoal.ok(&["service", "scale", "db=0"])?;
+            shoal.ok(&["service", "scale", "db=1"]).map(drop)
+        })?;
         // Adapts the command: the test has no terminal, and this server has its socket in /tmp.
         trial.perform("## Open a prompt", 0, &[("-it", "-i"), ("-U postgres", "-h /tmp -U app -d postgres -l")])?;
         trial.back_up(home)?;
@@ -47,14 +50,27 @@ fn a_database_on_a_volume_keeps_what_it_acknowledged() -> Result<()> {
     })
 }
 
-/// Disconnects the node for longer than the managers wait before they replace a task without local data.
+/// Disconnects the node for longer than any wait of the managers that has a limit. The service has default settings.
 #[test]
 #[ignore = "needs root"]
 fn a_database_waits_for_a_machine_that_is_away_for_a_minute() -> Result<()> {
     on("## Run a database on one machine's disk", "/srv/db", |trial| {
-        trial.perform("## Run a database on one machine's disk", 3, &[])?;
         let home = trial.database()?.index;
         trial.during("a cable that is out for 60 s", || trial.cut(home, Duration::from_secs(60)))?;
+        trial.during("a slow reboot, with no replica for a while", || {
+            let shoal = trial.lab.node(1).shoal();
+            trial.lab.node(home).stop()?;
+            trial.lab.node(home).crash()?;
+            // These are lengths of the fault, not waits for a condition. A stopped daemon has 30 s more to return.
+            std::thread::sleep(Duration::from_secs(65));
+            for replicas in ["db=0", "db=1"] {
+                shoal.ok(&["service", "scale", "--detach", replicas])?;
+                std::thread::sleep(Duration::from_secs(5));
+            }
+            let status = shoal.run(&["status", "--services"])?.stdout;
+            ensure!(status.contains("db.1: waiting for"), "{status}");
+            trial.lab.node(home).start_and_wait(START_WAIT).map(drop)
+        })?;
         ensure!(trial.database()?.index == home, "it left its volume");
         drained(trial)
     })

@@ -38,8 +38,9 @@ fn keep(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
     let create =
         ["network", "create", "-d", "overlay", "--opt", "com.docker.network.driver.mtu=1300", "same", "--subnet"];
-    let refused = shoal.run(&[&create[..], &["10.78.0.0/24"]].concat())?.stderr;
-    ensure!(refused.contains("overlaps with 10.78.0.0/24, which the machine of node n"), "{refused}");
+    let warning = shoal.run(&[&create[..], &["10.78.0.0/24"]].concat())?.stderr;
+    ensure!(warning.contains("overlaps with 10.78.0.0/24, which the machine of node n"), "{warning}");
+    shoal.ok(&["network", "rm", "same"])?;
     shoal.ok(&[&create[..], &["10.79.0.0/24"]].concat())?;
     shoal.ok(&["network", "create", "-d", "overlay", "--internal", "inner"])?;
     shoal.ok(&["network", "create", "-d", "overlay", "outer"])?;

@@ -172,7 +172,7 @@ fn wherever(lab: &Lab) -> Result<()> {
     for program in ["shoal", "docker"] {
         let output = logs(lab.node(ASKED), program, &["--no-trunc", "count"])?;
         let missing = format!("on node {} is missing: its node is down\n", node.id().unwrap_or_default());
-        ensure!(output.code == 0 && output.stderr.contains(&missing), "{program}: {output:?}");
+        ensure!(output.code == 1 && output.stderr.contains(&missing), "{program}: {output:?}");
         ensure!(output.took < READ_MAX, "{program} took {:?}", output.took);
         ensure!(numbers(&output.stdout).contains_key(&successor), "{program}: {output:?}");
     }
@@ -240,8 +240,9 @@ fn on_workers(lab: &Lab) -> Result<()> {
     wait_until("a worker with a task reads all three", WAIT, || Ok(tasks_read(2)? == 3))?;
     wait_until("the other worker is refused by all three nodes", WAIT, || {
         let output = logs(lab.node(ASKED), "shoal", &["count"])?;
-        ensure!(output.stdout.is_empty(), "{output:?}");
-        Ok(output.stderr.matches("ask a manager").count() == 3)
+        ensure!(output.stdout.is_empty() && output.code == 1, "{output:?}");
+        Ok(output.stderr.lines().filter(|line| line.contains("ask a manager") && !line.contains("incomplete")).count()
+            == 3)
     })?;
     lab.node(2).stop()?;
     lab.node(2).start_with(&["--workers-read-all-logs".to_owned()])?;

@@ -57,17 +57,20 @@ mod roles;
 mod run;
 mod secrets;
 mod sharing;
+mod soak;
 mod stack;
 mod standalone;
 mod star;
 mod starved;
 mod strangers;
 mod successors;
+mod surprises;
 mod tcp;
 mod top;
 mod udp;
 mod updates;
 mod upgrades;
+mod vanishing;
 mod volumes;
 mod waiting;
 mod watch;
@@ -114,6 +117,14 @@ fn formed(nodes: usize) -> Result<Cluster> {
     cluster.form()?;
     cluster.load_image()?;
     Ok(cluster)
+}
+
+/// Loads an image with a shell on all nodes, and returns its reference.
+fn load_busybox(lab: &Lab) -> Result<String> {
+    let (image, archive) = (shoal_containers::conformance::TestImage::build()?, lab.node(1).dir().join("busybox.tar"));
+    std::fs::write(&archive, &image.archive)?;
+    lab.node(1).shoal().ok(&["image", "load", "--all", "-i", &archive.to_string_lossy()])?;
+    Ok(image.reference)
 }
 
 /// Prints the daemons' logs if a test failed without a panic.

@@ -10,7 +10,8 @@ use shoal_tests::wait::wait_until;
 use super::{WAIT, check, cluster};
 
 /// Lines of earlier surfaces that this version does not have, with the reason. They begin with these words.
-const CORRECTED: [(&str, &str); 0] = [];
+const CORRECTED: [(&str, &str); 1] =
+    [("shoal network create x exits with 1", "since 0.2, a network without a driver is one of the node")];
 
 fn open(release: &Release) -> Result<()> {
     let cluster = cluster(2, Driver::Embedded, |config| config.managers = 1)?;

@@ -16,8 +16,9 @@ use shoal_tests::wait::wait_until;
 
 use super::{CREATE, PUBLISHED, START_WAIT, WAIT, check, cluster};
 
-/// The release before this version.
-const BEFORE: &str = "147022e";
+/// The releases that share a cluster with this version.
+const V0_1: &str = "147022e";
+const V0_2: &str = "e5d2c459";
 
 /// The first release. It shares no cluster with other versions.
 const FIRST: &str = "c7ddfca";
@@ -113,10 +114,20 @@ fn check_requests(lab: &Lab, requests: &[Request], restarts: &[(usize, (Instant,
 #[test]
 #[ignore = "needs root"]
 fn a_cluster_is_upgraded_node_by_node_and_back_while_it_works() -> Result<()> {
+    upgrade_from(V0_2)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_cluster_of_two_versions_ago_is_upgraded_in_the_same_way() -> Result<()> {
+    upgrade_from(V0_1)
+}
+
+fn upgrade_from(release: &str) -> Result<()> {
     let seed = std::env::var("SHOAL_SEED").map_or_else(|_| Ok(rand::rng().random()), |seed| seed.parse())?;
     println!("repeat with SHOAL_SEED={seed}");
     let mut random = StdRng::seed_from_u64(seed);
-    let (old, new) = (released_programs(BEFORE)?, bin_dir()?);
+    let (old, new) = (released_programs(release)?, bin_dir()?);
     let cluster = cluster(5, Driver::Embedded, |config| config.bin_dir = old.clone())?;
     let out = tempfile::tempdir()?;
     let result = (|| {
@@ -151,6 +162,7 @@ fn a_cluster_is_upgraded_node_by_node_and_back_while_it_works() -> Result<()> {
         let shoal = cluster.node(1).shoal();
         shoal.ok(&["upgrade", "finish"])?;
         written.write(&cluster, 2)?;
+        keeps_its_rule(&cluster)?;
         check_requests(&cluster, &load.stop()?, &restarts)?;
         ensure!(
             containers(&cluster) == before,
@@ -164,6 +176,17 @@ fn a_cluster_is_upgraded_node_by_node_and_back_while_it_works() -> Result<()> {
         written.check(&cluster)
     })();
     check(&cluster, result)
+}
+
+/// The cluster names the services that would start without their data, until its operator changes the rule. Neither
+/// that nor a write that changes nothing replaces a task, as the caller checks.
+fn keeps_its_rule(lab: &Lab) -> Result<()> {
+    let shoal = lab.node(1).shoal();
+    let is_named = || anyhow::Ok(shoal.status()?["Notes"].to_string().contains("away for 30 s: client, db;"));
+    ensure!(is_named()?, "{}", shoal.status()?);
+    shoal.ok(&["swarm", "update", "--on-node-loss", "wait"])?;
+    wait_until("no service is at risk", WAIT, || Ok(!is_named()?))?;
+    shoal.ok(&["service", "update", "--image", database::IMAGE, "db"]).map(drop)
 }
 
 /// After the upgrade was finished, the older daemon does not start, and says why.

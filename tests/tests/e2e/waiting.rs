@@ -49,18 +49,18 @@ fn late_address(lab: &Lab) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_subnet_that_the_machine_gets_later_is_refused_for_networks() -> Result<()> {
+fn a_subnet_that_the_machine_gets_later_is_named_in_a_warning() -> Result<()> {
     let cluster = formed(1)?;
     check(&cluster, late_subnet(cluster.node(1)))
 }
 
 fn late_subnet(node: Node<'_>) -> Result<()> {
     ensure!(inside(node, &["ip", "address", "add", "10.99.0.1/24", "dev", "eth0"])?, "the address was not added");
-    wait_until("the subnet is refused", WAIT, || {
-        match node.shoal().ok(&["network", "create", "--driver", "overlay", "--subnet", "10.99.0.0/16", "late"]) {
-            Ok(_) => node.shoal().ok(&["network", "rm", "late"]).map(|_| false),
-            Err(error) => Ok(format!("{error:#}").contains("10.99.0.0/24")),
-        }
+    wait_until("the warning names the subnet", WAIT, || {
+        let said =
+            node.shoal().run(&["network", "create", "--driver", "overlay", "--subnet", "10.99.0.0/16", "late"])?;
+        node.shoal().ok(&["network", "rm", "late"])?;
+        Ok(said.stderr.contains("10.99.0.0/24"))
     })?;
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value as Json, json};
 use shoal_protocol::spec::file::MODE_DEFAULT;
-use shoal_protocol::spec::{NodeNetwork, ServiceSpec};
+use shoal_protocol::spec::{NodeNetwork, PortSettings, PublishedPort, ServiceSpec, Transport};
 use shoal_protocol::units::{NanoCpus, Nanos};
 
 use super::{Namespace, mounts, service_labels, strings};
@@ -39,7 +39,7 @@ pub(super) fn convert(space: &Namespace<'_>, tree: &Json, name: &str) -> Result<
     }
     let spec = json!({
         "Name": space.scope(name),
-        "Labels": service_labels(space, service),
+        "Labels": with_addresses(json!(service_labels(space, service)), service).map_err(|fault| fault.within("ports"))?,
         "TaskTemplate": template,
         "Mode": mode(service)?,
         "UpdateConfig": update(&update_config(tree, name, deploy))?,
@@ -47,6 +47,41 @@ pub(super) fn convert(space: &Namespace<'_>, tree: &Json, name: &str) -> Result<
         "EndpointSpec": endpoint(service),
     });
     ServiceSpec::parse(&spec.to_string()).map_err(|error| Fault::new(0, error.to_string()))
+}
+
+/// Adds the labels that limit ports to their addresses. A label of the file itself counts more.
+fn with_addresses(mut labels: Json, service: &Json) -> Result<Json, Fault> {
+    let own = labels
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(|(name, _)| name)
+        .filter(|name| name.starts_with("shoal.publish."));
+    let own: BTreeSet<PublishedPort> = own.filter_map(|name| PortSettings::port_of(name)).collect();
+    for port in service["ports"].as_array().into_iter().flatten() {
+        let text = port["host_ip"].as_str().map_or_else(|| port["host_ip"].to_string(), str::to_owned);
+        if port["host_ip"].is_null() || text.is_empty() {
+            continue;
+        }
+        let address = crate::shape::host_ip(&text).map_err(|reason| Fault::new(0, reason))?;
+        if address.is_unspecified() {
+            continue;
+        }
+        let number = port["published"].as_u64().and_then(|number| u16::try_from(number).ok());
+        let Some(number) = number.filter(|number| *number != 0 && port["mode"] != "host") else {
+            let remedy = "name a published port and leave out 'mode: host', or leave out the address";
+            return Err(Fault::new(0, format!("the port for {address} would be open on all addresses; {remedy}")));
+        };
+        let is_udp = port["protocol"].as_str().is_some_and(|protocol| protocol.eq_ignore_ascii_case("udp"));
+        let published = PublishedPort { number, transport: if is_udp { Transport::Udp } else { Transport::Tcp } };
+        if !own.contains(&published) {
+            for (name, value) in (PortSettings { address: Some(address), ..PortSettings::default() }).labels(published)
+            {
+                labels[name] = value.into();
+            }
+        }
+    }
+    Ok(labels)
 }
 
 fn container(space: &Namespace<'_>, tree: &Json, service: &Json) -> Result<Json, Fault> {

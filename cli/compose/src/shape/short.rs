@@ -28,12 +28,7 @@ impl Notes {
     }
 
     fn long_port(&mut self, node: &Node) -> Result<Vec<Json>, Fault> {
-        let mut port = self.object(node, PORT)?;
-        if let Some(address) = port.as_object_mut().and_then(|port| port.remove("host_ip")) {
-            let published = port["published"].as_u64().unwrap_or_default();
-            self.bound(address.as_str().unwrap_or_default(), published);
-        }
-        Ok(vec![port])
+        Ok(vec![self.object(node, PORT)?])
     }
 
     /// Reads `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`, where both ports may be ranges. Source: docker/go-connections,
@@ -60,15 +55,14 @@ impl Notes {
         if count(targets).max(published.map_or(0, count)) > PORTS_MAX {
             return Err(format!("'{text}' has more than {PORTS_MAX} ports"));
         }
-        if let Some(address) = address.filter(|address| !address.is_empty()) {
-            let bare = address.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(address);
-            bare.parse::<std::net::IpAddr>().map_err(|_| format!("'{address}' is no IP address"))?;
-            self.bound(bare, published.map_or(0, |(first, _)| first.into()));
-        }
+        let address = address.filter(|address| !address.is_empty()).map(host_ip).transpose()?;
         let port = |target: u16, published: u16| {
             let mut port = json!({"mode": "ingress", "target": target, "protocol": protocol});
             if published != 0 {
                 port["published"] = published.into();
+            }
+            if let Some(address) = address.filter(|address| !address.is_unspecified()) {
+                port["host_ip"] = address.to_string().into();
             }
             port
         };
@@ -80,16 +74,6 @@ impl Notes {
         // Docker's client sorts them as texts.
         ports.sort_by_key(|port| port["target"].to_string());
         Ok(ports)
-    }
-
-    /// Notes that a port is not limited to the address that the file has.
-    fn bound(&mut self, address: &str, published: u64) {
-        if address.parse::<std::net::IpAddr>().is_ok_and(|address| !address.is_unspecified()) {
-            self.warnings.insert(format!(
-                "ignoring IP-address {address}: port {published} is open on all addresses of all nodes; to limit it, \
-                 add the label shoal.publish.{published}: \"{address}\" under deploy.labels"
-            ));
-        }
     }
 
     pub(super) fn files(&mut self, node: &Node) -> Result<Json, Fault> {
@@ -113,6 +97,12 @@ impl Notes {
             }
         })
     }
+}
+
+/// Reads the address of a port, with or without brackets.
+pub(crate) fn host_ip(text: &str) -> Result<std::net::IpAddr, String> {
+    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+    bare.parse().map_err(|_| format!("'{text}' is no IP address"))
 }
 
 fn range(text: &str) -> Option<(u16, u16)> {

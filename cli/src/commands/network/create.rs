@@ -89,7 +89,7 @@ impl fmt::Display for Block {
 pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliError> {
     let created: NetworkCreated = client.post("/networks/create", &build(args)?).await?;
     if !created.warning.is_empty() {
-        eprintln!("{}", created.warning);
+        eprintln!("{}", crate::table::printable(&created.warning));
     }
     print(&format!("{}\n", created.id))
 }

@@ -44,7 +44,7 @@ pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliErr
     if pretty_wanted {
         for value in found {
             let node: Node = read_value(value).map_err(|error| CliError::Failed(error.to_string()))?;
-            print(&pretty(&node)?)?;
+            print(&crate::table::printable(&pretty(&node)?))?;
         }
     } else {
         print(&inspect::render::<Node>(&found, args.format.as_deref())?)?;

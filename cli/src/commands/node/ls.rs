@@ -55,7 +55,7 @@ pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
     let info = if args.list.is_quiet() { Info::default() } else { client.get("/info").await? };
     let troubles: Vec<String> = nodes.iter().filter_map(trouble).collect();
     print(&render(nodes, &info, &args.list)?)?;
-    troubles.iter().for_each(|trouble| eprintln!("{trouble}"));
+    troubles.iter().for_each(|trouble| eprintln!("{}", crate::table::printable(trouble)));
     Ok(())
 }
 

@@ -73,7 +73,7 @@ async fn tell_who_stays(client: &Client, node: &str) -> Result<(), CliError> {
             "" => "another one is being prepared",
             why => why,
         };
-        eprintln!("{}.{} goes on: {why}", service.spec.name, tasks::slot_name(&task));
+        eprintln!("{}.{} goes on: {}", service.spec.name, tasks::slot_name(&task), crate::table::printable(why));
     }
     Ok(())
 }

@@ -45,7 +45,8 @@ pub(crate) async fn run(client: &Client, kind: Kind, args: InspectArgs) -> Resul
             let object: File = read_value(value).map_err(|error| CliError::Failed(error.to_string()))?;
             let mut text = String::new();
             pretty(&mut text, kind, &object).map_err(|error| CliError::Failed(error.to_string()))?;
-            print(&text)?;
+            // The lines of a config from Windows keep their ends.
+            print(&text.split("\r\n").map(crate::table::printable).collect::<Vec<_>>().join("\r\n"))?;
         }
     } else {
         print(&inspect::render::<File>(&found, args.format.as_deref())?)?;

@@ -10,7 +10,7 @@ use shoal_protocol::spec::{
 };
 
 use crate::client::Client;
-use crate::commands::service::{WaitArgs, warn};
+use crate::commands::service::{WaitArgs, warn, warn_of_split_volumes};
 use crate::error::CliError;
 use crate::files::{self, FileFlag};
 use crate::mounts::{self, MountFlag};
@@ -102,6 +102,7 @@ pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliErro
     let unpinned = registry::pin(client, template, registry, auth.as_deref()).await?;
     let created: Created = client.post_as(auth.as_deref(), "/services/create", &spec).await?;
     warn(&unpinned.iter().map(ToString::to_string).chain(created.warnings).collect::<Vec<_>>());
+    warn_of_split_volumes(&spec, None);
     print(&format!("{}\n", created.id))?;
     if wait.detach {
         return Ok(());

@@ -55,7 +55,7 @@ pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliErr
             }
             let mut text = String::new();
             pretty(&mut text, &service, &names).map_err(|error| CliError::Failed(error.to_string()))?;
-            print(&text)?;
+            print(&crate::table::printable(&text))?;
         }
     } else {
         print(&inspect::render::<Service>(&found, args.format.as_deref())?)?;

@@ -44,7 +44,7 @@ pub(crate) struct LogsArgs {
 }
 
 fn tail(text: &str) -> Result<String, String> {
-    if text == "all" || text.parse::<u64>().is_ok() {
+    if text == "all" || text.parse::<i64>().is_ok() {
         Ok(text.to_owned())
     } else {
         Err("expected a number of lines or 'all'".to_owned())

@@ -74,7 +74,7 @@ fn render(mut services: Vec<Service>, args: &ListArgs) -> Result<String, CliErro
             image: image_name(&service.spec.task_template.container_spec.image, args.no_trunc),
             mode: service.spec.mode.kind().name().replace('-', " "),
             name: service.spec.name.clone(),
-            ports: ports::show(&service.endpoint.ports, PublishMode::Ingress),
+            ports: ports::show(&service.endpoint.ports, PublishMode::Ingress, &service.spec.labels),
             replicas: replicas(service),
         })
         .collect();

@@ -46,6 +46,12 @@ pub(crate) async fn run(client: &Client, args: MoveArgs) -> Result<(), CliError>
     let mut spec = service.spec.clone();
     spec.labels.insert(NODE.to_owned(), node.id);
     spec.task_template.force_update = spec.task_template.force_update.wrapping_add(1);
-    let sent = Sent { service: Service { spec, ..service }, asked: Asked::Forward, auth: None, unpinned: None };
+    let sent = Sent {
+        service: Service { spec, ..service },
+        asked: Asked::Forward,
+        auth: None,
+        unpinned: None,
+        resolves: false,
+    };
     send(client, sent, &args.service, args.wait).await
 }

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use shoal_protocol::engine::{Service, Updated};
 
 use crate::client::{Client, escape};
-use crate::commands::service::{WaitArgs, warn};
+use crate::commands::service::{WaitArgs, warn, warn_of_split_volumes};
 use crate::error::CliError;
 use crate::output::print;
 use crate::progress::{self, Asked};
@@ -63,13 +63,14 @@ pub(crate) async fn run(client: &Client, args: ScaleArgs) -> Result<(), CliError
 /// Changes the number of tasks of a service. Returns its identifier, and what to wait for.
 async fn scale_one(client: &Client, scale: &Scale) -> Result<(String, Asked), CliError> {
     let mut service: Service = client.get(&format!("/services/{}", escape(&scale.service))).await?;
-    let asked = Asked::by(&service.spec, &service);
+    let (asked, old) = (Asked::by(&service.spec, &service), service.spec.clone());
     if !service.spec.mode.scale(scale.replicas) {
         return Err(CliError::Failed("scale can only be used with replicated or replicated-job mode".to_owned()));
     }
-    let path = format!("/services/{}/update?version={}", escape(&service.id), service.version.index);
+    let path = format!("/services/{}/update?version={}&resolveImage=false", escape(&service.id), service.version.index);
     let updated: Updated = client.post(&path, &service.spec).await?;
     warn(&updated.warnings.unwrap_or_default());
+    warn_of_split_volumes(&service.spec, Some(&old));
     Ok((service.id, asked))
 }
 

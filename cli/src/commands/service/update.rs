@@ -5,7 +5,7 @@ use shoal_protocol::engine::{Service, Updated};
 use shoal_protocol::spec::{PortConfig, ServiceSpec};
 
 use crate::client::{Client, escape};
-use crate::commands::service::{WaitArgs, warn};
+use crate::commands::service::{WaitArgs, warn, warn_of_split_volumes};
 use crate::error::CliError;
 use crate::files::{self, FileFlag};
 use crate::given::set;
@@ -143,15 +143,21 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
         Some(_) => registry::pin(client, template, args.registry, auth.as_deref()).await?,
         None => None,
     };
-    let asked = if args.rollback { Asked::Back } else { Asked::by(&spec, &service) };
-    let sent = Sent { service: Service { spec, ..service }, asked, auth, unpinned };
+    warn_of_split_volumes(&spec, Some(&service.spec));
+    let resolves = args.image.is_some() && !args.registry.no_resolve_image;
+    let asked = match Asked::by(&spec, &service) {
+        _ if args.rollback => Asked::Back,
+        Asked::Beside if resolves && registry::has_new_image(client, &service.id).await? => Asked::Forward,
+        asked => asked,
+    };
+    let sent = Sent { service: Service { spec, ..service }, asked, auth, unpinned, resolves };
     send(client, sent, &args.service, args.wait).await
 }
 
 /// Restores a service's previous spec and waits until the service has converged.
 pub(crate) async fn run_rollback(client: &Client, args: OneArgs) -> Result<(), CliError> {
     let service = read(client, &args.service).await?;
-    let sent = Sent { service, asked: Asked::Back, auth: None, unpinned: None };
+    let sent = Sent { service, asked: Asked::Back, auth: None, unpinned: None, resolves: false };
     send(client, sent, &args.service, args.wait).await
 }
 
@@ -160,7 +166,13 @@ pub(crate) async fn run_restart(client: &Client, args: OneArgs) -> Result<(), Cl
     let mut service = read(client, &args.service).await?;
     let template = &mut service.spec.task_template;
     template.force_update = template.force_update.wrapping_add(1);
-    send(client, Sent { service, asked: Asked::Forward, auth: None, unpinned: None }, &args.service, args.wait).await
+    send(
+        client,
+        Sent { service, asked: Asked::Forward, auth: None, unpinned: None, resolves: false },
+        &args.service,
+        args.wait,
+    )
+    .await
 }
 
 pub(super) async fn read(client: &Client, name: &str) -> Result<Service, CliError> {
@@ -176,17 +188,20 @@ pub(super) struct Sent {
     pub(super) auth: Option<String>,
     /// Warning about an image that could not be pinned by its digest.
     pub(super) unpinned: Option<registry::Unpinned>,
+    /// True if tasks are replaced for a new image under the same tag, even if nothing else replaces them.
+    pub(super) resolves: bool,
 }
 
 pub(super) async fn send(client: &Client, sent: Sent, name: &str, wait: WaitArgs) -> Result<(), CliError> {
-    let Sent { service, asked, auth, unpinned } = sent;
+    let Sent { service, asked, auth, unpinned, resolves } = sent;
     let id = &service.id;
     let query = match (asked, &auth) {
         (Asked::Back, _) => "&rollback=previous",
         (Asked::Forward | Asked::Beside, None) => "&registryAuthFrom=spec",
         (Asked::Forward | Asked::Beside, Some(_)) => "",
     };
-    let path = format!("/services/{}/update?version={}{query}", escape(id), service.version.index);
+    let path =
+        format!("/services/{}/update?version={}&resolveImage={resolves}{query}", escape(id), service.version.index);
     let updated: Updated = client.post_as(auth.as_deref(), &path, &service.spec).await?;
     warn(&unpinned.iter().map(ToString::to_string).chain(updated.warnings.into_iter().flatten()).collect::<Vec<_>>());
     print(&format!("{name}\n"))?;

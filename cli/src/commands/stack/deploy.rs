@@ -6,14 +6,14 @@ use clap::ValueEnum;
 use shoal_compose::{Condition, IMAGE_LABEL, Stack, StackService};
 use shoal_protocol::engine::{Created, Network, Service, Updated};
 use shoal_protocol::spec::ServiceSpec;
-use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, OnNodeLoss, WAIT};
+use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 
 use super::files::{FileArgs, Files};
 use super::objects;
 use super::rm::remove_all;
 use super::{belongs, of_stack, plan, stack_name, wait};
 use crate::client::{Client, escape};
-use crate::commands::service::warn;
+use crate::commands::service::{warn, warn_of_split_volumes};
 use crate::error::CliError;
 use crate::filter::query;
 use crate::output::print;
@@ -69,7 +69,9 @@ pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliErro
     objects::check_external(client, &stack.external_networks).await?;
     objects::check_external_files(client, &stack).await?;
     for StackService { spec, .. } in services {
-        warn(old.get(&spec.name).and_then(|old| lost_guard(spec, &old.spec)).as_slice());
+        let old = old.get(&spec.name).map(|old| &old.spec);
+        warn(old.and_then(|old| lost_guard(spec, old)).as_slice());
+        warn_of_split_volumes(spec, old);
     }
     if args.dry_run {
         return show(client, &args, stack, &old, &gone).await;
@@ -104,10 +106,10 @@ pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliErro
 
 /// Returns a warning if a file undoes `--on-node-loss wait` by its silence.
 fn lost_guard(spec: &ServiceSpec, old: &ServiceSpec) -> Option<String> {
-    (old.on_node_loss() == OnNodeLoss::Wait && !spec.labels.contains_key(ON_NODE_LOSS)).then(|| {
+    (old.labels.get(ON_NODE_LOSS).is_some_and(|policy| policy == WAIT) && !spec.labels.contains_key(ON_NODE_LOSS)).then(|| {
         let remedy = format!("to keep that, add 'deploy: {{labels: {{{ON_NODE_LOSS}: {WAIT}}}}}' to it");
         format!(
-            "with this file, {} no longer waits for a lost node and may start without its data; {remedy}",
+            "with this file, {} no longer waits for a lost node in any case, but follows the cluster's rule; {remedy}",
             spec.name
         )
     })
@@ -130,11 +132,16 @@ async fn send(
         return Ok((created.id, Asked::Forward));
     };
     print(&format!("Updating service {name} (id: {})\n", old.id))?;
-    let path = format!("/services/{}/update?version={}", escape(&old.id), old.version.index);
+    let resolves = args.resolve_image == ResolveImage::Always;
+    let asked = match Asked::by(&spec, old) {
+        Asked::Beside if resolves && registry::has_new_image(client, &old.id).await? => Asked::Forward,
+        asked => asked,
+    };
+    let path = format!("/services/{}/update?version={}&resolveImage={resolves}", escape(&old.id), old.version.index);
     let updated: Result<Updated, _> = client.post_as(auth.as_deref(), &path, &spec).await;
     let updated = updated.map_err(|error| objects::failed("update service", &name, &error))?;
     warn(&updated.warnings.unwrap_or_default());
-    Ok((old.id.clone(), Asked::by(&spec, old)))
+    Ok((old.id.clone(), asked))
 }
 
 /// Pins the image by its digest, or keeps the old digest if the file names the same image as before. Also keeps what
@@ -195,6 +202,13 @@ async fn show(
         pin(client, args, &mut spec, old).await?;
         plan::name_networks(&mut spec, &networks);
         lines.extend(plan::service(&spec, old.map(|old| &old.spec)));
+        let image = &spec.task_template.container_spec.image;
+        if let Some(old) = old.filter(|old| old.spec.task_template.container_spec.image == *image)
+            && args.resolve_image == ResolveImage::Always
+            && registry::has_new_image(client, &old.id).await?
+        {
+            lines.push(format!("update service {}: {image} is a new image", spec.name));
+        }
     }
     if lines.is_empty() {
         lines.push("nothing to change".to_owned());

@@ -61,14 +61,14 @@ impl Files {
             let path = match function(&request).map_err(|error| CliError::Failed(error.to_string()))? {
                 Step::Read(path) => path,
                 Step::Done(done, warnings) => {
-                    warnings.iter().for_each(|warning| eprintln!("{warning}"));
+                    crate::commands::service::warn(&warnings);
                     return Ok(done);
                 }
             };
             if self.contents.len() >= FILES_MAX {
                 return Err(CliError::Failed(format!("the Compose files refer to more than {FILES_MAX} others")));
             }
-            let content = read(&PathBuf::from(&path)).map_err(|error| error.to_string());
+            let content = read(&PathBuf::from(&path)).map_err(Into::into);
             self.contents.insert(path, content);
         }
     }

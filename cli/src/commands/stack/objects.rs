@@ -109,7 +109,8 @@ pub(super) async fn create_networks(client: &Client, stack: &str, networks: &[Ne
     for network in missing_networks(client, stack, networks).await? {
         print(&format!("Creating network {}\n", network.name))?;
         let created: Result<NetworkCreated, _> = client.post("/networks/create", network).await;
-        created.map_err(|error| failed("create network", &network.name, &error))?;
+        let warning = created.map_err(|error| failed("create network", &network.name, &error))?.warning;
+        crate::commands::service::warn(Some(warning).filter(|warning| !warning.is_empty()).as_slice());
     }
     Ok(())
 }

@@ -47,7 +47,7 @@ pub(super) async fn wait(client: &Client, name: &str, dependency: &Dependency) -
         if dependency.is_required {
             return Err(CliError::Failed(format!("{name} is not deployed, as {text}")));
         }
-        eprintln!("{name} goes on, though {text}");
+        eprintln!("{name} goes on, though {}", crate::table::printable(&text));
         return Ok(());
     }
 }

@@ -47,7 +47,7 @@ pub(crate) async fn follow<B: Serialize>(client: &Client, path: &str, body: &B, 
     let volumes = arrive(client, path, body, quiet).await?;
     if !quiet {
         for (name, volume) in &volumes {
-            eprintln!("{}", volume.describe(name));
+            eprintln!("{}", crate::table::printable(&volume.describe(name)));
         }
     }
     Ok(!volumes.is_empty())

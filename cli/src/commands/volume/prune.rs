@@ -21,10 +21,7 @@ pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError
     let nodes = everywhere(client, true).await?;
     let all = nodes.iter().flat_map(|node| node.volumes.iter().map(move |volume| (node, volume)));
     let unused: Vec<_> = all.filter(|(_, volume)| volume.users.is_empty()).collect();
-    if unused.is_empty() {
-        return print("Total reclaimed space: 0B\n");
-    }
-    if !args.force {
+    if !args.force && !unused.is_empty() {
         let mut text =
             "WARNING! This will remove all volumes not used by at least one container, with their data:\n".to_owned();
         for (node, volume) in &unused {
@@ -34,7 +31,10 @@ pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError
             return Err(CliError::Failed("volume prune has been cancelled".to_owned()));
         }
     }
-    let (mut deleted, mut bytes, mut failed) = (String::new(), 0, None);
+    let unlisted = nodes.iter().find(|node| !node.error.is_empty());
+    let mut failed =
+        unlisted.map(|node| CliError::Failed(format!("the volumes of node {} were not pruned", node.hostname)));
+    let (mut deleted, mut bytes) = (String::new(), 0);
     for (node, volume) in unused {
         match client.delete(&path(&volume.name, "", &node.id)).await {
             Ok(()) => {

@@ -1,6 +1,8 @@
 //! Turns the many ways in which a request names mounts into one list. Source: moby, `volume/mounts`, `linuxParser`, and
 //! `daemon/volumes.go`, `registerMountPoints`.
 
+use std::collections::BTreeMap;
+
 use shoal_protocol::spec::mount::{BindOptions, Mount, MountKind, TmpfsOptions, VolumeOptions, clean_path};
 use shoal_protocol::units::Bytes;
 
@@ -58,6 +60,13 @@ fn bind(text: &str) -> Result<Mount, String> {
     Ok(Mount { bind_options: is_path.then_some(of_path), ..mount })
 }
 
+/// Returns the options of each `--tmpfs` that [`mounts`] has checked, and that its mounts have no field for.
+pub(super) fn further_tmpfs_options(host: &HostConfig) -> BTreeMap<String, Vec<String>> {
+    let is_further = |option: &&str| matches!(option.split('=').next(), Some("exec" | "noexec" | "uid" | "gid"));
+    let further = |options: &str| options.split(',').filter(is_further).map(str::to_owned).collect();
+    host.tmpfs.iter().map(|(target, options)| (clean_path(target), further(options))).collect()
+}
+
 fn tmpfs(target: &str, options: &str) -> Result<Mount, String> {
     let mut mount = Mount { kind: MountKind::Tmpfs, target: target.to_owned(), ..Mount::default() };
     let mut settings = TmpfsOptions::default();
@@ -65,12 +74,13 @@ fn tmpfs(target: &str, options: &str) -> Result<Mount, String> {
         let invalid = || format!("invalid tmpfs option {option:?}");
         match option.split_once('=').unwrap_or((option, "")) {
             ("ro" | "rw", "") => mount.read_only = option == "ro",
-            ("noexec" | "nosuid" | "nodev" | "defaults", "") => {}
+            ("uid" | "gid", id) => drop(id.parse::<u32>().map_err(|_| invalid())?),
+            ("exec" | "noexec" | "nosuid" | "nodev" | "defaults", "") => {}
             ("size", size) => settings.size_bytes = size.parse::<Bytes>().map_err(|_| invalid())?.0,
             ("mode", mode) => settings.mode = u32::from_str_radix(mode, 8).map_err(|_| invalid())?,
             _ => {
                 return Err(format!(
-                    "the tmpfs option {option:?} needs a node with Docker Engine: others have ro, size and mode"
+                    "the tmpfs option {option:?} needs a node with Docker Engine: others have ro, exec, size, mode, uid and gid"
                 ));
             }
         }

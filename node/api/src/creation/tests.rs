@@ -93,7 +93,7 @@ fn settings_that_cannot_work_are_refused_by_name_and_hints_get_a_warning() {
         (json!({"Binds": ["a:b:c:d"]}), "invalid volume specification"),
         (json!({"Binds": ["data:/b:shared"]}), "invalid mode: shared"),
         (json!({"Binds": ["/a:/b", "/c:/b/"]}), "duplicate mount point"),
-        (json!({"Tmpfs": {"/t": "exec"}}), "\"exec\" needs a node with Docker Engine"),
+        (json!({"Tmpfs": {"/t": "suid"}}), "\"suid\" needs a node with Docker Engine"),
         (json!({"PortBindings": {"80/sctp": [{}]}}), "TCP or UDP"),
         (json!({"PortBindings": {"80": [{"HostPort": "9-8"}]}}), "invalid port specification"),
         (

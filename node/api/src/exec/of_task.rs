@@ -84,13 +84,13 @@ async fn answer_here(
         return engine.pass(at_task::redirect(request, &call.path_at_engine(&container)?)?).await;
     }
     let client = request.extensions_mut().remove::<OnUpgrade>().map(Extension);
-    let uri = request.uri().clone();
+    let (uri, headers) = (request.uri().clone(), request.headers().clone());
     let body = String::from_request(request, &api).await;
     let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
     let api = State(api);
     match call {
         Call::Create => super::create_in(&api, &container, &body, false).await.map(IntoResponse::into_response),
-        Call::Start(exec) => super::start(api, Path(exec), client, body).await,
+        Call::Start(exec) => super::start(api, Path(exec), client, headers, body).await,
         Call::Resize(exec) => {
             let query = Query::try_from_uri(&uri).map_err(|error| ApiError::invalid(error.body_text()))?;
             super::resize(api, Path(exec), query).await.map(IntoResponse::into_response)

@@ -12,6 +12,7 @@ use rustix::net::Shutdown;
 use shoal_network::room::Place;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
+use tokio_util::sync::CancellationToken;
 
 use crate::caller::{Account, Caller};
 
@@ -74,7 +75,7 @@ impl<S: Stream> Connection<S> {
     /// Returns a handle that detects when the client closes the connection.
     pub(super) fn hangup(&self) -> Hangup {
         let stream: Arc<dyn AsFd + Send + Sync> = self.stream.clone();
-        Hangup(Arc::downgrade(&stream))
+        Hangup::Socket(Arc::downgrade(&stream))
     }
 
     fn poll_with(
@@ -145,24 +146,32 @@ impl<S: Stream> AsyncWrite for Connection<S> {
 
 /// Detects that a client has closed its connection. Reading cannot tell that: a client that only ends its input looks
 /// the same.
-///
-/// Over TCP this is noticed late: only when the client's machine rejects data or keepalive probes.
 #[derive(Clone)]
-pub struct Hangup(Weak<dyn AsFd + Send + Sync>);
+pub enum Hangup {
+    /// Over TCP this is noticed late: only when the client's machine rejects data or keepalive probes.
+    Socket(Weak<dyn AsFd + Send + Sync>),
+    /// The client is another node, and the transport cancels this.
+    Peer(CancellationToken),
+}
 
 impl Hangup {
     /// Returns once the client has closed both directions, or this end is closed.
     pub(crate) async fn gone(&self) {
-        while !self.is_gone() {
-            tokio::time::sleep(LOOK_EVERY).await;
+        match self {
+            Self::Socket(socket) => {
+                while !is_closed(socket) {
+                    tokio::time::sleep(LOOK_EVERY).await;
+                }
+            }
+            Self::Peer(gone) => gone.cancelled().await,
         }
     }
+}
 
-    fn is_gone(&self) -> bool {
-        let Some(stream) = self.0.upgrade() else { return true };
-        let fd = (*stream).as_fd();
-        let mut found = [PollFd::from_borrowed_fd(fd, PollFlags::empty())];
-        let polled = rustix::event::poll(&mut found, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
-        polled.is_ok() && found[0].revents().intersects(PollFlags::HUP | PollFlags::ERR)
-    }
+fn is_closed(socket: &Weak<dyn AsFd + Send + Sync>) -> bool {
+    let Some(stream) = socket.upgrade() else { return true };
+    let fd = (*stream).as_fd();
+    let mut found = [PollFd::from_borrowed_fd(fd, PollFlags::empty())];
+    let polled = rustix::event::poll(&mut found, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
+    polled.is_ok() && found[0].revents().intersects(PollFlags::HUP | PollFlags::ERR)
 }

@@ -58,8 +58,8 @@ where
             () = &mut shutdown => break,
             (stream, _) = listener.accept() => stream,
         };
-        let client = (stream.hangup(), stream.caller());
-        connections.spawn(talk(http(), stream, Some(client), router.clone(), ending.clone()));
+        let client = (stream.hangup(), Some(stream.caller()));
+        connections.spawn(talk(http(), stream, client, router.clone(), ending.clone()));
     }
     drop(listener);
     ending.cancel();
@@ -67,9 +67,13 @@ where
     connections.wait().await;
 }
 
-/// Answers the requests of another node on one stream until it ends.
-pub async fn serve_stream(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, router: Router) {
-    talk(http(), stream, None, router, CancellationToken::new()).await;
+/// Answers the requests of another node on one stream until it ends. `gone` tells that the node has dropped it.
+pub async fn serve_stream(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    gone: CancellationToken,
+    router: Router,
+) {
+    talk(http(), stream, (Hangup::Peer(gone), None), router, CancellationToken::new()).await;
 }
 
 /// Answers the requests of one connection until it ends. Once `ending` is cancelled, only the request in progress is
@@ -77,7 +81,7 @@ pub async fn serve_stream(stream: impl AsyncRead + AsyncWrite + Send + Unpin + '
 async fn talk<S>(
     http: http1::Builder,
     stream: S,
-    client: Option<(Hangup, Caller)>,
+    (hangup, caller): (Hangup, Option<Caller>),
     router: Router,
     ending: CancellationToken,
 ) where
@@ -85,8 +89,8 @@ async fn talk<S>(
 {
     let router = TowerToHyperService::new(router);
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
-        if let Some((hangup, caller)) = &client {
-            request.extensions_mut().insert(hangup.clone());
+        request.extensions_mut().insert(hangup.clone());
+        if let Some(caller) = &caller {
             request.extensions_mut().insert(caller.clone());
         }
         router.call(request.map(Body::new))
@@ -203,7 +207,7 @@ mod tests {
             let (clock, ending) = (Clock(Arc::new(watch::channel(Instant::now()).0)), CancellationToken::new());
             let mut http = http();
             http.timer(clock.clone());
-            tokio::spawn(talk(http, theirs, None, router, ending.clone()));
+            tokio::spawn(talk(http, theirs, (Hangup::Peer(CancellationToken::new()), None), router, ending.clone()));
             Self { stream, clock, ending, next }
         }
 

@@ -1,13 +1,13 @@
 //! The output of one task, read from this node or the task's node, and read again after an interruption.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::{Method, StatusCode, header};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
-use shoal_containers::driver::{LogLine, LogQuery, LogStream};
+use shoal_containers::driver::{LOG_GAP, LogLine, LogQuery, LogStream};
 use shoal_protocol::{NodeId, WallTime};
 use tokio::sync::Semaphore;
 
@@ -23,14 +23,38 @@ const ANSWER_MAX: Duration = Duration::from_secs(10);
 /// A task's lines, with their details in front, or the reason why they end.
 pub(super) type Lines = BoxStream<'static, Result<LogLine, String>>;
 
+/// What the outputs of one request share.
+pub(super) struct Collection {
+    /// Limits how many outputs are opened at the same time.
+    room: Semaphore,
+    /// The first reason for which output is missing for good.
+    missing: OnceLock<String>,
+}
+
+impl Collection {
+    pub(super) fn new(opened_max: usize) -> Arc<Self> {
+        Arc::new(Self { room: Semaphore::new(opened_max), missing: OnceLock::new() })
+    }
+
+    /// Ends the frames with an error if output was missing, so that clients do not end with status 0. Source: SwarmKit,
+    /// `logbroker`, whose words begin it.
+    pub(super) fn checked(self: Arc<Self>, frames: Frames) -> Frames {
+        let verdict = async move { self.missing.get().map(|reason| Ok(incomplete(reason))) };
+        frames.chain(stream::once(verdict).filter_map(std::future::ready)).boxed()
+    }
+}
+
+fn incomplete(reason: &str) -> Bytes {
+    frames::system_error(&format!("incomplete log stream: {reason}"))
+}
+
 /// The output of one task, with the state of reading it.
 pub(super) struct Output {
     api: Api,
     me: NodeId,
     task: TaskView,
     wanted: Wanted,
-    /// Limits how many outputs are opened at the same time.
-    room: Arc<Semaphore>,
+    collection: Arc<Collection>,
     progress: Progress,
     state: State,
 }
@@ -42,14 +66,16 @@ enum State {
     Idle(Last),
     /// The task is looked up again after this pause.
     Waiting(Duration),
+    /// The task's node has refused its output, for this reason.
+    Refused(String),
     Ended,
 }
 
 impl Output {
     /// Creates the output of a task; nothing is read yet.
-    pub(super) fn new(api: Api, me: NodeId, task: TaskView, wanted: Wanted, room: Arc<Semaphore>) -> Self {
+    pub(super) fn new(api: Api, me: NodeId, task: TaskView, wanted: Wanted, collection: Arc<Collection>) -> Self {
         let progress = Progress::new(wanted.query);
-        Self { api, me, task, wanted, room, progress, state: State::Idle(Last::Nothing) }
+        Self { api, me, task, wanted, collection, progress, state: State::Idle(Last::Nothing) }
     }
 
     /// Opens the output, so that an error becomes the status of the response.
@@ -73,7 +99,12 @@ impl Output {
         loop {
             let last = match &mut self.state {
                 State::Reading(lines, begun) => match next_line(lines, self.wanted.query).await {
-                    Next::Line(line) if self.progress.admit(&line) => return Some(render(&line, self.wanted)),
+                    Next::Line(line) if self.progress.admit(&line) => {
+                        if line.stream == LogStream::Stderr && line.bytes.ends_with(LOG_GAP.as_bytes()) {
+                            self.collection.missing.get_or_init(|| "output was rotated away".to_owned());
+                        }
+                        return Some(render(&line, self.wanted));
+                    }
                     Next::Line(_) => continue,
                     Next::Break(reason) => {
                         let lasted = Duration::from_nanos(self.api.backend.now().0.saturating_sub(begun.0));
@@ -86,6 +117,12 @@ impl Output {
                     tokio::time::sleep(*pause).await;
                     self.refresh().await;
                     continue;
+                }
+                // Output that is followed may have no end, so the client learns of this at once.
+                State::Refused(reason) => {
+                    let refusal = incomplete(reason);
+                    self.state = State::Ended;
+                    return Some(refusal);
                 }
                 State::Ended => return None,
             };
@@ -104,6 +141,9 @@ impl Output {
                 self.state = match self.begin().await {
                     Ok(reading) => reading,
                     Err(error) if error.status == StatusCode::NOT_FOUND => State::Idle(Last::NoContainer),
+                    Err(error) if error.status == StatusCode::FORBIDDEN && self.wanted.query.follow => {
+                        State::Refused(error.message)
+                    }
                     Err(error) => State::Idle(Last::Break { reason: error.message, lasted: Duration::ZERO }),
                 };
                 None
@@ -114,7 +154,7 @@ impl Output {
             }
             Step::End { tell } => {
                 self.state = State::Ended;
-                tell
+                tell.inspect(|reason| drop(self.collection.missing.set(reason.clone())))
             }
         }
     }
@@ -138,7 +178,7 @@ impl Output {
     }
 
     async fn begin(&mut self) -> Result<State, ApiError> {
-        let _permit = self.room.acquire().await;
+        let _permit = self.collection.room.acquire().await;
         let wanted = Wanted { query: self.progress.query(), ..self.wanted };
         let lines = self.api.lines(self.me, &self.task, wanted).await?;
         let now = self.api.backend.now();
@@ -215,7 +255,9 @@ impl Api {
             return Err(ApiError::not_found("task", &task.task.id.to_string()));
         }
         if !response.status().is_success() {
-            return Err(ApiError::unavailable(format!("its node answered: {}", read_refusal(response).await)));
+            let is_refused = response.status() == StatusCode::FORBIDDEN;
+            let status = if is_refused { StatusCode::FORBIDDEN } else { StatusCode::SERVICE_UNAVAILABLE };
+            return Err(ApiError::new(status, format!("its node answered: {}", read_refusal(response).await)));
         }
         let frames = frames::split(response.into_body());
         let lines = frames.map(|frame| match frame {

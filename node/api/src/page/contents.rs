@@ -239,7 +239,7 @@ impl Contents {
         html.markup("<td>");
         let image = spec.task_template.container_spec.image.as_str();
         html.text(image.split('@').next().unwrap_or(image)).markup("</td><td>");
-        ports(html, &service.object.ports);
+        ports(html, &service.object.ports, &spec.labels);
         html.markup("</td></tr>");
     }
 
@@ -364,8 +364,12 @@ fn labels(html: &mut Html, labels: &BTreeMap<String, String>) {
     html.markup("</small>");
 }
 
-fn ports(html: &mut Html, ports: &[PortConfig]) {
+fn ports(html: &mut Html, ports: &[PortConfig], labels: &std::collections::BTreeMap<String, String>) {
+    let settings = shoal_protocol::spec::PortSettings::from_labels(labels);
     for port in ports {
+        if let Some(address) = settings.get(&port.published()).and_then(|settings| settings.address) {
+            html.text(if address.is_ipv6() { format!("[{address}]:") } else { format!("{address}:") });
+        }
         let protocol = port.protocol;
         html.text(format_args!("{} → {}/{protocol}", port.published_port, port.target_port));
         html.markup(if port.publish_mode == PublishMode::Host { " (host)<br>" } else { "<br>" });

@@ -13,7 +13,7 @@ use shoal_protocol::value::{ServiceObject, Slot, SlotTask};
 use shoal_protocol::{NodeId, ServiceId, TaskState, WallTime};
 
 use super::Source;
-use crate::snapshot::LackingService;
+use crate::snapshot::{Counts, LackingService};
 
 /// Time for which a task may be on its way, without having met with an error, before it counts as missing.
 const STARTING_MAX: Duration = Duration::from_secs(30);
@@ -22,11 +22,16 @@ const STARTING_MAX: Duration = Duration::from_secs(30);
 const CREATION_MAX: Duration = Duration::from_secs(5);
 
 impl Source<'_> {
-    /// Returns the services that have fewer running tasks than they should, by identifier. `now` is the time of day.
+    /// Returns the services that have fewer running tasks than they should, or may lack their data, by identifier.
+    /// `now` is the time of day.
     pub(super) fn lacking(&self, now: WallTime) -> Vec<LackingService> {
-        let up = self.up();
-        let services = self.store.services();
-        services.filter_map(|(id, object, spec)| self.lack_of(id, object, spec, &up, now)).collect()
+        let (up, copies) = (self.up(), self.copies());
+        let lack = |(id, object, spec): (ServiceId, &ServiceObject, &ServiceSpec)| {
+            let reason = self.lack_of(id, object, spec, &up, now).or_else(|| self.unused_copy(spec, &copies))?;
+            let Counts { running, desired, .. } = self.counts(id, object, &spec.mode, &up);
+            Some(LackingService { id, name: spec.name.clone(), running, desired, reason })
+        };
+        self.store.services().filter_map(lack).collect()
     }
 
     fn lack_of(
@@ -36,7 +41,7 @@ impl Source<'_> {
         spec: &ServiceSpec,
         up: &BTreeSet<NodeId>,
         now: WallTime,
-    ) -> Option<LackingService> {
+    ) -> Option<String> {
         let slots =
             || self.store.slots(id).filter(|(_, slot)| slot.tasks.iter().any(|task| task.desired != TaskState::Remove));
         let lack = slots().find_map(|(name, slot)| Some((name, self.lack_of_slot(slot, spec, up, now)?)));
@@ -46,15 +51,30 @@ impl Source<'_> {
             None if age(object.updated, now) < CREATION_MAX => return None,
             None => match spec.mode.kind() {
                 ModeKind::Replicated { replicas } if (slots().count() as u64) < replicas => {
-                    "the managers have not created all of its tasks; see 'shoal status' for leases without a holder"
-                        .to_owned()
+                    self.why_uncreated(id, spec, up)
                 }
                 ModeKind::Global if slots().next().is_none() => "no node takes its tasks".to_owned(),
                 _ => return None,
             },
         };
-        let counts = self.counts(id, object, &spec.mode, up);
-        Some(LackingService { id, name: spec.name.clone(), running: counts.running, desired: counts.desired, reason })
+        Some(reason)
+    }
+
+    /// Returns the reason why a service has fewer slots in use than replicas.
+    fn why_uncreated(&self, id: ServiceId, spec: &ServiceSpec, up: &BTreeSet<NodeId>) -> String {
+        let removed = self.store.slots(id).flat_map(|(name, slot)| slot.tasks.iter().map(move |task| (name, task)));
+        let removed = removed.filter(|(_, task)| task.desired == TaskState::Remove);
+        match removed.filter_map(|(name, task)| Some((name, task.node?))).find(|(_, node)| !up.contains(node)) {
+            Some((name, node)) => {
+                format!(
+                    "{}.{name}: waiting for node {}, on which its last task may still run",
+                    spec.name,
+                    self.hostname(node)
+                )
+            }
+            None => "the managers have not created all of its tasks; see 'shoal status' for leases without a holder"
+                .to_owned(),
+        }
     }
 
     /// Returns the reason why no task of a slot runs; `None` if one does, has done its work, or may be on its way.

@@ -16,6 +16,7 @@ pub fn spec_of_swarm(cluster: &ClusterObject) -> ClusterSpec {
     let mut spec = cluster.shown();
     spec.name = NAME.to_owned();
     spec.data_path_port = 0; // the API has it beside the spec
+    spec.on_node_loss.clear();
     spec.labels.get_or_insert_default();
     let history = &mut spec.orchestration.task_history_retention_limit;
     history.get_or_insert(i64::try_from(cluster.settings.task_history).unwrap_or(i64::MAX));

@@ -33,7 +33,8 @@ pub fn tasks<'a>(views: impl Iterator<Item = &'a TaskView>) -> Vec<Task> {
 /// Returns the template as a task displays it. It was valid when it was accepted; one that a newer version accepted may
 /// be left out here, as may one that has not arrived yet.
 fn template(json: Option<&str>) -> TaskTemplate {
-    let template = json.and_then(|json| validate::read_template(json).ok()).unwrap_or_default();
+    let mut template = json.and_then(|json| validate::read_template(json).ok()).unwrap_or_default();
+    template.container_spec.resolved_images.clear();
     TaskTemplate { runtime: Maybe::from(*template.runtime), ..template }
 }
 
@@ -113,6 +114,10 @@ pub fn words(view: &TaskView, state: TaskState) -> (String, String) {
         (_, TaskState::Orphaned) => {
             let error = if note.is_empty() { "the node is down".to_owned() } else { note.clone() };
             ("node is gone".to_owned(), error)
+        }
+        // A node that returns knows only that the container is gone. The manager knows why the task was replaced.
+        (Some(report), _) if state.is_terminal() && view.task.desired > TaskState::Running && !note.is_empty() => {
+            (report.message.clone(), note.clone())
         }
         (Some(report), _) if !report.error.is_empty() => (report.message.clone(), report.error.clone()),
         // The note of a task that was told to end says why, and counts once it has ended.

@@ -186,7 +186,7 @@ impl Images for Shelf {
         Err(DriverError::Refused(format!("import {:?}", image.name)))
     }
 
-    async fn layer(&self, _: &str) -> Option<Files> {
+    async fn layer(&self, _: &str, _: shoal_protocol::NodeId) -> Option<Files> {
         None
     }
 

@@ -19,8 +19,15 @@ pub(super) fn running(id: &str, inspected: &ContainerInspectResponse) -> Running
         address: address(inspected),
         started: state.and_then(|state| state.started_at.as_deref()).and_then(WallTime::parse).unwrap_or_default(),
         health: health::report(inspected).map(|report| report.status),
-        keeps_data: keeps_data(pid, None),
+        keeps_data: keeps_data(pid, &anonymous_volumes(inspected)),
     }
+}
+
+/// Returns the volumes that the engine has made for this container alone. The next task gets new ones on any node.
+fn anonymous_volumes(inspected: &ContainerInspectResponse) -> Vec<String> {
+    let asked = || inspected.host_config.iter().flat_map(|host| host.mounts.iter().flatten());
+    let names = inspected.mounts.iter().flatten().filter_map(|mount| mount.name.clone());
+    names.filter(|name| !asked().any(|mount| mount.source.as_ref() == Some(name))).collect()
 }
 
 /// Returns the address at which a container is reached: that on the node's bridge or the engine's default one, else its

@@ -116,3 +116,26 @@ fn user(container: ContainerSummary) -> VolumeUser {
         volumes,
     }
 }
+
+/// Refuses a task that names other options for a volume than the engine has: it would keep its own without a word.
+pub(super) async fn check_options(
+    docker: &bollard::Docker,
+    plan: &shoal_control::task::ContainerPlan,
+) -> Result<(), DriverError> {
+    for mount in plan.spec.mounts.iter().filter(|mount| mount.is_named_volume() && !mount.needs_engine()) {
+        let driver = mount.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());
+        let Some(wanted) = driver.map(|driver| &driver.options).filter(|options| !options.is_empty()) else { continue };
+        let present = match docker.inspect_volume(&mount.source).await {
+            Ok(volume) => volume.options,
+            Err(error) if super::status(&error) == Some(404) => continue,
+            Err(error) => return Err(super::failed("failed to look at a volume", error)),
+        };
+        if present.len() != wanted.len() || wanted.iter().any(|(name, value)| present.get(name) != Some(value)) {
+            let name = &mount.source;
+            return Err(DriverError::Refused(format!(
+                "volume {name} exists with other options; give the new one another name, or remove it with 'shoal volume rm {name}'"
+            )));
+        }
+    }
+    Ok(())
+}

@@ -14,9 +14,9 @@ use std::path::PathBuf;
 const WITHOUT_DEVICE: [&str; 2] = ["overlay", "zfs"];
 
 /// Returns true if a container can write to a directory of this machine that outlives the container: a volume or a bind
-/// mount. `pid` is any process of the container. Volumes in a directory of the name `own` end with the container. If
+/// mount. `pid` is any process of the container. Volumes in a directory with a name in `own` end with the container. If
 /// the mounts cannot be read, returns false.
-pub fn keeps_data(pid: u32, own: Option<&str>) -> bool {
+pub fn keeps_data(pid: u32, own: &[String]) -> bool {
     let (Ok(mounts), Ok(kinds)) =
         (fs::read_to_string(format!("/proc/{pid}/mountinfo")), fs::read_to_string("/proc/filesystems"))
     else {
@@ -31,7 +31,7 @@ pub fn keeps_data(pid: u32, own: Option<&str>) -> bool {
 
 /// Returns the mount points of a container at which it can write to this machine's disks, except its root. Source:
 /// proc(5), `mountinfo` and `filesystems`.
-fn writable(mounts: &str, kinds: &str, own: Option<&str>) -> Vec<PathBuf> {
+fn writable(mounts: &str, kinds: &str, own: &[String]) -> Vec<PathBuf> {
     let local: BTreeSet<&str> =
         kinds.lines().filter_map(|line| line.strip_prefix('\t')).chain(WITHOUT_DEVICE).collect();
     let point = |line: &str| {
@@ -40,7 +40,7 @@ fn writable(mounts: &str, kinds: &str, own: Option<&str>) -> Vec<PathBuf> {
         let is_writable = |options: &str| options.split(',').any(|option| option == "rw");
         let is_kept =
             local.contains(filesystem.first()?) && is_writable(mount.get(5)?) && is_writable(filesystem.get(2)?);
-        let ends = own.is_some_and(|own| mount[3].split('/').any(|name| name == own));
+        let ends = own.iter().any(|own| mount[3].split('/').any(|name| name == own));
         let point = *mount.get(4)?;
         (is_kept && !ends && point != "/").then(|| PathBuf::from(unescape(point)))
     };
@@ -85,7 +85,7 @@ mod tests {
             ("2 1 0:9 / /proc rw - proc proc rw", None),
             ("not a mount", None),
         ] {
-            assert_eq!(writable(line, kinds, Some("task")).pop(), want.map(PathBuf::from), "{line}");
+            assert_eq!(writable(line, kinds, &["task".to_owned()]).pop(), want.map(PathBuf::from), "{line}");
         }
     }
 }

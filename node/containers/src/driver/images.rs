@@ -143,7 +143,7 @@ pub trait Images: Send + Sync {
 
     /// Returns the layer whose content has this digest for another node, compressed in any way; also one that is still
     /// arriving here. `None` if this node lacks it, or sends too many.
-    async fn layer(&self, diff_id: &str) -> Option<Files>;
+    async fn layer(&self, diff_id: &str, to: NodeId) -> Option<Files>;
 
     /// Stores the layers of a container's image and its own changes as an image. Returns the identifier.
     async fn commit(&self, task: TaskId, image: NewImage) -> Result<String, DriverError>;

@@ -55,6 +55,9 @@ pub struct OwnSettings {
     pub ports: Vec<WishedPort>,
     /// `Config` and `HostConfig` of its request, which clients read back.
     pub shown: Value,
+    /// Options of `--tmpfs` that a mount has no field for, such as `exec` and `uid=7`, by target.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tmpfs_options: BTreeMap<String, Vec<String>>,
 }
 
 /// When a container that has ended starts again. Source: Docker Engine API v1.50, `RestartPolicy`.

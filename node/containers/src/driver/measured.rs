@@ -186,6 +186,10 @@ impl Driver for Measured {
         self.driver.obstacle()
     }
 
+    fn damages(&self) -> Vec<String> {
+        self.driver.damages()
+    }
+
     fn limitation(&self) -> Option<String> {
         self.driver.limitation()
     }

@@ -13,6 +13,7 @@
 //! name is incomplete or half removed.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr};
@@ -36,6 +37,9 @@ use crate::driver::data::keeps_data;
 use crate::driver::inventory::CheckTotals;
 use crate::driver::keeper::Standing;
 use crate::trees::remove_tree;
+
+/// Number of times that a file is read before an error of the disk counts as its damage.
+const READS_MAX: usize = 3;
 
 /// A container to run: its plan, and everything that the image decides.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -237,7 +241,10 @@ impl BundleDir {
 
     /// Reads the results of the health checks. Before the first check has ended, the status is `Starting`.
     pub fn health(&self) -> io::Result<HealthRecord> {
-        Ok(self.of_run("health.json")?.unwrap_or_else(HealthRecord::starting))
+        match self.of_run("health.json") {
+            Err(error) if is_damage(&error) => Ok(HealthRecord::starting()), // the next check replaces it
+            record => Ok(record?.unwrap_or_else(HealthRecord::starting)),
+        }
     }
 
     /// Reads how the container ended; `None` if it has not.
@@ -329,7 +336,7 @@ impl Bundle {
             address: self.reached_at(),
             started: state.started,
             health: health.map(|record| record.status),
-            keeps_data: keeps_data(state.container.pid, Some(&self.plan.task.to_string())),
+            keeps_data: keeps_data(state.container.pid, &[self.plan.task.to_string()]),
         })
     }
 }
@@ -361,8 +368,20 @@ fn with_spec(mut bundle: Value) -> Value {
     bundle
 }
 
-/// Lists the containers in a directory, ordered by task. Those that cannot be read are logged and left out.
+/// Lists the containers in a directory, ordered by task. Those with a damaged bundle are logged and left out.
 pub fn list(containers: &Path) -> io::Result<Vec<(BundleDir, Bundle)>> {
+    list_with(containers, |error| {
+        tracing::error!(%error, "failed to read a container; the next start of the daemon sets it aside");
+        Ok(())
+    })
+}
+
+/// Lists the containers for a caller that deletes what none of them uses. Fails if one has a damaged bundle.
+pub fn list_all(containers: &Path) -> io::Result<Vec<(BundleDir, Bundle)>> {
+    list_with(containers, |error| Err(io::Error::other(format!("{error}; restart shoald to set that container aside"))))
+}
+
+fn list_with(containers: &Path, on_damage: fn(io::Error) -> io::Result<()>) -> io::Result<Vec<(BundleDir, Bundle)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(containers)? {
         let entry = entry?;
@@ -374,14 +393,18 @@ pub fn list(containers: &Path) -> io::Result<Vec<(BundleDir, Bundle)>> {
             Ok(bundle) => found.push((directory, bundle)),
             // The container was removed since it was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                tracing::error!(%error, "failed to read a container; the next start of the daemon ends and removes it");
-            }
+            Err(error) if is_damage(&error) => on_damage(error)?,
             Err(error) => return Err(error),
         }
     }
     found.sort_by_key(|(_, bundle)| bundle.plan.task);
     Ok(found)
+}
+
+/// Returns true for an error of [`read_json`] that is about the file, and not about the state of the daemon, such as a
+/// lack of descriptors.
+pub fn is_damage(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::InvalidData
 }
 
 /// Returns the current time.
@@ -390,16 +413,24 @@ pub fn wall_now() -> WallTime {
     WallTime(u64::try_from(since.as_nanos()).unwrap_or(u64::MAX))
 }
 
-/// Reads a JSON file; `None` if it does not exist.
+/// Reads a JSON file; `None` if it does not exist. See [`is_damage`] for its errors.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    let bytes = match fs::read(path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error),
-    };
-    serde_json::from_slice(&bytes)
-        .map(Some)
-        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display())))
+    let damaged =
+        |error: &dyn Display| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display()));
+    let is_of_disk =
+        |error: &io::Error| matches!(error.raw_os_error(), Some(libc::EIO | libc::EUCLEAN | libc::EBADMSG));
+    let mut read = fs::read(path);
+    for _ in 1..READS_MAX {
+        if read.as_ref().is_err_and(is_of_disk) {
+            read = fs::read(path);
+        }
+    }
+    match read {
+        Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| damaged(&error)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) if is_of_disk(&error) => Err(damaged(&error)),
+        Err(error) => Err(error),
+    }
 }
 
 /// Replaces a JSON file as a whole. This survives a crash of the process. A power loss may undo it, but that ends the

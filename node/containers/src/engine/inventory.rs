@@ -74,7 +74,7 @@ fn info(directory: &BundleDir, bundle: Bundle, images: Option<&BTreeMap<String, 
         Life::Ended(record) => ContainerState::Exited {
             code: record.code,
             error: record.error,
-            started: directory.state()?.map(|state| state.started),
+            started: directory.state().unwrap_or_default().map(|state| state.started), // it may be what was damaged
             ended: record.ended,
         },
     };

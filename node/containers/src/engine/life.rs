@@ -6,12 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use shoal_protocol::TaskId;
 use tokio::task::JoinError;
 
 use super::bundle::{self, Bundle, BundleDir, ExitRecord, State, wall_now};
 use super::network::Network;
-use super::{EmbeddedConfig, cgroup, failed, process};
+use super::{cgroup, failed, process};
 use crate::driver::DriverError;
 use crate::trees::discard;
 
@@ -30,8 +29,19 @@ pub enum Life {
     Ended(ExitRecord),
 }
 
-/// Returns the state of a container. If its supervisor was killed, kills the container and records its end.
+/// Returns the state of a container. If its supervisor was killed or its records are damaged, kills the container and
+/// records its end. Its files stay.
 pub fn read_state(directory: &BundleDir) -> io::Result<Life> {
+    match read_records(directory) {
+        Err(error) if bundle::is_damage(&error) => {
+            tracing::error!(%error, "a record of a container is damaged; the container is ended");
+            end_unsupervised(directory, &format!("a record of the container was damaged: {error}"))
+        }
+        life => life,
+    }
+}
+
+fn read_records(directory: &BundleDir) -> io::Result<Life> {
     if let Some(record) = directory.exit()? {
         return Ok(Life::Ended(record));
     }
@@ -44,6 +54,10 @@ pub fn read_state(directory: &BundleDir) -> io::Result<Life> {
         return Ok(Life::Ended(record));
     }
     // The kernel has killed the container, too, unless its program opted out of that.
+    end_unsupervised(directory, "the supervisor of the container was killed, or its machine lost power")
+}
+
+fn end_unsupervised(directory: &BundleDir, reason: &str) -> io::Result<Life> {
     cgroup::kill(&directory.bundle()?.cgroup)?;
     // A container that has filled the disk has to be removable all the more.
     let unrecorded = |error| ExitRecord {
@@ -51,7 +65,7 @@ pub fn read_state(directory: &BundleDir) -> io::Result<Life> {
         error: format!("its end was not recorded: {error}"),
         ended: wall_now(),
     };
-    let record = directory.write_exit(KILLED_CODE, "the supervisor of the container was killed");
+    let record = directory.write_exit(KILLED_CODE, reason);
     Ok(Life::Ended(record.unwrap_or_else(unrecorded)))
 }
 
@@ -74,18 +88,6 @@ pub async fn kill(bundle: &Bundle, state: &State) -> Result<(), DriverError> {
         return Ok(());
     }
     Err(failed(what)(io::Error::from(io::ErrorKind::TimedOut)))
-}
-
-/// Kills the processes of a container whose bundle cannot be read. Its control group is below that of the node and has
-/// the task's name.
-pub async fn end_unreadable(directory: &BundleDir, node_group: &str, network: &Network) -> Result<(), DriverError> {
-    let task = directory.0.file_name().and_then(|name| name.to_string_lossy().parse::<TaskId>().ok());
-    let (Some(task), Err(_)) = (task, directory.bundle()) else { return Ok(()) };
-    let what = "failed to end a container that cannot be read";
-    network.disconnect(task).await.map_err(failed(what))?;
-    let group = format!("{node_group}/{task}");
-    let removed = tokio::task::spawn_blocking(move || cgroup::kill(&group).and_then(|()| cgroup::remove(&group)));
-    removed.await.map_err(failed(what))?.map_err(failed(what))
 }
 
 /// Kills a container and removes it with everything that belongs to it. Can be repeated after an error. Returns
@@ -140,22 +142,6 @@ impl Remains {
     fn lock(&self) -> MutexGuard<'_, Vec<PathBuf>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// Lists the directories that are no container of this node in its present cluster: incomplete, half removed, or a
-/// task of a former cluster.
-pub fn leftovers(containers: &Path, config: &EmbeddedConfig) -> io::Result<Vec<BundleDir>> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(containers)? {
-        let entry = entry?;
-        let directory = BundleDir(entry.path());
-        let is_ours = entry.file_name().to_string_lossy().parse::<TaskId>().is_ok()
-            && directory.bundle().is_ok_and(|bundle| bundle.standing.is_some() || config.has_made(&bundle));
-        if !is_ours {
-            found.push(directory);
-        }
-    }
-    Ok(found)
 }
 
 /// Returns the process IDs of the supervisors that live.

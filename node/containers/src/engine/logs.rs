@@ -12,8 +12,8 @@ use futures::stream::{self, BoxStream, StreamExt};
 use shoal_protocol::WallTime;
 
 use super::settings::LOG_FILES_MAX;
-use crate::driver::{LogLine, LogQuery, LogStream};
-use crate::engine::supervisor::streams::{LINE_BYTES_MAX, file_names};
+use crate::driver::{LOG_GAP, LogLine, LogQuery, LogStream};
+use crate::engine::supervisor::streams::{LINE_BYTES_MAX, NUMBER_MARK, file_names};
 
 /// Upper bound on a line with its time and kind in bytes; longer ones are not from a supervisor.
 const STAMPED_BYTES_MAX: usize = LINE_BYTES_MAX + 40;
@@ -82,6 +82,8 @@ impl Reader {
             directory: directory.to_owned(),
             files: VecDeque::new(),
             newest: None,
+            number: None,
+            time: WallTime(0),
             line: Vec::new(),
         };
         let mut reader = Self {
@@ -149,6 +151,10 @@ struct Lines {
     files: VecDeque<BufReader<File>>,
     /// The inode of the newest file that was opened. No other file can get it while this one is open.
     newest: Option<u64>,
+    /// The number of the file that is being read; `None` before the first line.
+    number: Option<u64>,
+    /// The time of the last line.
+    time: WallTime,
     /// The beginning of a line that is not complete yet.
     line: Vec<u8>,
 }
@@ -166,8 +172,16 @@ impl Lines {
                 None => 0,
             };
             if self.line.ends_with(b"\n") || self.line.len() == STAMPED_BYTES_MAX {
-                if let Some(line) = parse(self.stream, &std::mem::take(&mut self.line)) {
+                let text = std::mem::take(&mut self.line);
+                if let Some(line) = parse(self.stream, &text) {
+                    self.number.get_or_insert(0);
+                    self.time = line.time;
                     return Ok(Some(line));
+                }
+                if let Some(number) = file_number(&text)
+                    && self.number.replace(number).is_some_and(|last| number > last + 1)
+                {
+                    return Ok(Some(LogLine { stream: LogStream::Stderr, time: self.time, bytes: LOG_GAP.into() }));
                 }
             } else if read == 0 && !is_newest {
                 self.files.pop_front();
@@ -203,6 +217,10 @@ impl Lines {
         self.files.extend(newer.into_iter().map(|(_, file)| BufReader::new(file)));
         Ok(true)
     }
+}
+
+fn file_number(line: &[u8]) -> Option<u64> {
+    std::str::from_utf8(line).ok()?.strip_prefix(NUMBER_MARK)?.trim_end().parse().ok()
 }
 
 fn parse(stream: LogStream, line: &[u8]) -> Option<LogLine> {
@@ -257,6 +275,17 @@ mod tests {
         ] {
             let query = LogQuery { tail, since: since.map(WallTime), follow: false };
             assert_eq!(read(directory.path(), query).await, want, "{query:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_reader_that_has_missed_a_file_says_so() {
+        for (number, want) in [(1, &["one\n", "two\n"][..]), (2, &["one\n", LOG_GAP, "two\n"])] {
+            let directory = tempfile::tempdir().unwrap();
+            std::fs::write(directory.path().join("stdout.log.1"), "0.000000001 F one\n").unwrap();
+            std::fs::write(directory.path().join("stdout.log"), format!("# {number}\n0.000000002 F two\n")).unwrap();
+            let lines = read(directory.path(), LogQuery::default()).await;
+            assert_eq!(lines.iter().map(|(_, text)| text).collect::<Vec<_>>(), want);
         }
     }
 

@@ -15,7 +15,6 @@ use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::sync::mpsc;
 use tokio_util::io::ReaderStream;
 
-use super::failed;
 use super::images::{Exported, ImageStore, Incoming};
 use super::inventory::blocking;
 use super::recipe::Hashing;
@@ -52,7 +51,7 @@ impl Push<'_> {
         let content = Bytes::from(image.details.config.clone());
         let config = descriptor(CONFIG_TYPE, (image.details.info.id.clone(), content.len() as u64));
         if !repository.has_blob(&config.digest).await.map_err(refused)? {
-            repository.put_blob(&config, stream::iter([Ok(content)]).boxed()).await.map_err(refused)?;
+            repository.put_blob(&config, || stream::iter([Ok(content.clone())]).boxed()).await.map_err(refused)?;
         }
         let mut layers = Vec::new();
         for (layer, _) in &image.details.layers {
@@ -80,14 +79,18 @@ impl Push<'_> {
             self.report(PushStep::Present(layer.to_owned())).await;
             return Ok(blob);
         }
-        let file = tokio::fs::File::from_std(compressed.file.try_clone().map_err(failed(what))?);
-        let (steps, name, total, mut bytes) = (self.steps.clone(), layer.to_owned(), blob.size, 0);
-        let content = ReaderStream::with_capacity(file, PIECE_BYTES).inspect_ok(move |piece| {
-            bytes += piece.len() as u64;
-            // A client that is behind misses nothing but a figure.
-            let _ = steps.try_send(Ok(PushStep::Sending { layer: name.clone(), bytes, total }));
-        });
-        repository.put_blob(&blob, content.boxed()).await.map_err(refused)?;
+        let content = || {
+            let file = compressed.file.try_clone().and_then(|mut file| file.rewind().map(|()| file));
+            let pieces = file.map(|file| ReaderStream::with_capacity(tokio::fs::File::from_std(file), PIECE_BYTES));
+            let (steps, name, total, mut bytes) = (self.steps.clone(), layer.to_owned(), blob.size, 0);
+            let count = move |piece: &Bytes| {
+                bytes += piece.len() as u64;
+                // A client that is behind misses nothing but a figure.
+                let _ = steps.try_send(Ok(PushStep::Sending { layer: name.clone(), bytes, total }));
+            };
+            stream::iter([pieces]).try_flatten().inspect_ok(count).boxed()
+        };
+        repository.put_blob(&blob, content).await.map_err(refused)?;
         self.report(PushStep::Sent(layer.to_owned())).await;
         Ok(blob)
     }
@@ -106,7 +109,6 @@ fn compress(images: &ImageStore, layer: &str) -> io::Result<(Incoming, Descripto
     let mut out = out.finish()?;
     out.flush()?;
     let blob = descriptor(LAYER_TYPE, out.finish());
-    (&compressed.file).rewind()?;
     Ok((compressed, blob))
 }
 

@@ -113,11 +113,13 @@ pub fn log_limits(driver: Option<&LogDriver>) -> Result<LogLimits, DriverError> 
     let limits = match driver.name.as_str() {
         "" => default,
         "json-file" => LogLimits { files: if driver.options.is_empty() { default.files } else { 1 }, ..default },
+        // Source: Docker Engine, whose driver of this name differs from json-file only in its format and its limits.
+        "local" => LogLimits { file_bytes: 20_000_000, files: 5 },
         "none" if driver.options.is_empty() => return Ok(LogLimits { files: 0, ..default }),
         "none" => return Err(DriverError::Invalid("the log driver 'none' has no options".to_owned())),
         other => {
             return Err(DriverError::Refused(format!(
-                "the log driver '{other}' is not supported by the embedded driver: it has json-file and none"
+                "the log driver '{other}' is not supported by the embedded driver: it has json-file, local and none"
             )));
         }
     };
@@ -151,7 +153,7 @@ fn with_options(mut limits: LogLimits, options: &BTreeMap<String, String>) -> Re
 /// `FromHumanSize`.
 fn bytes(text: &str) -> Option<u64> {
     let lower = text.to_ascii_lowercase();
-    let digits = lower.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(lower.len());
+    let digits = lower.find(|letter: char| !letter.is_ascii_digit() && letter != '.').unwrap_or(lower.len());
     let (number, unit) = lower.split_at(digits);
     let power = match unit.trim().trim_end_matches('b') {
         "" => 0,
@@ -160,7 +162,8 @@ fn bytes(text: &str) -> Option<u64> {
         "g" => 3,
         _ => return None,
     };
-    number.parse::<u64>().ok()?.checked_mul(1000u64.pow(power))
+    let bytes = number.parse::<f64>().ok()? * 1000f64.powi(power);
+    (bytes < u64::MAX as f64).then_some(bytes as u64)
 }
 
 #[cfg(test)]
@@ -180,6 +183,7 @@ mod tests {
         assert_eq!(of("json-file", &[("max-size", "1m")]), Ok((1_000_000, 1)));
         assert_eq!(of("", &[("max-size", "20kb"), ("max-file", "5")]), Ok((20_000, 5)));
         assert_eq!(of("json-file", &[("tag", "{{.Name}}")]), Ok((size, 1)));
+        assert_eq!(of("local", &[("max-size", "0.5g")]), Ok((500_000_000, 5)));
         assert_eq!(of("none", &[]), Ok((size, 0)));
         for (name, options, want) in [
             ("syslog", &[][..], "the log driver 'syslog'"),

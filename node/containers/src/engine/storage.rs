@@ -52,13 +52,18 @@ pub struct StorageOnDemand {
     data_dir: PathBuf,
     hostname: String,
     insecure: Vec<Insecure>,
-    neighbours: Arc<dyn Neighbours>,
+    neighbours: Option<Arc<dyn Neighbours>>,
     opened: OnceCell<Arc<Storage>>,
 }
 
 impl StorageOnDemand {
-    /// Keeps the arguments for [`Storage::open`].
-    pub fn new(data_dir: &Path, hostname: &str, insecure: Vec<Insecure>, neighbours: Arc<dyn Neighbours>) -> Self {
+    /// Keeps the arguments for [`Storage::open`]. Without `neighbours`, the node neither takes nor gives layers.
+    pub fn new(
+        data_dir: &Path,
+        hostname: &str,
+        insecure: Vec<Insecure>,
+        neighbours: Option<Arc<dyn Neighbours>>,
+    ) -> Self {
         Self {
             data_dir: data_dir.to_owned(),
             hostname: hostname.to_owned(),
@@ -72,7 +77,7 @@ impl StorageOnDemand {
     pub async fn get(&self) -> Result<Arc<Storage>, DriverError> {
         let open = async || {
             let storage = Storage::open(&self.data_dir, &self.hostname, self.insecure.clone())?;
-            storage.puller.sharing().use_neighbours(self.neighbours.clone());
+            self.neighbours.iter().for_each(|neighbours| storage.puller.sharing().use_neighbours(neighbours.clone()));
             Ok(Arc::new(storage))
         };
         self.opened.get_or_try_init(open).await.cloned()
@@ -148,7 +153,7 @@ impl Storage {
     /// Returns what the containers of this node use.
     fn uses(&self) -> io::Result<Uses> {
         let mut uses = Uses::default();
-        for (directory, bundle) in bundle::list(&self.containers)? {
+        for (directory, bundle) in bundle::list_all(&self.containers)? {
             // One whose state cannot be read may run.
             let runs = !matches!(read_state(&directory), Ok(Life::Created | Life::Ended(_)));
             *uses.images.entry(bundle.image_id).or_default() |= runs;

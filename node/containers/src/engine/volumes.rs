@@ -19,7 +19,7 @@ use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::mount::{MountKind, Propagation, validate_volume_name};
 
 use super::Storage;
-use super::bundle::{self, Bundle, wall_now, write_json};
+use super::bundle::{self, Bundle, wall_now, write_durably};
 use super::device::Device;
 use super::inventory::blocking;
 use super::life::{Life, read_state};
@@ -38,7 +38,7 @@ pub const RECORD: &str = "volume.json";
 pub struct VolumeDir(pub PathBuf);
 
 /// The settings of a volume, as they are stored.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeRecord {
     /// Labels from its creation.
     pub labels: BTreeMap<String, String>,
@@ -66,8 +66,7 @@ impl VolumeDir {
 
     /// Returns what the volume has, and creates nothing.
     pub fn content(&self) -> io::Result<Content> {
-        let record: Option<VolumeRecord> = bundle::read_json(&self.0.join(RECORD))?;
-        Ok(match record {
+        Ok(match self.record()? {
             Some(record) if record.options.is_empty() => match fs::read_dir(self.data())?.next() {
                 Some(_) => Content::Files(self.data()),
                 None => Content::Nothing,
@@ -86,14 +85,47 @@ impl VolumeDir {
         fs::create_dir_all(&self.0)?;
         let lock = OpenOptions::new().create(true).truncate(false).write(true).open(self.0.join("lock"))?;
         flock(&lock, FlockOperation::LockExclusive)?;
-        let path = self.0.join(RECORD);
-        if let Some(record) = bundle::read_json(&path)? {
-            return Ok((record, lock));
+        match self.record() {
+            Ok(Some(record)) => return Ok((record, lock)),
+            Ok(None) => {}
+            // The volume may be on other storage, for which an empty directory must not stand in.
+            Err(error) if bundle::is_damage(&error) && !options.is_empty() => {}
+            Err(error) => return Err(io::Error::other(format!("{error}; remove the volume and create it again"))),
         }
         fs::create_dir_all(self.data())?;
         let record = VolumeRecord { labels: labels.clone(), created: wall_now(), options: options.clone() };
-        write_json(&path, &record)?;
+        write_durably(&self.0.join(RECORD), &record)?;
         Ok((record, lock))
+    }
+
+    /// Gives the volume the options that a mount names, if it has others. Fails if that would hide files of this node.
+    pub fn follow(&self, record: VolumeRecord, options: &BTreeMap<String, String>) -> io::Result<VolumeRecord> {
+        if options.is_empty() || record.options == *options {
+            return Ok(record);
+        }
+        if record.options.is_empty() && self.has_files()? {
+            let text = "the volume has files on this node, which its new options would hide; use another name for it";
+            return Err(io::Error::other(text));
+        }
+        let record = VolumeRecord { options: options.clone(), ..record };
+        write_durably(&self.0.join(RECORD), &record).map(|()| record)
+    }
+
+    /// Reads the settings; `None` for a volume that is incomplete, and that no container uses yet. One with files is a
+    /// directory of this node, whatever has become of its record.
+    fn record(&self) -> io::Result<Option<VolumeRecord>> {
+        match bundle::read_json(&self.0.join(RECORD)) {
+            Ok(None) if self.has_files()? => Ok(Some(VolumeRecord::default())),
+            Err(error) if bundle::is_damage(&error) && self.has_files()? => Ok(Some(VolumeRecord::default())),
+            record => record,
+        }
+    }
+
+    fn has_files(&self) -> io::Result<bool> {
+        match fs::read_dir(self.data()) {
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(false),
+            entries => Ok(entries?.next().transpose()?.is_some()),
+        }
     }
 }
 
@@ -174,7 +206,7 @@ fn take_volume(volumes: &Path, containers: &Path, name: &str) -> io::Result<Resu
         return Ok(Err(VolumeRemoval::Missing));
     };
     let has_it = |bundle: &Bundle| bundle.volumes.values().any(|used| *used == volume);
-    let users = bundle::list(containers)?.into_iter().map(|(_, bundle)| bundle).filter(has_it);
+    let users = bundle::list_all(containers)?.into_iter().map(|(_, bundle)| bundle).filter(has_it);
     let users: Vec<String> = users.map(|bundle| bundle.container_id).collect();
     if !users.is_empty() {
         return Ok(Err(VolumeRemoval::InUse(users)));
@@ -191,10 +223,11 @@ fn list_volumes(directory: &Path, sizes: bool) -> io::Result<Vec<VolumeInfo>> {
         let entry = entry?;
         let Ok(name) = entry.file_name().into_string() else { continue };
         let volume = VolumeDir(entry.path());
-        // A volume without a record is incomplete, and no container uses it yet.
-        let Some(VolumeRecord { labels, created, options }) = bundle::read_json(&volume.0.join(RECORD))? else {
-            continue;
-        };
+        let record = volume.record().or_else(|error| match bundle::is_damage(&error) {
+            true => Ok(Some(VolumeRecord::default())), // so that it can be removed
+            false => Err(error),
+        });
+        let Some(VolumeRecord { labels, created, options }) = record? else { continue };
         let settings = VolumeSettings { labels, options };
         let volume = VolumeInfo { name, settings, created, path: volume.data(), bytes: None, written: None };
         found.push(if sizes { volume.measured()? } else { volume });
@@ -216,6 +249,15 @@ pub fn resolve(mounts: &[Mount], data_dir: &Path, container: &Path) -> BTreeMap<
             (mount.target.clone(), VolumeDir(place))
         })
         .collect()
+}
+
+/// Returns true for the devices that every container has: null, zero, full, random and urandom. People mount
+/// `/dev/null` to hide a file. Source: Linux, `devices.txt`.
+pub fn is_common_device(status: &rustix::fs::Stat) -> bool {
+    use rustix::fs::{FileType, major, minor};
+
+    FileType::from_raw_mode(status.st_mode) == FileType::CharacterDevice
+        && matches!((major(status.st_rdev), minor(status.st_rdev)), (1, 3 | 5 | 7 | 8 | 9))
 }
 
 /// Checks that this node can provide the mounts of a container.
@@ -241,7 +283,8 @@ pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
             | Propagation::Rslave => {}
         }
         let kind = fs::metadata(&mount.source).map(|status| status.file_type());
-        if kind.is_ok_and(|kind| kind.is_char_device() || kind.is_block_device()) {
+        let is_common = rustix::fs::stat(&mount.source).is_ok_and(|status| is_common_device(&status));
+        if !is_common && kind.is_ok_and(|kind| kind.is_char_device() || kind.is_block_device()) {
             return Err(DriverError::Refused(format!(
                 "bind mounts of devices ({}) are not supported by the embedded driver yet",
                 mount.source
@@ -254,6 +297,33 @@ pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_damaged_record_hides_neither_its_volume_nor_others() {
+        let temporary = tempfile::tempdir().unwrap();
+        let none = BTreeMap::new();
+        let [full, empty] = ["full", "empty"].map(|name| VolumeDir(temporary.path().join(name)));
+        for volume in [&full, &empty] {
+            volume.provide(&none, &none).unwrap();
+            fs::write(volume.0.join(RECORD), "\0\0").unwrap();
+        }
+        fs::write(full.data().join("table"), "orders").unwrap();
+        assert_eq!(list_volumes(temporary.path(), false).unwrap().len(), 2);
+        assert!(full.provide(&none, &none).is_ok());
+        assert!(empty.provide(&none, &none).is_err(), "it may have been on other storage");
+    }
+
+    #[test]
+    fn new_options_count_unless_they_would_hide_files() {
+        let temporary = tempfile::tempdir().unwrap();
+        let volume = VolumeDir(temporary.path().to_owned());
+        let options = |device: &str| BTreeMap::from([("device".to_owned(), device.to_owned())]);
+        let (plain, _) = volume.provide(&BTreeMap::new(), &BTreeMap::new()).unwrap();
+        let first = volume.follow(plain.clone(), &options(":/a")).unwrap();
+        assert_eq!(volume.follow(first, &options(":/b")).unwrap().options, options(":/b"));
+        fs::write(volume.data().join("table"), "orders").unwrap();
+        assert!(volume.follow(plain, &options(":/a")).is_err());
+    }
 
     #[test]
     fn volumes_without_a_name_are_their_containers() {

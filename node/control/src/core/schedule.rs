@@ -18,7 +18,7 @@ use tracing::debug;
 use super::nodes::Nodes;
 use super::pace::Pace;
 use super::{Control, Notice};
-use crate::orchestrator::{self, Desired, Input, Plan};
+use crate::orchestrator::{self, Desired, Input, Plan, Sharers};
 use crate::scheduler::{Cluster, Node};
 use crate::store::Store;
 use crate::updater;
@@ -36,6 +36,8 @@ pub(super) struct Planner {
     wakes: BTreeMap<ServiceId, Time>,
     memory: BTreeMap<ServiceId, orchestrator::Memory>,
     pace: Pace,
+    /// The cluster's rule for tasks with data, which is parsed once for all services that are due.
+    waits_for_data: bool,
 }
 
 impl Planner {
@@ -47,6 +49,7 @@ impl Planner {
             wakes: BTreeMap::new(),
             memory: BTreeMap::new(),
             pace: Pace::default(),
+            waits_for_data: true,
         }
     }
 
@@ -123,7 +126,10 @@ impl Planner {
         let history = store.cluster().map_or(TASK_HISTORY_MAX, |cluster| cluster.settings.task_history);
         let desired = desired.as_ref();
         let prepares = store.level() >= Level::PREPARES;
-        let input = Input { service, desired, slots: &slots, report: &report, progress, history, prepares, now };
+        let (slots, report) = (&slots, &report);
+        let (waits_for_data, sharers) = (self.waits_for_data, &Sharers::find(service, store, cluster));
+        let input =
+            Input { service, desired, slots, report, progress, history, prepares, waits_for_data, sharers, now };
         let memory = self.memory.entry(service).or_default();
         let plan = orchestrator::reconcile(input, cluster, memory, &mut || TaskId(random.random()));
         self.wakes.extend(plan.wake.map(|wake| (service, wake)));
@@ -200,6 +206,7 @@ impl Control {
             return false;
         }
         self.planner.pace.rest(self.replica.store().len(), now.time);
+        self.planner.waits_for_data = self.replica.store().waits_for_data();
         let mut cluster = cluster(self.replica.store(), &self.nodes);
         let mut moved = false;
         for (service, epoch) in services {

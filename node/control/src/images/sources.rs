@@ -19,7 +19,7 @@ const CHILDREN: usize = 3;
 pub fn to_ask(store: &Store, me: NodeId, image: &str, health: impl Fn(NodeId) -> Health) -> Vec<NodeId> {
     let (mut having, mut pulling) = (BTreeSet::new(), BTreeSet::new());
     for (service, _, spec) in store.services() {
-        let named = &spec.task_template.container_spec.image;
+        let named = spec.task_template.container_spec.image_to_pull();
         if Reference::parse(named).is_none_or(|named| named.with_default_tag().to_string() != image) {
             continue;
         }

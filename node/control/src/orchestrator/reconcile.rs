@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::{
-    Availability, GenericResources, ModeKind, RESTART_DELAY_NANOS_DEFAULT, Reservations, RestartCondition,
+    Availability, GenericResources, ModeKind, OnNodeLoss, RESTART_DELAY_NANOS_DEFAULT, Reservations, RestartCondition,
     UpdateConfig, UpdateOrder,
 };
 use shoal_protocol::value::{Progress, Slot, SlotTask, UpdateState};
@@ -19,6 +19,7 @@ mod jobs;
 mod locality;
 mod moving;
 mod successor;
+mod together;
 mod updating;
 mod waiting;
 
@@ -52,6 +53,7 @@ pub(super) struct Reconciler<'a, 'w> {
     wake: Option<Time>,
     /// Node that the service's user chose for the first task of the present version.
     first_node: Option<NodeId>,
+    on_node_loss: OnNodeLoss,
 }
 
 /// Upper bound on the rounds of one plan. Each round may end tasks that no node has started yet, which makes room for
@@ -88,6 +90,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             needs_another_round: false,
             wake: None,
             first_node,
+            on_node_loss: OnNodeLoss::in_force(&desired.spec.labels, input.waits_for_data),
         }
     }
 
@@ -98,6 +101,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             self.needs_another_round = false;
             self.round();
             if !self.needs_another_round {
+                self.watch_sharers();
                 return self.finish();
             }
         }
@@ -210,8 +214,8 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             }
             let monitor = Duration::from_nanos(self.policy.monitor);
             let ran_long = self.memory.running.get(&task.id).is_some_and(|since| now.since(*since) >= monitor);
-            // After a failure the old version would run again, which a program that runs once must not.
-            let is_done = state == TaskState::Complete && self.restart_policy().condition == RestartCondition::None;
+            // After a failure the old version would run again, which a program that has done its work must not.
+            let is_done = state == TaskState::Complete && self.restart_policy().condition != RestartCondition::Any;
             if is_updating && self.desired.is_updated(task) && !ran_long && !is_done {
                 self.memory.note_update_failure(self.desired.update, task.id);
             }
@@ -448,7 +452,10 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     /// Returns an error with the reason if the task has to wait.
     fn chosen_node(&self, name: SlotName, slot: &Slot) -> Result<Option<NodeId>, String> {
         let chosen = match name {
-            SlotName::Replica(_) => self.preferred_node(name, slot)?,
+            SlotName::Replica(_) => match self.preferred_node(name, slot)? {
+                None => self.beside_sharers(name)?,
+                node => node,
+            },
             SlotName::Node(id) => match self.request.refusal(id, self.cluster) {
                 Some(filter) => return Err(Refusals::from(filter).to_string()),
                 None => Some(id),

@@ -11,6 +11,7 @@ use shoal_protocol::value::{UpdateState, Value};
 use super::*;
 use crate::scheduler::{Node, Usage};
 
+mod data;
 mod jobs;
 mod locality;
 mod lost;
@@ -39,6 +40,8 @@ struct World {
     keeps_data: bool,
     /// True if all nodes know tasks that are only prepared.
     prepares: bool,
+    waits_for_data: bool,
+    sharers: Sharers,
     /// Images that no node can get.
     missing: BTreeSet<&'static str>,
     /// A node that can get no image any more.
@@ -66,6 +69,8 @@ impl World {
             is_slow: false,
             keeps_data: false,
             prepares: true,
+            waits_for_data: false,
+            sharers: Sharers::default(),
             missing: BTreeSet::new(),
             cut_off: None,
             told: Vec::new(),
@@ -118,6 +123,8 @@ impl World {
             progress: self.progress.as_ref(),
             history: self.history,
             prepares: self.prepares,
+            waits_for_data: self.waits_for_data,
+            sharers: &self.sharers,
             now: self.now,
         };
         let ids = &mut self.ids;

@@ -103,6 +103,11 @@ impl Store {
         plain!(self.entries.get(&Key::Cluster)?, Cluster)
     }
 
+    /// Returns the cluster's rule for tasks with data on a lost node. While that is not known, they wait.
+    pub fn waits_for_data(&self) -> bool {
+        self.cluster().is_none_or(ClusterObject::waits_for_data)
+    }
+
     /// Returns the level of the cluster: what all members can read.
     pub fn level(&self) -> Level {
         self.entries.get(&Key::LEVEL).and_then(|entry| plain!(entry, Level).copied()).unwrap_or(Level::FIRST)

@@ -468,8 +468,8 @@ impl Entry {
             Call::Start => Some(DriverCall::Start(task)),
             Call::Stop => {
                 let grace = template.map_or(plan::STOP_GRACE_UNKNOWN, |template| plan::stop_grace(template));
-                let is_in_network = !self.life.status.networks.is_empty();
-                let farewell = self.wanted.as_ref().map(|wanted| plan::farewell(&wanted.ports, is_in_network, grace));
+                let in_network = (!self.life.status.networks.is_empty()).then_some(self.life.status.pid);
+                let farewell = self.wanted.as_ref().map(|wanted| plan::farewell(&wanted.ports, in_network, grace));
                 Some(DriverCall::Stop { task, grace, farewell: farewell.unwrap_or_default() })
             }
             Call::Remove => Some(DriverCall::Remove(task)),

@@ -153,10 +153,10 @@ impl Life {
         match &found.state {
             FoundState::Created => life.container = Container::Created,
             FoundState::Running(running) => life.started(running.clone(), now),
-            FoundState::Exited { code } => {
+            FoundState::Exited { code, error } => {
                 life.container = Container::Running;
                 let stopped = told_to_end && matches!(code, 0 | 137 | 143);
-                life.ended(*code, "", stopped, now);
+                life.ended(*code, error, stopped, now);
             }
         }
         life

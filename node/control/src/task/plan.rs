@@ -53,12 +53,13 @@ pub fn stop_grace(template: &TaskTemplate) -> Duration {
 
 /// Returns the steps before the stop signal of a task while other tasks of its service serve. Open connections get time
 /// to finish, since many programs drop requests when they get the signal. That time is bounded, so that long-lived
-/// connections cannot delay an update.
-pub fn farewell(ports: &[PortConfig], is_in_network: bool, grace: Duration) -> Farewell {
+/// connections cannot delay an update. `in_network` is a process of the container if that is in a network.
+pub fn farewell(ports: &[PortConfig], in_network: Option<u32>, grace: Duration) -> Farewell {
     let has_connections =
         |port: &PortConfig| port.publish_mode == PublishMode::Ingress && port.protocol == Transport::Tcp;
-    let drain = if ports.iter().any(has_connections) { grace.min(DRAIN_MAX) } else { Duration::ZERO };
-    Farewell { notice: if is_in_network { NOTICE } else { Duration::ZERO }, drain }
+    let drain =
+        if in_network.is_some() || ports.iter().any(has_connections) { grace.min(DRAIN_MAX) } else { Duration::ZERO };
+    Farewell { notice: if in_network.is_some() { NOTICE } else { Duration::ZERO }, drain, pid: in_network }
 }
 
 /// Resolves a task for the driver. Returns an error if a template cannot be filled in on this node, or if the service

@@ -60,6 +60,7 @@ fn slots_are_taken_as_the_policy_says() {
         let step = step(&Input {
             policy: &policy,
             rolls_back: false,
+            change: Change::Other,
             index: 2,
             progress: Some(&progress),
             slots: &slots(&phases),
@@ -112,6 +113,7 @@ fn an_update_begins_ends_and_pauses() {
         let step = step(&Input {
             policy,
             rolls_back: false,
+            change: Change::Other,
             index: 2,
             progress: stored.as_ref(),
             slots: &slots(&phases),
@@ -136,6 +138,7 @@ fn messages_are_swarms() {
         let input = Input {
             policy: &policy,
             rolls_back: false,
+            change: Change::Other,
             index: 2,
             progress: Some(&stored),
             slots: &slots(phases),
@@ -162,20 +165,13 @@ fn a_failed_update_is_rolled_back_by_the_other_policy() {
     let pause = UpdateConfig::of_swarm();
     let go_on = UpdateConfig { failure_action: FailureAction::Continue, ..UpdateConfig::of_swarm() };
     let failed = "update rolled back due to failure or early termination of task 0000000000000000000000009";
-    let asked = "manually requested rollback";
+    let going_back = Some((RollbackStarted, failed, 1));
+    let (asked, goes) = ("manually requested rollback", "update in progress");
     let paused = "rollback paused due to failure or early termination of task 0000000000000000000000009";
     for (name, policy, rolls_back, (index, state, message), phases, failures, want) in [
         ("it fails", &back, false, (2, Updating, ""), vec![OLD], 1, Some((RollbackStarted, failed, 0))),
         ("it waits for the previous spec", &back, false, (2, RollbackStarted, failed), vec![OLD], 1, None),
-        (
-            "which says why",
-            &pause,
-            true,
-            (1, RollbackStarted, failed),
-            vec![OLD],
-            0,
-            Some((RollbackStarted, failed, 1)),
-        ),
+        ("which says why", &pause, true, (1, RollbackStarted, failed), vec![OLD], 0, going_back),
         ("users say it themselves", &pause, true, (1, Completed, ""), vec![OLD], 0, Some((RollbackStarted, asked, 1))),
         ("even in a pause", &pause, true, (1, Paused, ""), vec![OLD], 0, Some((RollbackStarted, asked, 1))),
         ("even for no task", &pause, true, (1, Completed, ""), vec![KEPT], 0, Some((RollbackStarted, asked, 0))),
@@ -208,13 +204,14 @@ fn a_failed_update_is_rolled_back_by_the_other_policy() {
             (1, RollbackCompleted, ""),
             vec![OLD],
             0,
-            Some((Updating, "update in progress", 1)),
+            Some((Updating, goes, 1)),
         ),
     ] {
         let stored = Progress { message: message.to_owned(), ..progress(index, state) };
         let step = step(&Input {
             policy,
             rolls_back,
+            change: Change::Other,
             index: 2,
             progress: Some(&stored),
             slots: &slots(&phases),
@@ -226,5 +223,32 @@ fn a_failed_update_is_rolled_back_by_the_other_policy() {
         let got = step.progress.map(|progress| progress.unwrap());
         let got = got.as_ref().map(|progress| (progress.state, progress.message.as_str(), step.start.len()));
         assert_eq!(got, want, "{name}");
+    }
+}
+
+#[test]
+fn an_update_that_finds_its_slots_between_two_tasks_has_a_status() {
+    use UpdateState::{Completed, Updating};
+    for (name, change, before, want) in [
+        ("the third in a second", Change::Tasks, Some(Updating), Some(Updating)),
+        ("one that undoes the last", Change::Other, Some(Updating), Some(Updating)),
+        ("right after the creation", Change::Tasks, None, Some(Updating)),
+        ("of a migration", Change::OneOffTasks, Some(Completed), Some(Completed)),
+        ("more replicas", Change::Other, Some(Completed), None),
+    ] {
+        let stored = before.map(|state| progress(1, state));
+        let step = step(&Input {
+            policy: &UpdateConfig::of_swarm(),
+            rolls_back: false,
+            change,
+            index: 2,
+            progress: stored.as_ref(),
+            slots: &slots(&[Phase::Moving]),
+            failures: 0,
+            failed: None,
+            refusal: None,
+            now: at(20),
+        });
+        assert_eq!(step.progress.unwrap().map(|progress| progress.state), want, "{name}");
     }
 }

@@ -206,7 +206,7 @@ async fn both_transports_may_publish_one_number() {
             let far = ingress.clone();
             tokio::spawn(async move {
                 match asks_stream {
-                    true => far.serve_tunnel(far_end).await,
+                    true => far.serve_tunnel(far_end, std::future::pending()).await,
                     false => far.serve_datagrams(far_end).await,
                 }
             });

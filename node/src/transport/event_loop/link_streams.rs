@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 
 use super::Service;
 use crate::transport::link::Link;
-use crate::transport::protocols::{API, DATAGRAMS, HELLO, PACKETS, RENEW, SECRET, TUNNEL};
+use crate::transport::protocols::{self, API, DATAGRAMS, HELLO, PACKETS, RENEW, SECRET, TUNNEL};
 use crate::transport::shared::Shared;
 use crate::transport::stream::PeerStream;
 use crate::transport::wire::Purpose;
@@ -24,8 +24,9 @@ impl Service {
     ) {
         let from = link.peer.certificate.node;
         let Some(place) = self.shared.accepted.try_take(from) else { return };
-        let mut stream = PeerStream::bound(stream, link.carry(), place);
-        match protocol {
+        let plain = protocols::plain(protocol);
+        let mut stream = PeerStream::bound(stream, link.carry(), place, plain.is_some());
+        match plain.as_ref().unwrap_or(protocol) {
             protocol if *protocol == TUNNEL => self.emit(from, TransportEvent::Tunnel { from, stream }),
             protocol if *protocol == DATAGRAMS => self.emit(from, TransportEvent::Datagrams { from, stream }),
             protocol if *protocol == PACKETS => self.emit(from, TransportEvent::Packets { from, stream }),

@@ -77,7 +77,7 @@ async fn the_version_before_is_linked_until_the_upgrade_is_finished() {
     expect_incompatible(&mut a, key.node_id()).await;
     let (_, reply) = introduced(&cluster, &key, &a).await;
     let HelloReply::Refused(reason, _) = reply else { panic!("admitted") };
-    assert!(reason.to_string().ends_with("install shoal 0.2 or later"), "{reason}");
+    assert!(reason.to_string().ends_with("install shoal 0.3 or later"), "{reason}");
     expect_incompatible(&mut a, key.node_id()).await;
 }
 

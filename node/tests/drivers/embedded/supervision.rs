@@ -16,7 +16,9 @@ fn without_its_supervisor_a_container_is_dead() {
         let exit = tokio::time::timeout(PATIENCE, driver.wait(plan.task)).await??;
         ensure!(exit.code == 137 && exit.error.contains("supervisor"), "{exit:?}");
         ensure!(state.container.ended_within(PATIENCE).await?, "the container outlived its supervisor");
-        ensure!(driver.list().await?[0].state == FoundState::Exited { code: 137 });
+        ensure!(
+            matches!(&driver.list().await?[0].state, FoundState::Exited { code: 137, error } if error.contains("supervisor"))
+        );
         node.close(driver).await
     });
 }

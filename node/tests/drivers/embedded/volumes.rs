@@ -53,7 +53,7 @@ fn mounts_that_a_node_cannot_have_are_refused() {
         };
         for (mount, want) in [
             (bind("/tmp", Propagation::Rshared), "passes mounts back"),
-            (bind("/dev/null", Propagation::Unset), "bind mounts of devices"),
+            (bind("/dev/tty", Propagation::Unset), "bind mounts of devices"),
         ] {
             let mut plan = node.plan(1, "exit 0");
             plan.spec.mounts = vec![mount];

@@ -178,8 +178,10 @@ mod tests {
 
     #[test]
     fn every_field_that_is_taken_is_tried() {
-        // Fields that exclude others in the service, and fields that are newer than the engine to compare with.
-        const OTHERS: [&str; 13] = [
+        // Fields that exclude others in the service, fields that are newer than the engine to compare with, and one
+        // that only the daemon sets.
+        const OTHERS: [&str; 14] = [
+            "ResolvedImages",
             "Global",
             "GlobalJob",
             "ReplicatedJob",

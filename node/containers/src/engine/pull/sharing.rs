@@ -13,9 +13,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
+use shoal_control::quota::Limits;
+use shoal_network::room::Room;
 use shoal_protocol::NodeId;
 use shoal_protocol::image::is_digest;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -28,15 +30,16 @@ use crate::engine::registry::Descriptor;
 use crate::engine::unpack::LAYER_BYTES_MAX;
 use crate::pieces::{Files, in_pieces};
 
-/// Upper bound on the layers that this node sends at once. Further nodes ask elsewhere.
-const SENT_MAX: usize = 8;
+/// Upper bound on the layers that this node sends at once, to all nodes and to one. Further ones are asked for
+/// elsewhere.
+const SENT: Limits = Limits { total: 12, each: 4, own: 0 };
 
 /// Time in which a pull begins here that has begun on another node.
 const BEGINS_WITHIN: Duration = Duration::from_secs(3);
 
-/// Another node counts as stuck if it sends less than so many bytes in this time, or takes no piece in it.
-const PATIENCE: Duration = Duration::from_secs(20);
-const PROGRESS_BYTES: u64 = 1 << 20;
+/// Another node is left for the registry if it sends less than so many bytes in this time.
+const PATIENCE: Duration = Duration::from_secs(10);
+const PROGRESS_BYTES: u64 = 10 << 20;
 
 /// Number of bytes that are read at once.
 const PIECE_BYTES: u64 = 256 << 10;
@@ -55,7 +58,7 @@ pub struct Sharing {
     neighbours: OnceLock<Arc<dyn Neighbours>>,
     /// The layers that pulls are about to receive, by the digest of their content.
     arrivals: watch::Sender<BTreeMap<String, watch::Sender<Arrival>>>,
-    sent: Arc<Semaphore>,
+    sent: Room<NodeId>,
 }
 
 /// A layer that a pull receives. Other nodes can have it until this is dropped.
@@ -137,12 +140,7 @@ impl Drop for Expected<'_> {
 
 impl Sharing {
     pub(super) fn new(images: Arc<ImageStore>) -> Self {
-        Self {
-            images,
-            neighbours: OnceLock::new(),
-            arrivals: watch::Sender::default(),
-            sent: Arc::new(Semaphore::new(SENT_MAX)),
-        }
+        Self { images, neighbours: OnceLock::new(), arrivals: watch::Sender::default(), sent: Room::new(SENT) }
     }
 
     /// Sets the way to other nodes. Only the first call has an effect.
@@ -162,10 +160,10 @@ impl Sharing {
         neighbours.to_ask(image).await
     }
 
-    /// Returns a layer for another node; `None` if this one neither has it nor is about to.
-    pub async fn send(&self, diff_id: &str) -> Option<Files> {
-        is_digest(diff_id).then_some(())?;
-        let (mut arrivals, place) = (self.arrivals.subscribe(), self.sent.clone().try_acquire_owned().ok()?);
+    /// Returns a layer for another node; `None` if this one neither has it nor is about to, or shares nothing.
+    pub async fn send(&self, diff_id: &str, to: NodeId) -> Option<Files> {
+        self.neighbours.get().filter(|_| is_digest(diff_id))?;
+        let (mut arrivals, place) = (self.arrivals.subscribe(), self.sent.try_take(to)?);
         let find = async {
             loop {
                 let arriving = arrivals.borrow_and_update().get(diff_id).map(watch::Sender::subscribe);

@@ -302,9 +302,25 @@ async fn the_registry_sends_a_layer_only_if_no_node_sends_the_right_one() {
         fixture.puller.pull(&fake.image(), None).await.unwrap();
         assert_eq!(count(&fake, &format!("GET /v2/a/b/blobs/{}", digest(&right))), want);
         let passed_on: Vec<Bytes> =
-            fixture.puller.sharing().send(&digest(&right)).await.unwrap().try_collect().await.unwrap();
+            fixture.puller.sharing().send(&digest(&right), NodeId(9)).await.unwrap().try_collect().await.unwrap();
         assert_eq!(zstd::decode_all(&*passed_on.concat()).unwrap(), right);
     }
+}
+
+#[tokio::test]
+async fn a_node_that_takes_many_layers_leaves_room_for_another() {
+    let (fixture, wanted) = (Fixture::new(), digest(b"a layer that is about to arrive"));
+    let sharing = fixture.puller.sharing();
+    sharing.use_neighbours(Arc::new(Senders(Default::default())));
+    // A request that has a place waits for the layer, and one without is answered at once.
+    let mut waiting = Vec::new();
+    for node in [1, 1, 1, 1, 1, 1, 2] {
+        let mut request = Box::pin(sharing.send(&wanted, NodeId(node)));
+        if futures::FutureExt::now_or_never(&mut request).is_none() {
+            waiting.push((node, request));
+        }
+    }
+    assert_eq!(waiting.iter().map(|(node, _)| *node).collect::<Vec<_>>(), [1, 1, 1, 1, 2]);
 }
 
 #[tokio::test]

@@ -1,11 +1,11 @@
 //! Sends the requests of a repository: with authentication if that is demanded, and through redirects.
 //!
 //! The registry itself gets the user's authorization. Hosts that it redirects to do not, and do not decide where
-//! credentials go.
+//! credentials go: they get a token only if they give it to anybody.
 
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -16,19 +16,21 @@ use hyper::header::{
 use hyper::{Method, Request, StatusCode};
 use rustls::ClientConfig;
 use serde::Deserialize;
+use shoal_protocol::registry_auth::RegistryAuth;
 
 use super::challenge::Challenge;
 use super::connection::{Answer, Sent};
 use super::place::Place;
 use super::retries::Patience;
-use super::{RegistryError, Repository, auth, challenge, connection, tls};
+use super::{RegistryError, Repository, auth, challenge, connection, retries, tls};
+use crate::engine::bundle::wall_now;
 
 /// Upper bound on the text of a refusal in characters; the rest is cut off.
 const REFUSAL_CHARS_MAX: usize = 300;
 /// Upper bound on the text of a refusal in bytes; longer texts are ignored.
 const REFUSAL_BYTES_MAX: u64 = 64 << 10;
-/// Upper bound on the redirects of one request.
-const REDIRECTS_MAX: usize = 5;
+/// Upper bound on the redirects of one request. Source: Go's and containerd's clients.
+const REDIRECTS_MAX: usize = 10;
 
 impl Repository<'_> {
     /// Asks for a manifest or a blob. `from` is the place in a blob at which the answer may begin.
@@ -61,15 +63,21 @@ impl Repository<'_> {
         if let Some(known) = &self.authorization {
             request.headers_mut().insert(AUTHORIZATION, known.clone());
         }
-        let (mut answer, place) = self.follow(&self.place, request.clone(), patience).await?;
-        // A host that the registry redirected to must not decide where the user's credentials go.
-        if answer.status == StatusCode::UNAUTHORIZED && place.is_same(&self.place) {
-            let challenges: Vec<String> = answer.headers(WWW_AUTHENTICATE);
-            let reason = refusal(answer).await;
-            let authorization = self.authorize(&challenges, &reason).await?;
+        let (mut answer, mut at) = self.follow(&self.place, request.clone(), patience).await?;
+        if answer.status == StatusCode::UNAUTHORIZED && at.0.is_same(&self.place) {
+            let authorization = self.authorize(answer, &self.place, self.auth.as_ref()).await?;
             request.headers_mut().insert(AUTHORIZATION, authorization.clone());
             self.authorization = Some(authorization);
-            (answer, _) = self.follow(&self.place, request, patience).await?;
+            (answer, at) = self.follow(&self.place, request.clone(), patience).await?;
+        }
+        let (place, path) = at;
+        let wants_token =
+            || matches!(challenge::choose(&answer.headers(WWW_AUTHENTICATE)), Ok(Challenge::Bearer { .. }));
+        // A host that the registry redirected to must not decide where the user's credentials go.
+        if answer.status == StatusCode::UNAUTHORIZED && !place.is_same(&self.place) && !self.writes && wants_token() {
+            request.headers_mut().insert(AUTHORIZATION, self.authorize(answer, &place, None).await?);
+            *request.uri_mut() = path.parse().map_err(|_| self.invalid(format!("the path {path} is invalid")))?;
+            (answer, _) = self.follow(&place, request, patience).await?;
         }
         Ok(answer)
     }
@@ -77,7 +85,7 @@ impl Repository<'_> {
     /// Returns the error for an answer that is none.
     pub(super) async fn refused(&self, path: &str, answer: Answer) -> RegistryError {
         let (status, registry) = (answer.status, self.registry.clone());
-        let pause = answer.header(RETRY_AFTER).and_then(|text| text.trim().parse().ok()).map(Duration::from_secs);
+        let pause = answer.header(RETRY_AFTER).and_then(|text| retries::retry_after(&text, wall_now()));
         let reason = refusal(answer).await;
         match status {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => self.denied(&reason),
@@ -103,10 +111,16 @@ impl Repository<'_> {
         }
     }
 
-    /// Returns the header that answers a registry's challenge. Requests a token if that is needed.
-    async fn authorize(&self, challenges: &[String], reason: &str) -> Result<HeaderValue, RegistryError> {
-        let auth = self.auth.as_ref();
-        match challenge::choose(challenges).map_err(|reason| self.invalid(reason))? {
+    /// Returns the header that answers the challenge of a host. Requests a token if that is needed.
+    async fn authorize(
+        &self,
+        answer: Answer,
+        host: &Place,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<HeaderValue, RegistryError> {
+        let challenges: Vec<String> = answer.headers(WWW_AUTHENTICATE);
+        let reason = &refusal(answer).await;
+        match challenge::choose(&challenges).map_err(|reason| self.invalid(reason))? {
             Challenge::Basic => match auth.filter(|auth| !auth.username.is_empty()) {
                 Some(auth) => Ok(auth::basic(auth)),
                 None => Err(RegistryError::Denied(format!("{}: no basic auth credentials", self.registry))),
@@ -123,7 +137,7 @@ impl Repository<'_> {
                 let scope = scope.filter(|_| !self.writes).unwrap_or_else(own);
                 let request = auth::request(&realm, service.as_deref(), &scope, auth);
                 let request = request.map_err(|reason| self.invalid(reason))?;
-                let place = self.place.beside(request.uri()).map_err(|reason| self.invalid(reason))?;
+                let place = host.beside(request.uri()).map_err(|reason| self.invalid(reason))?;
                 let (answer, _) = self.follow(&place, request, self.registries.document).await?;
                 match answer.status {
                     StatusCode::OK => {}
@@ -140,13 +154,13 @@ impl Repository<'_> {
     }
 
     /// Sends a request to a host and those that it redirects to. Only the first one gets what proves who the user is.
-    /// Also returns the host that answered.
+    /// Also returns the host that answered, and the path there.
     async fn follow(
         &self,
         first: &Place,
         request: Request<Full<Bytes>>,
         patience: Patience,
-    ) -> Result<(Answer, Place), RegistryError> {
+    ) -> Result<(Answer, (Place, String)), RegistryError> {
         let mut place = first.clone();
         let mut path = request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned();
         for _ in 0..=REDIRECTS_MAX {
@@ -160,7 +174,7 @@ impl Repository<'_> {
             }
             let answer = self.send(&place, request, patience).await?;
             if !answer.status.is_redirection() {
-                return Ok((answer, place));
+                return Ok((answer, (place, path)));
             }
             let location = answer.header(LOCATION).unwrap_or_default();
             (place, path) = place.resolve(&location).map_err(|reason| self.invalid(reason))?;

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use shoal_protocol::WallTime;
+
 use super::RegistryError;
 
 /// How much patience a request deserves.
@@ -38,6 +40,12 @@ pub(super) const LAYER: Patience = Patience {
     pause_max: Duration::from_secs(60),
     is_known: true,
 };
+
+/// Reads the header `Retry-After`: seconds, or a date. Source: RFC 9110, section 10.2.3.
+pub(super) fn retry_after(text: &str, now: WallTime) -> Option<Duration> {
+    let seconds = text.trim().parse().ok().map(Duration::from_secs);
+    seconds.or_else(|| Some(WallTime::parse_http(text.trim())?.since(now)))
+}
 
 /// The repetitions of one request.
 pub(super) struct Retries {
@@ -93,6 +101,14 @@ mod tests {
     use std::io;
 
     use super::*;
+
+    #[test]
+    fn a_pause_is_seconds_or_a_date() {
+        let now = WallTime::parse("2015-10-21T07:27:57Z").unwrap();
+        for (text, want) in [("7", Some(7)), ("Wed, 21 Oct 2015 07:28:00 GMT", Some(3)), ("soon", None)] {
+            assert_eq!(retry_after(text, now), want.map(Duration::from_secs), "{text}");
+        }
+    }
 
     #[test]
     fn transient_failures_are_retried_a_few_times() {

@@ -45,7 +45,7 @@ async fn malformed_answers_of_a_registry_are_refused() {
         ("a size too small", ok(&short), ok(CONFIG), "is larger than its"),
         ("a size too large", ok(&long), ok(CONFIG), "does not match its digest or size"),
         ("other bytes", ok(&good), ok(&vec![b'x'; CONFIG.len()]), "does not match its digest or size"),
-        ("a circle", to("/v2/a/b/manifests/1"), ok(CONFIG), "more than 5 times"),
+        ("a circle", to("/v2/a/b/manifests/1"), ok(CONFIG), "more than 10 times"),
         ("no place", to(""), ok(CONFIG), "not a valid address"),
         ("another scheme", to("ftp://x/y"), ok(CONFIG), "neither HTTPS nor HTTP"),
         (
@@ -187,7 +187,7 @@ async fn a_token_is_fetched_where_the_registry_says() {
         (ok(b"{}"), "no token that can be read"),
         (Reply::Endless, "larger than 262144 bytes"),
         (Reply::Plain(403, String::new(), br#"{"details":"go away"}"#.to_vec()), "go away"),
-        (Reply::Plain(302, "location: http://HOST/token\r\n".to_owned(), Vec::new()), "more than 5 times"),
+        (Reply::Plain(302, "location: http://HOST/token\r\n".to_owned(), Vec::new()), "more than 10 times"),
     ] {
         let fake = Fake::start([(MANIFEST_PATH, denied.clone()), ("/token", answer)]).await;
         let error = fake.resolve(None).await.unwrap_err().to_string();
@@ -222,8 +222,23 @@ async fn another_host_does_not_learn_who_asks_by_asking() {
     let fake = Fake::start([(MANIFEST_PATH, to)]).await;
     let error = fake.resolve(Some(&user())).await.unwrap_err();
     assert!(matches!(error, RegistryError::Denied(_)), "{error}");
-    assert_eq!(elsewhere.asked.lock().unwrap().len(), 1);
-    assert!(thief.asked.lock().unwrap().is_empty(), "{:?}", thief.asked);
+    // It gets the token that anybody gets, for a registry that has moved.
+    assert_eq!((elsewhere.authorizations(), thief.authorizations()), (vec!["Bearer t".to_owned()], Vec::new()));
+    let asked = thief.asked.lock().unwrap().concat();
+    assert!(asked.starts_with("GET /token") && !asked.contains("account"), "{asked}");
+}
+
+#[tokio::test]
+async fn a_push_goes_on_after_a_busy_registry() {
+    let (blob, busy) = (descriptor(b""), Reply::Plain(503, String::new(), Vec::new()));
+    let begun = Reply::Each(vec![busy.clone(), Reply::Plain(202, "location: /up\r\n".to_owned(), Vec::new())]);
+    let stored = || Reply::Each(vec![busy.clone(), Reply::Plain(201, String::new(), Vec::new())]);
+    let fake = Fake::start([("/v2/a/b/blobs/uploads/", begun), ("/up", stored()), (MANIFEST_PATH, stored())]).await;
+    let registries = hasty();
+    let mut repository = registries.repository(&Reference::parse(&fake.image()).unwrap(), None).for_pushing();
+    repository.put_blob(&blob, || Box::pin(futures::stream::empty())).await.unwrap();
+    repository.put_manifest("1", "a/b", Default::default()).await.unwrap();
+    assert_eq!(fake.asked.lock().unwrap().len(), 7);
 }
 
 #[tokio::test]

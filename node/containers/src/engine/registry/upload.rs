@@ -10,7 +10,7 @@ use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
 use hyper::{Method, Request, StatusCode};
 
 use super::connection::Answer;
-use super::retries::Patience;
+use super::retries::{Patience, Retries};
 use super::{Descriptor, RegistryError, Repository};
 use crate::driver::PULL_MAX;
 use crate::pieces::Files;
@@ -25,10 +25,22 @@ impl Repository<'_> {
     pub async fn has_blob(&mut self, digest: &str) -> Result<bool, RegistryError> {
         let path = format!("/v2/{}/blobs/{digest}", self.name);
         // Some registries refuse to say that of a repository that does not exist yet. An upload tells the reason.
-        Ok(self.send_change(Method::HEAD, &path, None).await?.status.is_success())
+        match self.send_change(Method::HEAD, &path, None).await {
+            Err(RegistryError::Busy { .. } | RegistryError::Interrupted { .. }) => Ok(false),
+            answer => Ok(answer?.status.is_success()),
+        }
     }
 
-    pub async fn put_blob(&mut self, blob: &Descriptor, content: Files) -> Result<(), RegistryError> {
+    /// Uploads a blob, and begins again after an error that may pass. `content` returns it from its start each time.
+    pub async fn put_blob(&mut self, blob: &Descriptor, content: impl Fn() -> Files) -> Result<(), RegistryError> {
+        let mut retries = Retries::new(self.registries.layer);
+        while let Err(error) = self.upload(blob, content()).await {
+            retries.pause(error).await?;
+        }
+        Ok(())
+    }
+
+    async fn upload(&mut self, blob: &Descriptor, content: Files) -> Result<(), RegistryError> {
         let path = format!("/v2/{}/blobs/uploads/", self.name);
         let begun = self.send_change(Method::POST, &path, None).await?;
         let Some(location) = begun.header(LOCATION).filter(|_| begun.status == StatusCode::ACCEPTED) else {
@@ -51,8 +63,15 @@ impl Repository<'_> {
 
     pub async fn put_manifest(&mut self, tag: &str, media_type: &str, manifest: Bytes) -> Result<(), RegistryError> {
         let path = format!("/v2/{}/manifests/{tag}", self.name);
-        let answer = self.send_change(Method::PUT, &path, Some((media_type, manifest))).await?;
-        if answer.status.is_success() { Ok(()) } else { Err(self.refused(&path, answer).await) }
+        let mut retries = Retries::new(self.registries.layer);
+        loop {
+            let error = match self.send_change(Method::PUT, &path, Some((media_type, manifest.clone()))).await {
+                Ok(answer) if answer.status.is_success() => return Ok(()),
+                Ok(answer) => self.refused(&path, answer).await,
+                Err(error) => error,
+            };
+            retries.pause(error).await?;
+        }
     }
 
     async fn send_change(

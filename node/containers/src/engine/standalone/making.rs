@@ -137,7 +137,7 @@ fn name_volumes(mounts: &mut [Mount]) -> Vec<String> {
 fn provide_volumes(bundle: &Bundle) -> std::io::Result<()> {
     for mount in &bundle.plan.spec.mounts {
         // One that exists may be locked for long, while a container fills or mounts it.
-        let is_missing = |volume: &&VolumeDir| !volume.0.join(volumes::RECORD).exists();
+        let is_missing = |volume: &&VolumeDir| matches!(volume.0.join(volumes::RECORD).try_exists(), Ok(false));
         let Some(volume) = bundle.volumes.get(&mount.target).filter(is_missing) else { continue };
         let options = mount.volume_options.clone().unwrap_or_default();
         volume.provide(&options.labels, &options.driver_config.map_or_else(BTreeMap::new, |driver| driver.options))?;

@@ -92,8 +92,8 @@ impl Images for Storage {
         Ok(in_pieces(move |out| store.write_archive(&exported, out)))
     }
 
-    async fn layer(&self, diff_id: &str) -> Option<Files> {
-        self.puller.sharing().send(diff_id).await
+    async fn layer(&self, diff_id: &str, to: shoal_protocol::NodeId) -> Option<Files> {
+        self.puller.sharing().send(diff_id, to).await
     }
 
     async fn commit(&self, task: TaskId, image: NewImage) -> Result<String, DriverError> {

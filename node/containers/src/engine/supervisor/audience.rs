@@ -1,6 +1,7 @@
 //! Copies a stream of a container to the clients that are attached to it.
 //!
-//! As with Docker, a client loses nothing: the container waits while one of them does not read.
+//! As with Docker, a client loses nothing: the container waits while one of them does not read. The daemon drops those
+//! that only watch and hold it up for long.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, PipeWriter, Write, pipe};
@@ -9,8 +10,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::pipe::fcntl_setpipe_size;
 
-/// Upper bound on the clients of a stream. A further one takes the place of the oldest, which has probably gone: for
-/// one behind another node, that shows only with the next output.
+/// Upper bound on the clients of a stream. A further one takes the place of the oldest.
 const CLIENTS_MAX: usize = 16;
 
 /// Size in bytes to which a client's pipe grows for the last output of a container, so that nobody has to wait for it.

@@ -2,7 +2,8 @@
 //!
 //! Every target is looked up below the container's root, whatever symbolic links the image or a volume has, and mounted
 //! on by descriptor, so that it cannot be exchanged in between. Mounts below `/dev` are left to the runtime, because it
-//! mounts a new `/dev`. No device in a mount can be opened, as in the rest of the container.
+//! mounts a new `/dev`. No device in a mount can be opened, as in the rest of the container, but one that it has
+//! anyway.
 
 use std::fs;
 use std::io;
@@ -18,7 +19,7 @@ use shoal_protocol::spec::mount::{MountKind, Propagation};
 use super::rootfs::{MountPoint, Root};
 use super::{SuperviseError, runtime_spec, volume};
 use crate::engine::bundle::{Bundle, BundleDir};
-use crate::engine::volumes::Content;
+use crate::engine::volumes::{Content, is_common_device};
 
 /// Mode of a tmpfs for which neither the spec nor the image sets one. Source: Linux.
 const TMPFS_MODE_DEFAULT: u32 = 0o1777;
@@ -60,11 +61,13 @@ pub fn mount_all(directory: &BundleDir, bundle: &Bundle, root: &Root) -> Result<
         let point = root.mount_point(&mount.target, is_directory).map_err(refused)?;
         let target = real_target(directory, mount, &point)?;
         if target.starts_with("/dev/") {
-            mounted.left.push(leave(directory, mount, tree, &target, &point).map_err(refused)?);
+            mounted
+                .left
+                .push(leave(directory, mount, tree, &target, &Tmpfs::new(bundle, mount, &point)).map_err(refused)?);
         } else if let Some(tree) = tree {
             attach(&tree, &point).map_err(refused)?;
         } else {
-            mount_tmpfs(mount, &point).map_err(refused)?;
+            mount_tmpfs(mount, &point, &Tmpfs::new(bundle, mount, &point)).map_err(refused)?;
         }
         mounted.targets.push(target);
     }
@@ -176,7 +179,7 @@ fn clone_tree(source: &Path, recursive: bool, read_only: bool, propagation: Prop
         flags |= OpenTreeFlags::AT_RECURSIVE;
     }
     let tree = open_tree(CWD, source, flags)?;
-    let mut attributes = libc::MOUNT_ATTR_NODEV;
+    let mut attributes = if is_common_device(&fstat(&tree)?) { 0 } else { libc::MOUNT_ATTR_NODEV };
     if read_only {
         attributes |= libc::MOUNT_ATTR_RDONLY;
     }
@@ -219,23 +222,36 @@ pub(super) fn set_attributes(tree: &OwnedFd, set: u64, propagation: u64, flags: 
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-fn tmpfs_data(mount: &Mount, point: &MountPoint) -> Vec<String> {
-    let options = mount.tmpfs_options.clone().unwrap_or_default();
-    let mode = match (options.mode, point.mode) {
-        (0, Some(mode)) => mode,
-        (0, None) => TMPFS_MODE_DEFAULT,
-        (mode, _) => mode,
-    };
-    let size = (options.size_bytes > 0).then(|| format!("size={}", options.size_bytes));
-    [format!("mode={mode:o}")].into_iter().chain(size).collect()
+/// The options of a tmpfs.
+struct Tmpfs {
+    /// Those that the file system reads.
+    data: Vec<String>,
+    is_executable: bool,
 }
 
-fn mount_tmpfs(mount: &Mount, point: &MountPoint) -> io::Result<()> {
-    let mut flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+impl Tmpfs {
+    fn new(bundle: &Bundle, mount: &Mount, point: &MountPoint) -> Self {
+        let options = mount.tmpfs_options.clone().unwrap_or_default();
+        let mode = match (options.mode, point.mode) {
+            (0, Some(mode)) => mode,
+            (0, None) => TMPFS_MODE_DEFAULT,
+            (mode, _) => mode,
+        };
+        let size = (options.size_bytes > 0).then(|| format!("size={}", options.size_bytes));
+        let further = bundle.standing.iter().filter_map(|own| own.settings.tmpfs_options.get(&mount.target)).flatten();
+        let (owner, flags): (Vec<String>, Vec<String>) = further.cloned().partition(|option| option.contains('='));
+        let data = [format!("mode={mode:o}")].into_iter().chain(size).chain(owner).collect();
+        Self { data, is_executable: flags.last().is_some_and(|flag| flag == "exec") }
+    }
+}
+
+fn mount_tmpfs(mount: &Mount, point: &MountPoint, tmpfs: &Tmpfs) -> io::Result<()> {
+    let mut flags = MountFlags::NOSUID | MountFlags::NODEV;
+    flags.set(MountFlags::NOEXEC, !tmpfs.is_executable);
     if mount.read_only {
         flags |= MountFlags::RDONLY;
     }
-    let data = std::ffi::CString::new(tmpfs_data(mount, point).join(","))?;
+    let data = std::ffi::CString::new(tmpfs.data.join(","))?;
     let target = format!("/proc/self/fd/{}", point.handle.as_raw_fd());
     Ok(mount_new("tmpfs", target, "tmpfs", flags, data.as_c_str())?)
 }
@@ -247,13 +263,13 @@ fn leave(
     mount: &Mount,
     tree: Option<OwnedFd>,
     target: &str,
-    point: &MountPoint,
+    tmpfs: &Tmpfs,
 ) -> io::Result<runtime::Mount> {
     let access: &[&str] = if mount.read_only { &["ro"] } else { &[] };
     let Some(tree) = tree else {
-        let data = tmpfs_data(mount, point);
-        let data: Vec<&str> = data.iter().map(String::as_str).collect();
-        let options = [access, &["nosuid", "nodev", "noexec"], &data].concat();
+        let data: Vec<&str> = tmpfs.data.iter().map(String::as_str).collect();
+        let options =
+            [access, &["nosuid", "nodev", if tmpfs.is_executable { "exec" } else { "noexec" }], &data].concat();
         return runtime_spec::mount(target, "tmpfs", "tmpfs", &options).map_err(io::Error::other);
     };
     let parked = directory.path("mounts").join(target.replace('/', "_"));

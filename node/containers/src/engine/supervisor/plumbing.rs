@@ -54,6 +54,10 @@ impl Outside {
         };
         // The input of a terminal has no end.
         let inputs = Inputs { stdin, is_once: spec.is_stdin_once() && terminal.is_none(), terminal };
-        Streams::new(directory, outputs, bundle.log, Console::open(directory, inputs)?)
+        let mut streams = Streams::new(directory, outputs, bundle.log, Console::open(directory, inputs)?)?;
+        if spec.awaits_client() {
+            streams.await_client(shoal_protocol::spec::container::AWAIT_CLIENT_MAX);
+        }
+        Ok(streams)
     }
 }

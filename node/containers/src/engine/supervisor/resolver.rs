@@ -21,7 +21,10 @@ const LOCAL_HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip
 
 /// Writes the files to the container's directory, from which they are mounted.
 pub fn write(directory: &Path, bundle: &Bundle) -> io::Result<()> {
-    let mut hosts = LOCAL_HOSTS.to_owned();
+    let mut hosts = match bundle.plan.network {
+        NodeNetwork::Host => machine_hosts()?,
+        NodeNetwork::Bridge | NodeNetwork::None => LOCAL_HOSTS.to_owned(),
+    };
     for entry in &bundle.plan.spec.hosts {
         hosts.push_str(&host_entry(entry, &bundle.gateway.to_string()));
     }
@@ -33,7 +36,8 @@ pub fn write(directory: &Path, bundle: &Bundle) -> io::Result<()> {
     };
     // The addresses in the cluster's networks come first, because databases announce the first one that they find.
     for address in bundle.plan.attachments.iter().map(|place| place.address).chain(address) {
-        hosts.push_str(&format!("{address}\t{}\n", bundle.hostname));
+        let short = bundle.hostname.split_once('.').map_or_else(String::new, |(short, _)| format!(" {short}"));
+        hosts.push_str(&format!("{address}\t{}{short}\n", bundle.hostname));
     }
     let resolv = resolv_conf(&bundle.plan).to_string();
     for (name, text) in NETWORK_FILES.iter().zip([hosts, format!("{}\n", bundle.hostname), resolv]) {
@@ -50,6 +54,15 @@ pub fn write(directory: &Path, bundle: &Bundle) -> io::Result<()> {
 pub fn asks_daemon(directory: &Path, plan: &ContainerPlan) -> bool {
     let is_outsider = plan.attachments.is_empty() && plan.network == NodeNetwork::Bridge;
     is_outsider && ResolvConf::read(&directory.join("resolv.conf")).servers == [RESOLVER.into()]
+}
+
+/// Returns the machine's own entries, which Docker gives to a container in the machine's network.
+fn machine_hosts() -> io::Result<String> {
+    match fs::read("/etc/hosts") {
+        Ok(bytes) => Ok(format!("{}\n", String::from_utf8_lossy(&bytes).trim_end())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(LOCAL_HOSTS.to_owned()),
+        Err(error) => Err(error),
+    }
 }
 
 fn host_entry(entry: &str, gateway: &str) -> String {

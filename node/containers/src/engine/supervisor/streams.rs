@@ -3,11 +3,14 @@
 //! A line of a file is `<seconds>.<nanoseconds> <F or P> <bytes>`. F means that a line feed ended the line. P means
 //! that this is only a part of a line, because the line was too long or was never ended. Output that cannot be written,
 //! because the disk is full, is lost, and the container continues: it waits only for attached clients.
+//!
+//! Each file after the first begins with `# <number>`, by which a reader notices that it has missed one.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write, pipe};
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::fchown;
@@ -23,6 +26,9 @@ use crate::engine::settings::LogLimits;
 
 /// Upper bound on a stored line in bytes; a longer one is stored in parts.
 pub const LINE_BYTES_MAX: usize = 16 * 1024;
+
+/// The start of the line that has the number of a file.
+pub const NUMBER_MARK: &str = "# ";
 
 /// Number of reads from one stream before the other has its turn. Together they are more than a pipe holds.
 const READS_PER_TURN: usize = 32;
@@ -48,6 +54,8 @@ struct Recorder {
     limits: LogLimits,
     file: Option<File>,
     bytes: u64,
+    /// Number of files before the present one.
+    rotations: u64,
     line: Vec<u8>,
     audience: Audience,
 }
@@ -62,6 +70,7 @@ impl Recorder {
             limits,
             file: None,
             bytes: 0,
+            rotations: 0,
             line: Vec::new(),
             audience: Audience::default(),
         };
@@ -145,6 +154,10 @@ impl Recorder {
         if self.bytes + text.len() as u64 > self.limits.file_bytes {
             self.rotate();
         }
+        self.append(text);
+    }
+
+    fn append(&mut self, text: &[u8]) {
         let Some(file) = &mut self.file else { return };
         match file.write_all(text) {
             Ok(()) => self.bytes += text.len() as u64,
@@ -163,7 +176,10 @@ impl Recorder {
             let _ = fs::rename(self.directory.join(&pair[1]), self.directory.join(&pair[0]));
         }
         // If no new file can be opened, output still goes to the old one.
-        let _ = self.open();
+        if self.open().is_ok() {
+            self.rotations += 1;
+            self.append(format!("{NUMBER_MARK}{}\n", self.rotations).as_bytes());
+        }
     }
 
     /// Drops the pipe, and writes the last line even if no line feed has ended it.
@@ -183,6 +199,8 @@ impl Recorder {
 pub struct Streams {
     outputs: [Recorder; 2],
     console: Console,
+    /// The time until which no output is read unless a client has attached.
+    awaits_client_until: Option<Instant>,
 }
 
 impl Streams {
@@ -195,13 +213,23 @@ impl Streams {
         console: Console,
     ) -> io::Result<Self> {
         let recorder = |stream, pipe| Recorder::new(directory, stream, pipe, limits);
-        Ok(Self { outputs: [recorder("stdout", Some(stdout))?, recorder("stderr", stderr)?], console })
+        Ok(Self {
+            outputs: [recorder("stdout", Some(stdout))?, recorder("stderr", stderr)?],
+            console,
+            awaits_client_until: None,
+        })
+    }
+
+    /// Leaves the output in its pipes until a client attaches, for `limit` at most.
+    pub fn await_client(&mut self, limit: Duration) {
+        self.awaits_client_until = Some(Instant::now() + limit);
     }
 
     /// Attaches the clients that wait. If that fails, the daemon sees its connection end.
     fn attach(&mut self) {
         let mut copy = |stream: usize, wish: &Wish| {
             let Recorder { pipe: Some(_), line, audience, .. } = &mut self.outputs[stream] else { return Ok(None) };
+            self.awaits_client_until.take_if(|_| wish.from_start);
             // The begun line, such as a prompt, is not stored yet.
             audience.add(if wish.from_start { line } else { &[] }).map(Some)
         };
@@ -221,11 +249,13 @@ impl Streams {
         loop {
             let watched = [ended, termination.requested(), self.console.asked()];
             let mut waiting = watched.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).to_vec();
-            waiting.extend(self.outputs.iter().flat_map(Recorder::waits_for));
+            let held = self.awaits_client_until.and_then(|until| until.checked_duration_since(Instant::now()));
+            waiting.extend(self.outputs.iter().filter(|_| held.is_none()).flat_map(Recorder::waits_for));
             waiting.extend(
                 health.as_ref().and_then(Monitor::waits_for).map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)),
             );
-            let timeout = health.as_ref().map(Monitor::timeout).into_iter().chain(termination.timeout()).min();
+            let timeout =
+                health.as_ref().map(Monitor::timeout).into_iter().chain(termination.timeout()).chain(held).min();
             let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
             match poll(&mut waiting, timeout.as_ref()) {
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
@@ -236,12 +266,13 @@ impl Streams {
             if has_client {
                 self.attach();
             }
-            for recorder in &mut self.outputs {
+            for recorder in self.outputs.iter_mut().filter(|_| over || held.is_none()) {
                 recorder.read(&mut buffer, over);
             }
             if is_asked {
                 // If the signal cannot be sent, the container is killed after its grace.
                 let _ = termination.begin(ended);
+                self.awaits_client_until = None;
                 health = None; // a container that is about to end fails its checks
             }
             if over {

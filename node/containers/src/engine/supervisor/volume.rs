@@ -36,26 +36,35 @@ const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::
 pub fn provide(volume: &VolumeDir, options: &VolumeOptions, target: &str, root: &Root) -> io::Result<()> {
     let device = options.driver_config.as_ref().map(|driver| driver.options.clone()).unwrap_or_default();
     let (record, _lock) = volume.provide(&options.labels, &device)?;
-    if let Some(device) = Device::parse(&record.options).map_err(io::Error::other)? {
+    let record = volume.follow(record, &device)?;
+    let device = Device::parse(&record.options).map_err(io::Error::other)?;
+    let is_mounted = device.is_some();
+    if let Some(device) = device {
         // Only this container sees the mount, which ends with it.
         device.mount(&volume.data())?;
     }
     let filling = volume.0.join(FILLING);
     let is_empty = fs::read_dir(volume.data())?.next().is_none();
-    if options.no_copy || !is_empty && !filling.exists() {
+    if options.no_copy || !is_empty && !filling.try_exists()? {
         return Ok(());
     }
     let Some(source) = root.directory(target)? else { return Ok(()) };
     File::create(&filling)?;
     let area = openat(CWD, &volume.0, DIRECTORY, Mode::empty())?;
     let data = openat(&area, "_data", DIRECTORY, Mode::empty())?;
-    Filler { area }.fill(&source, &data, 0)?;
+    let filler = match is_mounted {
+        false => Filler { area, partial: PARTIAL.to_owned() },
+        // No file can be moved to another mount. Other nodes may fill the same storage, each with a name of its own.
+        true => Filler { area: data.try_clone()?, partial: format!(".{PARTIAL}-{}", record.created.0) },
+    };
+    filler.fill(&source, &data, 0)?;
     fs::remove_file(filling)
 }
 
 struct Filler {
-    /// The volume's own directory, in which files are written before they are moved into the volume.
+    /// The directory in which a file is written before it is moved to its place, and its name there.
     area: OwnedFd,
+    partial: String,
 }
 
 impl Filler {
@@ -103,13 +112,21 @@ impl Filler {
     fn file(&self, source: &OwnedFd, target: &OwnedFd, name: &std::ffi::CStr, status: &Stat) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let mut from = File::from(openat(source, name, flags, Mode::empty())?);
-        ignore(Errno::NOENT, unlinkat(&self.area, PARTIAL, AtFlags::empty()))?;
+        ignore(Errno::NOENT, unlinkat(&self.area, &self.partial, AtFlags::empty()))?;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let mut to = File::from(openat(&self.area, PARTIAL, flags, Mode::RUSR | Mode::WUSR)?);
+        let mut to = File::from(openat(&self.area, &self.partial, flags, Mode::RUSR | Mode::WUSR)?);
         io::copy(&mut from, &mut to)?;
         attributes(&from, &to, status)?;
-        if !ignore(Errno::EXIST, renameat_with(&self.area, PARTIAL, target, name, RenameFlags::NOREPLACE))? {
-            unlinkat(&self.area, PARTIAL, AtFlags::empty())?;
+        let moved = match renameat_with(&self.area, &self.partial, target, name, RenameFlags::NOREPLACE) {
+            // NFS and others lack that flag.
+            Err(Errno::INVAL) => match statat(target, name, AtFlags::SYMLINK_NOFOLLOW) {
+                Err(Errno::NOENT) => rustix::fs::renameat(&self.area, &self.partial, target, name),
+                found => found.and(Err(Errno::EXIST)),
+            },
+            moved => moved,
+        };
+        if !ignore(Errno::EXIST, moved)? {
+            unlinkat(&self.area, &self.partial, AtFlags::empty())?;
         }
         Ok(())
     }
@@ -127,7 +144,7 @@ fn attributes(source: impl AsFd, target: impl AsFd, status: &Stat) -> io::Result
         // Other attributes belong to the file system, such as those of overlayfs, or to the machine.
         if name.starts_with("user.") || name == "security.capability" || name.starts_with("system.posix_acl_") {
             let length = fgetxattr(&source, name, &mut value[..])?;
-            fsetxattr(&target, name, &value[..length], XattrFlags::empty())?;
+            ignore(Errno::NOTSUP, fsetxattr(&target, name, &value[..length], XattrFlags::empty()))?;
         }
     }
     let time = |secs, nanos| Timespec { tv_sec: secs, tv_nsec: nanos };

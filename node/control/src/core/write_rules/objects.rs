@@ -59,6 +59,7 @@ pub(super) fn create(
             Kind::Network => format!("network with name {name} already exists"),
         }));
     }
+    let warnings = network.as_ref().map(|spec| hidden_machines(spec, store)).unwrap_or_default();
     let data = match network {
         None => data.to_vec(),
         Some(spec) => allocate(&spec, id, store)?,
@@ -67,7 +68,9 @@ pub(super) fn create(
     let key_generation = if kind == Kind::Secret { key_generation } else { 0 };
     let head =
         ObjectHead { index: at.index, created: at.wall, updated: at.wall, key_generation, name, spec: spec.to_owned() };
-    Ok(PlannedWrite::one(key, Some(Value::Object(Object { head, data })), at.index))
+    let mut planned = PlannedWrite::one(key, Some(Value::Object(Object { head, data })), at.index);
+    planned.written.warnings = warnings;
+    Ok(planned)
 }
 
 fn is_reserved(kind: Kind, name: &str) -> bool {
@@ -78,7 +81,6 @@ fn is_reserved(kind: Kind, name: &str) -> bool {
 fn allocate(spec: &NetworkSpec, id: ObjectId, store: &Store) -> Result<Vec<u8>, WriteError> {
     let settings = settings(store)?;
     let pools = (settings.pools(), settings.pool_prefix);
-    check_machines(spec, store)?;
     let taken = taken(id, store)?;
     let allocate =
         |taken: &[Subnet]| allocator::allocate_blocks(&spec.blocks, &pools.0, pools.1, taken, &in_use(store));
@@ -96,17 +98,16 @@ fn of_machines(store: &Store) -> impl Iterator<Item = (Subnet, &str)> {
     statuses.flat_map(|status| status.ranges.iter().map(|range| (*range, status.hostname.as_str())))
 }
 
-/// Refuses blocks that a user wants for a network where a machine has its own addresses.
-fn check_machines(spec: &NetworkSpec, store: &Store) -> Result<(), WriteError> {
-    for Block { subnet, .. } in &spec.blocks {
-        if let Some((range, hostname)) = of_machines(store).find(|(range, _)| range.overlaps(*subnet)) {
-            return Err(WriteError::Precondition(format!(
-                "invalid pool request: {subnet} overlaps with {range}, which the machine of node {hostname} uses: containers in \
-                 the network would not reach machines there; choose another --subnet"
-            )));
-        }
-    }
-    Ok(())
+/// Returns a warning for each block that a user wants for a network where a machine has its own addresses.
+fn hidden_machines(spec: &NetworkSpec, store: &Store) -> Vec<String> {
+    let warn = |Block { subnet, .. }: &Block| {
+        let (range, hostname) = of_machines(store).find(|(range, _)| range.overlaps(*subnet))?;
+        Some(format!(
+            "{subnet} overlaps with {range}, which the machine of node {hostname} uses: containers in the network do \
+             not reach machines with addresses in {subnet}"
+        ))
+    };
+    spec.blocks.iter().filter_map(warn).collect()
 }
 
 /// Returns the subnets of all networks except `id`. Fails if those of any network cannot be read.

@@ -10,9 +10,8 @@ use std::time::Duration;
 
 use shoal_protocol::NodeId;
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::node_loss::OnNodeLoss;
+use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::templates::{TaskContext, volume_names};
-use shoal_protocol::spec::{ModeKind, Mount};
 use shoal_protocol::value::{Slot, SlotTask};
 
 use super::Reconciler;
@@ -72,7 +71,7 @@ impl Reconciler<'_, '_> {
         if let Some(first) = self.called_to(&volumes).filter(|first| !was_placed && takes(first)) {
             return Ok(Some(first));
         }
-        let may_leave_data = self.desired.spec.on_node_loss().patience(true) == Some(Duration::ZERO);
+        let may_leave_data = self.may_leave_data();
         if volumes.holders.is_empty() && !volumes.parts.is_empty() && !may_leave_data {
             return Err(self.tell_scattered(&volumes.parts));
         }
@@ -98,7 +97,7 @@ impl Reconciler<'_, '_> {
             }
         }
         let last = match last.filter(|id| holders.is_empty() || holders.contains(id)) {
-            None => self.one_of_several(slot, &holders.iter().copied().filter(may_run_there).collect())?,
+            None => self.one_of_several(name, slot, &holders.iter().copied().filter(may_run_there).collect())?,
             known => known,
         };
         if let Some(last) = last {
@@ -109,9 +108,13 @@ impl Reconciler<'_, '_> {
         }
         // A node that is there keeps the task's data, even if it takes no task now: it is drained, or full. Another
         // node's volume of the same name has other data.
-        let waits = self.desired.spec.on_node_loss() == OnNodeLoss::Wait;
+        let waits = self.on_node_loss.patience(true).is_none();
         let stays = last.is_some_and(|last| is_up(&last) && (waits || may_run_there(&last)));
         let other = holders.iter().copied().find(|id| takes(id));
+        // The wait for a lost node is over, and what another one has is likely to be older.
+        if other.is_some() && last.is_some_and(|last| !is_up(&last)) && self.needs_choice() {
+            return Err(self.tell_several(&holders));
+        }
         if other.is_some() && (may_leave_data || !stays || !self.writes_volumes()) {
             return Ok(other);
         }
@@ -133,19 +136,41 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Chooses among several nodes with volumes of the same names, for a service that must never start with other data
-    /// than its own: the node of its last task. Returns an error if there is none, as only the user knows then.
-    fn one_of_several(&self, slot: &Slot, holders: &BTreeSet<NodeId>) -> Result<Option<NodeId>, String> {
-        let is_single = self.mode == ModeKind::Replicated { replicas: 1 };
-        let waits = self.desired.spec.on_node_loss() == OnNodeLoss::Wait;
-        if holders.len() < 2 || !is_single || !waits || !self.writes_volumes() {
+    /// Chooses among several nodes with volumes of the same names, for a service that means one by each name: the node
+    /// of its last task, or the one where other tasks use them. Returns an error if there is none, as only the user
+    /// knows then.
+    fn one_of_several(
+        &self,
+        name: SlotName,
+        slot: &Slot,
+        holders: &BTreeSet<NodeId>,
+    ) -> Result<Option<NodeId>, String> {
+        if holders.len() < 2 {
             return Ok(None);
         }
+        let used: Vec<NodeId> = self.nodes_of_sharers(name).into_keys().filter(|id| holders.contains(id)).collect();
+        let used = used.first().copied().filter(|_| used.len() == 1);
+        if !self.needs_choice() {
+            return Ok(used);
+        }
         let last = slot.tasks.iter().find_map(|task| task.node).filter(|id| holders.contains(id));
-        last.or(self.first_node.filter(|id| holders.contains(id))).map(Some).ok_or_else(|| {
-            let names: Vec<&str> = holders.iter().map(|id| &*self.cluster.nodes[id].hostname).collect();
-            format!("several nodes have its volumes: {}; choose one with 'shoal service move'", names.join(", "))
-        })
+        let chosen = last.or(self.first_node.filter(|id| holders.contains(id))).or(used);
+        chosen.map(Some).ok_or_else(|| self.tell_several(holders))
+    }
+
+    /// Returns true if only the user may choose between two volumes of one name.
+    fn needs_choice(&self) -> bool {
+        self.desired.spec.shares_volumes() && self.writes_volumes() && !self.may_leave_data()
+    }
+
+    /// Returns true if the user has said that the data are not worth a moment's wait, as those of a cache.
+    fn may_leave_data(&self) -> bool {
+        self.on_node_loss.patience(true) == Some(Duration::ZERO)
+    }
+
+    fn tell_several(&self, holders: &BTreeSet<NodeId>) -> String {
+        let names: Vec<&str> = holders.iter().map(|id| &*self.cluster.nodes[id].hostname).collect();
+        format!("several nodes have its volumes: {}; choose one with 'shoal service move'", names.join(", "))
     }
 
     /// Returns false if tasks only read their named volumes, so that one copy is as good as another.
@@ -182,7 +207,7 @@ impl Reconciler<'_, '_> {
         let wanted: BTreeMap<NodeId, BTreeSet<String>> =
             self.cluster.nodes.keys().map(|id| (*id, names(name, id))).collect();
         // Where replicas have the same names for their volumes, those on a node belong to the replica that runs there.
-        let neighbours = self.neighbours(name);
+        let neighbours = if self.desired.spec.shares_volumes() { BTreeMap::new() } else { self.neighbours(name) };
         let mut own: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
         for (id, wanted) in &wanted {
             let mut found: BTreeSet<String> = wanted.iter().filter(|volume| has(id, volume)).cloned().collect();

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::UpdateOrder;
+use shoal_protocol::spec::{RestartCondition, UpdateOrder};
 use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, TaskId, TaskState};
 
@@ -12,7 +12,7 @@ use super::Reconciler;
 use crate::orchestrator::slot::{self, head, should_run};
 use crate::orchestrator::template_of;
 use crate::scheduler::TaskResources;
-use crate::updater::{self, Phase};
+use crate::updater::{self, Change, Phase};
 
 impl Reconciler<'_, '_> {
     /// Takes the next step of the service's update.
@@ -33,6 +33,11 @@ impl Reconciler<'_, '_> {
             policy: &self.policy,
             rolls_back: self.desired.rolled_back,
             index: self.desired.update,
+            change: match self.restart_policy().condition {
+                _ if !self.desired.has_new_tasks => Change::Other,
+                RestartCondition::Any => Change::Tasks,
+                RestartCondition::None | RestartCondition::OnFailure => Change::OneOffTasks,
+            },
             progress: self.progress.as_ref(),
             slots: &phases,
             failures,

@@ -36,7 +36,7 @@ impl Reconciler<'_, '_> {
     /// tells whether a task has data there.
     pub(super) fn waited_for_until(&self, node: NodeId, keeps_data: bool) -> Option<Time> {
         let since = self.cluster.nodes.get(&node)?.failed_since?;
-        let until = self.desired.spec.on_node_loss().patience(keeps_data).map_or(NEVER, |patience| since + patience);
+        let until = self.on_node_loss.patience(keeps_data).map_or(NEVER, |patience| since + patience);
         (until > self.input.now.time).then_some(until)
     }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn with_volume(replicas: u32, image: &str, source: &str, label: &str) -> String {
+pub(super) fn with_volume(replicas: u32, image: &str, source: &str, label: &str) -> String {
     with_volumes(replicas, image, &[source], label)
 }
 
@@ -14,7 +14,7 @@ fn with_volumes(replicas: u32, image: &str, sources: &[&str], label: &str) -> St
 }
 
 impl World {
-    fn set_volumes(&mut self, node: u128, volumes: &[&str]) {
+    pub(super) fn set_volumes(&mut self, node: u128, volumes: &[&str]) {
         let volumes = volumes.iter().map(|name| ((*name).to_owned(), None)).collect();
         self.cluster.nodes.get_mut(&NodeId(node)).unwrap().volumes = volumes;
     }
@@ -260,7 +260,9 @@ fn a_database_starts_on_one_of_two_volumes_only_when_its_user_has_chosen() {
         world.settle_and_wait(3);
         world
     };
-    assert_eq!(with_two(&with_volume(1, "a", "db", "")).nodes_used(), [2], "others take any");
+    assert_eq!(with_two(&with_volume(1, "a", "db", "")).current()[0].1.node, None, "also without the label");
+    let cache = waiting(1, "").replace(r#"on-node-loss":"wait"#, r#"patience":"0s"#);
+    assert_eq!(with_two(&cache).nodes_used(), [2], "a cache takes any");
     assert_eq!(with_two(&waiting(2, "")).nodes_used(), [2, 3], "each replica has one");
     let mut world = with_two(&waiting(1, ""));
     let task = world.current()[0].1.clone();

@@ -60,7 +60,8 @@ fn the_end_of_a_program_that_runs_once_is_no_failure_of_its_update() {
     for (condition, end, want) in [
         ("none", TaskState::Complete, UpdateState::Completed),
         ("none", TaskState::Failed, UpdateState::Paused),
-        ("on-failure", TaskState::Complete, UpdateState::Paused),
+        ("on-failure", TaskState::Complete, UpdateState::Completed),
+        ("any", TaskState::Complete, UpdateState::Paused),
     ] {
         let policy = format!(r#""RestartPolicy":{{"Condition":"{condition}"}},"ContainerSpec""#);
         let spec = |image| with_policy(1, image, "").replace(r#""ContainerSpec""#, &policy);

@@ -267,7 +267,7 @@ fn templates_are_filled_in_for_the_node_or_reject_the_task() {
 #[test]
 fn a_failed_removal_is_due_again() {
     let mut agent = agent();
-    agent.found(vec![found(1, FoundState::Exited { code: 0 })], at(1));
+    agent.found(vec![found(1, FoundState::exited(0))], at(1));
     agent.sync_complete(at(1));
     assert_eq!(calls(&drain(&mut agent)), [&DriverCall::Remove(TaskId(1))]);
     agent.handle_report(TaskId(1), DriverReport::Failed { error: "busy".to_owned() }, at(2));

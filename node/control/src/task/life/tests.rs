@@ -380,11 +380,11 @@ fn found_containers_are_taken_for_what_they_are() {
     for (name, state, told_to_end, want) in [
         ("runs", FoundState::Running(running()), false, (TaskState::Running, Container::Running)),
         ("never started", FoundState::Created, false, (TaskState::Assigned, Container::Created)),
-        ("failed", FoundState::Exited { code: 3 }, false, (TaskState::Failed, Container::Ended)),
-        ("finished", FoundState::Exited { code: 0 }, false, (TaskState::Complete, Container::Ended)),
-        ("killed with its node", FoundState::Exited { code: 137 }, false, (TaskState::Failed, Container::Ended)),
-        ("stopped", FoundState::Exited { code: 143 }, true, (TaskState::Shutdown, Container::Ended)),
-        ("failed before it was replaced", FoundState::Exited { code: 3 }, true, (TaskState::Failed, Container::Ended)),
+        ("failed", FoundState::exited(3), false, (TaskState::Failed, Container::Ended)),
+        ("finished", FoundState::exited(0), false, (TaskState::Complete, Container::Ended)),
+        ("killed with its node", FoundState::exited(137), false, (TaskState::Failed, Container::Ended)),
+        ("stopped", FoundState::exited(143), true, (TaskState::Shutdown, Container::Ended)),
+        ("failed before it was replaced", FoundState::exited(3), true, (TaskState::Failed, Container::Ended)),
     ] {
         let life = Life::adopted(&found(state), told_to_end, NOW);
         assert_eq!((life.status.state, life.container), want, "{name}");

@@ -184,9 +184,11 @@ fn networks_lie_beside_the_machines() {
     for (subnet, want) in
         [("10.0.2.0/24", "10.0.2.7/32"), ("172.20.5.0/24", "172.20.0.0/16"), ("172.16.0.0/12", "172.20.0.0/16")]
     {
-        let refused = carry_out(&mut store, &network_write(2, "two", subnet)).unwrap_err();
+        let at = Moment { index: 9, wall: shoal_protocol::WallTime(0) };
+        let planned = crate::core::write_rules::plan_write(&network_write(2, "two", subnet), &store, |_| false, at);
+        let warnings = planned.unwrap().written.warnings;
         let text = format!("{subnet} overlaps with {want}, which the machine of node n1 uses");
-        assert!(refused.contains(&text), "{refused}");
+        assert!(warnings[0].contains(&text), "{warnings:?}");
     }
     assert!(carry_out(&mut store, &network_write(2, "two", "192.168.7.0/29")).is_ok());
 }

@@ -20,7 +20,7 @@ fn a_restart_changes_nothing_about_tasks_that_had_ended() {
         if is_told_first {
             set(&mut agent, &told, at(9));
         }
-        agent.found(vec![found(1, FoundState::Exited { code: 143 }), found(2, FoundState::Exited { code: 3 })], at(9));
+        agent.found(vec![found(1, FoundState::exited(143)), found(2, FoundState::exited(3))], at(9));
         set(&mut agent, &told, at(9));
         drain(&mut agent);
         let reports: BTreeMap<TaskId, TaskReport> =
@@ -49,8 +49,8 @@ fn a_wanted_container_is_adopted_in_either_order() {
         ];
         let list = vec![
             found(1, FoundState::Running(running(1))),
-            found(2, FoundState::Exited { code: 143 }),
-            found(3, FoundState::Exited { code: 137 }),
+            found(2, FoundState::exited(143)),
+            found(3, FoundState::exited(137)),
         ];
         if wanted_first {
             set(&mut agent, &tasks, at(1));

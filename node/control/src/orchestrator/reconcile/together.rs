@@ -1,0 +1,57 @@
+//! Keeps tasks that share a volume on one node, while no node that is there has the volume yet.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use shoal_protocol::NodeId;
+use shoal_protocol::record::SlotName;
+
+use super::Reconciler;
+use crate::orchestrator::slot;
+
+/// Interval at which a service is planned while it waits for another one, whose changes do not mark it.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+
+impl Reconciler<'_, '_> {
+    /// Returns the node on which other tasks use the volumes of a slot's next task; `None` if there is no such node.
+    /// Returns an error with the reason if the task has to wait.
+    pub(super) fn beside_sharers(&self, name: SlotName) -> Result<Option<NodeId>, String> {
+        let nodes = self.nodes_of_sharers(name);
+        if let Some(node) = nodes.keys().find(|id| self.request.refusal(**id, self.cluster).is_none()) {
+            return Ok(Some(*node));
+        }
+        match (nodes.first_key_value(), &self.input.sharers.unplanned) {
+            (Some((id, service)), _) => {
+                let hostname = &self.cluster.nodes[id].hostname;
+                Err(format!("waiting for room on node {hostname}, where it shares a volume with {service}"))
+            }
+            (None, Some(service)) => {
+                Err(format!("waiting for {service}, with which it shares a volume, to get a node"))
+            }
+            (None, None) => Ok(None),
+        }
+    }
+
+    /// Returns the nodes of the other tasks that share the volumes of a slot, each with the name of a service. Nodes
+    /// that the constraints rule out do not count: there the user means another volume of the same name.
+    pub(super) fn nodes_of_sharers(&self, name: SlotName) -> BTreeMap<NodeId, &str> {
+        let spec = &self.desired.spec;
+        if !spec.shares_volumes() || spec.common_mounts().next().is_none() {
+            return BTreeMap::new();
+        }
+        let replicas = self.slots.iter().filter(|(other, _)| **other != name).flat_map(|(_, slot)| slot.current());
+        let replicas = replicas.filter_map(|task| Some((task.node?, spec.name.as_str())));
+        let others = self.input.sharers.nodes.iter().map(|(id, service)| (*id, service.as_str()));
+        let counts = |id: &NodeId| {
+            self.cluster.nodes.get(id).is_some_and(|node| !node.failed && self.request.is_wanted_on(*id, node))
+        };
+        replicas.chain(others).filter(|(id, _)| counts(id)).collect()
+    }
+
+    /// Schedules another plan while a task may wait for another service.
+    pub(super) fn watch_sharers(&mut self) {
+        if self.input.sharers.unplanned.is_some() && self.slots.values().any(slot::is_pending) {
+            self.wake_at(self.input.now.time + LOOK_EVERY);
+        }
+    }
+}

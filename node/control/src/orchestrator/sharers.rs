@@ -1,0 +1,56 @@
+//! Finds where the other services run that mount the volumes of a service.
+//!
+//! Nodes report a volume only once a task has made it, and services are planned by different managers. So that two
+//! services do not each make a volume of their own, the younger one waits until the older one is planned, and follows.
+
+use std::collections::BTreeMap;
+
+use shoal_protocol::spec::{OnNodeLoss, ServiceSpec};
+use shoal_protocol::{NodeId, ServiceId};
+
+use crate::scheduler::Cluster;
+use crate::store::Store;
+
+/// The places of the other services that mount a volume of one service.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Sharers {
+    /// The nodes that have a task of such a service, each with the name of one.
+    pub nodes: BTreeMap<NodeId, String>,
+    /// The name of an older one whose task is about to get a node.
+    pub unplanned: Option<String>,
+}
+
+impl Sharers {
+    /// Looks up the sharers of a service.
+    pub fn find(service: ServiceId, store: &Store, cluster: &Cluster) -> Self {
+        let mut sharers = Self::default();
+        let (Some(own), Some(spec)) = (store.service(service), store.service_spec(service)) else { return sharers };
+        if !spec.shares_volumes() || spec.common_mounts().next().is_none() {
+            return sharers;
+        }
+        for (id, object, other) in store.services().filter(|(id, _, other)| *id != service && is_sharer(spec, other)) {
+            let mut is_planned = store.slots(id).next().is_some() || other.tasks_at_once() == Some(0);
+            for node in store.slots(id).flat_map(|(_, slot)| slot.current()).filter_map(|task| task.node) {
+                match cluster.nodes.get(&node) {
+                    Some(known) if !known.failed => drop(sharers.nodes.insert(node, other.name.clone())),
+                    Some(known) if known.failed_since.is_some() && stays(other, store) => {}
+                    Some(_) | None => is_planned = false,
+                }
+            }
+            if !is_planned && (object.created, id) < (own.created, service) {
+                sharers.unplanned = Some(other.name.clone());
+            }
+        }
+        sharers
+    }
+}
+
+fn is_sharer(spec: &ServiceSpec, other: &ServiceSpec) -> bool {
+    other.common_mounts().any(|theirs| spec.common_mounts().any(|own| own.source == theirs.source))
+        && other.shares_volumes()
+}
+
+/// Returns true if a service waits for a lost node without a limit.
+fn stays(spec: &ServiceSpec, store: &Store) -> bool {
+    OnNodeLoss::in_force(&spec.labels, store.waits_for_data()).patience(true).is_none()
+}

@@ -1,0 +1,78 @@
+//! Gets the image of a task: the very one that its service's tag led to, where that is known.
+
+use std::convert::Infallible;
+
+use shoal_containers::driver::files::FileError;
+use shoal_containers::driver::{Arrived, DriverError};
+use shoal_control::task::{ContainerPlan, DriverReport};
+use shoal_protocol::TaskId;
+use shoal_protocol::image::Reference;
+use shoal_protocol::spec::ContainerSpec;
+
+use super::{PULL_LOOK_EVERY, Shared, within};
+
+impl Shared {
+    /// Pulls the image of a task unless the node has it. Returns the name by which the driver finds it.
+    pub(super) async fn provide_image(&self, plan: &ContainerPlan) -> Result<String, FileError> {
+        if let Some(name) = self.loaded_image(&plan.spec).await? {
+            return Ok(name);
+        }
+        let image = plan.spec.image_to_pull();
+        if !within(self.deadlines.start, "look for the image", self.driver.has_image(image)).await? {
+            self.pull(plan.task, image).await?;
+        }
+        if plan.spec.image_ids().is_empty() {
+            return Ok(image.to_owned());
+        }
+        let other = format!(
+            "this node has another image {image} than the service: bring that one to all nodes with 'shoal image load \
+             --all', or deploy again"
+        );
+        Ok(self.loaded_image(&plan.spec).await?.ok_or(DriverError::Refused(other))?)
+    }
+
+    /// Finds the image whose ID the service has. Returns its tag or, if that has moved on, the ID.
+    async fn loaded_image(&self, spec: &ContainerSpec) -> Result<Option<String>, DriverError> {
+        let ids = spec.image_ids();
+        if ids.is_empty() {
+            return Ok(None);
+        }
+        let mut images = within(self.deadlines.start, "look for the image", self.driver.images()).await?;
+        images.retain(|image| ids.contains(&image.id.as_str()));
+        let tag = Reference::parse(&spec.image).and_then(|reference| reference.with_default_tag().tagged());
+        if tag.is_some_and(|tag| images.iter().any(|image| image.tags.contains(&tag))) {
+            return Ok(Some(spec.image.clone()));
+        }
+        Ok(images.pop().map(|image| image.id))
+    }
+
+    /// The driver limits the time of a pull. No permit is held meanwhile, so that a slow pull does not delay tasks
+    /// whose images are there.
+    async fn pull(&self, task: TaskId, image: &str) -> Result<(), FileError> {
+        let unwanted = self.lock().workers.get(&task).map(|worker| worker.unwanted.clone()).unwrap_or_default();
+        let pull = async {
+            let auth = self.files.credentials(task).await?;
+            let arrived = Arrived::default();
+            tokio::select! {
+                pulled = self.driver.pull(image, auth.as_ref(), &arrived) => Ok::<_, FileError>(pulled?),
+                never = self.follow_pull(task, &arrived) => match never {},
+            }
+        };
+        let given_up = || DriverError::Refused("the task is not wanted any more".to_owned());
+        unwanted.run_until_cancelled(pull).await.unwrap_or_else(|| Err(given_up().into()))
+    }
+
+    /// Reports each tenth of a pull, and no more, as all nodes hear of it. Never returns.
+    async fn follow_pull(&self, task: TaskId, arrived: &Arrived) -> Infallible {
+        let mut reported = None;
+        loop {
+            tokio::time::sleep(PULL_LOOK_EVERY).await;
+            let (received, total) = *arrived.borrow();
+            let tenths = received.saturating_mul(10).checked_div(total);
+            if tenths.is_some() && tenths != reported {
+                reported = tenths;
+                self.report(task, DriverReport::Pulling { received, total }).await;
+            }
+        }
+    }
+}

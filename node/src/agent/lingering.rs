@@ -1,0 +1,69 @@
+//! Waits for the connections that a task has accepted from its networks. They do not pass the daemon, so the kernel's
+//! table of the container's sockets is the only place that knows them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use shoal_control::task::Farewell;
+use tokio::time::{Instant, sleep};
+
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+
+/// States of a socket. Source: Linux, `include/net/tcp_states.h`.
+const ESTABLISHED: &str = "01";
+const SYN_RECV: &str = "03";
+/// The client has finished sending, and may wait for its answer.
+const CLOSE_WAIT: &str = "08";
+const LISTEN: &str = "0A";
+
+/// Waits until all nodes had the time to learn that a task ends, and then for the connections that it still has.
+pub(super) async fn wait(farewell: Farewell) {
+    let deadline = Instant::now() + farewell.drain;
+    sleep(farewell.notice).await;
+    let Some(pid) = farewell.pid else { return };
+    while Instant::now() < deadline && has_clients(&tables(pid).await) {
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Reads the tables of a process's network namespace. It has none if it has ended, or for a family that is turned off.
+async fn tables(pid: u32) -> String {
+    let read =
+        async |name: &str| tokio::fs::read_to_string(format!("/proc/{pid}/net/{name}")).await.unwrap_or_default();
+    read("tcp").await + &read("tcp6").await
+}
+
+/// Returns true if another container is connected to a port on which this one listens. Source: proc_net(5).
+fn has_clients(tables: &str) -> bool {
+    let sockets = || {
+        tables.lines().filter_map(|line| {
+            let mut fields = line.split_whitespace().skip(1);
+            let ((local, port), (remote, _)) = (fields.next()?.split_once(':')?, fields.next()?.split_once(':')?);
+            Some((port, fields.next()?, local == remote))
+        })
+    };
+    let served: BTreeSet<&str> = sockets().filter(|(_, state, _)| *state == LISTEN).map(|(port, ..)| port).collect();
+    sockets().any(|(port, state, is_own)| {
+        matches!(state, ESTABLISHED | SYN_RECV | CLOSE_WAIT) && served.contains(port) && !is_own
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_accepted_connections_of_others_count() {
+        let listens = "  sl  local_address rem_address   st\n   0: 00000000:0050 00000000:0000 0A 0\n";
+        for (name, line, want) in [
+            ("a client", "1: 0201000A:0050 0301000A:C000 01 0", true),
+            ("one that has finished sending", "1: 0201000A:0050 0301000A:C000 08 0", true),
+            ("one that has its answer", "1: 0201000A:0050 0301000A:C000 06 0", false),
+            ("its connection to a database", "1: 0201000A:C000 0401000A:1538 01 0", false),
+            ("its health check", "1: 0100007F:0050 0100007F:C000 01 0", false),
+            ("none", "", false),
+        ] {
+            assert_eq!(has_clients(&format!("{listens}{line}")), want, "{name}");
+        }
+    }
+}

@@ -72,7 +72,9 @@ impl Follow {
     /// Waits until all lines that exist on the nodes have arrived, and checks that each one arrived once and that none
     /// is missing.
     fn wait_whole(&mut self, lab: &Lab) -> Result<()> {
-        let read = lab.node(1).shoal().ok(&["service", "logs", "--no-trunc", "count"])?;
+        let output = lab.node(1).shoal().run(&["service", "logs", "--no-trunc", "count"])?;
+        ensure!((output.code == 0) != output.stderr.contains("is missing: "), "{output:?}");
+        let read = output.stdout;
         let written = numbers(&read);
         ensure!(!written.is_empty(), "nothing was read: {read}");
         wait_until("all lines that were written have come", WAIT, || {

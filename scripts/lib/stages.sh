@@ -7,7 +7,7 @@ RUFF=ruff==0.17.8
 SLOWEST_SHOWN=5
 
 # Functions with #[test] that are none: other tests start them as a process.
-HELPERS='test(=disk::tests::child_that_writes_until_killed)'
+HELPERS='(test(=disk::tests::child_that_writes_until_killed) | test(=top::screen::tests::panics_with_the_screen_open))'
 
 # Prints seconds as minutes and seconds.
 clock() {

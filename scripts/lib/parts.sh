@@ -69,7 +69,7 @@ CENTRAL=(
 
 # The usual run.
 
-part lints 3 'formatters, shellcheck, ruff and clippy'
+part lints 5 'formatters, shellcheck, ruff and clippy'
 run_lints() {
   need shellcheck shellcheck
   need_ruff
@@ -84,7 +84,7 @@ run_unit() {
   stage 'short tests' nextest --workspace -E "not ($SLOW)"
 }
 
-part simulation 3 'longer simulations, models and other slow tests, with fixed seeds'
+part simulation 5 'longer simulations, models and other slow tests, with fixed seeds'
 run_simulation() {
   build_tests
   stage 'slow tests' nextest --workspace -E "$SLOW"
@@ -168,7 +168,7 @@ run_images() {
   run_cluster
 }
 
-part page 1 'the web page in a browser' node/api/src/page tests/src/browser
+part page 2 'the web page in a browser' node/api/src/page tests/src/browser
 claims_modules page
 run_page() {
   need chromedriver chromium-driver

@@ -410,8 +410,10 @@ impl Moves {
 #[async_trait]
 impl Volumes for Moves {
     async fn volumes(&self, sizes: bool) -> Result<Vec<VolumeInfo>, DriverError> {
+        // The remains of a move may be listed, and then removed with their record, so this looks before and after.
+        let mut hidden = self.hidden();
         let mut volumes = self.volumes.volumes(sizes).await?;
-        let hidden = self.hidden();
+        hidden.extend(self.hidden());
         volumes.retain(|volume| !hidden.contains(&volume.name));
         Ok(volumes)
     }

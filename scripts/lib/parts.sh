@@ -229,7 +229,7 @@ run_docker() {
   stage 'Docker Engine' scripts/engine up "$scratch/engine"
   export SHOAL_TEST_DOCKER_HOST=unix://$scratch/engine/docker.sock
   run_claimed
-  stage 'pulls beside the engine' nextest --workspace registries_give_this_node_what_they_give_docker
+  stage 'pulls beside the engine' nextest --workspace --run-ignored all registries_give_this_node_what_they_give_docker
 }
 
 part docker-clusters 25 'real clusters with the docker driver' node/containers/src/docker tests/tests/e2e/import

@@ -116,6 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn a_copy_is_executed_and_never_changed() {
         let program = SealedProgram::copy_of(Path::new("/bin/sh"), []).unwrap();
         let output = Command::new(program.path()).args(["-c", "echo works"]).output().unwrap();

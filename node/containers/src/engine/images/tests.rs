@@ -86,6 +86,7 @@ impl Fixture {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn both_forms_are_loaded_compressed_or_not() {
     let whole = image("shoal-test/a:1", "one");
     let docker = rewritten(&whole, |name, bytes| (name != "index.json" && name != "oci-layout").then_some(bytes));
@@ -129,6 +130,7 @@ fn saved(reference: &str, config: &str, layer: &str, compress: fn(&[u8]) -> Vec<
 }
 
 #[test]
+#[ignore = "needs root"]
 fn archives_of_all_builders_are_loaded() {
     let plain: fn(&[u8]) -> Vec<u8> = <[u8]>::to_vec;
     for (name, config, layer, compress) in [
@@ -151,6 +153,7 @@ fn archives_of_all_builders_are_loaded() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_image_with_a_wrong_digest_is_refused_and_leaves_nothing() {
     let whole = image("shoal-test/a:1", "one");
     let flipped = |what: fn(&[u8]) -> bool| {
@@ -185,6 +188,7 @@ fn an_image_with_a_wrong_digest_is_refused_and_leaves_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn layers_are_shared_and_go_with_their_last_user() {
     let fixture = Fixture::new();
     fixture.load(&image("shoal-test/a:1", "one")).unwrap();
@@ -207,6 +211,7 @@ fn layers_are_shared_and_go_with_their_last_user() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containers_keep_their_image_while_they_run_and_their_layers_always() {
     let fixture = Fixture::new();
     fixture.load(&image("shoal-test/a:1", "one")).unwrap();
@@ -232,6 +237,7 @@ fn containers_keep_their_image_while_they_run_and_their_layers_always() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn opening_removes_what_a_crash_left() {
     let fixture = Fixture::new();
     fixture.load(&image("shoal-test/a:1", "one")).unwrap();

@@ -80,6 +80,7 @@ fn describe(directory: &Path) -> BTreeMap<PathBuf, String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_volume_arrives_as_it_is() {
     let mut pair = Pair::new();
     fs::create_dir_all(pair.from("deep/down")).unwrap();

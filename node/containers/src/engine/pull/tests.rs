@@ -87,6 +87,7 @@ fn count(fake: &Fake, what: &str) -> usize {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn pulls_of_one_image_are_one_pull() {
     let layer = layer("one");
     let (first, second) = (image(&[&layer], "V=1"), image(&[&layer], "V=2"));
@@ -109,6 +110,7 @@ async fn pulls_of_one_image_are_one_pull() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_index_leads_to_the_image_for_this_machine_and_names_it() {
     let image = image(&[&layer("one")], "V=1");
     let platform = |architecture: &str, manifest: &[u8]| {
@@ -135,6 +137,7 @@ async fn an_index_leads_to_the_image_for_this_machine_and_names_it() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_failed_pull_leaves_no_image() {
     let (one, two) = (layer("one"), layer("two"));
     let good = image(&[&one, &two], "V=1");
@@ -160,6 +163,7 @@ async fn a_failed_pull_leaves_no_image() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_layer_that_has_arrived_is_not_received_again() {
     let (one, two) = (layer("one"), layer(&"two".repeat(1000)));
     let image = image(&[&one, &two], "V=1");
@@ -180,6 +184,7 @@ async fn a_layer_that_has_arrived_is_not_received_again() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_image_that_cannot_be_unpacked_is_received_once() {
     let one = layer("one");
     let lying = with_diff_ids(&[&one], "V=1", &[digest(b"x")]);
@@ -197,6 +202,7 @@ async fn an_image_that_cannot_be_unpacked_is_received_once() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn pulls_of_images_that_share_a_layer_receive_it_once() {
     let (shared, one, two) = (layer("shared"), layer("one"), layer("two"));
     let (first, second) = (image(&[&shared, &one], "V=1"), image(&[&shared, &two], "V=2"));
@@ -211,6 +217,7 @@ async fn pulls_of_images_that_share_a_layer_receive_it_once() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_registry_that_stalls_is_in_no_others_way() {
     let day = std::time::Duration::from_secs(86_400);
     let paths: Vec<String> = (0..=PULLS.total).map(|tag| format!("/v2/a/b/manifests/{tag}")).collect();
@@ -234,6 +241,7 @@ async fn a_registry_that_stalls_is_in_no_others_way() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_pull_ends_with_its_last_caller() {
     let one = image(&[&layer("one")], "A=1");
     let stuck = with_diff_ids(&[&layer("two")], "B=1", &[digest(&layer("two"))]);
@@ -288,6 +296,7 @@ impl Neighbours for Senders {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_registry_sends_a_layer_only_if_no_node_sends_the_right_one() {
     let (right, wrong) = (layer("one"), layer("two"));
     let compressed = zstd::encode_all(&*right, 1).unwrap();
@@ -324,6 +333,7 @@ async fn a_node_that_takes_many_layers_leaves_room_for_another() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_layer_of_version_0_1_gets_its_recipe_when_its_image_is_pulled_again() {
     let (base, top) = (layer("base"), layer("top"));
     let fake = serve(&[("1", &image(&[&base], "V=1")), ("2", &image(&[&base, &top], "V=2"))], Vec::new()).await;

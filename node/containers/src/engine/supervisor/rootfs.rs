@@ -245,6 +245,7 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt, symlink};
 
     #[test]
+    #[ignore = "needs root"]
     fn a_layer_that_comes_twice_counts_where_it_is_highest() {
         // SAFETY: this separates the mounts of this thread alone, which has no open directories.
         unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }.expect("mounts need root");

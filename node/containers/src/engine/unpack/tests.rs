@@ -152,6 +152,7 @@ fn list(root: &Path, directory: &Path, lines: &mut Vec<String>) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn layers_that_docker_refuses_are_refused_with_a_reason() {
     for (name, items, want) in [
         ("below a file", vec![file("a", "x"), file("a/b", "x")], "below a, which is no directory of it"),
@@ -175,6 +176,7 @@ fn layers_that_docker_refuses_are_refused_with_a_reason() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_layer_cannot_be_endless() {
     let target = tempfile::tempdir().unwrap();
     let big = "x".repeat(BYTES_MAX as usize);
@@ -214,6 +216,7 @@ fn a_damaged_archive_is_refused() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_digest_covers_what_follows_the_last_entry() {
     let mut bytes = archive(&[file("a", "x")]);
     bytes.extend(b"garbage that Docker ignores");
@@ -223,6 +226,7 @@ fn the_digest_covers_what_follows_the_last_entry() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_recipe_and_the_files_give_the_same_archive_or_an_error() {
     let again = |bytes: &[u8], change: fn(&Path)| {
         let (target, mut recipe, mut out) = (tempfile::tempdir().unwrap(), Vec::new(), Vec::new());

@@ -32,6 +32,7 @@ use Want::{Arrives, ArrivesHere, Errors};
 const MANIFEST: &str = "/v2/a/b/manifests/1";
 
 #[test]
+#[ignore = "needs root"]
 fn registries_give_this_node_what_they_give_docker() {
     let engine = std::env::var("SHOAL_TEST_DOCKER_HOST").ok();
     // The registries are on a loopback interface that the engine reaches, too. Threads that are started from this one

@@ -7,6 +7,7 @@ use super::*;
 use crate::trees::remove_tree;
 
 #[test]
+#[ignore = "needs root"]
 fn names_are_those_of_a_container() {
     let long = ["d".repeat(200), "e".repeat(200), "f".repeat(255)].join("/");
     let long_lines = [
@@ -39,6 +40,7 @@ fn names_are_those_of_a_container() {
 
 /// Guards against CVE-2021-32760, CVE-2021-41089, CVE-2025-47290: unpacking changes files of the host.
 #[test]
+#[ignore = "needs root"]
 fn links_of_the_layer_lead_on_within_its_root() {
     check(&[
         (
@@ -82,6 +84,7 @@ fn links_of_the_layer_lead_on_within_its_root() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn later_entries_replace_earlier_ones() {
     check(&[
         ("a directory by a file", vec![dir("a"), file("a/b/c", "x"), file("a", "y")], &["a 644 \"y\""]),
@@ -102,6 +105,7 @@ fn later_entries_replace_earlier_ones() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn whiteouts_become_those_of_overlayfs() {
     check(&[
         (
@@ -134,6 +138,7 @@ fn whiteouts_become_those_of_overlayfs() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn devices_modes_and_owners_arrive() {
     check(&[
         (
@@ -183,6 +188,7 @@ fn archives_without_entries_are_empty_trees() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn times_are_those_that_docker_can_set() {
     let target = tempfile::tempdir().unwrap();
     let items = [
@@ -208,6 +214,7 @@ fn times_are_those_that_docker_can_set() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn attributes_arrive_unless_they_steer_this_machine() {
     // Its owner may do all, user 10 may read and write: 10 is a line end.
     let entry = |tag: u16, permissions: u16, id: u32| {

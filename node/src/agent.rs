@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use shoal_containers::driver::files::{FileError, TaskFiles};
 use shoal_containers::driver::{Driver, DriverError, Exit, HealthReport, shortened};
 use shoal_containers::moves::Moves;
@@ -201,7 +202,7 @@ impl AgentHandle {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Tasks> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tasks.lock()
     }
 
     async fn report(&self, task: TaskId, report: DriverReport) {

@@ -5,9 +5,10 @@
 //! the stop yet tries another task.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use shoal_protocol::TaskId;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
@@ -108,7 +109,7 @@ impl ConnectionTracker {
 
     fn tasks(&self) -> MutexGuard<'_, BTreeMap<TaskId, Served>> {
         // Nothing under this lock leaves the counts half-changed, so a panic elsewhere does not make them unusable.
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tasks.lock()
     }
 }
 

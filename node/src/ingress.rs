@@ -10,10 +10,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::{Mutex, MutexGuard};
 use shoal_control::flows::{FLOWS_MAX, Flows};
 use shoal_control::quota::Limits;
 use shoal_control::routes::{Backend, Route, RouteTable};
@@ -411,7 +412,7 @@ fn routes_of(wanted: &Wanted, here: NodeId) -> RouteTable {
 impl Shared {
     fn flows(&self) -> MutexGuard<'_, Flows<Upstream>> {
         // No code can leave the table half-changed under this lock, so it stays usable after a panic.
-        self.flows.lock().unwrap_or_else(PoisonError::into_inner)
+        self.flows.lock()
     }
 
     /// Returns the address from which to connect to a task for a client; `None` for this machine's own. Tasks with

@@ -3,11 +3,12 @@
 use std::fs::File;
 use std::io::{Read, Write};
 use std::process::{Child, Command, ExitStatus};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal};
 use rustix::pty::{OpenptFlags, grantpt, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
@@ -63,7 +64,7 @@ impl Terminal {
         thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(count @ 1..) = from.read(&mut buffer) {
-                written.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(&buffer[..count]);
+                written.lock().extend_from_slice(&buffer[..count]);
             }
         });
         Ok(())
@@ -88,7 +89,7 @@ impl Terminal {
 
     /// Returns everything that the program wrote, including escape sequences.
     pub fn written(&self) -> String {
-        String::from_utf8_lossy(&self.written.lock().unwrap_or_else(PoisonError::into_inner)).into_owned()
+        String::from_utf8_lossy(&self.written.lock()).into_owned()
     }
 
     /// Returns the visible screen as text.
@@ -115,7 +116,7 @@ impl Terminal {
         wait_until("the program ends", limit, || Ok(self.child.try_wait()?.is_some()))?;
         self.theirs.write_all(LAST.as_bytes())?;
         wait_until("its output is read", limit, || {
-            let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut written = self.written.lock();
             let place = written.windows(LAST.len()).rposition(|bytes| bytes == LAST.as_bytes());
             Ok(place.map(|place| written.truncate(place)).is_some())
         })?;

@@ -9,7 +9,6 @@ use std::io;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::str::FromStr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -22,6 +21,7 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::client::conn::http1::{Connection, SendRequest};
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use shoal_control::quota::Limits;
 use shoal_network::room::{Place, Room};
@@ -249,7 +249,7 @@ impl Engine {
     }
 
     fn known(&self) -> MutexGuard<'_, (Option<Spoken>, Option<Instant>)> {
-        self.spoken.lock().unwrap_or_else(PoisonError::into_inner)
+        self.spoken.lock()
     }
 
     async fn connect(&self) -> Result<(SendRequest<Body>, Connection<Io, Body>), ApiError> {

@@ -4,7 +4,7 @@
 //! As with Docker, a program keeps running when its client disconnects, and its later output is lost.
 
 use std::os::fd::AsFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use axum::extract::{Path, Query, State};
@@ -12,6 +12,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use hyper::upgrade::OnUpgrade;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_containers::driver::exec::{Program, Size};
@@ -37,7 +38,7 @@ pub(super) struct Execs(Arc<Mutex<Instances>>);
 
 impl Execs {
     fn lock(&self) -> MutexGuard<'_, Instances> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

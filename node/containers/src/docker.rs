@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -17,6 +17,7 @@ use bollard::query_parameters::{
     CreateContainerOptionsBuilder, ListContainersOptionsBuilder, RemoveContainerOptionsBuilder,
 };
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{AtFlags, OFlags, statat};
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::plan::{
@@ -140,7 +141,7 @@ impl DockerDriver {
     }
 
     fn known(&self) -> MutexGuard<'_, BTreeMap<TaskId, String>> {
-        self.containers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.containers.lock()
     }
 
     fn filters(&self, task: Option<TaskId>) -> HashMap<&'static str, Vec<String>> {
@@ -221,7 +222,7 @@ impl DockerDriver {
     }
 
     fn processes(&self) -> MutexGuard<'_, BTreeMap<TaskId, File>> {
-        self.processes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.processes.lock()
     }
 
     /// Connects a running container with the router, and notes its first process, to see its end also without the

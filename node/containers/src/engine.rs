@@ -11,10 +11,11 @@
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures::stream::{BoxStream, StreamExt};
+use parking_lot::Mutex;
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::{ContainerPlan, Found, FoundState, Running};
 use shoal_network::overlay::Overlay;
@@ -189,13 +190,13 @@ impl EmbeddedDriver {
     }
 
     fn take_address(&self) -> Result<Ipv4Addr, DriverError> {
-        let address = self.addresses.lock().unwrap_or_else(PoisonError::into_inner).allocate();
+        let address = self.addresses.lock().allocate();
         let lacking = || DriverError::Refused(format!("no free address for a container in {}", self.network.subnet()));
         address.ok_or_else(lacking)
     }
 
     fn give_back(&self, address: Ipv4Addr) {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner).give_back(address);
+        self.addresses.lock().give_back(address);
     }
 
     /// Checks that this node can run a container, and combines its plan with its image.

@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
+use parking_lot::{Mutex, MutexGuard};
 use shoal_control::task::health::{HealthStatus, Policy};
 use shoal_control::task::{ContainerPlan, Found, FoundState, Running};
 use shoal_protocol::engine::ContainerStats;
@@ -131,7 +132,7 @@ impl FakeDriver {
     /// Makes the checks of a container succeed or fail from now on, whatever their command does.
     pub fn set_health(&self, task: TaskId, is_well: bool) {
         if let Some(container) = self.lock().containers.get(&task) {
-            *container.is_well.lock().unwrap_or_else(PoisonError::into_inner) = Some(is_well);
+            *container.is_well.lock() = Some(is_well);
         }
     }
 
@@ -141,7 +142,7 @@ impl FakeDriver {
     }
 
     fn lock(&self) -> MutexGuard<'_, Engine> {
-        self.engine.lock().unwrap_or_else(PoisonError::into_inner)
+        self.engine.lock()
     }
 
     fn check_fault(&self, call: FakeCall) -> Result<(), DriverError> {

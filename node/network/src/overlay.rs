@@ -8,10 +8,11 @@
 use std::fmt;
 use std::fs::File;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError};
+use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::{Mutex, MutexGuard};
 use shoal_control::overlay::{Attachment, Plan};
 use shoal_protocol::engine::TaskReach;
 use shoal_protocol::ipv6::Ipv6Subnet;
@@ -135,7 +136,7 @@ impl Overlay {
     }
 
     fn parts(&self) -> MutexGuard<'_, Parts> {
-        self.parts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.parts.lock()
     }
 
     /// Returns true if containers in networks need no interface to the machine, as [`Overlay::lead_out`] is there for

@@ -3,8 +3,9 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use shoal_control::quota::{Limits, Quota, Source};
 use tokio::sync::oneshot;
 
@@ -106,7 +107,7 @@ impl<S: Source> Room<S> {
 
     fn state(&self) -> MutexGuard<'_, State<S>> {
         // No code can leave the counts half-changed under this lock, so they stay usable after a panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -9,8 +9,9 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use redb::StorageBackend;
 
 use super::medium::Medium;
@@ -107,7 +108,7 @@ impl Backend {
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
         // A panic under this lock leaves a safe state: either nothing was changed or the mode is `Dead`.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,8 +1,9 @@
 //! Remembers that the disk has failed, for operators: what fails for a moment often fails again.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use shoal_protocol::WallTime;
 
@@ -42,11 +43,11 @@ impl Failure {
 
 impl LastFailure {
     pub(super) fn get(&self) -> Option<Failure> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     pub(super) fn set(&self, failure: Option<Failure>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = failure;
+        *self.0.lock() = failure;
     }
 }
 

@@ -3,10 +3,11 @@
 
 use std::future;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use shoal_control::connections::{ConnectionId, ConnectionTable, Full, network};
 use shoal_control::quota::Limits;
 use shoal_protocol::{NodeId, Time};
@@ -92,7 +93,7 @@ impl Permit {
     /// Takes a place among the connections to another node.
     pub(super) fn tunnel_to(&self, node: NodeId) -> Result<Reservation, Full> {
         let places = {
-            let mut tunnels = self.shared.places_of_nodes.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut tunnels = self.shared.places_of_nodes.lock();
             if !tunnels.contains_key(&node) {
                 tunnels.retain(|_, places| !places.table().is_empty());
             }
@@ -137,13 +138,13 @@ impl Places {
 
     fn table(&self) -> MutexGuard<'_, ConnectionTable<Arc<Handle>>> {
         // No code can leave the table half-changed under this lock, so it stays usable after a panic.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 }
 
 impl Handle {
     fn evict(&self) {
-        let evict = self.evict.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let evict = self.evict.lock().take();
         // An error means that the connection has just ended.
         let _ = evict.map(|evict| evict.send(()));
     }

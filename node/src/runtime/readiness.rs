@@ -5,9 +5,10 @@
 //! meanwhile, which says what is missing, and goes on by itself once it is there.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use shoal_api::Engine;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -31,11 +32,11 @@ pub struct Missing(Arc<Mutex<Option<String>>>);
 impl Missing {
     /// Returns the reason; `None` if the node waits for nothing.
     pub fn get(&self) -> Option<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     fn set(&self, reason: Option<String>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = reason;
+        *self.0.lock() = reason;
     }
 }
 

@@ -4,13 +4,14 @@
 //! anything. So the owner always sees `Up`, messages and `Down` of a node in this order.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes, BytesMut};
 use libp2p::PeerId;
 use libp2p::swarm::ConnectionId;
+use parking_lot::Mutex;
 use shoal_control::quota::Limits;
 use shoal_identity::Certificate;
 use shoal_protocol::codec::{self, CodecError, FRAME_BYTES_MAX};
@@ -151,12 +152,12 @@ impl Link {
 
     /// Returns the certificate that the peer presented last.
     pub(super) fn certificate(&self) -> Certificate {
-        *self.shown.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.shown.lock()
     }
 
     /// Records that the peer has presented a new certificate.
     pub(super) fn shows(&self, certificate: Certificate) {
-        *self.shown.lock().unwrap_or_else(PoisonError::into_inner) = certificate;
+        *self.shown.lock() = certificate;
     }
 
     /// Returns the time in which the last ping was answered; `None` if none was yet.
@@ -187,13 +188,13 @@ impl Link {
 
     /// Notes that the link carries another stream. Returns a token that is cancelled when the link ends.
     pub(super) fn carry(&self) -> CancellationToken {
-        *self.carried.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.carried.lock() = Some(Instant::now());
         self.closing.clone()
     }
 
     /// Returns whether the link has carried a new stream within this time.
     pub(super) fn has_carried_within(&self, time: Duration) -> bool {
-        self.carried.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|at| at.elapsed() < time)
+        self.carried.lock().is_some_and(|at| at.elapsed() < time)
     }
 
     /// Ends the link because another one to the same process replaces it. The owner gets no event.

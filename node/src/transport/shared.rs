@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use shoal_control::core::Trust as Document;
 use shoal_identity::{Certificate, Membership, Trust};
 use shoal_network::room::Room;
@@ -141,21 +142,21 @@ impl Shared {
     }
 
     pub(super) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
-        self.links.read().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
+        self.links.read().get(&node).cloned()
     }
 
     pub(super) fn links(&self) -> Vec<Arc<Link>> {
-        self.links.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.links.read().values().cloned().collect()
     }
 
     pub(super) fn insert_link(&self, link: Arc<Link>) {
         let node = link.peer.certificate.node;
-        self.links.write().unwrap_or_else(PoisonError::into_inner).insert(node, link);
+        self.links.write().insert(node, link);
     }
 
     /// Removes a link unless another one has replaced it. Returns true if it was removed.
     pub(super) fn remove_link(&self, link: &Link) -> bool {
-        let mut links = self.links.write().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.links.write();
         let node = link.peer.certificate.node;
         let is_current = links.get(&node).is_some_and(|current| current.connection == link.connection);
         if is_current {
@@ -165,22 +166,22 @@ impl Shared {
     }
 
     pub(super) fn admission(&self) -> RwLockReadGuard<'_, Admission> {
-        self.admission.read().unwrap_or_else(PoisonError::into_inner)
+        self.admission.read()
     }
 
     pub(super) fn admission_mut(&self) -> RwLockWriteGuard<'_, Admission> {
-        self.admission.write().unwrap_or_else(PoisonError::into_inner)
+        self.admission.write()
     }
 
     /// Requests changes and wakes the event loop.
     pub(super) fn change(&self, change: impl FnOnce(&mut Wanted)) {
-        change(&mut self.wanted.lock().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.wanted.lock());
         self.changed.notify_one();
     }
 
     /// Takes the requested changes.
     pub(super) fn take_wanted(&self) -> Wanted {
-        std::mem::take(&mut *self.wanted.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.wanted.lock())
     }
 }
 

@@ -2,9 +2,10 @@
 
 use std::fmt;
 use std::io::{self, Write};
+use std::sync::Once;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, Once};
 
+use parking_lot::Mutex;
 use shoal_protocol::NodeId;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
@@ -49,7 +50,7 @@ pub(super) fn at(ms: u64, node: usize) {
 
 /// Sets the names of the nodes of a new simulation.
 pub(super) fn name(nodes: impl Iterator<Item = NodeId>) {
-    *NAMES.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = nodes.map(|node| node.to_string()).collect();
+    *NAMES.lock() = nodes.map(|node| node.to_string()).collect();
 }
 
 struct Moment;
@@ -66,7 +67,7 @@ struct Named;
 impl Write for Named {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let mut text = String::from_utf8_lossy(line).into_owned();
-        for (at, name) in NAMES.lock().unwrap_or_else(std::sync::PoisonError::into_inner).iter().enumerate() {
+        for (at, name) in NAMES.lock().iter().enumerate() {
             text = text.replace(name.as_str(), &format!("n{at}"));
         }
         io::stdout().write_all(text.as_bytes())?;

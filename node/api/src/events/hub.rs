@@ -1,8 +1,9 @@
 //! Distributes events to the clients that listen, and remembers the latest ones for clients that ask for past events.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use super::event_message::Event;
@@ -44,7 +45,7 @@ impl Hub {
     /// Publishes an event.
     pub fn publish(&self, event: Event) {
         let event = Arc::new(event);
-        let mut remembered = self.remembered.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut remembered = self.remembered.lock();
         remembered.bytes += event.bytes();
         remembered.events.push_back(event.clone());
         while remembered.events.len() > REMEMBERED_MAX || remembered.bytes > REMEMBERED_BYTES_MAX {
@@ -58,7 +59,7 @@ impl Hub {
 
     /// Returns the past events and subscribes to the later ones.
     pub fn listen(&self) -> Listening {
-        let remembered = self.remembered.lock().unwrap_or_else(PoisonError::into_inner);
+        let remembered = self.remembered.lock();
         Listening { before: remembered.events.iter().cloned().collect(), from_now_on: self.listeners.subscribe() }
     }
 }

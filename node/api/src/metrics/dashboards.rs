@@ -2,8 +2,8 @@
 //! moby, `daemon/internal/metrics`; SwarmKit, `node/node.go` and `manager/metrics`.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -101,7 +101,7 @@ impl Dashboards {
     /// Counts the health checks since the last call, from the totals of each container. Those before the first call may
     /// be days old, and do not count.
     pub(super) fn count_checks(&self, totals: BTreeMap<String, CheckTotals>) {
-        let mut counted = self.counted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counted = self.counted.lock();
         for (container, now) in &totals {
             let before = counted.as_ref().map_or(Some(now), |counted| counted.get(container));
             // A container that has started again counts from 0.

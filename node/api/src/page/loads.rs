@@ -1,9 +1,10 @@
 //! What tasks use, for the page. All nodes are asked in the background, so that a silent one delays no page.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use shoal_protocol::engine::TaskUsage;
 
 use crate::{Api, stats};
@@ -63,7 +64,7 @@ struct Kept {
 
 /// Returns the last reading, and begins another one if that is due.
 pub(super) fn latest(api: &Api) -> Arc<Loads> {
-    let mut kept = api.page.readings.0.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut kept = api.page.readings.0.lock();
     let last = kept.last.as_ref().filter(|(at, _)| at.elapsed() < AGE_MAX);
     let last = last.map(|(_, loads)| loads.clone()).unwrap_or_default();
     if !kept.is_reading && kept.due.is_none_or(|due| due <= Instant::now()) {
@@ -79,7 +80,7 @@ async fn read(api: Api, before: Arc<Loads>) {
     let last =
         nodes.ok().map(|nodes| (Instant::now(), Arc::new(before.next(nodes.into_iter().flat_map(|node| node.tasks)))));
     let due = Some(Instant::now() + PAUSE_MIN.max(began.elapsed() * PAUSE_TIMES));
-    *api.page.readings.0.lock().unwrap_or_else(PoisonError::into_inner) = Kept { last, due, is_reading: false };
+    *api.page.readings.0.lock() = Kept { last, due, is_reading: false };
 }
 
 #[cfg(test)]

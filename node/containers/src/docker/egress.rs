@@ -9,9 +9,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bollard::models::ContainerInspectResponse;
+use parking_lot::{Mutex, MutexGuard};
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::plan::LABEL_TASK;
 use shoal_network::overlay::WayOut;
@@ -40,7 +41,7 @@ struct Given {
 
 impl Outside {
     fn given(&self) -> MutexGuard<'_, Given> {
-        self.given.lock().unwrap_or_else(PoisonError::into_inner)
+        self.given.lock()
     }
 
     /// Gives back the address of a container that was removed.

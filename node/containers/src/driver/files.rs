@@ -10,10 +10,11 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use rustix::fs::statfs;
 use shoal_control::core::Withheld;
 use shoal_control::task::{ContainerPlan, PlannedFile};
@@ -179,7 +180,7 @@ impl TaskFiles {
 
     /// Removes the files of a task, also those that an earlier daemon has made.
     pub fn remove(&self, task: TaskId) {
-        let mut place = self.directory.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut place = self.directory.lock();
         for directory in directories(&self.node.to_string()) {
             discard(&directory.join(task.to_string()));
             // This fails, as it should, while there are files of other tasks.
@@ -190,7 +191,7 @@ impl TaskFiles {
     }
 
     fn write(&self, plan: &ContainerPlan, contents: &[Zeroizing<Vec<u8>>]) -> Result<Vec<Mount>, DriverError> {
-        let mut place = self.directory.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut place = self.directory.lock();
         let root = match &*place {
             Some(directory) if directory.exists() => directory,
             Some(_) | None => place.insert(create_directory(self.node)?),

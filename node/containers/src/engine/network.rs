@@ -11,7 +11,6 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::sync::PoisonError;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -57,7 +56,7 @@ pub struct Network {
     bridge: u32,
     subnet: Subnet,
     /// The reason why containers cannot reach other networks; `None` if they can.
-    cut_off: std::sync::Mutex<Option<String>>,
+    cut_off: parking_lot::Mutex<Option<String>>,
     /// Whose packets the machine forwards; `None` if the node has no packet rules. Locked while they are changed.
     forwarding: Mutex<Option<world::Forwarding>>,
     /// True if the ingress opens the ports in host mode.
@@ -130,11 +129,11 @@ impl Network {
 
     /// Returns the reason why containers cannot reach other networks; `None` if they can.
     pub fn cut_off(&self) -> Option<String> {
-        self.cut_off.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.cut_off.lock().clone()
     }
 
     fn set_cut_off(&self, reason: Option<String>) {
-        *self.cut_off.lock().unwrap_or_else(PoisonError::into_inner) = reason;
+        *self.cut_off.lock() = reason;
     }
 
     /// Returns the way by which the router leads a container to this machine. `outside` is its address in the node's

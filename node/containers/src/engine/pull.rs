@@ -8,12 +8,13 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use shoal_control::quota::Limits;
@@ -139,7 +140,7 @@ impl Puller {
         let reference = Reference::parse(image).ok_or_else(|| RegistryError::Name(image.to_owned()))?;
         let reference = reference.with_default_tag();
         let wanted = (reference.to_string(), fingerprint(auth));
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.running.lock();
         running.retain(|_, (_, pulling)| pulling.upgrade().is_some_and(|pulling| pulling.peek().is_none()));
         if let Some((state, pulling)) = running.get(&wanted)
             && let Some(pulling) = pulling.upgrade()

@@ -9,10 +9,11 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use shoal_network::overlay::Overlay;
 use shoal_protocol::TaskId;
 use shoal_protocol::spec::Mount;
@@ -235,5 +236,5 @@ impl Kept {
 
 /// No code leaves these values half changed, so they stay usable after a panic.
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

@@ -1,7 +1,8 @@
 //! Health checks of fake containers. The decisions are those for real containers.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use shoal_control::task::health::{Checks, HealthStatus, Policy};
 use shoal_protocol::Time;
 use tokio::sync::mpsc;
@@ -41,7 +42,7 @@ pub(super) fn begin(container: &Container, policy: Policy) {
 }
 
 async fn check(policy: &Policy, is_well: &Mutex<Option<bool>>) -> (bool, String) {
-    if let Some(is_well) = *is_well.lock().unwrap_or_else(PoisonError::into_inner) {
+    if let Some(is_well) = *is_well.lock() {
         return (is_well, "told so".to_owned());
     }
     let words: Vec<&str> = policy.command.iter().map(String::as_str).collect();

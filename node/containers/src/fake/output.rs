@@ -1,11 +1,12 @@
 //! The output of a fake container.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::wall_now;
@@ -26,7 +27,7 @@ pub(super) struct Output {
 
 /// Appends a line.
 pub(super) fn keep(output: &Mutex<Output>, stream: LogStream, text: String) {
-    let mut output = output.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut output = output.lock();
     if output.lines.len() == LINES_MAX {
         output.lines.pop_front();
         output.dropped += 1;
@@ -42,7 +43,7 @@ pub(super) fn stream(
 ) -> BoxStream<'static, Result<LogLine, DriverError>> {
     let since = query.since.unwrap_or_default();
     let (first, end) = {
-        let output = output.lock().unwrap_or_else(PoisonError::into_inner);
+        let output = output.lock();
         let fitting = output.lines.iter().filter(|line| line.time >= since).count();
         let wanted = query.tail.map_or(fitting, |tail| tail.min(fitting));
         let end = output.dropped + output.lines.len();
@@ -55,7 +56,7 @@ pub(super) fn stream(
                 // Asked before reading, so that everything written before the end is read after it.
                 let is_last = exit.borrow().is_some();
                 let line = {
-                    let output = output.lock().unwrap_or_else(PoisonError::into_inner);
+                    let output = output.lock();
                     output.lines.get(next.saturating_sub(output.dropped)).cloned()
                 };
                 match line {

@@ -7,11 +7,12 @@
 //! after a cable was cut, or while a node is away that it cannot do without.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal_tests::faults::{Fault, RunArgs};
@@ -130,7 +131,7 @@ pub(crate) fn run(lab: Lab, args: &Args) -> Result<bool> {
 
 impl Run {
     fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        self.seen.lock()
     }
 
     fn name(number: u16) -> String {

@@ -9,10 +9,10 @@
 
 use std::fs;
 use std::path::Path;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -148,7 +148,7 @@ fn attack(lab: &Lab, args: &Args) -> Result<()> {
             }
         }
     });
-    let tally = tally.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let tally = tally.into_inner();
     let peak = memory(daemon, "VmHWM")?;
     tally.report(begun.elapsed(), before, peak);
     ensure!(tally.faults.is_empty(), "seed {}: {}", args.seed, tally.faults.join("\n"));

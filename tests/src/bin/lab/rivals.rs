@@ -7,10 +7,10 @@
 //! every change increments. It has to equal the number of acknowledged changes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
@@ -96,7 +96,7 @@ fn find_violations(lab: Lab, args: &Args) -> Result<Vec<String>> {
         }
         scope.spawn(|| strike(&lab, args, end)).join().unwrap_or_else(|_| bail!("a fault could not be ended"))
     })?;
-    let attempts = attempts.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let attempts = attempts.into_inner();
     let logs = agreed(&lab)?;
     let mut said: BTreeMap<Said, usize> = BTreeMap::new();
     attempts.iter().for_each(|attempt| *said.entry(attempt.said).or_default() += 1);
@@ -136,7 +136,7 @@ fn compete(lab: &Lab, args: &Args, client: u64, end: Instant, attempts: &Mutex<V
         let (node, object) = (random.random_range(1..=lab.config.managers), random.random_range(0..OBJECTS));
         let tag = format!("c{client}.{count}");
         if let Some(attempt) = change(lab, args.equal, node, object, tag) {
-            attempts.lock().unwrap_or_else(std::sync::PoisonError::into_inner).push(attempt);
+            attempts.lock().push(attempt);
         }
         std::thread::sleep(Duration::from_millis(random.random_range(0..200)));
     }

@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use shoal_protocol::image::Reference;
 
 use super::{ImageError, ImageStore};
@@ -43,7 +44,7 @@ pub struct Hold {
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.held.lock();
         if let Entry::Occupied(mut pulls) = held.entry(self.layer.clone()) {
             *pulls.get_mut() -= 1;
             if *pulls.get() == 0 {
@@ -117,7 +118,7 @@ impl ImageStore {
     pub fn hold(&self, diff_id: &str) -> Option<Hold> {
         let layer = diff_id.strip_prefix("sha256:")?.to_owned();
         // The lock keeps the layer from being removed between both steps.
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.held.lock();
         if !self.has_layer(diff_id) {
             return None;
         }
@@ -154,7 +155,7 @@ impl ImageStore {
     fn set_aside(&self, used: &BTreeSet<PathBuf>) -> io::Result<Aside> {
         let index = self.index().clone();
         let layers: BTreeSet<&String> = index.images.values().flat_map(|record| &record.layers).collect();
-        let held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let held = self.held.lock();
         let mut superfluous = BTreeSet::new();
         for entry in fs::read_dir(&self.layers)? {
             let name = entry?.file_name().to_string_lossy().into_owned();

@@ -4,8 +4,10 @@
 //! image that describes it wrongly would spoil it for others.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::engine::images::ImageError;
 
@@ -20,14 +22,14 @@ pub(super) struct Refusals(Mutex<BTreeMap<String, (Instant, Arc<ImageError>)>>);
 impl Refusals {
     /// Returns the error of the last attempt to store an image if that was recent.
     pub(super) fn get(&self, manifest: &str, now: Instant) -> Option<Arc<ImageError>> {
-        let refusals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let refusals = self.0.lock();
         let (since, error) = refusals.get(manifest)?;
         (now.duration_since(*since) < REMEMBERED_MAX).then(|| Arc::clone(error))
     }
 
     /// Remembers why an image cannot be stored.
     pub(super) fn remember(&self, manifest: &str, error: &Arc<ImageError>, now: Instant) {
-        let mut refusals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refusals = self.0.lock();
         if refusals.len() >= IMAGES_MAX {
             refusals.clear();
         }
@@ -50,6 +52,6 @@ mod tests {
         for number in 0..1000 {
             refusals.remember(&number.to_string(), &Arc::new(ImageError::Invalid(String::new())), start);
         }
-        assert!(refusals.0.lock().unwrap().len() <= IMAGES_MAX);
+        assert!(refusals.0.lock().len() <= IMAGES_MAX);
     }
 }

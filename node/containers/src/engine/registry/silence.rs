@@ -6,8 +6,9 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Duration from which a failure counts as slow. Faster ones can be repeated at no cost.
 const SLOW: Duration = Duration::from_secs(1);
@@ -30,7 +31,7 @@ struct Silence {
 impl Silences {
     /// Returns the error of the last attempt if that was slow and recent.
     pub(super) fn check(&self, host: &str, now: Instant) -> io::Result<()> {
-        let silences = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let silences = self.0.lock();
         match silences.get(host) {
             Some(silence) if now.duration_since(silence.since) < SILENCE => {
                 Err(io::Error::new(silence.kind, silence.reason.clone()))
@@ -44,7 +45,7 @@ impl Silences {
         if now.duration_since(began) < SLOW {
             return;
         }
-        let mut silences = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut silences = self.0.lock();
         if silences.len() >= HOSTS_MAX {
             silences.clear();
         }
@@ -70,6 +71,6 @@ mod tests {
         for number in 0..1000 {
             silences.remember(&number.to_string(), &failed, start, start + SLOW);
         }
-        assert!(silences.0.lock().unwrap().len() <= HOSTS_MAX);
+        assert!(silences.0.lock().len() <= HOSTS_MAX);
     }
 }

@@ -3,8 +3,8 @@
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use shoal_protocol::ObjectId;
 use shoal_protocol::object::network::{Block, NetworkRequest, NetworkSpec};
 use shoal_protocol::subnet::Subnet;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures::FutureExt;
@@ -122,7 +122,7 @@ impl Images for Storage {
 impl Storage {
     async fn remove_each_idle(&self, wanted: BTreeSet<String>, rules: Rules) -> Result<(), DriverError> {
         let what = "failed to remove images that nothing needs";
-        let asked = std::mem::take(&mut *self.asked.lock().unwrap_or_else(PoisonError::into_inner));
+        let asked = std::mem::take(&mut *self.asked.lock());
         let wanted = Arc::new(wanted.into_iter().chain(asked).collect::<BTreeSet<_>>());
         loop {
             let changing = self.images.changing().await;
@@ -173,7 +173,7 @@ impl Storage {
     }
 
     pub(super) fn note_asked(&self, image: &str) {
-        let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut asked = self.asked.lock();
         if asked.len() < ASKED_MAX {
             asked.insert(image.to_owned());
         }

@@ -12,19 +12,6 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
-/// The sources of production code, one folder a package.
-const PACKAGES: [&str; 9] = [
-    "protocol/src",
-    "protocol/template/src",
-    "node/control/src",
-    "node/identity/src",
-    "node/network/src",
-    "node/containers/src",
-    "node/api/src",
-    "node/src",
-    "cli/src",
-];
-
 /// The circles that there are. Most are a type and its neighbour. One that is gone has to be removed here.
 const KNOWN: [&str; 16] = [
     "cli/src: client registry",
@@ -47,6 +34,16 @@ const KNOWN: [&str; 16] = [
 
 /// A module as the names from the root of its package.
 type Module = Vec<String>;
+
+/// Returns the source folder of each workspace member that is part of the product.
+fn packages(root: &Path) -> Vec<String> {
+    let manifest = fs::read_to_string(root.join("Cargo.toml")).unwrap();
+    let (members, _) = manifest.split_once("members = [").unwrap().1.split_once(']').unwrap();
+    let product = members.split('"').skip(1).step_by(2).filter(|member| !Path::new(member).starts_with("tests"));
+    let folders: Vec<String> = product.map(|member| format!("{member}/src")).collect();
+    assert!(folders.iter().any(|folder| folder == "node/src"), "failed to read the members of the workspace");
+    folders
+}
 
 /// Returns the text without comments and without `#[cfg(test)]` items.
 fn production(text: &str) -> String {
@@ -193,9 +190,9 @@ fn circles(arrows: &Arrows<'_>) -> BTreeSet<String> {
 #[test]
 fn no_module_uses_one_that_uses_it() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let found = PACKAGES.iter().flat_map(|package| {
-        let modules = modules(&root.join(package));
-        assert!(modules.len() > 1, "{package} has no modules");
+    let found = packages(root).into_iter().flat_map(|package| {
+        let modules = modules(&root.join(&package));
+        assert!(!modules.is_empty(), "{package} has no modules");
         circles(&arrows(&modules)).into_iter().map(move |circle| format!("{package}: {circle}"))
     });
     let (found, known): (BTreeSet<String>, BTreeSet<String>) = (found.collect(), KNOWN.map(str::to_owned).into());

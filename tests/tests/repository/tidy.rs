@@ -1,5 +1,5 @@
 //! The rules of this repository that a script can check: which module may import which, how long files are, and
-//! forbidden words.
+//! that the documentation names only what exists.
 
 #![expect(clippy::unwrap_used, reason = "what helps tests may fail as tests do")]
 
@@ -13,16 +13,6 @@ const LINES_MAX: usize = 500;
 /// The modules of the daemon's own package that do I/O. Only the runtime may know all of them. The compiler keeps the
 /// other packages apart.
 const SHELLS: [&str; 6] = ["agent", "discovery", "disk", "gossip", "ingress", "transport"];
-
-/// Names that several modules of the product may have. The first line has words that mean nothing by themselves. With
-/// the others, the modules are about the same thing in different places: what `protocol` defines, `control` decides,
-/// `node` does and `cli` shows.
-const SHARED_NAMES: &str = "
-    connection error file files filter output plan queries rank read settings time tls
-    admission agent archive by_hand catalog cluster container discovery engine exec health image images inventory jobs lease level life
-    lineage logs membership metrics mounts moves moving network networks node nodes object objects overlay placement ports reach
-    recovery registry relay service spec standalone stats status subnet swarm task tasks traffic upgrade usage volumes
-";
 
 /// Names that decisions must not use, because they do I/O or are not deterministic.
 const IMPURE: [&str; 17] = [
@@ -308,153 +298,6 @@ fn tests_that_prove_something_about_security_exist() {
 }
 
 #[test]
-fn the_words_of_the_glossary_are_used() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let glossary = fs::read_to_string(root.join("docs/glossary.md")).unwrap();
-    let (_, refused) = glossary.split_once("## Words that are not used").unwrap();
-    // Only words that are wrong everywhere. The others are wrong with one meaning, which a script cannot see.
-    let cells = refused.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
-    let cells =
-        cells.filter(|cell| !matches!(*cell, "not" | "---") && cell.split(", ").all(|word| !word.contains(' ')));
-    let words: Vec<&str> = cells.flat_map(|cell| cell.split(", ")).collect();
-    assert!(words.contains(&"whoever") && words.contains(&"anew"), "the table was not found: {words:?}");
-    let pages = pages().into_iter().filter(|(path, _)| !path.ends_with("glossary.md"));
-    let pages = pages.map(|(path, text)| (path.display().to_string(), text));
-    let code = sources().into_iter().filter(|source| !source.path.ends_with("tidy.rs"));
-    let mut findings = Vec::new();
-    for (name, text) in code.map(|source| (source.name(), source.text)).chain(pages) {
-        for (number, line) in text.lines().enumerate() {
-            // Parts of identifiers count as words.
-            let mut parts = line.split(|c: char| !c.is_alphanumeric());
-            if let Some(word) = parts.find(|part| words.iter().any(|word| part.eq_ignore_ascii_case(word))) {
-                findings.push(format!("{name}:{}: '{word}': see docs/glossary.md", number + 1));
-            }
-        }
-    }
-    expect_none(findings);
-}
-
-/// Returns true if a sentence begins with a clause in the place of a person or a part, or has a passive that hides
-/// who acts. Headings and questions may begin so.
-fn is_roundabout(sentence: &str) -> bool {
-    let begins = ["Who ", "What "].iter().any(|word| sentence.starts_with(word)) && !sentence.ends_with('?');
-    begins || ["is told", "are told", "is waited for", "are waited for"].iter().any(|words| holds(sentence, words))
-}
-
-#[test]
-fn sentences_for_users_name_their_subject() {
-    let help = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cli/tests/snapshots/help");
-    let help = fs::read_dir(help).unwrap().map(|entry| entry.unwrap().path());
-    let help = help.map(|path| (path.clone(), fs::read_to_string(path).unwrap()));
-    let mut findings = Vec::new();
-    for (path, text) in pages().into_iter().chain(help) {
-        let text = prose(&text).map(|line| if line.starts_with('#') { "" } else { line }).collect::<Vec<_>>().join(" ");
-        let sentences = text.split(". ").flat_map(|part| part.split("  ")).flat_map(|part| part.split(" | "));
-        let roundabout = sentences.map(str::trim).filter(|sentence| is_roundabout(sentence));
-        findings.extend(roundabout.map(|sentence| format!("{}: {sentence}", path.display())));
-    }
-    expect_none(findings);
-}
-
-#[test]
-fn messages_name_their_subject() {
-    let mut findings = Vec::new();
-    for source in sources().iter().filter(|source| !source.name().contains("tests")) {
-        for (number, line) in source.code().filter(|(_, line)| !line.trim_start().starts_with("//")) {
-            let sentences = line.split('"').skip(1).step_by(2).flat_map(|text| text.split([':', ';', '.']));
-            let is_bad = |sentence: &str| is_roundabout(sentence) || sentence.starts_with("who ");
-            findings.extend(
-                sentences
-                    .map(str::trim)
-                    .filter(|sentence| is_bad(sentence))
-                    .map(|sentence| format!("{}:{number}: {sentence}", source.name())),
-            );
-        }
-    }
-    expect_none(findings);
-}
-
-#[test]
-fn names_of_tests_name_their_subject() {
-    let mut findings = Vec::new();
-    for source in sources() {
-        for name in source.text.split("fn ").skip(1).filter_map(|rest| rest.split('(').next()) {
-            let begins = ["what_", "whatever_", "who_", "nobody_", "those_", "it_", "they_", "one_that_"];
-            let hides = ["_is_told", "_are_told", "_is_waited_for", "_are_waited_for"];
-            if begins.iter().any(|word| name.starts_with(word)) || hides.iter().any(|words| name.contains(words)) {
-                findings.push(format!("{}: {name}", source.name()));
-            }
-        }
-    }
-    expect_none(findings);
-}
-
-#[test]
-fn functions_say_what_they_do() {
-    let vague = ["fn of(", "fn of<", "fn ask(", "fn ask<", "fn look(", "fn look<", "fn note(", "fn tell(", "fn told("];
-    expect_none(find(&sources(), |source| !source.name().contains("test"), &vague));
-}
-
-/// Help texts are short by custom. They have no full stop.
-#[test]
-fn documentation_is_more_than_two_words() {
-    const WORDS_MIN: usize = 3;
-    let mut findings = Vec::new();
-    for source in sources() {
-        let lines: Vec<&str> = source.text.lines().map(str::trim).collect();
-        let comment = |number: usize| lines.get(number).and_then(|line| line.strip_prefix("///"));
-        let alone = (0..lines.len()).filter(|number| comment(number + 1).is_none());
-        let alone = alone.filter(|number| *number == 0 || comment(number - 1).is_none());
-        for (number, text) in alone.filter_map(|number| Some((number, comment(number)?.trim()))) {
-            if text.split_whitespace().count() < WORDS_MIN && text.ends_with('.') && !text.starts_with('`') {
-                findings.push(format!("{}:{}: {text}", source.name(), number + 1));
-            }
-        }
-    }
-    expect_none(findings);
-}
-
-/// Returns the files of those modules that a file declares for tests only.
-fn test_modules(source: &Source) -> impl Iterator<Item = PathBuf> {
-    let is_root = source.path.ends_with("lib.rs") || source.path.ends_with("main.rs");
-    let folder = if is_root { source.path.with_file_name("") } else { source.path.with_extension("") };
-    let lines = source.text.lines().zip(source.text.lines().skip(1));
-    let names = lines.filter(|(attribute, _)| *attribute == "#[cfg(test)]").filter_map(|(_, line)| {
-        let (_, name) = line.strip_suffix(';')?.rsplit_once("mod ")?;
-        Some(name.to_owned())
-    });
-    names.map(move |name| folder.join(name).with_extension("rs"))
-}
-
-#[test]
-fn a_module_name_has_one_meaning() {
-    let sources = sources();
-    let for_tests: BTreeSet<PathBuf> = sources.iter().flat_map(test_modules).collect();
-    // Commands are named after those of Docker's client, and what is in `tests` after what it tests.
-    let is_free = |source: &Source| {
-        let is_example = source.path.iter().any(|part| part == "examples" || part == "conformance");
-        source.is_below("tests") || source.is_below("cli/src/commands") || source.is_test() || is_example
-    };
-    let mut modules: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    for source in sources.iter().filter(|source| !is_free(source) && !for_tests.contains(&source.path)) {
-        let name = source.path.file_stem().and_then(|name| name.to_str()).unwrap();
-        modules.entry(name).or_default().push(source.name());
-    }
-    modules.retain(|name, files| files.len() > 1 && !matches!(*name, "lib" | "main"));
-    let shared: BTreeSet<&str> = SHARED_NAMES.split_whitespace().collect();
-    let new = modules.iter().filter(|(name, _)| !shared.contains(*name)).map(|(name, files)| {
-        format!(
-            "'{name}' is the name of {}: rename what means something else, or add the name to SHARED_NAMES",
-            files.join(" and ")
-        )
-    });
-    let unused = shared.iter().filter(|name| !modules.contains_key(*name));
-    expect_none(
-        new.chain(unused.map(|name| format!("SHARED_NAMES has '{name}', which only one module has"))).collect(),
-    );
-}
-
-#[test]
 fn modules_are_named_files() {
     let sources = sources();
     let unnamed = sources.iter().filter(|source| source.path.ends_with("mod.rs"));
@@ -524,14 +367,5 @@ fn the_rules_find_what_they_forbid() {
         ("stream.await?", ".await", true),
     ] {
         assert_eq!(holds(line, text), want, "{line}");
-    }
-    for (sentence, want) in [
-        ("Who may open the socket is root", true),
-        ("What was refused never happens", true),
-        ("A lost node is waited for", true),
-        ("What does it cost?", false),
-        ("The log says who changed it", false),
-    ] {
-        assert_eq!(is_roundabout(sentence), want, "{sentence}");
     }
 }

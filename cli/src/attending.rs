@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use shoal_protocol::TaskState;
 use shoal_protocol::detach_keys::DetachKeys;
-use shoal_protocol::engine::Task;
+use shoal_protocol::docker_api::Task;
 use shoal_protocol::spec::container::AWAIT_CLIENT_MAX;
 use tokio::time::{sleep, timeout};
 

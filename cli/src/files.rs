@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use shoal_protocol::Kind;
-use shoal_protocol::engine::File;
+use shoal_protocol::docker_api::File;
 use shoal_protocol::spec::file::MODE_DEFAULT;
 use shoal_protocol::spec::{ConfigReference, ContainerSpec, FileTarget, SecretReference};
 

@@ -1,6 +1,6 @@
 //! Suggestions for misspelled names in errors, and for commands that people type by habit.
 
-use shoal_protocol::engine::{Node, Service};
+use shoal_protocol::docker_api::{Node, Service};
 use strsim::osa_distance;
 
 use crate::client::Client;

@@ -35,7 +35,7 @@ pub(crate) fn render<T: DeserializeOwned>(found: &[Value], format: Option<&str>)
 mod tests {
     use super::*;
     use serde_json::json;
-    use shoal_protocol::engine::Service;
+    use shoal_protocol::docker_api::Service;
 
     fn run(format: &str) -> Result<String, String> {
         let service = |name: &str| {

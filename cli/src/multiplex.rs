@@ -79,7 +79,7 @@ impl Pieces {
         let stream = match stream {
             0 | 1 => Some(Stream::Stdout),
             2 => Some(Stream::Stderr),
-            shoal_protocol::engine::SYSTEM_ERROR_STREAM => None,
+            shoal_protocol::docker_api::SYSTEM_ERROR_STREAM => None,
             _ => return Err(CliError::Failed("the daemon's answer is not a stream of output".to_owned())),
         };
         if length > PIECE_BYTES_MAX {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
-use shoal_protocol::engine::Network;
+use shoal_protocol::docker_api::Network;
 use shoal_protocol::spec::NetworkAttachment;
 
 use crate::client::{Client, escape};

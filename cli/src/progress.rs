@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use shoal_protocol::TaskState;
-use shoal_protocol::engine::{Service, Task};
+use shoal_protocol::docker_api::{Service, Task};
 use shoal_protocol::spec::{ModeKind, RestartCondition, ServiceSpec};
 use shoal_protocol::value::UpdateState;
 use tokio::sync::Semaphore;

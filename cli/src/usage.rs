@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use shoal_protocol::engine::{NodeUsage, TaskUsage};
+use shoal_protocol::docker_api::{NodeUsage, TaskUsage};
 
 use crate::client::Client;
 use crate::error::CliError;

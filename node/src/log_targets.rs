@@ -3,10 +3,10 @@
 
 /// Modules by their former names, with their present ones. The first one that fits counts.
 const MOVED: [(&str, &[&str]); 9] = [
-    ("shoal_node::driver::embedded", &["shoal_containers::engine"]),
+    ("shoal_node::driver::embedded", &["shoal_containers::embedded"]),
     ("shoal_node::driver::docker", &["shoal_containers::docker"]),
-    ("shoal_node::driver", &["shoal_containers::driver", "shoal_containers::docker", "shoal_containers::engine"]),
-    ("shoal_node::supervisor", &["shoal_containers::engine::supervisor"]),
+    ("shoal_node::driver", &["shoal_containers::driver", "shoal_containers::docker", "shoal_containers::embedded"]),
+    ("shoal_node::supervisor", &["shoal_containers::embedded::supervisor"]),
     ("shoal_node::moves", &["shoal_containers::moves"]),
     ("shoal_node::overlay", &["shoal_network::overlay"]),
     ("shoal_node::identity", &["shoal_identity"]),
@@ -72,7 +72,7 @@ mod tests {
             ("info", "info"),
             ("info,shoal_node::transport=debug", "info,shoal_node::transport=debug"),
             ("info,shoal_node::api=debug,warn", "info,shoal_api=debug,warn"),
-            ("shoal_node::driver::embedded::pull=trace", "shoal_containers::engine::pull=trace"),
+            ("shoal_node::driver::embedded::pull=trace", "shoal_containers::embedded::pull=trace"),
             ("shoal_node::driver::measured=debug", "shoal_containers::driver::measured=debug"),
             (
                 "shoal_node=debug",

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::CommandFactory;
 use shoal_api::listen::Tls;
-use shoal_containers::engine::shutdown::end_all;
+use shoal_containers::embedded::shutdown::end_all;
 use shoal_node::config::file::{LoadError, Loaded, load};
 use shoal_node::config::{Config, LogFormat, ShowConfig};
 use shoal_node::{log_targets, main_thread};
@@ -20,14 +20,14 @@ fn main() -> ExitCode {
     // else.
     let mut arguments = std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned());
     match arguments.next().as_deref() {
-        Some(shoal_containers::engine::supervisor::SUBCOMMAND) => {
-            return shoal_containers::engine::supervisor::main(arguments);
+        Some(shoal_containers::embedded::supervisor::SUBCOMMAND) => {
+            return shoal_containers::embedded::supervisor::main(arguments);
         }
-        Some(shoal_containers::engine::supervisor::check::SUBCOMMAND) => {
-            return shoal_containers::engine::supervisor::check::main(arguments);
+        Some(shoal_containers::embedded::supervisor::check::SUBCOMMAND) => {
+            return shoal_containers::embedded::supervisor::check::main(arguments);
         }
-        Some(shoal_containers::engine::supervisor::exec::SUBCOMMAND) => {
-            return shoal_containers::engine::supervisor::exec::main(arguments);
+        Some(shoal_containers::embedded::supervisor::exec::SUBCOMMAND) => {
+            return shoal_containers::embedded::supervisor::exec::main(arguments);
         }
         Some("man") => return write_man(arguments.next()),
         Some(_) | None => {}

@@ -14,7 +14,7 @@ use prometheus_client::registry::Registry;
 use shoal_api::listen::Tls;
 use shoal_api::{self, Engine, Founding, Hub, Metrics};
 use shoal_containers::driver::Capacity;
-use shoal_containers::engine::StorageOnDemand;
+use shoal_containers::embedded::StorageOnDemand;
 use shoal_control::drain::End;
 use shoal_protocol::Time;
 use shoal_protocol::value::NodeStatus;

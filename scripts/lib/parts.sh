@@ -136,7 +136,7 @@ run_services() {
 }
 
 part containers 12 'real clusters: exec, attach, logs, events, docker run, and what containers leave' \
-  cli/src/top node/api node/containers/src/engine
+  cli/src/top node/api node/containers/src/embedded
 claims_modules attach by_hand events exec leftovers logs neighbour standalone top
 run_containers() {
   need docker docker.io
@@ -161,7 +161,7 @@ run_databases() {
 }
 
 part images 15 'real clusters: registries, shared layers, pruning, and starts that fail' \
-  node/containers/src/engine/{images,pull,push,registry,unpack}
+  node/containers/src/embedded/{images,pull,push,registry,unpack}
 claims_modules images obstacles registry sharing
 run_images() {
   need docker-registry docker-registry
@@ -251,7 +251,7 @@ run_docker-programs() {
 
 # Docker's clients get the same from shoal as from a real Swarm.
 
-API=(node/api protocol/src/engine tests/compat tests/src/bin/compat)
+API=(node/api protocol/src/docker_api tests/compat tests/src/bin/compat)
 
 part compat 18 "Docker's clients beside Swarm, with the docker driver" "${API[@]}"
 run_compat() {
@@ -269,7 +269,7 @@ run_compat-names() {
 }
 
 part compat-standalone 10 "Compose, and clients' own tests of containers, beside Docker Engine" \
-  node/containers/src/engine/standalone "${API[@]}"
+  node/containers/src/embedded/standalone "${API[@]}"
 run_compat-standalone() {
   compare --driver embedded "$PWD/tests/compat/95-standalone.steps"
 }
@@ -291,7 +291,7 @@ run_stacks() {
 
 # Emulated machines with their own kernel, systemd, control groups v2 and AppArmor.
 
-MACHINE=(docs/shoal{d,-containers}.service scripts/{deb,package,vm} node/containers/src/engine/{cgroup,confinement})
+MACHINE=(docs/shoal{d,-containers}.service scripts/{deb,package,vm} node/containers/src/embedded/{cgroup,confinement})
 
 part machine 10 'the life of the package on Debian 12' "${MACHINE[@]}" tests/machine/life
 run_machine() {

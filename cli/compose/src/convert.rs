@@ -11,7 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value as Json, json};
 use shoal_protocol::Kind as ObjectKind;
-use shoal_protocol::engine::FileBody;
+use shoal_protocol::docker_api::FileBody;
 use shoal_protocol::json::read_value;
 use shoal_protocol::object::check_data;
 use shoal_protocol::object::network::NetworkRequest;

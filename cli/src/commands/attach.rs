@@ -1,7 +1,7 @@
 //! `shoal attach`: `docker attach` for the tasks of all nodes.
 
 use shoal_protocol::detach_keys::DetachKeys;
-use shoal_protocol::engine::Task;
+use shoal_protocol::docker_api::Task;
 
 use crate::attending::Attended;
 use crate::client::{Client, escape};

@@ -4,7 +4,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
-use shoal_protocol::engine::{Node, Swarm};
+use shoal_protocol::docker_api::{Node, Swarm};
 
 use super::swarm_update;
 use crate::client::Client;

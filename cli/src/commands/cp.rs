@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Method;
 use serde::Deserialize;
-use shoal_protocol::engine::Task;
+use shoal_protocol::docker_api::Task;
 use shoal_protocol::units::human_size;
 
 use self::landing::{Kind, Landing, last_name};

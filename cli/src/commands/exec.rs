@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 use shoal_protocol::detach_keys::DetachKeys;
-use shoal_protocol::engine::Task;
+use shoal_protocol::docker_api::Task;
 
 use crate::client::{Client, escape};
 use crate::error::CliError;

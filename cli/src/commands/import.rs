@@ -11,7 +11,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use shoal_protocol::engine::Created;
+use shoal_protocol::docker_api::Created;
 
 use self::clusters::{Existing, Source, text};
 use self::plan::Plan;

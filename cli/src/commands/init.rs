@@ -3,7 +3,7 @@
 use std::io::Cursor;
 use std::path::{Path, PathBuf};
 
-use shoal_protocol::engine::{Node, Swarm};
+use shoal_protocol::docker_api::{Node, Swarm};
 use shoal_protocol::spec::cluster::{ClusterSpec, InitRequest};
 use tokio::io::AsyncReadExt;
 

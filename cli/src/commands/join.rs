@@ -1,7 +1,7 @@
 //! The command `shoal join`.
 
 use serde_json::Value;
-use shoal_protocol::engine::Info;
+use shoal_protocol::docker_api::Info;
 use shoal_protocol::spec::cluster::JoinRequest;
 
 use crate::client::Client;

@@ -1,7 +1,7 @@
 //! The command `shoal join-token`.
 
 use clap::ValueEnum;
-use shoal_protocol::engine::{Info, JoinTokens, Node, Swarm};
+use shoal_protocol::docker_api::{Info, JoinTokens, Node, Swarm};
 
 use crate::client::{Client, escape};
 use crate::commands::init::manager_address;

@@ -9,7 +9,7 @@ mod update;
 
 use clap::Subcommand;
 use serde_json::Value;
-use shoal_protocol::engine::{Info, Node};
+use shoal_protocol::docker_api::{Info, Node};
 use shoal_protocol::token::Role;
 
 use crate::client::{Client, escape};

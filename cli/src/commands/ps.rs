@@ -1,7 +1,7 @@
 //! The command `shoal ps`: the tasks of all nodes.
 
 use shoal_protocol::TaskState;
-use shoal_protocol::engine::Task;
+use shoal_protocol::docker_api::Task;
 
 use crate::client::Client;
 use crate::commands::tasks;

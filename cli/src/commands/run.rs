@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use shoal_protocol::detach_keys::DetachKeys;
-use shoal_protocol::engine::{Created, Task};
+use shoal_protocol::docker_api::{Created, Task};
 use shoal_protocol::spec::container::{AWAIT_CLIENT, STDIN_ONCE};
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 use shoal_protocol::spec::{Mode, ReplicatedJob, RestartCondition, ServiceSpec};

@@ -1,7 +1,7 @@
 //! `shoal swarm update`, and the settings that it shares with `init`.
 
 use serde_json::Value;
-use shoal_protocol::engine::Swarm;
+use shoal_protocol::docker_api::Swarm;
 use shoal_protocol::spec::cluster::ClusterSpec;
 use shoal_protocol::spec::node_loss::{RESCHEDULE, WAIT};
 

@@ -1,7 +1,7 @@
 //! The commands `shoal unlock` and `shoal swarm unlock`.
 
 use serde_json::{Value, json};
-use shoal_protocol::engine::{Info, LocalNodeState};
+use shoal_protocol::docker_api::{Info, LocalNodeState};
 
 use crate::client::Client;
 use crate::error::CliError;

@@ -1,7 +1,7 @@
 //! The commands `shoal unlock-key` and `shoal swarm unlock-key`.
 
 use serde::Deserialize;
-use shoal_protocol::engine::Swarm;
+use shoal_protocol::docker_api::Swarm;
 
 use super::swarm_update;
 use crate::client::Client;

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use serde_json::{Value, json};
-use shoal_protocol::engine::{NodeVersion, Upgrade};
+use shoal_protocol::docker_api::{NodeVersion, Upgrade};
 use shoal_protocol::natural::sort_by_name;
 
 use crate::client::Client;

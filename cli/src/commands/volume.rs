@@ -9,7 +9,7 @@ mod prune;
 mod rm;
 
 use clap::Subcommand;
-use shoal_protocol::engine::{NodeVolumes, PlacedVolume};
+use shoal_protocol::docker_api::{NodeVolumes, PlacedVolume};
 use shoal_protocol::natural::sort_by_name;
 
 use crate::client::{Client, escape};

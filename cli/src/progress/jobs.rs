@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use shoal_protocol::TaskState;
-use shoal_protocol::engine::{Service, Task};
+use shoal_protocol::docker_api::{Service, Task};
 use shoal_protocol::spec::ModeKind;
 
 use super::{Look, slot_key};

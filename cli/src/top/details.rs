@@ -1,7 +1,7 @@
 //! All fields of a task or an event, by name and text.
 
 use shoal_protocol::WallTime;
-use shoal_protocol::engine::Task;
+use shoal_protocol::docker_api::Task;
 
 use crate::top::look::{Happened, Look};
 use crate::top::rows::clean;

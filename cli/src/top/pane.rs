@@ -1,6 +1,6 @@
 //! The lists of `shoal top`, and whose tasks they show.
 
-use shoal_protocol::engine::Task;
+use shoal_protocol::docker_api::Task;
 
 /// One of the lists on the screen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,7 +5,7 @@ use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Clear, Paragraph, Wrap};
-use shoal_protocol::engine::Service;
+use shoal_protocol::docker_api::Service;
 
 use crate::top::pane::Pane;
 use crate::top::rows::{Cell, Column, Row, Tone, clean, columns, layout};

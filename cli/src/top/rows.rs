@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use shoal_protocol::engine::{Node, Service, Task};
+use shoal_protocol::docker_api::{Node, Service, Task};
 use shoal_protocol::spec::{LABEL_STACK, PublishMode};
 
 use shoal_protocol::TaskState;

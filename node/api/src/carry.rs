@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use shoal_containers::driver::LogStream;
 use shoal_containers::driver::exec::End;
 use shoal_protocol::detach_keys::{DetachKeys, Watch};
-use shoal_protocol::engine::MARK_END;
+use shoal_protocol::docker_api::MARK_END;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, WriteHalf};
 use tokio::sync::Mutex;
 use tokio_util::io::ReaderStream;

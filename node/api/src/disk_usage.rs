@@ -7,7 +7,7 @@ use axum::extract::{Query, State};
 use serde_json::{Value, json};
 use shoal_containers::driver::inventory::{ContainerInfo, ImageDetails};
 use shoal_containers::driver::volumes::VolumeInfo;
-use shoal_protocol::engine::Image;
+use shoal_protocol::docker_api::Image;
 use shoal_protocol::spec::mount::MountKind;
 
 use super::containers::newest_first;

@@ -32,7 +32,7 @@ pub(super) fn frame(stream: LogStream, parts: &[&[u8]]) -> Bytes {
 
 /// Returns the piece at which clients stop with an error.
 pub(super) fn system_error(text: &str) -> Bytes {
-    numbered(shoal_protocol::engine::SYSTEM_ERROR_STREAM, &[text.as_bytes(), b"\n"])
+    numbered(shoal_protocol::docker_api::SYSTEM_ERROR_STREAM, &[text.as_bytes(), b"\n"])
 }
 
 fn numbered(stream: u8, parts: &[&[u8]]) -> Bytes {

@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_containers::driver::{DriverError, RemovedImage};
 use shoal_protocol::NodeId;
-use shoal_protocol::engine::Image;
+use shoal_protocol::docker_api::Image;
 use tokio::sync::mpsc;
 use tokio_util::io::StreamReader;
 use tokio_util::sync::CancellationToken;

@@ -24,7 +24,7 @@ use shoal_control::overlay::Attachment;
 use shoal_control::quota::Limits;
 use shoal_identity::{BACKUP_BYTES_MAX, Backup, Purpose, UnlockKey};
 use shoal_network::room::Room;
-use shoal_protocol::engine::{ContainerStats, JoinTokens, TaskReach};
+use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReach};
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::ClusterSettings;
 use shoal_protocol::spec::Availability;

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use shoal_containers::driver::inventory::ContainerState;
 use shoal_containers::driver::keeper::{Endpoint, LocalNetwork, Move};
 use shoal_control::overlay::Attachment;
-use shoal_protocol::engine::{Network, NetworkContainer};
+use shoal_protocol::docker_api::{Network, NetworkContainer};
 use shoal_protocol::object::network::{NetworkRequest, NetworkState};
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::{Kind, ObjectId, TaskId, codec};

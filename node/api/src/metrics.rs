@@ -57,7 +57,7 @@ pub struct Metrics {
 impl Metrics {
     /// Adds the usage of a task without measuring it.
     #[cfg(any(test, feature = "testing"))]
-    pub fn note_task(&self, task: shoal_protocol::engine::TaskUsage) {
+    pub fn note_task(&self, task: shoal_protocol::docker_api::TaskUsage) {
         self.usage.record(task);
     }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_control::task::plan::LABEL_CLUSTER;
-use shoal_protocol::engine::{Network, NetworkCreated};
+use shoal_protocol::docker_api::{Network, NetworkCreated};
 use shoal_protocol::object::network::{NetworkRequest, NetworkSpec};
 use shoal_protocol::spec::{NodeNetwork, ServiceSpec};
 use shoal_protocol::write::{Write, WriteError};

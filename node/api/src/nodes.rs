@@ -5,7 +5,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json};
 use serde::Deserialize;
-use shoal_protocol::engine::TlsInfo;
+use shoal_protocol::docker_api::TlsInfo;
 use shoal_protocol::spec::NodeSpec;
 use shoal_protocol::write::Write;
 

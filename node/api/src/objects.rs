@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::Value;
-use shoal_protocol::engine::Created;
+use shoal_protocol::docker_api::Created;
 use shoal_protocol::object::{self, FileSpec, Kind};
 use shoal_protocol::spec::templates;
 use shoal_protocol::write::{Write, WriteError};

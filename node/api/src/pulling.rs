@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use shoal_containers::driver::DriverError;
 use shoal_containers::driver::images::{LayerStage, LayerState, PullState};
 use shoal_containers::driver::inventory::Inventory;
-use shoal_containers::engine::platform_architecture;
+use shoal_containers::embedded::platform_architecture;
 use shoal_protocol::image::Reference;
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::units::human_size;

@@ -11,7 +11,7 @@ use http_body_util::{BodyExt, Limited};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use shoal_control::quota::Limits;
-use shoal_protocol::engine::NodeReach;
+use shoal_protocol::docker_api::NodeReach;
 use tokio::time::timeout;
 
 use super::caller::Caller;

@@ -7,7 +7,7 @@ use shoal_control::orchestrator::is_complete;
 use shoal_control::overlay::plan::virtual_addresses;
 use shoal_control::store::Store;
 use shoal_protocol::codec;
-use shoal_protocol::engine::VirtualIp;
+use shoal_protocol::docker_api::VirtualIp;
 use shoal_protocol::object::network;
 use shoal_protocol::object::{Kind, ObjectHead};
 use shoal_protocol::record::{Key, SlotName};

@@ -7,7 +7,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use serde::Deserialize;
-use shoal_protocol::engine::{Created, Updated};
+use shoal_protocol::docker_api::{Created, Updated};
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::volume_sharing::{self, SHARED};
 use shoal_protocol::write::{CredentialsChange, Write};

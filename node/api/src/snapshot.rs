@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 
 use serde::Serialize;
-use shoal_protocol::engine::VirtualIp;
+use shoal_protocol::docker_api::VirtualIp;
 use shoal_protocol::object::network::INGRESS;
 use shoal_protocol::object::{Kind, ObjectHead};
 use shoal_protocol::record::SlotName;

@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
 use shoal_network::resolv_conf::ResolvConf;
-use shoal_protocol::engine::NetworkContainer;
+use shoal_protocol::docker_api::NetworkContainer;
 use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::{Kind, json};

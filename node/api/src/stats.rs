@@ -13,7 +13,7 @@ use futures::{StreamExt, stream};
 use serde::Deserialize;
 use shoal_containers::driver::Processes;
 use shoal_containers::driver::inventory::{ContainerInfo, ContainerState};
-use shoal_protocol::engine::{ContainerStats, InterfaceStats, NodeUsage, TaskUsage};
+use shoal_protocol::docker_api::{ContainerStats, InterfaceStats, NodeUsage, TaskUsage};
 use shoal_protocol::{NodeId, TaskId, TaskState, WallTime};
 use tokio::time::{sleep, timeout};
 

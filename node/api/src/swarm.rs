@@ -6,7 +6,7 @@ use axum::http::{Extensions, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_identity::UnlockKey;
-use shoal_protocol::engine::Swarm;
+use shoal_protocol::docker_api::Swarm;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::spec::cluster::{ClusterSpec, InitRequest, JoinRequest};
 use shoal_protocol::subnet::InvalidSubnet;

@@ -5,7 +5,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue};
 use serde_json::{Value, json};
 use shoal_containers::driver::inventory::ContainerState;
-use shoal_protocol::engine::LocalNodeState;
+use shoal_protocol::docker_api::LocalNodeState;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::UpdateState;
 

@@ -30,7 +30,7 @@ use shoal_control::overlay::Attachment;
 use shoal_control::renewal::Validity;
 use shoal_control::store::Store;
 use shoal_identity::{Backup, ManagerKey, Purpose, UnlockKey};
-use shoal_protocol::engine::{ContainerStats, JoinTokens, TaskReach};
+use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReach};
 use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::object::{self, Sealed};
 use shoal_protocol::record::SlotName;

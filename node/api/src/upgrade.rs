@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use shoal_protocol::Level;
-use shoal_protocol::engine::{NodeVersion, Upgrade};
+use shoal_protocol::docker_api::{NodeVersion, Upgrade};
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::Write;
 

@@ -25,7 +25,7 @@ use shoal_control::task::plan::{
 };
 use shoal_control::task::{ContainerPlan, Found, FoundState, Running};
 use shoal_network::overlay::{Overlay, WayOut};
-use shoal_protocol::engine::ContainerStats;
+use shoal_protocol::docker_api::ContainerStats;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::spec::Mount;

@@ -1,6 +1,6 @@
 //! The interface between a node and what runs its containers: the [`Driver`] trait and the types that it uses.
 //!
-//! A node has one driver: a Docker Engine ([`crate::docker`]), shoal's own runtime ([`crate::engine`]) or a stand-in
+//! A node has one driver: a Docker Engine ([`crate::docker`]), shoal's own runtime ([`crate::embedded`]) or a stand-in
 //! for tests ([`crate::fake`]). All of them pass the suite in `conformance`.
 
 use std::error::Error;
@@ -16,7 +16,7 @@ use serde::Serialize;
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::life::shorten;
 use shoal_control::task::{ContainerPlan, Found, Running};
-use shoal_protocol::engine::ContainerStats;
+use shoal_protocol::docker_api::ContainerStats;
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::spec::mount::{Mount, MountKind};
 use shoal_protocol::subnet::Subnet;

@@ -13,7 +13,7 @@ use futures::stream::BoxStream;
 use parking_lot::{Mutex, MutexGuard};
 use shoal_control::task::health::{HealthStatus, Policy};
 use shoal_control::task::{ContainerPlan, Found, FoundState, Running};
-use shoal_protocol::engine::ContainerStats;
+use shoal_protocol::docker_api::ContainerStats;
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::{TaskId, WallTime};
 use tokio::io::{AsyncRead, AsyncReadExt};

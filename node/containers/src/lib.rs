@@ -1,11 +1,11 @@
-//! Runs the containers of a node: with a Docker Engine ([`docker`]) or by itself ([`engine`]). Both are a
+//! Runs the containers of a node: with a Docker Engine ([`docker`]) or by itself ([`embedded`]). Both are a
 //! [`driver::Driver`]. Volumes move between nodes through [`moves`].
 
 #[cfg(any(test, feature = "testing"))]
 pub mod conformance;
 pub mod docker;
 pub mod driver;
-pub mod engine;
+pub mod embedded;
 pub mod fake;
 #[cfg(any(test, feature = "testing"))]
 pub mod logged;

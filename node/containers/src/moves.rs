@@ -28,7 +28,7 @@ use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use shoal_protocol::NodeId;
-use shoal_protocol::engine::MoveProgress;
+use shoal_protocol::docker_api::MoveProgress;
 use shoal_protocol::value::VOLUMES_MAX;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use shoal_control::overlay::{Attachment, Plan};
-use shoal_protocol::engine::TaskReach;
+use shoal_protocol::docker_api::TaskReach;
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::{NodeId, TaskId};
 use tokio::io::{AsyncRead, AsyncWrite};

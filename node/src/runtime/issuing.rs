@@ -6,7 +6,7 @@ use shoal_control::core::keys::{self, Relocking};
 use shoal_control::renewal::Source;
 use shoal_identity::{ClusterSecrets, IdentityError, ManagerKey, Membership, Root, next_edition};
 use shoal_protocol::NodeId;
-use shoal_protocol::engine::JoinTokens;
+use shoal_protocol::docker_api::JoinTokens;
 use shoal_protocol::settings::CERTIFICATE_DEFAULT;
 use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::ClusterObject;

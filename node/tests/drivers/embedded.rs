@@ -17,10 +17,10 @@ use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags, mount, moun
 use sha2::{Digest, Sha256};
 use shoal_containers::conformance::{self, TestImage};
 use shoal_containers::driver::{Driver, DriverError, HealthReport, LogQuery};
-use shoal_containers::engine::bundle::{BundleDir, State};
-use shoal_containers::engine::cgroup;
-use shoal_containers::engine::volumes::VolumeRecord;
-use shoal_containers::engine::{EmbeddedConfig, EmbeddedDriver};
+use shoal_containers::embedded::bundle::{BundleDir, State};
+use shoal_containers::embedded::cgroup;
+use shoal_containers::embedded::volumes::VolumeRecord;
+use shoal_containers::embedded::{EmbeddedConfig, EmbeddedDriver};
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::{ContainerPlan, FoundState, NodeIdentity, Running};
 use shoal_network::overlay::{Overlay, OverlayMetrics};

@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 use shoal_containers::conformance::test_node;
 use shoal_containers::docker::{DockerConfig, DockerDriver};
 use shoal_containers::driver::{Driver, LogQuery};
-use shoal_containers::engine::{EmbeddedConfig, EmbeddedDriver};
+use shoal_containers::embedded::{EmbeddedConfig, EmbeddedDriver};
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::{ContainerPlan, NodeIdentity};
 use shoal_network::overlay::{Overlay, OverlayMetrics};

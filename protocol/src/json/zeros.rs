@@ -185,7 +185,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::engine::Service;
+    use crate::docker_api::Service;
 
     #[test]
     fn types_tell_which_fields_they_have() {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::{env, fs};
 
-use shoal_protocol::engine::FileBody;
+use shoal_protocol::docker_api::FileBody;
 use shoal_protocol::json::Zeros;
 use shoal_protocol::object::FileSpec;
 use shoal_protocol::object::network::NetworkRequest;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use futures::{StreamExt, stream};
 use serde::Serialize;
 use serde_json::Value;
-use shoal_protocol::engine::{Image, Node, NodeState};
+use shoal_protocol::docker_api::{Image, Node, NodeState};
 use shoal_protocol::natural::sort_by_name;
 
 use crate::client::{Client, escape};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
-use shoal_protocol::engine::{NodeReach, TaskReach};
+use shoal_protocol::docker_api::{NodeReach, TaskReach};
 use shoal_protocol::natural::{Natural, sort_by_name};
 
 use crate::client::{Client, escape};

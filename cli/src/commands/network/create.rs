@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use shoal_protocol::engine::NetworkCreated;
+use shoal_protocol::docker_api::NetworkCreated;
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::object::network::{Ipam, IpamConfig, NetworkRequest};
 use shoal_protocol::subnet::Subnet;

@@ -1,7 +1,7 @@
 //! The command `shoal network inspect`.
 
 use serde_json::Value;
-use shoal_protocol::engine::Network;
+use shoal_protocol::docker_api::Network;
 
 use crate::client::{Client, escape};
 use crate::commands::for_each;

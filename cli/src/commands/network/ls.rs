@@ -1,7 +1,7 @@
 //! The command `shoal network ls`.
 
 use serde::Serialize;
-use shoal_protocol::engine::Network;
+use shoal_protocol::docker_api::Network;
 use shoal_protocol::natural::sort_by_name;
 
 use crate::client::Client;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use serde_json::Value;
-use shoal_protocol::engine::Node;
+use shoal_protocol::docker_api::Node;
 use shoal_protocol::json::{read_value, word};
 
 use crate::client::{Client, escape};

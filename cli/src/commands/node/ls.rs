@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use shoal_protocol::engine::{Info, Node, NodeState};
+use shoal_protocol::docker_api::{Info, Node, NodeState};
 use shoal_protocol::json::word;
 use shoal_protocol::natural::sort_by_name;
 

@@ -1,6 +1,6 @@
 //! The command `shoal node ps`.
 
-use shoal_protocol::engine::Node;
+use shoal_protocol::docker_api::Node;
 
 use crate::client::{Client, escape};
 use crate::commands::{node, tasks};

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use shoal_protocol::engine::{Service, Task};
+use shoal_protocol::docker_api::{Service, Task};
 use shoal_protocol::spec::Availability;
 use shoal_protocol::token::Role;
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use shoal_protocol::Kind;
-use shoal_protocol::engine::{Created, FileBody};
+use shoal_protocol::docker_api::{Created, FileBody};
 use shoal_protocol::object::{DATA_BYTES_LIMIT, Templating, check_data};
 
 use super::path;

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 use shoal_protocol::Kind;
-use shoal_protocol::engine::File;
+use shoal_protocol::docker_api::File;
 use shoal_protocol::json::read_value;
 
 use super::path;

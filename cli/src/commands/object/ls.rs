@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use shoal_protocol::Kind;
-use shoal_protocol::engine::File;
+use shoal_protocol::docker_api::File;
 use shoal_protocol::natural::sort_by_name;
 
 use super::path;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::ValueEnum;
 use shoal_protocol::Kind;
-use shoal_protocol::engine::Created;
+use shoal_protocol::docker_api::Created;
 use shoal_protocol::spec::{
     Global, GlobalJob, Limits, Mode, Placement, Replicated, ReplicatedJob, Reservations, Resources, ServiceSpec,
 };

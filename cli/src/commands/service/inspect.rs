@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use serde_json::Value;
 use shoal_protocol::Kind;
-use shoal_protocol::engine::{Service, UpdateStatus};
+use shoal_protocol::docker_api::{Service, UpdateStatus};
 use shoal_protocol::json::read_value;
 use shoal_protocol::spec::container::Ulimit;
 use shoal_protocol::spec::{ContainerSpec, Healthcheck, LogDriver, ModeKind, Reservations, Resources, UpdateConfig};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use shoal_protocol::engine::{Node, Service, Task};
+use shoal_protocol::docker_api::{Node, Service, Task};
 
 use crate::client::{Client, escape};
 use crate::commands::tasks::slot_name;

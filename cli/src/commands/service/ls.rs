@@ -1,7 +1,7 @@
 //! The command `shoal service ls`, and the list of `shoal stack services`.
 
 use serde::Serialize;
-use shoal_protocol::engine::Service;
+use shoal_protocol::docker_api::Service;
 use shoal_protocol::natural::sort_by_name;
 use shoal_protocol::spec::{ModeKind, PublishMode};
 

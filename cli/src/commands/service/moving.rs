@@ -1,7 +1,7 @@
 //! The command `shoal service move`.
 
 use serde_json::json;
-use shoal_protocol::engine::{Node, Service};
+use shoal_protocol::docker_api::{Node, Service};
 use shoal_protocol::spec::node_loss::NODE;
 
 use super::update::{Sent, read, send};

@@ -1,6 +1,6 @@
 //! The command `shoal service ps`.
 
-use shoal_protocol::engine::Service;
+use shoal_protocol::docker_api::Service;
 
 use crate::client::{Client, escape};
 use crate::commands::tasks;

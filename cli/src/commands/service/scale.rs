@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use shoal_protocol::engine::{Service, Updated};
+use shoal_protocol::docker_api::{Service, Updated};
 
 use crate::client::{Client, escape};
 use crate::commands::service::{WaitArgs, warn, warn_of_split_volumes};

@@ -1,7 +1,7 @@
 //! The commands `shoal service update`, `shoal service rollback` and `shoal restart`.
 
 use shoal_protocol::Kind;
-use shoal_protocol::engine::{Service, Updated};
+use shoal_protocol::docker_api::{Service, Updated};
 use shoal_protocol::spec::{PortConfig, ServiceSpec};
 
 use crate::client::{Client, escape};

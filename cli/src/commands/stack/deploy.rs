@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::ValueEnum;
 use shoal_compose::{Condition, IMAGE_LABEL, Stack, StackService};
-use shoal_protocol::engine::{Created, Network, Service, Updated};
+use shoal_protocol::docker_api::{Created, Network, Service, Updated};
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 

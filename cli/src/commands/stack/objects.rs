@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 use shoal_compose::Stack;
 use shoal_protocol::Kind;
-use shoal_protocol::engine::{Created, File, FileBody, Network, NetworkCreated};
+use shoal_protocol::docker_api::{Created, File, FileBody, Network, NetworkCreated};
 use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::spec::{NodeNetwork, ServiceSpec};
 

@@ -1,7 +1,7 @@
 //! What a deployment would change in a service, for `--dry-run`.
 
 use serde_json::{Value, json};
-use shoal_protocol::engine::Network;
+use shoal_protocol::docker_api::Network;
 use shoal_protocol::spec::ServiceSpec;
 
 /// Replaces the names of networks by their identifiers, as the daemon does.

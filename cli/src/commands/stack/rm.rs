@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use shoal_protocol::Kind;
 use shoal_protocol::TaskState;
-use shoal_protocol::engine::{File, Network, Service, Task};
+use shoal_protocol::docker_api::{File, Network, Service, Task};
 
 use super::{belongs, of_stack, stack_name};
 use crate::client::{Client, escape};

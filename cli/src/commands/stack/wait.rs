@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use shoal_compose::{Condition, Dependency};
 use shoal_protocol::TaskState;
-use shoal_protocol::engine::{Service, Task};
+use shoal_protocol::docker_api::{Service, Task};
 use shoal_protocol::spec::ModeKind;
 
 use crate::client::{Client, escape};

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use shoal_protocol::engine::PlacedVolume;
+use shoal_protocol::docker_api::PlacedVolume;
 
 use super::{everywhere, find};
 use crate::client::Client;

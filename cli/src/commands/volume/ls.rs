@@ -1,7 +1,7 @@
 //! `shoal volume ls`.
 
 use serde::Serialize;
-use shoal_protocol::engine::NodeVolumes;
+use shoal_protocol::docker_api::NodeVolumes;
 use shoal_protocol::natural::sort_by_name;
 use shoal_protocol::units::human_size;
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::json;
-use shoal_protocol::engine::MoveProgress;
+use shoal_protocol::docker_api::MoveProgress;
 use shoal_protocol::units::human_size;
 
 use crate::client::{Client, escape};

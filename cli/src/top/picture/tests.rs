@@ -1,6 +1,6 @@
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
-use shoal_protocol::engine::{NodeUsage, TaskUsage};
+use shoal_protocol::docker_api::{NodeUsage, TaskUsage};
 
 use super::*;
 use crate::snapshot;

@@ -13,7 +13,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use shoal_protocol::NodeId;
-use shoal_protocol::engine::TaskUsage;
+use shoal_protocol::docker_api::TaskUsage;
 use tokio::time::timeout;
 
 use crate::Api;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use shoal_protocol::engine::TaskUsage;
+use shoal_protocol::docker_api::TaskUsage;
 
 use crate::{Api, stats};
 

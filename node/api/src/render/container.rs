@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use serde_json::{Map, Value, json};
 use shoal_control::task::health::HealthStatus;
-use shoal_protocol::engine::Image;
+use shoal_protocol::docker_api::Image;
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::spec::container::STDIN_ONCE;
@@ -291,7 +291,7 @@ fn state(container: &ContainerInfo) -> Value {
         "Running": matches!(container_state(container), "running" | "paused" | "restarting"),
         "Paused": container.is_paused,
         "Restarting": container_state(container) == "restarting",
-        "OOMKilled": error == shoal_containers::engine::bundle::OUT_OF_MEMORY,
+        "OOMKilled": error == shoal_containers::embedded::bundle::OUT_OF_MEMORY,
         "Dead": false,
         "Pid": pid,
         "ExitCode": code,

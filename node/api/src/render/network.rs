@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use shoal_containers::driver::keeper::LocalNetwork;
 use shoal_protocol::codec;
-use shoal_protocol::engine::{Network, NetworkContainer, NetworkPeer, NetworkService, NetworkTask};
+use shoal_protocol::docker_api::{Network, NetworkContainer, NetworkPeer, NetworkService, NetworkTask};
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::object::network::{Block, Ipam, IpamConfig, NetworkRequest, NetworkState};
 use shoal_protocol::spec::NodeNetwork;

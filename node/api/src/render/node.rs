@@ -1,6 +1,6 @@
 //! Nodes in the format of Docker's API.
 
-use shoal_protocol::engine::{
+use shoal_protocol::docker_api::{
     self, Description, EngineDescription, ManagerStatus, Node, NodeStatus, Plugin, Reachability, TlsInfo, Version,
 };
 use shoal_protocol::spec::{Platform, Reservations};
@@ -56,11 +56,11 @@ pub fn node(view: &NodeView, tls: &TlsInfo) -> Node {
 }
 
 /// Returns Docker's name for a state. A suspect node counts as ready, since it keeps its tasks.
-fn state(state: NodeState) -> engine::NodeState {
+fn state(state: NodeState) -> docker_api::NodeState {
     match state {
-        NodeState::Ready | NodeState::Suspect => engine::NodeState::Ready,
-        NodeState::Down => engine::NodeState::Down,
-        NodeState::Unknown | NodeState::Incompatible => engine::NodeState::Unknown,
+        NodeState::Ready | NodeState::Suspect => docker_api::NodeState::Ready,
+        NodeState::Down => docker_api::NodeState::Down,
+        NodeState::Unknown | NodeState::Incompatible => docker_api::NodeState::Unknown,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use shoal_protocol::engine::{File, FileBody, Version};
+use shoal_protocol::docker_api::{File, FileBody, Version};
 use shoal_protocol::object::{FileSpec, Kind};
 
 use crate::snapshot::ObjectView;

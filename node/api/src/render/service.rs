@@ -1,7 +1,7 @@
 //! Services in the format of Docker's API.
 
 use shoal_protocol::WallTime;
-use shoal_protocol::engine::{Endpoint, JobStatus, Service, ServiceStatus, UpdateStatus, Version};
+use shoal_protocol::docker_api::{Endpoint, JobStatus, Service, ServiceStatus, UpdateStatus, Version};
 use shoal_protocol::spec::{EndpointSpec, ModeKind, ServiceSpec};
 use shoal_protocol::value::{Progress, UpdateState};
 

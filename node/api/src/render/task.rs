@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use shoal_protocol::TaskState;
-use shoal_protocol::engine::{
+use shoal_protocol::docker_api::{
     ContainerStatus, Driver, NetworkOfTask, NetworkOfTaskSpec, NetworkPlace, PortStatus, Task, TaskStatus, Version,
 };
 use shoal_protocol::record::SlotName;

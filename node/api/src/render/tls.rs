@@ -2,7 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use shoal_protocol::engine::TlsInfo;
+use shoal_protocol::docker_api::TlsInfo;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// Parses a root certificate. If that fails, only its PEM text is returned.

@@ -11,7 +11,7 @@ use shoal_containers::driver::inventory::{
     CheckInfo, ContainerHealth, ContainerInfo, ContainerSizes, ContainerState, ImageDetails,
 };
 use shoal_containers::driver::volumes::{VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
-use shoal_containers::engine::registry::{Descriptor, PlatformName, RegistryError, Resolved};
+use shoal_containers::embedded::registry::{Descriptor, PlatformName, RegistryError, Resolved};
 use shoal_containers::moves::Files;
 use shoal_control::images::Rules;
 use shoal_control::task::ContainerPlan;

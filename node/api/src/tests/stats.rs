@@ -1,6 +1,6 @@
 //! Tests of the resource usage of containers.
 
-use shoal_protocol::engine::{
+use shoal_protocol::docker_api::{
     BlockIo, BlockIoStats, CpuStats, CpuUsage, InterfaceStats, MemoryStats, NodeUsage, PidsStats,
 };
 

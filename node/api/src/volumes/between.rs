@@ -17,7 +17,7 @@ use futures::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use shoal_containers::moves::MoveError;
 use shoal_protocol::NodeId;
-use shoal_protocol::engine::MoveProgress;
+use shoal_protocol::docker_api::MoveProgress;
 use tokio::sync::watch;
 
 use crate::{Api, ApiError, FromPeer};

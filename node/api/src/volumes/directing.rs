@@ -12,7 +12,7 @@ use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use shoal_containers::driver::volumes::VolumeSettings;
 use shoal_protocol::NodeId;
-use shoal_protocol::engine::MoveProgress;
+use shoal_protocol::docker_api::MoveProgress;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::mpsc;
 use tokio_util::io::StreamReader;

@@ -14,7 +14,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use shoal_containers::driver::volumes::VolumeSettings;
 use shoal_protocol::NodeId;
-use shoal_protocol::engine::{NodeVolumes, PlacedVolume};
+use shoal_protocol::docker_api::{NodeVolumes, PlacedVolume};
 use shoal_protocol::token::Role;
 
 use super::between::lines;

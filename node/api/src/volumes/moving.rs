@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use shoal_control::{orchestrator, scheduler};
-use shoal_protocol::engine::{NodeVolumes, PlacedVolume};
+use shoal_protocol::docker_api::{NodeVolumes, PlacedVolume};
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::templates::{TaskContext, volume_names};
 use shoal_protocol::spec::validate::read_template;

@@ -21,8 +21,8 @@ use shoal_protocol::TaskId;
 use super::DockerDriver;
 use super::network::EngineNetwork;
 use crate::driver::DriverError;
-use crate::engine::network::Network;
-use crate::engine::subnet::Addresses;
+use crate::embedded::network::Network;
+use crate::embedded::subnet::Addresses;
 
 /// Label with a container's addresses on the node's bridge and in the network that leads it there, as in
 /// `10.212.7.2=10.0.1.2`.

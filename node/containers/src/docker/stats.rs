@@ -3,7 +3,7 @@
 use bollard::Docker;
 use bollard::query_parameters::StatsOptionsBuilder;
 use futures::StreamExt;
-use shoal_protocol::engine::ContainerStats;
+use shoal_protocol::docker_api::ContainerStats;
 
 use super::failed;
 use crate::driver::DriverError;

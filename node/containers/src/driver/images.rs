@@ -14,7 +14,7 @@ use shoal_protocol::{NodeId, TaskId};
 use tokio::sync::watch;
 
 use super::DriverError;
-use crate::engine::registry::RegistryError;
+use crate::embedded::registry::RegistryError;
 use crate::pieces::Files;
 
 /// What a pull has done so far.

@@ -17,7 +17,7 @@ use super::images::Images;
 use super::keeper::Standing;
 use super::volumes::Volumes;
 use super::{DriverError, ImageInfo};
-use crate::engine::registry::{RegistryError, Resolved};
+use crate::embedded::registry::{RegistryError, Resolved};
 
 /// Access to the containers and images of a node.
 #[async_trait]

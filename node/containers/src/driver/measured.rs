@@ -13,7 +13,7 @@ use prometheus_client::registry::Registry;
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::{ContainerPlan, Found, Running};
 use shoal_protocol::TaskId;
-use shoal_protocol::engine::ContainerStats;
+use shoal_protocol::docker_api::ContainerStats;
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::spec::Mount;
 use shoal_protocol::subnet::Subnet;

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use shoal_protocol::WallTime;
 
 use crate::driver::ImageInfo;
-use crate::engine::tarball::{Stream, read_entries};
+use crate::embedded::tarball::{Stream, read_entries};
 
 /// Upper bound on the archive's manifest in bytes; what exceeds it is not read.
 const JSON_BYTES_MAX: u64 = 4 * 1024 * 1024;

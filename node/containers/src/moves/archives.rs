@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
-use shoal_protocol::engine::MoveProgress;
+use shoal_protocol::docker_api::MoveProgress;
 use shoal_protocol::units::human_size;
 use tokio::sync::watch;
 
@@ -19,7 +19,7 @@ use super::copying::{Copying, unpack};
 use super::destination::sync;
 use super::{Files, MoveError, Moves, NOBODY, Record, Stage, Ticket, progress};
 use crate::driver::volumes::{VolumeSettings, Volumes, tree_bytes};
-use crate::engine::pack::pack;
+use crate::embedded::pack::pack;
 use crate::pieces::in_pieces;
 
 /// Beginning of the names of copies. The ticket of the offer follows.

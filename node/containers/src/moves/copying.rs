@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use shoal_protocol::NodeId;
-use shoal_protocol::engine::MoveProgress;
+use shoal_protocol::docker_api::MoveProgress;
 use tokio::sync::watch;
 
 use super::{Files, MoveError, Moves, Ticket};
-use crate::engine::unpack::unpack_volume;
+use crate::embedded::unpack::unpack_volume;
 use crate::pieces::reader;
 
 /// The volume is copied repeatedly while its containers run, until one copy took less than `COPY_SHORT` or there were

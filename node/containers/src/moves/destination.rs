@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{CWD, Mode, OFlags, openat, syncfs};
 use shoal_protocol::NodeId;
-use shoal_protocol::engine::MoveProgress;
+use shoal_protocol::docker_api::MoveProgress;
 use tokio::sync::{Notify, watch};
 
 use super::copying::{ASK_INTERVAL, Copying};

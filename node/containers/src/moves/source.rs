@@ -8,7 +8,7 @@ use shoal_protocol::NodeId;
 
 use super::{Files, MoveError, Moves, Record, Stage, Ticket};
 use crate::driver::volumes::{VolumeInfo, Volumes};
-use crate::engine::pack::{Sent, pack_changes};
+use crate::embedded::pack::{Sent, pack_changes};
 use crate::pieces::in_pieces;
 
 /// Upper bound on the volumes that a node offers at a time. A new offer beyond it takes the place of one that nobody

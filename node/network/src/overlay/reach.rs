@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream};
 use shoal_control::overlay::Neighbour;
-use shoal_protocol::engine::TaskReach;
+use shoal_protocol::docker_api::TaskReach;
 use tokio::net::TcpSocket;
 use tokio::time::timeout;
 

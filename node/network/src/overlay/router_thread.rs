@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use shoal_control::overlay::{Attachment, Plan};
-use shoal_protocol::engine::TaskReach;
+use shoal_protocol::docker_api::TaskReach;
 use shoal_protocol::{NodeId, TaskId};
 use tokio::runtime::{self, Handle};
 use tokio::sync::{mpsc, oneshot, watch};

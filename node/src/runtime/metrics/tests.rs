@@ -6,7 +6,7 @@ use shoal_containers::driver::measured::Measured;
 use shoal_containers::fake::FakeDriver;
 use shoal_control::lease::Renewals;
 use shoal_protocol::WallTime;
-use shoal_protocol::engine::TaskUsage;
+use shoal_protocol::docker_api::TaskUsage;
 use shoal_protocol::spec::PublishedPort;
 
 use super::*;

@@ -1,6 +1,6 @@
 //! Machines on which no container can start.
 
-use shoal_containers::engine::EmbeddedDriver;
+use shoal_containers::embedded::EmbeddedDriver;
 
 use super::*;
 

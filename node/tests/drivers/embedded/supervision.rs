@@ -1,6 +1,6 @@
 //! Supervisors of containers: what they survive, what they leave behind, and what a container can do to them.
 
-use shoal_containers::engine::process::Identity;
+use shoal_containers::embedded::process::Identity;
 
 use super::*;
 

@@ -1,0 +1,451 @@
+//! A driver without an engine: it has images and containers of its own, which libcontainer runs.
+//!
+//! Each container has a supervisor (see [`supervisor`]) that outlives the daemon. The state of a
+//! container is in its directory (see [`bundle`]), where a restarted daemon finds it again. The driver prepares
+//! directories, starts supervisors, connects containers to their networks, signals them and cleans up.
+//!
+//! Ports that are published on one node alone (`mode=host`) are not opened here: the daemon's ingress listens on them,
+//! as on all published ports, and connects to the container from its client's address.
+//!
+//! Differences from Docker Engine: 32-bit programs do not run, and an image's volumes are directories of the container.
+
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use futures::stream::{BoxStream, StreamExt};
+use parking_lot::Mutex;
+use shoal_control::task::health::HealthStatus;
+use shoal_control::task::{ContainerPlan, Found, FoundState, Running};
+use shoal_network::overlay::Overlay;
+use shoal_protocol::docker_api::ContainerStats;
+use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::spec::Mount;
+use shoal_protocol::subnet::Subnet;
+use shoal_protocol::{ClusterId, NodeId, TaskId};
+use tokio::io::AsyncRead;
+use tokio::sync::OnceCell;
+
+use self::bundle::{Bundle, BundleDir, State};
+use self::confinement::Confinement;
+use self::life::{Life, Remains, clear, read_state};
+pub use self::manifest::platform_architecture;
+use self::network::{Network, loopback};
+use self::program::SealedProgram;
+use self::registry::Insecure;
+use self::standalone::Kept;
+pub use self::storage::{Storage, StorageOnDemand};
+use self::subnet::Addresses;
+use self::supervisor::rehearsal::rehearse;
+use self::supervisor::{SuperviseError, trial};
+use crate::driver::exec::{Launched, Program};
+use crate::driver::inventory::Inventory;
+use crate::driver::keeper::Keeper;
+use crate::driver::standalone::StandaloneContainers;
+use crate::driver::volumes::Volumes;
+use crate::driver::{
+    Arrived, Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, Processes, RemovedImage,
+    remove_all,
+};
+
+mod archive;
+mod attaching;
+pub mod bundle;
+mod by_hand;
+pub mod cgroup;
+pub mod compression;
+mod confinement;
+mod copy;
+mod counters;
+mod descriptors;
+pub mod device;
+mod diff;
+mod exec;
+mod health;
+mod images;
+mod inventory;
+mod launch;
+mod life;
+mod logs;
+mod manifest;
+pub(crate) mod network;
+pub mod pack;
+mod plan;
+pub mod process;
+mod processes;
+pub mod program;
+mod pull;
+mod push;
+mod recipe;
+pub mod registry;
+pub mod settings;
+pub mod shutdown;
+mod sorting;
+mod standalone;
+mod stats;
+mod storage;
+pub mod subnet;
+pub mod supervisor;
+pub mod tarball;
+pub mod unpack;
+pub mod volumes;
+mod write_limit;
+
+/// Error text for a container whose health cannot be read.
+const HEALTH_FAILED: &str = "failed to read the container's health";
+
+/// The configuration of a node's embedded driver.
+#[derive(Debug, Clone)]
+pub struct EmbeddedConfig {
+    /// Directory for images, volumes and containers.
+    pub data_dir: PathBuf,
+    pub node: NodeId,
+    /// The node's cluster. Containers of another cluster that are in the data directory are removed.
+    pub cluster: ClusterId,
+    /// Host name of the node, for messages.
+    pub hostname: String,
+    /// The range of the containers' addresses; the node takes one /24 of it.
+    pub container_pool: Subnet,
+    /// Registries that need neither a valid certificate nor TLS.
+    pub insecure_registries: Vec<Insecure>,
+    /// The node's part of the cluster's networks.
+    pub overlay: Overlay,
+    /// The program with the subcommand `supervise`: `shoald` itself. Supervisors run from a copy of it.
+    pub supervisor_exe: PathBuf,
+    /// Limit on the processes of a container whose service sets none; 0 means half of what the machine can have.
+    pub processes: u64,
+    /// Limit on what a container writes outside of its volumes; 0 means none.
+    pub write_limit_bytes: u64,
+}
+
+impl EmbeddedConfig {
+    /// Returns true if a container was made by this node in its present cluster.
+    fn has_made(&self, bundle: &Bundle) -> bool {
+        bundle.plan.node == self.node && bundle.cluster == self.cluster
+    }
+}
+
+/// The driver without an engine. See the module's documentation.
+pub struct EmbeddedDriver {
+    config: EmbeddedConfig,
+    storage: Arc<Storage>,
+    network: Arc<Network>,
+    addresses: Mutex<Addresses>,
+    remains: Remains,
+    confinement: Confinement,
+    /// Why no container can start on this machine.
+    obstacle: Option<String>,
+    /// The copy of `shoald` from which supervisors run. It is created for the first one.
+    program: OnceCell<SealedProgram>,
+    kept: Kept,
+}
+
+impl EmbeddedDriver {
+    /// Opens the node's storage and then the driver.
+    pub async fn open_alone(config: EmbeddedConfig) -> Result<Self, DriverError> {
+        let storage = Storage::open(&config.data_dir, &config.hostname, config.insecure_registries.clone())?;
+        Self::open(config, Arc::new(storage)).await
+    }
+
+    /// Opens the driver: finds the existing containers, removes what a crash left incomplete, and creates the node's
+    /// bridge.
+    pub async fn open(mut config: EmbeddedConfig, storage: Arc<Storage>) -> Result<Self, DriverError> {
+        config.data_dir.clone_from(&storage.data_dir);
+        let containers = storage.containers.clone();
+        let network = Network::open(&config.data_dir, config.node, config.container_pool, true)
+            .await
+            .map_err(failed("failed to create the containers' network"))?;
+        let network = Arc::new(network);
+        Network::keep_rules(&network);
+        let remains = Remains::default();
+        sorting::sort(&containers, &config, &network, &remains).await?;
+        let kept = Kept::open(&config, &containers).await?;
+        let mut bundles = bundle::list(&containers).map_err(failed("failed to list containers"))?;
+        // A standalone container has an address only while it runs.
+        bundles.retain(|(_, bundle)| bundle.standing.is_none() || kept.is_running(bundle.plan.task));
+        for (directory, bundle) in &bundles {
+            let Ok(Life::Running(state)) = read_state(directory) else { continue };
+            let task = bundle.plan.task;
+            if !bundle.plan.attachments.is_empty() {
+                network.adopt(&config.overlay, bundle, state.container.pid).await;
+            } else if let Err(error) = loopback::answer(directory, bundle, state.supervisor.pid).await {
+                tracing::warn!(%task, %error, "failed to start the DNS server of a container");
+            }
+        }
+        let addresses = bundles.iter().map(|(_, bundle)| bundle.address).collect();
+        let addresses = Mutex::new(Addresses::new(network.subnet(), addresses));
+        let data_dir = config.data_dir.clone();
+        let obstacle = tokio::task::spawn_blocking(move || trial::obstacle(&data_dir));
+        let obstacle = obstacle.await.map_err(failed("failed to try what containers need"))?;
+        if let Some(obstacle) = &obstacle {
+            tracing::error!("no container can start on this node: {obstacle}");
+        }
+        let confinement = Confinement::of_machine(&config.data_dir, config.processes).await;
+        Ok(Self { config, storage, network, addresses, remains, confinement, obstacle, program: OnceCell::new(), kept })
+    }
+
+    fn bundle(&self, task: TaskId) -> Result<(BundleDir, Bundle), DriverError> {
+        self.storage.bundle(task)
+    }
+
+    fn take_address(&self) -> Result<Ipv4Addr, DriverError> {
+        let address = self.addresses.lock().allocate();
+        let lacking = || DriverError::Refused(format!("no free address for a container in {}", self.network.subnet()));
+        address.ok_or_else(lacking)
+    }
+
+    fn give_back(&self, address: Ipv4Addr) {
+        self.addresses.lock().give_back(address);
+    }
+
+    /// Checks that this node can run a container, and combines its plan with its image.
+    fn resolve(&self, plan: &ContainerPlan, is_privileged: bool) -> Result<Bundle, DriverError> {
+        if let Some(obstacle) = &self.obstacle {
+            return Err(DriverError::Refused(obstacle.clone()));
+        }
+        volumes::check(plan)?;
+        settings::check(plan, is_privileged)?;
+        let image = self.storage.images.find(&plan.spec.image).map_err(|error| self.storage.image_error(error))?;
+        plan::resolve(plan, &image, &self.config, self.network.subnet()).map(|bundle| self.confinement.apply(bundle))
+    }
+
+    /// Returns the program from which processes enter containers.
+    async fn program(&self) -> Result<&SealedProgram, DriverError> {
+        let what = "failed to copy this program to memory, from where it enters containers";
+        let copy = || async {
+            let (program, containers) = (self.config.supervisor_exe.clone(), self.storage.containers.clone());
+            let copy = move || SealedProgram::copy_of(&program, life::supervisors(&containers)?);
+            tokio::task::spawn_blocking(copy).await.map_err(failed(what))?.map_err(failed(what))
+        };
+        self.program.get_or_try_init(copy).await
+    }
+}
+
+#[async_trait]
+impl Driver for EmbeddedDriver {
+    fn engine(&self) -> String {
+        concat!("embedded ", env!("CARGO_PKG_VERSION")).to_owned()
+    }
+
+    fn publishes_host_ports(&self) -> bool {
+        false
+    }
+
+    fn returns_answers(&self) -> Option<Subnet> {
+        self.network.returns_answers()
+    }
+
+    fn inventory(self: Arc<Self>) -> Option<Arc<dyn Inventory>> {
+        Some(self.storage.clone())
+    }
+
+    fn volumes(&self) -> Option<Arc<dyn Volumes>> {
+        Some(self.storage.clone())
+    }
+
+    fn keeper(self: Arc<Self>) -> Option<Arc<dyn Keeper>> {
+        Some(self)
+    }
+
+    fn standalone(self: Arc<Self>) -> Option<Arc<dyn StandaloneContainers>> {
+        Some(self)
+    }
+
+    fn obstacle(&self) -> Option<String> {
+        self.obstacle.clone()
+    }
+
+    fn damages(&self) -> Vec<String> {
+        sorting::damaged(&self.config.data_dir)
+    }
+
+    fn limitation(&self) -> Option<String> {
+        self.network.cut_off().or_else(|| self.config.overlay.collision())
+    }
+
+    async fn close(&self) -> Result<(), DriverError> {
+        // One failure must not leave the rest on this machine.
+        let removed = self.kept.close().await.and(remove_all(self).await);
+        let network = self.network.remove().await.map_err(failed("failed to remove the containers' network"));
+        let closed = self.config.overlay.close().await.map_err(failed("failed to remove the cluster's networks"));
+        let groups = cgroup::remove_empty_parents(&node_group(self.config.node));
+        removed.and(network).and(closed).and(groups.map_err(failed("failed to remove control groups")))
+    }
+
+    async fn capacity(&self) -> Result<Capacity, DriverError> {
+        Capacity::of_machine().map_err(failed("failed to count processors"))
+    }
+
+    async fn has_image(&self, image: &str) -> Result<bool, DriverError> {
+        Ok(self.storage.has_for_task(image))
+    }
+
+    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>, arrived: &Arrived) -> Result<(), DriverError> {
+        self.storage.pull_image(image, auth, arrived).await
+    }
+
+    async fn prepare(&self, plan: &ContainerPlan) -> Result<String, DriverError> {
+        let _choosing = self.storage.choosing.lock().await;
+        match self.bundle(plan.task) {
+            Ok((_, bundle)) => return Ok(bundle.container_id),
+            Err(DriverError::NoSuchTask(_)) => {}
+            Err(error) => return Err(error),
+        }
+        let resolved = self.resolve(plan, false)?;
+        let bundle = Bundle { address: self.take_address()?, ..resolved };
+        if let Err(error) = bundle::store(&self.storage.containers, &bundle) {
+            self.give_back(bundle.address);
+            return Err(failed("failed to create container")(error).or_full(&self.config.data_dir));
+        }
+        Ok(bundle.container_id)
+    }
+
+    async fn find_program(&self, task: TaskId, volumes: &[Mount]) -> Result<(), DriverError> {
+        let (directory, mut bundle) = self.bundle(task)?;
+        bundle.plan.spec.mounts.extend_from_slice(volumes);
+        bundle.volumes = volumes::resolve(&bundle.plan.spec.mounts, &self.config.data_dir, &directory.0);
+        let look = move || rehearse(&directory, &bundle);
+        let found = tokio::task::spawn_blocking(look).await.map_err(failed("failed to look for the program"))?;
+        found.map_err(|error| match error {
+            SuperviseError::Invalid(reason) => DriverError::Invalid(reason),
+            error => failed("failed to look for the program")(error),
+        })
+    }
+
+    async fn start(&self, task: TaskId) -> Result<Running, DriverError> {
+        let (directory, bundle) = self.bundle(task)?;
+        match read_state(&directory).map_err(failed("failed to look at container"))? {
+            Life::Created => {}
+            Life::Running(state) => return running(&directory, &bundle, &state),
+            Life::Ended(_) => return Err(DriverError::Invalid("the container has ended already".to_owned())),
+        }
+        if !Subnet::new(bundle.address, bundle.prefix).is_within(self.network.subnet()) {
+            return Err(DriverError::Refused(
+                "the node's container addresses changed since the task was prepared".to_owned(),
+            ));
+        }
+        self.supervise(&directory, &bundle, Vec::new()).await?;
+        let state = directory.state().map_err(failed("failed to look at container"))?;
+        let state = state.ok_or_else(|| DriverError::NoSuchTask(task))?;
+        running(&directory, &bundle, &state)
+    }
+
+    async fn wait(&self, task: TaskId) -> Result<Exit, DriverError> {
+        let ((directory, bundle), limit) = (self.bundle(task)?, self.config.write_limit_bytes);
+        loop {
+            match read_state(&directory).map_err(failed("failed to look at container"))? {
+                Life::Ended(record) => return Ok(Exit { code: record.code, error: record.error }),
+                Life::Created => return Err(DriverError::Invalid("the container was never started".to_owned())),
+                Life::Running(state) => {
+                    tokio::select! {
+                        ended = state.supervisor.ended() => ended.map_err(failed("failed to wait for container"))?,
+                        () = write_limit::exceeded(&directory, limit) => {
+                            write_limit::enforce(&directory, &bundle, &state, limit).await?;
+                        }
+                    }
+                    // This fails if the container was removed meanwhile.
+                    self.bundle(task)?;
+                }
+            }
+        }
+    }
+
+    async fn health(&self, task: TaskId, known: Option<HealthStatus>) -> Result<Option<HealthReport>, DriverError> {
+        let (directory, bundle) = self.bundle(task)?;
+        let Some(policy) = bundle.health else { return Ok(None) };
+        health::next(&directory, &policy, known).await.map(Some).map_err(failed(HEALTH_FAILED))
+    }
+
+    async fn stop(&self, task: TaskId) -> Result<(), DriverError> {
+        let (directory, bundle) = self.bundle(task)?;
+        let Life::Running(state) = read_state(&directory).map_err(failed("failed to look at container"))? else {
+            return Ok(());
+        };
+        life::stop(&bundle, &state).await
+    }
+
+    async fn remove(&self, task: TaskId) -> Result<(), DriverError> {
+        let (directory, address) = match self.bundle(task) {
+            Ok((directory, bundle)) => (directory, bundle.address),
+            Err(DriverError::NoSuchTask(_)) => return Ok(()),
+            Err(error) => return Err(error),
+        };
+        if clear(&directory, &self.network, &self.remains).await? {
+            self.give_back(address);
+        }
+        Ok(())
+    }
+
+    async fn list(&self) -> Result<Vec<Found>, DriverError> {
+        let mut found = Vec::new();
+        let bundles = bundle::list(&self.storage.containers).map_err(failed("failed to list containers"))?;
+        for (directory, bundle) in bundles.into_iter().filter(|(_, bundle)| bundle.standing.is_none()) {
+            let state = match read_state(&directory).map_err(failed("failed to look at container"))? {
+                Life::Created => FoundState::Created,
+                Life::Running(state) => FoundState::Running(running(&directory, &bundle, &state)?),
+                Life::Ended(record) => FoundState::Exited { code: record.code, error: record.error },
+            };
+            let networks = bundle.plan.attachments.iter().map(|place| (place.network, place.address)).collect();
+            let ContainerPlan { task, service, slot, .. } = bundle.plan;
+            found.push(Found { task, service, slot, state, networks });
+        }
+        Ok(found)
+    }
+
+    async fn logs(
+        &self,
+        task: TaskId,
+        query: LogQuery,
+    ) -> Result<BoxStream<'static, Result<LogLine, DriverError>>, DriverError> {
+        let (directory, bundle) = self.bundle(task)?;
+        if bundle.log.files == 0 {
+            return Err(DriverError::Invalid("configured logging driver does not support reading".to_owned()));
+        }
+        let path = directory.0.clone();
+        // Unlike a task, a standalone container may never start.
+        let has_ended = move || match read_state(&directory) {
+            Ok(Life::Created) => bundle.standing.is_some(),
+            life => !matches!(life, Ok(Life::Running(_))),
+        };
+        let lines = logs::stream(path, query, has_ended).await.map_err(failed("failed to read output"))?;
+        Ok(lines.map(|line| line.map_err(failed("failed to read output"))).boxed())
+    }
+
+    async fn execute(&self, task: TaskId, program: &Program) -> Result<Launched, DriverError> {
+        self.run_inside(task, program).await
+    }
+
+    async fn stats(&self, task: TaskId) -> Result<ContainerStats, DriverError> {
+        self.read_stats(task)
+    }
+
+    async fn processes(&self, task: TaskId, ps_args: &str) -> Result<Processes, DriverError> {
+        self.list_processes(task, ps_args).await
+    }
+
+    async fn load_image(&self, archive: &mut (dyn AsyncRead + Send + Unpin)) -> Result<Vec<String>, DriverError> {
+        self.storage.load_image(archive).await
+    }
+
+    async fn images(&self) -> Result<Vec<ImageInfo>, DriverError> {
+        Ok(self.storage.images())
+    }
+
+    async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {
+        self.storage.remove_image(image, force).await
+    }
+}
+
+fn running(directory: &BundleDir, bundle: &Bundle, state: &State) -> Result<Running, DriverError> {
+    bundle.running(directory, state).map_err(failed(HEALTH_FAILED))
+}
+
+fn node_group(node: NodeId) -> String {
+    format!("shoal/{node}")
+}
+
+fn failed<E: Into<Box<dyn std::error::Error + Send + Sync>>>(what: &str) -> impl FnOnce(E) -> DriverError {
+    let what = what.to_owned();
+    move |error| DriverError::Failed { what, source: error.into() }
+}

@@ -1,0 +1,341 @@
+//! The node's side of its containers' network: a bridge, a pair of virtual interfaces for each container, and the
+//! connection to other networks (see [`world`]).
+//!
+//! From outside of this host only answers reach containers: published ports are served by the daemon's ingress. Several
+//! nodes may share a host, so every name includes the node's identifier.
+//!
+//! The bridge has no IPv6, or a container could become the router of its host.
+
+use std::fs::File;
+use std::io;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::TryStreamExt;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::address::AddressAttribute;
+use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkMessage};
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute};
+use rtnetlink::{Handle, LinkBridge, LinkBridgePort, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+use sha2::{Digest, Sha256};
+use shoal_network::interfaces::disable_ipv6;
+use shoal_network::kernel::{
+    EEXIST, ENODEV, RUNTIME_DIR, create_runtime_dir, delete_link, link_index, name_of_link, unless,
+};
+use shoal_network::overlay::{Overlay, WayOut};
+use shoal_protocol::subnet::Subnet;
+use shoal_protocol::{NodeId, TaskId};
+use tokio::sync::Mutex;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+use super::bundle::{Bundle, read_json, write_json};
+use super::subnet::{Addresses, NODE_PREFIX, choose};
+use super::supervisor::INTERFACE;
+
+mod firewall;
+pub mod loopback;
+mod world;
+
+/// Time limit for other nodes of this host to choose their blocks of addresses.
+const CHOICE_MAX: Duration = Duration::from_secs(10);
+
+/// The beginning of the names of all nodes' bridges.
+const BRIDGES_BEGIN: &str = "shl-";
+
+/// The bridge of a node.
+pub struct Network {
+    node: NodeId,
+    handle: Handle,
+    connection: JoinHandle<()>,
+    bridge: u32,
+    subnet: Subnet,
+    /// The reason why containers cannot reach other networks; `None` if they can.
+    cut_off: parking_lot::Mutex<Option<String>>,
+    /// Whose packets the machine forwards; `None` if the node has no packet rules. Locked while they are changed.
+    forwarding: Mutex<Option<world::Forwarding>>,
+    /// True if the ingress opens the ports in host mode.
+    has_host_ports: bool,
+    /// True if what containers answer to any address returns to this machine.
+    returns_answers: AtomicBool,
+}
+
+impl Drop for Network {
+    fn drop(&mut self) {
+        self.connection.abort();
+    }
+}
+
+impl Network {
+    /// Creates the bridge, or takes over the one of an earlier daemon of this node.
+    /// `has_host_ports` is true if the ingress opens the ports in host mode, and so needs the answers of containers.
+    pub async fn open(data_dir: &Path, node: NodeId, pool: Subnet, has_host_ports: bool) -> io::Result<Self> {
+        let (connection, handle, _) = rtnetlink::new_connection()?;
+        let connection = tokio::spawn(connection);
+        let mut network = Self {
+            node,
+            handle,
+            connection,
+            bridge: 0,
+            subnet: pool,
+            cut_off: Default::default(),
+            forwarding: Mutex::default(),
+            has_host_ports,
+            returns_answers: AtomicBool::new(false),
+        };
+        let place = data_dir.join("network.json");
+        let before: Option<Subnet> = read_json(&place)?;
+        {
+            let choosing = exclusive().await;
+            if let Err(error) = &choosing {
+                tracing::warn!(%error, "failed to lock the choice of container addresses; another node of this machine may choose the same");
+            }
+            let own = link_index(&network.handle, &bridge_name(node)).await?;
+            let taken = network.taken(own).await?;
+            let seed = Sha256::digest(node.to_string());
+            let seed = u32::from_le_bytes([seed[0], seed[1], seed[2], seed[3]]);
+            network.subnet = choose(pool, before, seed, &taken)
+                .ok_or_else(|| io::Error::other(format!("no free /{NODE_PREFIX} in the container pool {pool}")))?;
+            network.create_bridge(own).await?;
+        }
+        write_json(&place, &network.subnet)?;
+        let cut_off = network.connect_to_world().await?;
+        if let Some(reason) = &cut_off {
+            tracing::warn!("{reason}");
+        }
+        network.set_cut_off(cut_off);
+        Ok(network)
+    }
+
+    /// Returns whether a node has its bridge on this machine.
+    pub fn exists(node: NodeId) -> bool {
+        Path::new("/proc/sys/net/ipv4/conf").join(bridge_name(node)).exists()
+    }
+
+    /// Returns the node's block of addresses for containers.
+    pub fn subnet(&self) -> Subnet {
+        self.subnet
+    }
+
+    /// Returns the addresses of containers if their answers to any other address return to this machine: see [`world`].
+    pub fn returns_answers(&self) -> Option<Subnet> {
+        self.returns_answers.load(Ordering::Relaxed).then_some(self.subnet)
+    }
+
+    /// Returns the reason why containers cannot reach other networks; `None` if they can.
+    pub fn cut_off(&self) -> Option<String> {
+        self.cut_off.lock().clone()
+    }
+
+    fn set_cut_off(&self, reason: Option<String>) {
+        *self.cut_off.lock() = reason;
+    }
+
+    /// Returns the way by which the router leads a container to this machine. `outside` is its address in the node's
+    /// block, and `inside` that in the network where it has its default route.
+    pub fn way_out(&self, outside: Ipv4Addr, inside: Ipv4Addr) -> WayOut {
+        let machine = self.subnet.host(Addresses::GATEWAY);
+        WayOut { bridge: bridge_name(self.node), machine, outside, inside }
+    }
+
+    /// Connects a container to its networks, and through them to this machine.
+    pub async fn connect_networks(&self, overlay: &Overlay, bundle: &Bundle, pid: u32) -> io::Result<()> {
+        overlay.connect(bundle.plan.task, pid, bundle.interfaces()).await?;
+        self.lead_out(overlay, bundle).await
+    }
+
+    /// Has the router take over a container that an earlier daemon has connected.
+    pub async fn adopt(&self, overlay: &Overlay, bundle: &Bundle, pid: u32) {
+        let task = bundle.plan.task;
+        if let Err(error) = self.lead_out(overlay, bundle).await {
+            tracing::warn!(%task, %error, "failed to lead a container to this machine");
+        }
+        overlay.adopt(task, pid, bundle.interfaces()).await;
+    }
+
+    async fn lead_out(&self, overlay: &Overlay, bundle: &Bundle) -> io::Result<()> {
+        let Some(way) = self.way_of(bundle) else { return Ok(()) };
+        overlay.lead_out(bundle.plan.task, way).await
+    }
+
+    /// Returns the way of a container to this machine, if it leads through the router.
+    pub fn way_of(&self, bundle: &Bundle) -> Option<WayOut> {
+        bundle.leading_out().map(|inside| self.way_out(bundle.address, inside.address))
+    }
+
+    /// Creates an interface with the container's hardware address in the network namespace of a process.
+    ///
+    /// The hardware address is derived from the IP address, so that it stays right for neighbours that remember an
+    /// earlier container.
+    pub async fn connect(&self, task: TaskId, address: Ipv4Addr, pid: u32) -> io::Result<()> {
+        let [a, b, c, d] = address.octets();
+        let peer = LinkUnspec::new_with_name(INTERFACE).address(vec![0x02, 0x42, a, b, c, d]).setns_by_pid(pid).build();
+        let name = link_name(self.node, task);
+        let message = LinkVeth::new(&name, INTERFACE)
+            .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
+            .controller(self.bridge)
+            .build();
+        match self.handle.link().add(message.clone()).execute().await {
+            Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == EEXIST => {
+                // It is left from an attempt whose namespace has not been cleaned up yet.
+                self.disconnect(task).await?;
+                self.handle.link().add(message).execute().await
+            }
+            other => other,
+        }
+        .map_err(io::Error::other)?;
+        disable_ipv6(&name)?;
+        self.isolate(&name).await?;
+        let up = LinkUnspec::new_with_name(&name).up().build();
+        self.handle.link().set(up).execute().await.map_err(io::Error::other)
+    }
+
+    /// Keeps a container's interface from reaching those of other containers. They share the bridge of their node, but
+    /// not always a network.
+    async fn isolate(&self, name: &str) -> io::Result<()> {
+        let Some(index) = link_index(&self.handle, name).await? else { return Ok(()) };
+        // The interface vanishes when its container ends, which may be now.
+        unless(ENODEV, self.handle.link().set_port(LinkBridgePort::new(index).isolated(true).build()).execute().await)
+    }
+
+    /// Removes a container's interface at once. Without this, the kernel removes it some time after the container's
+    /// end.
+    pub async fn disconnect(&self, task: TaskId) -> io::Result<()> {
+        delete_link(&self.handle, &link_name(self.node, task)).await
+    }
+
+    /// Removes the bridge and the packet rules.
+    pub async fn remove(&self) -> io::Result<()> {
+        if let Err(error) = self.remove_rules().await
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(%error, "failed to remove packet rules");
+        }
+        if !self.links().await?.iter().filter_map(name_of_link).any(|name| is_other_bridge(name, self.node)) {
+            self.remove_way_back().await;
+        }
+        delete_link(&self.handle, &bridge_name(self.node)).await
+    }
+
+    async fn create_bridge(&mut self, own: Option<u32>) -> io::Result<()> {
+        let name = bridge_name(self.node);
+        let links = self.handle.link();
+        if own.is_none() {
+            // Without an address of its own, the bridge takes that of a container, and changes it when containers come
+            // and go.
+            let mut mac = Sha256::digest(&name)[..6].to_vec();
+            mac[0] = 0x02;
+            links.add(LinkBridge::new(&name).address(mac).build()).execute().await.map_err(io::Error::other)?;
+        }
+        self.bridge =
+            link_index(&self.handle, &name).await?.ok_or_else(|| io::Error::other(format!("{name} is gone")))?;
+        // An earlier version may have left IPv6 enabled on the bridge, and on interfaces of containers that still run.
+        disable_ipv6(&name)?;
+        for port in self.ports().await? {
+            disable_ipv6(&port)?;
+            self.isolate(&port).await?;
+        }
+        let address = self.subnet.host(Addresses::GATEWAY);
+        let address = self.handle.address().add(self.bridge, address.into(), NODE_PREFIX).replace();
+        address.execute().await.map_err(io::Error::other)?;
+        links.set(LinkUnspec::new_with_index(self.bridge).up().build()).execute().await.map_err(io::Error::other)
+    }
+
+    /// Lists the host's ends of the containers' interfaces.
+    async fn ports(&self) -> io::Result<Vec<String>> {
+        let links = self.links().await?;
+        let ports = links.iter().filter(|link| link.attributes.contains(&LinkAttribute::Controller(self.bridge)));
+        Ok(ports.filter_map(name_of_link).map(str::to_owned).collect())
+    }
+
+    async fn links(&self) -> io::Result<Vec<LinkMessage>> {
+        self.handle.link().get().execute().try_collect().await.map_err(io::Error::other)
+    }
+
+    /// Lists the ranges that interfaces and routes of this machine use, except the interface `own`.
+    pub async fn taken(&self, own: Option<u32>) -> io::Result<Vec<Subnet>> {
+        let mut taken = Vec::new();
+        let mut addresses = self.handle.address().get().execute();
+        while let Some(message) = addresses.try_next().await.map_err(io::Error::other)? {
+            for attribute in &message.attributes {
+                if let AddressAttribute::Address(std::net::IpAddr::V4(address)) = attribute
+                    && Some(message.header.index) != own
+                {
+                    taken.push(Subnet::new(*address, message.header.prefix_len));
+                }
+            }
+        }
+        let mut routes = self.handle.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute();
+        while let Some(message) = routes.try_next().await.map_err(io::Error::other)? {
+            let is_own =
+                message.attributes.iter().any(|a| matches!(a, RouteAttribute::Oif(index) if Some(*index) == own));
+            for attribute in &message.attributes {
+                if let RouteAttribute::Destination(RouteAddress::Inet(address)) = attribute
+                    && message.header.address_family == AddressFamily::Inet
+                    && message.header.destination_prefix_length > 0
+                    && !is_own
+                {
+                    taken.push(Subnet::new(*address, message.header.destination_prefix_length));
+                }
+            }
+        }
+        Ok(taken)
+    }
+}
+
+fn bridge_name(node: NodeId) -> String {
+    format!("{BRIDGES_BEGIN}{}", &node.to_string()[..8])
+}
+
+/// Returns whether an interface is the bridge of another node on this machine.
+fn is_other_bridge(name: &str, node: NodeId) -> bool {
+    name.starts_with(BRIDGES_BEGIN) && name != bridge_name(node)
+}
+
+fn table_name(node: NodeId) -> String {
+    format!("shoal-{}", &node.to_string()[..8])
+}
+
+/// Returns the name of a container's interface on the host. Such names have at most 15 characters, too few for either
+/// identifier.
+fn link_name(node: NodeId, task: TaskId) -> String {
+    format!("shv{}", &hex::encode(Sha256::digest(format!("{node} {task}")))[..12])
+}
+
+/// Keeps other nodes of this machine from choosing at the same time. The kernel releases the lock when the process
+/// ends.
+async fn exclusive() -> io::Result<File> {
+    create_runtime_dir()?;
+    let mut options = File::options();
+    // Every user who can open a file can lock it.
+    let file = options.create(true).truncate(false).write(true).mode(0o600);
+    let file = file.open(Path::new(RUNTIME_DIR).join("container-pool.lock"))?;
+    let deadline = Instant::now() + CHOICE_MAX;
+    loop {
+        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+            Err(Errno::WOULDBLOCK) if Instant::now() < deadline => sleep(Duration::from_millis(10)).await,
+            Err(error) => return Err(error.into()),
+            Ok(()) => return Ok(file),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn only_root_can_hold_up_the_choice_of_addresses() {
+        let lock = exclusive().await.unwrap();
+        assert_eq!(lock.metadata().unwrap().mode() & 0o077, 0, "others can open and lock it");
+        assert_eq!(std::fs::metadata(RUNTIME_DIR).unwrap().mode() & 0o022, 0, "others can put something in its way");
+    }
+}

@@ -1,0 +1,241 @@
+//! The images and volumes of a node, which it keeps whether or not it is in a cluster.
+//!
+//! Images come from users' archives and from registries. They go when a user asks for it, or when nothing needs them
+//! any more.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use shoal_protocol::TaskId;
+use shoal_protocol::registry_auth::RegistryAuth;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::sync::{OnceCell, watch};
+
+use super::bundle::{Bundle, BundleDir};
+use super::images::{ARCHIVE_BYTES_MAX, ImageError, ImageStore, Uses};
+use super::life::{Life, read_state};
+use super::pull::{PullError, Puller};
+use super::registry::Insecure;
+use super::{bundle, failed, volumes};
+use crate::driver::images::Neighbours;
+use crate::driver::{Arrived, DriverError, ImageInfo, RemovedImage};
+
+mod images;
+
+/// Time that a pull waits for room. Nobody may be there to make any.
+const CLEANING_MAX: Duration = Duration::from_secs(20);
+
+/// The images and volumes of a node, and the directory of its containers.
+pub struct Storage {
+    pub(super) data_dir: PathBuf,
+    pub(super) containers: PathBuf,
+    pub(super) images: Arc<ImageStore>,
+    pub(super) puller: Arc<Puller>,
+    /// Locked while a container is prepared, and while an image or a volume is removed, so that no container gets one
+    /// that is being removed.
+    pub(super) choosing: tokio::sync::Mutex<()>,
+    /// Images that tasks have asked for since images were last cleaned up. They count as needed then.
+    asked: Mutex<BTreeSet<String>>,
+    /// Tells that a pull for a task has ended. True while one that did not fit waits for a cleaning.
+    needs_room: watch::Sender<bool>,
+    /// Host name of the node, for messages.
+    hostname: String,
+}
+
+/// The storage of a node, opened at its first use. A node whose containers an engine runs does not use it.
+pub struct StorageOnDemand {
+    data_dir: PathBuf,
+    hostname: String,
+    insecure: Vec<Insecure>,
+    neighbours: Option<Arc<dyn Neighbours>>,
+    opened: OnceCell<Arc<Storage>>,
+}
+
+impl StorageOnDemand {
+    /// Keeps the arguments for [`Storage::open`]. Without `neighbours`, the node neither takes nor gives layers.
+    pub fn new(
+        data_dir: &Path,
+        hostname: &str,
+        insecure: Vec<Insecure>,
+        neighbours: Option<Arc<dyn Neighbours>>,
+    ) -> Self {
+        Self {
+            data_dir: data_dir.to_owned(),
+            hostname: hostname.to_owned(),
+            insecure,
+            neighbours,
+            opened: OnceCell::new(),
+        }
+    }
+
+    /// Returns the storage. The first call opens it.
+    pub async fn get(&self) -> Result<Arc<Storage>, DriverError> {
+        let open = async || {
+            let storage = Storage::open(&self.data_dir, &self.hostname, self.insecure.clone())?;
+            self.neighbours.iter().for_each(|neighbours| storage.puller.sharing().use_neighbours(neighbours.clone()));
+            Ok(Arc::new(storage))
+        };
+        self.opened.get_or_try_init(open).await.cloned()
+    }
+}
+
+impl Storage {
+    /// Opens the storage in the data directory, and removes what a crash left incomplete. Registries in `insecure` need
+    /// neither a valid certificate nor TLS.
+    pub fn open(data_dir: &Path, hostname: &str, insecure: Vec<Insecure>) -> Result<Self, DriverError> {
+        if !rustix::process::geteuid().is_root() {
+            return Err(DriverError::Refused(
+                "the embedded driver needs root: run shoald as root, or let a Docker engine run containers (--driver docker)"
+                    .to_owned(),
+            ));
+        }
+        // Images contain set-user-ID programs, and output may contain secrets. So other users of this machine have no
+        // access.
+        for private in ["containers", "images", "layers", volumes::DIRECTORY].map(|name| data_dir.join(name)) {
+            fs::create_dir_all(&private)
+                .and_then(|()| fs::set_permissions(&private, fs::Permissions::from_mode(0o700)))
+                .map_err(failed(&format!("failed to create {}", private.display())))?;
+        }
+        let data_dir = data_dir.canonicalize().map_err(failed("failed to find the data directory"))?;
+        let containers = data_dir.join("containers");
+        let bundles = bundle::list(&containers).map_err(failed("failed to list containers"))?;
+        let used = bundles.into_iter().flat_map(|(_, bundle)| bundle.layers).collect();
+        let images = ImageStore::open(&data_dir, &used).map_err(|error| error.into_driver_error(hostname))?;
+        let images = Arc::new(images);
+        let puller = Puller::new(images.clone(), insecure);
+        Ok(Self {
+            data_dir,
+            containers,
+            images,
+            puller,
+            choosing: tokio::sync::Mutex::new(()),
+            asked: Mutex::default(),
+            needs_room: watch::Sender::new(false),
+            hostname: hostname.to_owned(),
+        })
+    }
+
+    /// Reads the bundle of a task's container.
+    pub(super) fn bundle(&self, task: TaskId) -> Result<(BundleDir, Bundle), DriverError> {
+        let directory = BundleDir(self.containers.join(task.to_string()));
+        match directory.bundle() {
+            Ok(bundle) => Ok((directory, bundle)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(DriverError::NoSuchTask(task)),
+            Err(error) => Err(failed("failed to read container")(error)),
+        }
+    }
+
+    pub fn images(&self) -> Vec<ImageInfo> {
+        self.images.list()
+    }
+
+    /// Removes an image. Fails if a running container was created from it and, unless `force` is set, if any container
+    /// was.
+    pub async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {
+        // In this order: while an image is unpacked, which may take minutes, containers of others can be created.
+        let changing = self.images.changing().await;
+        let choosing = self.choosing.lock().await;
+        let uses = self.uses().map_err(failed("failed to list containers"))?;
+        let (images, image) = (Arc::clone(&self.images), image.to_owned());
+        let removed = tokio::task::spawn_blocking(move || images.remove(&image, &uses, force, &changing));
+        let removed = removed.await.map_err(failed("failed to remove the image"))?;
+        let (removed, aside) = removed.map_err(|error| self.image_error(error))?;
+        drop(choosing);
+        tokio::task::spawn_blocking(|| aside.empty()).await.map_err(failed("failed to remove the image's layers"))?;
+        Ok(removed)
+    }
+
+    /// Returns what the containers of this node use.
+    fn uses(&self) -> io::Result<Uses> {
+        let mut uses = Uses::default();
+        for (directory, bundle) in bundle::list_all(&self.containers)? {
+            // One whose state cannot be read may run.
+            let runs = !matches!(read_state(&directory), Ok(Life::Created | Life::Ended(_)));
+            *uses.images.entry(bundle.image_id).or_default() |= runs;
+            uses.layers.extend(bundle.layers);
+        }
+        Ok(uses)
+    }
+
+    /// Stores the images of an archive. Returns their references.
+    pub async fn load_image(&self, archive: &mut (dyn AsyncRead + Send + Unpin)) -> Result<Vec<String>, DriverError> {
+        self.take_archive(archive).await.map_err(|error| error.or_full(&self.data_dir))
+    }
+
+    async fn take_archive(&self, archive: &mut (dyn AsyncRead + Send + Unpin)) -> Result<Vec<String>, DriverError> {
+        let incoming = self.images.incoming().map_err(|error| self.image_error(error))?;
+        let what = "failed to store the archive";
+        let mut file = tokio::fs::File::from_std(incoming.file.try_clone().map_err(failed(what))?);
+        let bytes = tokio::io::copy(&mut archive.take(ARCHIVE_BYTES_MAX + 1), &mut file).await.map_err(failed(what))?;
+        if bytes > ARCHIVE_BYTES_MAX {
+            return Err(DriverError::Invalid(format!("archive exceeds {ARCHIVE_BYTES_MAX} bytes")));
+        }
+        file.flush().await.map_err(failed(what))?;
+        drop(file);
+        let images = Arc::clone(&self.images);
+        let loaded = tokio::task::spawn_blocking(move || {
+            io::Seek::rewind(&mut &incoming.file)
+                .map_err(|error| ImageError::io("failed to read the archive", error))?;
+            images.load(incoming)
+        });
+        loaded.await.map_err(failed("failed to load the image"))?.map_err(|error| self.image_error(error))
+    }
+
+    /// Pulls an image from its registry for a task. If it does not fit, tries once more after a cleaning.
+    pub(super) async fn pull_image(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+        arrived: &Arrived,
+    ) -> Result<(), DriverError> {
+        let pull = async || {
+            let (mut state, mut end) = self.puller.begin(image, auth).map_err(self.pull_errors(image))?;
+            loop {
+                tokio::select! {
+                    ended = &mut end => return ended.map_err(self.pull_errors(image)),
+                    Ok(()) = state.changed() => drop(arrived.send_replace(state.borrow_and_update().arrived())),
+                }
+            }
+        };
+        let mut pulled = pull().await;
+        if let Err(DriverError::Full { .. }) = pulled {
+            self.needs_room.send_replace(true);
+            let mut needs_room = self.needs_room.subscribe();
+            if tokio::time::timeout(CLEANING_MAX, needs_room.wait_for(|needs| !needs)).await.is_err() {
+                self.needs_room.send_replace(false);
+            }
+            pulled = pull().await;
+        }
+        self.note_asked(image);
+        self.needs_room.send_modify(|_| ());
+        pulled
+    }
+
+    /// Returns what converts errors of pulling an image for callers of the driver.
+    fn pull_errors(&self, image: &str) -> impl Fn(PullError) -> DriverError + Send + 'static {
+        let (image, node, data_dir) = (image.to_owned(), self.hostname.clone(), self.data_dir.clone());
+        move |error| match error {
+            PullError::Registry(_) | PullError::TooLong => {
+                DriverError::NotPulled { image: image.clone(), node: node.clone(), reason: error.to_string() }
+            }
+            PullError::Store(error) => match &*error {
+                ImageError::Invalid(text) => DriverError::Invalid(format!("{image}: {text}")),
+                ImageError::Missing(_) | ImageError::InUse(_) | ImageError::Io { .. } => {
+                    let what = format!("failed to store the image {image}");
+                    DriverError::Failed { what, source: error.into() }.or_full(&data_dir)
+                }
+            },
+        }
+    }
+
+    /// Converts an error for callers of the driver.
+    pub(super) fn image_error(&self, error: ImageError) -> DriverError {
+        error.into_driver_error(&self.hostname)
+    }
+}

@@ -1,0 +1,181 @@
+//! The upkeep of images, with as short locks as possible: neither a pull nor a new container waits until files are
+//! removed.
+
+use std::collections::BTreeSet;
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use futures::FutureExt;
+use futures::stream::{self, BoxStream, StreamExt};
+use shoal_control::images::{Reason, Rules};
+use shoal_protocol::TaskId;
+use shoal_protocol::image::Reference;
+use shoal_protocol::registry_auth::RegistryAuth;
+use tokio::sync::mpsc;
+
+use super::Storage;
+use crate::driver::DriverError;
+use crate::driver::images::{Images, NewImage, Pull, PushStep};
+use crate::embedded::bundle::wall_now;
+use crate::embedded::compression::decompress;
+use crate::embedded::push::Push;
+use crate::embedded::registry::RegistryError;
+use crate::embedded::{diff, failed};
+use crate::pieces::{Files, in_pieces, reader};
+
+/// Upper bound on the steps of a push that wait for its client.
+const STEPS_MAX: usize = 16;
+
+/// Upper bound on the images that are remembered as asked for between two cleanings. Further ones are only protected by
+/// their services.
+const ASKED_MAX: usize = 1024;
+
+#[async_trait]
+impl Images for Storage {
+    async fn remove_idle(&self, wanted: BTreeSet<String>, rules: Rules) -> Result<(), DriverError> {
+        let is_full = *self.needs_room.borrow();
+        let removed = self.remove_each_idle(wanted, if is_full { rules.when_full() } else { rules }).await;
+        if is_full {
+            self.needs_room.send_replace(false);
+        }
+        removed
+    }
+
+    async fn short_of_room(&self, rules: Rules) {
+        let mut needs_room = self.needs_room.subscribe();
+        while !*needs_room.borrow_and_update() {
+            if needs_room.changed().await.is_err() || rules.is_short(self.images.room()) {
+                return;
+            }
+        }
+    }
+
+    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError> {
+        let explain = self.pull_errors(image);
+        let (state, end) = self.puller.begin(image, auth).map_err(&explain)?;
+        Ok(Pull { state, end: end.map(move |ended| ended.map_err(explain)).boxed() })
+    }
+
+    async fn tags(&self, name: &Reference, auth: Option<&RegistryAuth>) -> Result<Vec<Reference>, RegistryError> {
+        self.puller.registries().tags(name, auth).await
+    }
+
+    async fn push(
+        &self,
+        image: &str,
+        auth: Option<RegistryAuth>,
+    ) -> Result<BoxStream<'static, Result<PushStep, DriverError>>, DriverError> {
+        let exported = self.images.export(&[image.to_owned()]).map_err(|error| self.image_error(error))?;
+        let ((steps, mut taken), puller, images) = (mpsc::channel(STEPS_MAX), self.puller.clone(), self.images.clone());
+        tokio::spawn(async move {
+            let push = Push { registries: puller.registries(), images, auth, steps: steps.clone() };
+            let all = async {
+                for image in &exported {
+                    if let Err(error) = push.image(image).await {
+                        return drop(steps.send(Err(error)).await);
+                    }
+                }
+            };
+            tokio::select! {
+                () = all => {}
+                () = steps.closed() => {}
+            }
+        });
+        Ok(stream::poll_fn(move |context| taken.poll_recv(context)).boxed())
+    }
+
+    async fn save(&self, images: Vec<String>) -> Result<Files, DriverError> {
+        let (exported, store) =
+            (self.images.export(&images).map_err(|error| self.image_error(error))?, self.images.clone());
+        Ok(in_pieces(move |out| store.write_archive(&exported, out)))
+    }
+
+    async fn layer(&self, diff_id: &str, to: shoal_protocol::NodeId) -> Option<Files> {
+        self.puller.sharing().send(diff_id, to).await
+    }
+
+    async fn commit(&self, task: TaskId, image: NewImage) -> Result<String, DriverError> {
+        let (directory, bundle) = self.bundle(task)?;
+        let below = bundle.layers.clone();
+        self.make_image(image, below, move |out| diff::write_layer(&directory, &bundle, out)).await
+    }
+
+    async fn import(&self, files: Files, image: NewImage) -> Result<String, DriverError> {
+        let files = reader(files);
+        self.make_image(image, Vec::new(), |out| io::copy(&mut decompress(files)?.1, out).map(drop)).await
+    }
+
+    async fn tag(&self, image: &str, name: &str) -> Result<(), DriverError> {
+        let changing = self.images.changing().await;
+        let (images, image, name) = (Arc::clone(&self.images), image.to_owned(), name.to_owned());
+        let tagged = tokio::task::spawn_blocking(move || images.tag(&image, &name, &changing)).await;
+        tagged.map_err(failed("failed to tag the image"))?.map_err(|error| self.image_error(error))
+    }
+
+    async fn log_in(&self, auth: &RegistryAuth) -> Result<(), RegistryError> {
+        self.puller.log_in(auth).await
+    }
+}
+
+impl Storage {
+    async fn remove_each_idle(&self, wanted: BTreeSet<String>, rules: Rules) -> Result<(), DriverError> {
+        let what = "failed to remove images that nothing needs";
+        let asked = std::mem::take(&mut *self.asked.lock());
+        let wanted = Arc::new(wanted.into_iter().chain(asked).collect::<BTreeSet<_>>());
+        loop {
+            let changing = self.images.changing().await;
+            let choosing = self.choosing.lock().await;
+            let uses = self.uses().map_err(failed("failed to list containers"))?;
+            let (images, wanted) = (Arc::clone(&self.images), Arc::clone(&wanted));
+            let remove = move || images.remove_idle(&wanted, &uses, &rules, wall_now(), &changing);
+            let removed = tokio::task::spawn_blocking(remove).await.map_err(failed(what))?;
+            drop(choosing);
+            let Some(removed) = removed.map_err(|error| self.image_error(error))? else { return Ok(()) };
+            tokio::task::spawn_blocking(|| removed.layers.empty()).await.map_err(failed(what))?;
+            let image = removed.name;
+            match removed.reason {
+                Reason::Unused(time) => {
+                    tracing::info!(
+                        image,
+                        unused_hours = time.as_secs() / 3600,
+                        "removed an image that nothing has needed for long"
+                    );
+                }
+                Reason::Room(free_percent) => {
+                    tracing::info!(
+                        image,
+                        free_percent,
+                        "removed an image that nothing needs, as the disk is short of room"
+                    );
+                }
+            }
+        }
+    }
+
+    async fn make_image(
+        &self,
+        image: NewImage,
+        below: Vec<PathBuf>,
+        write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
+    ) -> Result<String, DriverError> {
+        let images = Arc::clone(&self.images);
+        let made = tokio::task::spawn_blocking(move || images.make(image, &below, write)).await;
+        made.map_err(failed("failed to make the image"))?
+            .map_err(|error| self.image_error(error).or_full(&self.data_dir))
+    }
+
+    /// Returns true if an image is there for a task, and keeps it until the next but one cleaning.
+    pub(in crate::embedded) fn has_for_task(&self, image: &str) -> bool {
+        self.note_asked(image);
+        self.images.has(image)
+    }
+
+    pub(super) fn note_asked(&self, image: &str) {
+        let mut asked = self.asked.lock();
+        if asked.len() < ASKED_MAX {
+            asked.insert(image.to_owned());
+        }
+    }
+}

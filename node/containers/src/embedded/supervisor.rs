@@ -1,0 +1,415 @@
+//! `shoald supervise <directory>`: the supervisor of one container of the embedded driver, as conmon is for Podman.
+//!
+//! It creates the container, stores its output, attaches clients, waits for its end and records how it ended, across
+//! restarts of the daemon. It is a process of its own with one thread, because libcontainer forks, which is dangerous
+//! with several threads, and because a container has to outlive the daemon. It decides nothing: `bundle.json` says what
+//! to run, and the driver sends signals directly to the container's process.
+//!
+//! It has mount and network namespaces of its own. So if it and the container are killed, only files and an empty
+//! control group are left. When it is asked to end, the container is asked first, and has its grace. If it is killed,
+//! the kernel kills the container. If the container's program has opted out of that signal, the driver kills the
+//! container when it next looks at it.
+
+use std::error::Error;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, BufRead, PipeReader, Read, Write, pipe};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use libcontainer::container::Container;
+use libcontainer::container::builder::ContainerBuilder;
+use libcontainer::oci_spec::runtime::Spec;
+use libcontainer::syscall::syscall::SyscallType;
+use rustix::fs::{FlockOperation, Mode, flock};
+use rustix::process::{Pid, PidfdFlags, WaitOptions, pidfd_open, setsid, umask, waitpid};
+use rustix::thread::{UnshareFlags, set_name, set_thread_groups, unshare_unsafe};
+use shoal_protocol::spec::NodeNetwork;
+
+use self::termination::Termination;
+use super::bundle::{
+    Bundle, BundleDir, CONNECTED, FOREIGN_CALL, FOREIGN_CALL_CODE, OUT_OF_MEMORY, Progress, State, wall_now, write_json,
+};
+use super::program::{self, SealedProgram};
+use super::{cgroup, process};
+use crate::trees::remove_tree;
+
+pub mod access;
+mod audience;
+pub mod capabilities;
+pub mod check;
+pub mod console;
+mod enter;
+pub mod exec;
+mod executor;
+mod health;
+mod mounts;
+mod network;
+mod plumbing;
+mod privileged;
+mod pty;
+pub mod rehearsal;
+mod resolver;
+mod rootfs;
+mod runtime_spec;
+mod seccomp;
+pub mod streams;
+mod termination;
+pub mod trial;
+mod volume;
+
+pub use network::INTERFACE;
+pub use resolver::{asks_daemon, write as write_names};
+
+/// The hidden subcommand of `shoald`.
+pub const SUBCOMMAND: &str = "supervise";
+
+/// The runtime's name for a container. All have the same, because the runtime's files are in the container's own
+/// directory.
+const CONTAINER_NAME: &str = "container";
+
+/// Files in a container's directory that are mounted over those of the same name in its `/etc`.
+pub const NETWORK_FILES: [&str; 3] = ["hosts", "hostname", "resolv.conf"];
+
+/// Setting that decides how soon the kernel kills this process when memory runs out.
+const OOM_SCORE: &str = "/proc/self/oom_score_adj";
+
+/// Time limit for another supervisor of the same container to end.
+const LOCK_WAIT_MAX: Duration = Duration::from_secs(5);
+/// Upper bound on a reported error in bytes.
+const ERROR_BYTES_MAX: u64 = 4096;
+
+/// The reason why a container does not run.
+#[derive(Debug, thiserror::Error)]
+pub enum SuperviseError {
+    /// The task's settings cannot work on any node.
+    #[error("{0}")]
+    Invalid(String),
+    /// The kernel or the runtime failed.
+    #[error("{0}")]
+    Failed(String),
+    /// Another supervisor has started the container, so nothing is wrong.
+    #[error("another supervisor has started the container")]
+    AlreadyStarted,
+}
+
+impl SuperviseError {
+    fn io(what: &str, error: impl Into<io::Error>) -> Self {
+        Self::Failed(format!("{what}: {}", error.into()))
+    }
+}
+
+/// Runs the subcommand. Must be called before any other thread is started.
+pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
+    let (Some(directory), None) = (arguments.next(), arguments.next()) else {
+        eprintln!("usage: shoald {SUBCOMMAND} DIRECTORY");
+        return ExitCode::from(2);
+    };
+    let directory = BundleDir(PathBuf::from(directory));
+    match supervise(&directory) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(SuperviseError::AlreadyStarted) => {
+            say(&Progress::Started);
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            say(&Progress::Failed { invalid: matches!(error, SuperviseError::Invalid(_)), error: error.to_string() });
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Sends a message to the driver. If the driver has ended, the next one finds everything in the files.
+fn say(progress: &Progress) {
+    if let Ok(mut line) = serde_json::to_string(progress) {
+        line.push('\n');
+        let _ = io::stdout().write_all(line.as_bytes());
+    }
+}
+
+fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
+    stand_alone()?;
+    let _lock = lock(directory, || Ok(directory.state()?.is_some()))?;
+    let bundle =
+        directory.bundle().map_err(|error| SuperviseError::io("failed to read the container's bundle", error))?;
+    let mut termination =
+        Termination::new(&bundle).map_err(|error| SuperviseError::io("failed to prepare for a shutdown", error))?;
+    let started = start(directory, &bundle);
+    let (pid, streams) = match started {
+        Ok(started) => started,
+        Err(error) => {
+            let _ = cgroup::remove(&bundle.cgroup);
+            return Err(error);
+        }
+    };
+    say(&Progress::Started);
+    close_conversation();
+    let health = bundle.health.as_ref().map(|policy| health::Monitor::new(directory, &bundle.cgroup, policy));
+    let recorded = match wait(pid, streams, &mut termination, health) {
+        Ok(code) if cgroup::out_of_memory_kills(&bundle.cgroup) > 0 => directory.write_exit(code, OUT_OF_MEMORY),
+        Ok(code) if termination.has_begun() => directory.write_interruption(code),
+        Ok(code @ FOREIGN_CALL_CODE) => directory.write_exit(code, FOREIGN_CALL),
+        Ok(code) => directory.write_exit(code, ""),
+        Err(error) => directory.write_exit(255, &format!("failed to wait for the container: {error}")),
+    };
+    recorded.map_err(|error| SuperviseError::io("failed to record the exit status", error))?;
+    cgroup::remove(&bundle.cgroup).map_err(|error| SuperviseError::io("failed to remove the control group", error))
+}
+
+/// Prepares this process for starting processes in containers.
+fn stand_alone() -> Result<(), SuperviseError> {
+    // A container could change a program that is not a sealed copy.
+    SealedProgram::current().map_err(|error| SuperviseError::io("refused to enter a container", error))?;
+    let _ = set_name(program::COMMAND);
+    // This only fails if the process leads a session already, and then it is not needed.
+    let _ = setsid();
+    umask(Mode::from_raw_mode(0o022));
+    // If the container's user is to have no groups, the runtime leaves those of this process.
+    set_thread_groups(&[]).map_err(|error| SuperviseError::io("failed to give up the daemon's groups", error))
+}
+
+/// Ensures that a container has only one supervisor, and that nobody else has mounted its writable layer. The kernel
+/// releases the lock when the process ends.
+fn lock(directory: &BundleDir, is_too_late: impl Fn() -> io::Result<bool>) -> Result<File, SuperviseError> {
+    let failed = |error: io::Error| SuperviseError::io("failed to lock the container", error);
+    let file =
+        OpenOptions::new().create(true).truncate(false).write(true).open(directory.path("lock")).map_err(failed)?;
+    let deadline = Instant::now() + LOCK_WAIT_MAX;
+    loop {
+        let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
+        if is_too_late().map_err(failed)? {
+            return Err(SuperviseError::AlreadyStarted);
+        }
+        match locked {
+            Ok(()) => return Ok(file),
+            Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => thread::sleep(Duration::from_millis(5)),
+            Err(error) => return Err(failed(error.into())),
+        }
+    }
+}
+
+fn start(directory: &BundleDir, bundle: &Bundle) -> Result<(Pid, streams::Streams), SuperviseError> {
+    let apart = match bundle.plan.network {
+        NodeNetwork::Host => UnshareFlags::NEWNS,
+        NodeNetwork::Bridge | NodeNetwork::None => UnshareFlags::NEWNS | UnshareFlags::NEWNET,
+    };
+    // SAFETY: file descriptor tables stay shared: only mounts and networks are separated, in a process with one thread.
+    unsafe { unshare_unsafe(apart) }.map_err(|error| SuperviseError::io("failed to create namespaces", error))?;
+    rootfs::detach_mounts().map_err(|error| SuperviseError::io("failed to detach the host's mounts", error))?;
+    say(&Progress::Waiting);
+    let prepared = prepare(directory, bundle)?;
+    let Created { mut container, pid, streams, mut report } = create(directory, prepared)?;
+    say(&Progress::Listening);
+    await_connection()?;
+    network::configure(bundle)?;
+
+    let identity = |pid| {
+        process::Identity::from_pid(pid).map_err(|error| SuperviseError::io("failed to look at the container", error))
+    };
+    let state = State {
+        supervisor: identity(std::process::id())?,
+        container: identity(pid.as_raw_nonzero().get().unsigned_abs())?,
+        started: wall_now(),
+    };
+    write_json(&directory.path("state.json"), &state)
+        .map_err(|error| SuperviseError::io("failed to record the container's processes", error))?;
+    let result = container.start().map_err(|error| SuperviseError::Failed(chain(&error)));
+    let result = result.and_then(|()| match failure(&mut report) {
+        Some(error) => Err(SuperviseError::Invalid(error)),
+        None => Ok((pid, streams)),
+    });
+    if let Err(error) = &result {
+        // Docker's exit code for a program that cannot be executed.
+        let _ = directory.write_exit(126, &error.to_string());
+    }
+    result
+}
+
+/// The input for creating a container.
+struct Prepared {
+    program: String,
+    bundle: Bundle,
+    /// The user's ID in the container.
+    uid: u32,
+    spec: Spec,
+}
+
+/// Mounts the file systems, resolves what depends on the image's files, and writes the runtime specification.
+fn prepare(directory: &BundleDir, bundle: &Bundle) -> Result<Prepared, SuperviseError> {
+    let failed = |what: &'static str| move |error: io::Error| SuperviseError::io(what, error);
+    rootfs::mount_layers(&directory.0, &bundle.layers).map_err(failed("failed to mount the layers of the image"))?;
+    let root = rootfs::Root::open(&directory.0).map_err(failed("failed to open the root file system"))?;
+    root.create_dir_all(&bundle.dir).map_err(|error| {
+        SuperviseError::Invalid(format!("failed to create working directory {}: {error}", bundle.dir))
+    })?;
+    let mounted = mounts::mount_all(directory, bundle, &root)?;
+    let user = root.user(&bundle.user, &bundle.plan.spec.groups)?;
+    let mut bundle = bundle.clone();
+    if !bundle.env.iter().any(|variable| variable.starts_with("HOME=")) {
+        bundle.env.push(format!("HOME={}", user.home));
+    }
+    let mut program = program_in(&root, &bundle)?;
+    if bundle.init.is_some() {
+        program = runtime_spec::INIT.to_owned();
+        bundle.args.splice(0..0, [runtime_spec::INIT, "--"].map(str::to_owned));
+    }
+    let spec = runtime_spec::build(&bundle, &directory.0, &user, &mounted, limits_devices())
+        .map_err(|error| SuperviseError::Failed(format!("failed to build the specification: {error}")))?;
+    write_json(&directory.path(runtime_spec::FILE), &spec).map_err(failed("failed to write the specification"))?;
+    Ok(Prepared { program, bundle, uid: user.uid, spec })
+}
+
+/// Returns the path by which a container's program is executed.
+fn program_in(root: &rootfs::Root, bundle: &Bundle) -> Result<String, SuperviseError> {
+    let search = bundle.env.iter().find_map(|variable| variable.strip_prefix("PATH=")).unwrap_or_default();
+    root.program(&bundle.args[0], &bundle.dir, search)
+}
+
+/// Compiles a container's filters for system calls.
+fn filters(bundle: &Bundle) -> Result<seccomp::Filters, seccompiler::BackendError> {
+    if bundle.plan.spec.privileges.is_some_and(|privileges| privileges.allows_all_calls()) {
+        return Ok(seccomp::Filters::default());
+    }
+    seccomp::Filters::compile(&capabilities::granted(&bundle.plan.spec, limits_devices()))
+}
+
+/// Returns true if the control groups of containers limit which devices they can open.
+fn limits_devices() -> bool {
+    !cgroup::is_unified()
+}
+
+/// A container whose first process waits for the command to execute its program.
+struct Created {
+    container: Container,
+    pid: Pid,
+    streams: streams::Streams,
+    report: PipeReader,
+}
+
+fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, SuperviseError> {
+    let failed = |error: io::Error| SuperviseError::io("failed to open the container's streams", error);
+    let filters = filters(&prepared.bundle)
+        .map_err(|error| SuperviseError::Failed(format!("failed to compile the system call filter: {error}")))?;
+    let (report, report_of_container) = pipe().map_err(failed)?;
+    let bundle = prepared.bundle;
+    let (inside, outside) = plumbing::open(&bundle, prepared.uid).map_err(failed)?;
+    let [stdin, stdout, stderr] = inside.streams;
+    let (spec, capabilities) = runtime_spec::without_capabilities(prepared.spec)
+        .ok_or_else(|| SuperviseError::Failed("the specification has no capabilities".to_owned()))?;
+    let executor = executor::FilteringExecutor {
+        program: prepared.program,
+        args: bundle.args.clone(),
+        env: bundle.env.clone(),
+        filters,
+        capabilities,
+        report: Arc::new(File::from(OwnedFd::from(report_of_container))),
+        terminal: inside.terminal.map(Arc::new),
+    };
+    // An earlier attempt may have left files.
+    let runtime = directory.path("runtime");
+    remove_tree(&runtime).and_then(|()| fs::create_dir(&runtime)).map_err(failed)?;
+    write_json(&runtime.join(runtime_spec::FILE), &spec).map_err(failed)?;
+    let build = || {
+        ContainerBuilder::new(CONTAINER_NAME.to_owned(), SyscallType::default())
+            .with_executor(executor)
+            .with_root_path(&runtime)?
+            .with_stdin(stdin)
+            .with_stdout(stdout)
+            .with_stderr(stderr)
+            .validate_id()?
+            .as_init(&runtime)
+            .with_systemd(false)
+            .with_detach(true)
+            .build()
+    };
+    let own = fs::read_to_string(OOM_SCORE);
+    let visit = cgroup::Visit::begin(&bundle.cgroup)
+        .map_err(|error| SuperviseError::io("failed to enter the container's control group", error))?;
+    let container = build().map_err(|error| SuperviseError::Failed(chain(&error)))?;
+    drop(visit);
+    // The runtime has set this process's score to the container's, so that the container inherits it. The supervisor
+    // gets its own back: when the kernel kills a supervisor, the container ends, too.
+    if let Ok(own) = own {
+        let _ = fs::write(OOM_SCORE, own);
+    }
+    let pid = container
+        .pid()
+        .and_then(|pid| Pid::from_raw(pid.as_raw()))
+        .ok_or_else(|| SuperviseError::Failed("the runtime did not say which process it created".to_owned()))?;
+    let streams = outside.serve(&directory.0, &bundle).map_err(failed)?;
+    Ok(Created { container, pid, streams, report })
+}
+
+/// Waits for the driver's message that the container's interface exists.
+fn await_connection() -> Result<(), SuperviseError> {
+    let mut line = String::new();
+    match io::stdin().lock().read_line(&mut line) {
+        Ok(_) if line.trim_end() == CONNECTED => Ok(()),
+        Ok(_) => Err(SuperviseError::Failed("the daemon ended while the container was being started".to_owned())),
+        Err(error) => Err(SuperviseError::io("failed to listen to the daemon", error)),
+    }
+}
+
+/// Returns the reason why the program could not be executed; `None` once it runs.
+fn failure(report: &mut impl Read) -> Option<String> {
+    let mut text = String::new();
+    match report.take(ERROR_BYTES_MAX).read_to_string(&mut text) {
+        Ok(0) => None,
+        Ok(_) => Some(text),
+        Err(error) => Some(error.to_string()),
+    }
+}
+
+/// Closes the pipes to the driver, which may be replaced by another one while this process lives.
+fn close_conversation() {
+    if let Ok(null) = OpenOptions::new().read(true).write(true).open("/dev/null") {
+        for standard in [libc::STDIN_FILENO, libc::STDOUT_FILENO] {
+            // SAFETY: this replaces a descriptor that only the standard library's stateless handles use.
+            unsafe { libc::dup2(null.as_raw_fd(), standard) };
+        }
+    }
+}
+
+fn wait(
+    pid: Pid,
+    streams: streams::Streams,
+    termination: &mut Termination,
+    health: Option<health::Monitor>,
+) -> io::Result<i32> {
+    let ended = pidfd_open(pid, PidfdFlags::empty())?;
+    // An error in storing the output is ignored, because the exit code matters more.
+    let _ = streams.record_until(ended.as_fd(), termination, health);
+    reap(pid)
+}
+
+/// Waits for the end of a child process and returns its exit code: 128 + signal if a signal killed it.
+fn reap(pid: Pid) -> io::Result<i32> {
+    loop {
+        match waitpid(Some(pid), WaitOptions::empty()) {
+            Ok(Some((_, status))) => {
+                return Ok(status
+                    .exit_status()
+                    .or_else(|| status.terminating_signal().map(|signal| 128 + signal))
+                    .unwrap_or(255));
+            }
+            Ok(None) | Err(rustix::io::Errno::INTR) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+fn chain(error: &dyn Error) -> String {
+    let mut text = error.to_string();
+    let mut source = error.source();
+    while let Some(cause) = source {
+        let cause_text = cause.to_string();
+        if !text.contains(&cause_text) {
+            text = format!("{text}: {cause_text}");
+        }
+        source = cause.source();
+    }
+    text
+}

@@ -1,0 +1,115 @@
+//! `shoald check <directory>`: runs the health check of a container once, inside the container and with the same
+//! restrictions as its own program: namespaces, control group, user, capabilities, environment and the filter of system
+//! calls.
+//!
+//! Ends with 0 if the check succeeded, and writes the check's output. This is a process of its own, because entering a
+//! container changes the process's namespaces, and because the supervisor has to read the container's output meanwhile.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::AsFd;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};
+use shoal_control::task::health::{OUTPUT_BYTES_MAX, Policy};
+
+use super::enter::{Entry, enter};
+use super::rootfs::Root;
+use super::streams::pipe_for;
+use super::{reap, runtime_spec};
+use crate::embedded::bundle::{Bundle, BundleDir};
+use crate::embedded::program::SealedProgram;
+
+/// The hidden subcommand of `shoald`.
+pub const SUBCOMMAND: &str = "check";
+
+/// Runs the subcommand. Must be called before any other thread is started.
+pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
+    let (Some(directory), None) = (arguments.next(), arguments.next()) else {
+        eprintln!("usage: shoald {SUBCOMMAND} DIRECTORY");
+        return ExitCode::from(2);
+    };
+    let (succeeded, output) =
+        run(&BundleDir(PathBuf::from(directory))).unwrap_or_else(|error| (false, error.into_bytes()));
+    // The supervisor may have ended with the container.
+    let _ = io::stdout().write_all(&output);
+    if succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs the check. Returns true if it succeeded, and its output. Fails with the reason if the check could not be run.
+fn run(directory: &BundleDir) -> Result<(bool, Vec<u8>), String> {
+    let text = |error: io::Error| error.to_string();
+    SealedProgram::current().map_err(text)?; // a container could change a program that is not a sealed copy
+    let bundle = directory.bundle().map_err(text)?;
+    let policy = bundle.health.as_ref().ok_or("the container has no health check")?;
+    let deadline = Instant::now() + policy.timeout;
+    let (pid, output) = begin(directory, &bundle, policy)?;
+    watch(pid, output, deadline, policy.timeout).map_err(text)
+}
+
+/// Starts the check. Returns its process and the end of a pipe to which it writes.
+fn begin(directory: &BundleDir, bundle: &Bundle, policy: &Policy) -> Result<(Pid, File), String> {
+    let text = |error: io::Error| error.to_string();
+    let mut process = runtime_spec::process(directory).map_err(|error| error.to_string())?;
+    process.set_args(Some(policy.command.clone()));
+    let first = directory.state().map_err(text)?.ok_or("the container was never started")?.container;
+    let container = first.open().map_err(text)?.ok_or("the container has ended")?;
+    let null = Root::of_process(first.pid).and_then(|root| root.null()).map_err(text)?;
+    let (output, output_of_check) = pipe_for(process.user().uid()).map_err(text)?;
+    let streams = [null.into(), output_of_check.try_clone().map_err(text)?, output_of_check];
+    let env = process.env().clone().unwrap_or_default();
+    let entry = Entry { program: policy.command[0].clone(), env, process, streams };
+    let pid = enter(bundle, &container, entry).map_err(|error| error.to_string())?;
+    Ok((pid, output.into()))
+}
+
+/// Waits for the end of the check. At the deadline, kills it with everything that it started.
+fn watch(pid: Pid, mut output: File, deadline: Instant, limit: Duration) -> io::Result<(bool, Vec<u8>)> {
+    let ended = pidfd_open(pid, PidfdFlags::empty())?;
+    rustix::io::ioctl_fionbio(&output, true)?;
+    let (mut kept, mut is_open) = (Vec::new(), true);
+    loop {
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            // The check is the leader of a session. It may have ended by itself just now.
+            let _ = kill_process_group(pid, Signal::KILL);
+            reap(pid)?;
+            return Ok((false, format!("Health check exceeded timeout ({limit:?})").into_bytes()));
+        }
+        let mut waiting = vec![PollFd::from_borrowed_fd(ended.as_fd(), PollFlags::IN)];
+        if is_open {
+            waiting.push(PollFd::from_borrowed_fd(output.as_fd(), PollFlags::IN));
+        }
+        match poll(&mut waiting, Timespec::try_from(left).ok().as_ref()) {
+            Ok(_) | Err(rustix::io::Errno::INTR) => {}
+            Err(error) => return Err(error.into()),
+        }
+        let over = !waiting[0].revents().is_empty();
+        drop(waiting);
+        is_open = is_open && keep(&mut output, &mut kept);
+        if over {
+            return Ok((reap(pid)? == 0, kept));
+        }
+    }
+}
+
+/// Reads the output so far and keeps its beginning. Returns true if more may come.
+fn keep(output: &mut File, kept: &mut Vec<u8>) -> bool {
+    let mut buffer = [0; 4096];
+    loop {
+        match output.read(&mut buffer) {
+            Ok(0) => return false,
+            Ok(count) => {
+                let room = OUTPUT_BYTES_MAX - kept.len();
+                kept.extend_from_slice(&buffer[..count.min(room)]);
+                if room == 0 {
+                    return true; // a check that writes without end must not delay its timeout
+                }
+            }
+            Err(error) => return error.kind() == io::ErrorKind::WouldBlock,
+        }
+    }
+}

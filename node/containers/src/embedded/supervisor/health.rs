@@ -1,0 +1,182 @@
+//! The health of one container: starts its checks when they are due, and stores the results.
+//!
+//! This decides nothing: [`Checks`] determines when a check is due and what follows from its result. The state is in
+//! the supervisor, so checks continue while the daemon is down.
+
+use std::io::{self, Read};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use shoal_control::task::health::{Checks, OUTPUT_BYTES_MAX, Policy};
+use shoal_protocol::{Time, WallTime};
+
+use super::check;
+use crate::embedded::bundle::{BundleDir, CHECKS_KEPT, CheckRecord, HealthRecord, wall_now, write_json};
+use crate::embedded::cgroup;
+use crate::embedded::program::{self, SealedProgram};
+
+/// Time after a check's own timeout at which its process is killed. Normally the process enforces the timeout itself.
+const EXTRA: Duration = Duration::from_secs(5);
+
+/// Time between two looks at a container that is paused.
+const PAUSED_LOOK: Duration = Duration::from_secs(1);
+
+/// The health checks of a running container.
+pub struct Monitor {
+    directory: BundleDir,
+    cgroup: String,
+    /// No check begins before this time, as the container was paused.
+    put_off: Time,
+    policy: Policy,
+    checks: Checks,
+    /// The instant from which [`Time`] counts here.
+    origin: Instant,
+    running: Option<Running>,
+    /// The results, as they are stored.
+    record: HealthRecord,
+}
+
+struct Running {
+    child: Child,
+    output: ChildStdout,
+    text: Vec<u8>,
+    began: Time,
+    began_wall: WallTime,
+}
+
+impl Monitor {
+    /// Starts the checks of a container that was just started.
+    pub fn new(directory: &BundleDir, cgroup: &str, policy: &Policy) -> Self {
+        let checks = Checks::new(policy, Time(0));
+        let (directory, cgroup, policy) = (directory.clone(), cgroup.to_owned(), policy.clone());
+        let (origin, record) = (Instant::now(), HealthRecord::starting());
+        Self { directory, cgroup, put_off: Time(0), policy, checks, origin, running: None, record }
+    }
+
+    /// Returns a descriptor that becomes readable when [`Monitor::turn`] has something to do; `None` if no check runs.
+    pub fn waits_for(&self) -> Option<BorrowedFd<'_>> {
+        self.running.as_ref().map(|running| running.output.as_fd())
+    }
+
+    /// Returns the time after which [`Monitor::turn`] has something to do in any case.
+    pub fn timeout(&self) -> Duration {
+        let due = self.running.as_ref().map_or(self.due(), |running| self.latest(running));
+        due.since(self.now())
+    }
+
+    /// Starts a check that is due, or reads the output of the running one and stores its result if it has ended.
+    pub fn turn(&mut self) {
+        if let Some(mut running) = self.running.take() {
+            if running.goes_on() {
+                if self.now() < self.latest(&running) {
+                    self.running = Some(running);
+                    return;
+                }
+                let _ = running.child.kill();
+            }
+            let code = running.child.wait().ok().and_then(|status| status.code()).unwrap_or(-1);
+            let output = String::from_utf8_lossy(&running.text).into_owned();
+            let check = CheckRecord { began: running.began_wall, ended: wall_now(), code, output };
+            // A check in a paused container says nothing about its program.
+            if !cgroup::is_frozen(&self.cgroup) {
+                self.take_result(running.began, check);
+            }
+        } else if self.now() >= self.due() {
+            if cgroup::is_frozen(&self.cgroup) {
+                self.put_off = self.now() + PAUSED_LOOK;
+                return;
+            }
+            let began = self.now();
+            match Running::begin(&self.directory, began) {
+                Ok(running) => self.running = Some(running),
+                Err(error) => {
+                    let output = format!("failed to run the health check: {error}");
+                    self.take_result(began, CheckRecord { began: wall_now(), ended: wall_now(), code: -1, output });
+                }
+            }
+        }
+    }
+
+    fn due(&self) -> Time {
+        self.checks.due().max(self.put_off)
+    }
+
+    fn now(&self) -> Time {
+        Time(u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX))
+    }
+
+    fn latest(&self, running: &Running) -> Time {
+        running.began + self.policy.timeout.saturating_add(EXTRA)
+    }
+
+    fn take_result(&mut self, began: Time, check: CheckRecord) {
+        self.checks.take_result(&self.policy, began, check.code == 0, self.now());
+        let status = self.checks.status();
+        if self.record.status != status {
+            self.record.status = status;
+            self.record.output = check.output.clone();
+        }
+        self.record.failures = self.checks.failures();
+        self.record.totals.all += 1;
+        self.record.totals.failed += u64::from(check.code != 0);
+        self.record.log.push(check);
+        let beyond = self.record.log.len().saturating_sub(CHECKS_KEPT);
+        self.record.log.drain(..beyond);
+        // This fails on a full disk. Then the next check writes the record.
+        let _ = write_json(&self.directory.path("health.json"), &self.record);
+    }
+}
+
+impl Running {
+    fn begin(directory: &BundleDir, began: Time) -> io::Result<Self> {
+        let mut child = Command::new(SealedProgram::current()?.path())
+            .arg0(program::NAME)
+            .arg(check::SUBCOMMAND)
+            .arg(&directory.0)
+            .env_clear()
+            .current_dir("/")
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()?;
+        match child.stdout.take() {
+            Some(output) if rustix::io::ioctl_fionbio(&output, true).is_ok() => {
+                Ok(Self { child, output, text: Vec::new(), began, began_wall: wall_now() })
+            }
+            Some(_) | None => {
+                end(&mut child);
+                Err(io::ErrorKind::BrokenPipe.into())
+            }
+        }
+    }
+
+    /// Reads the output so far. Returns true if more will come: the process keeps its output open until it ends.
+    fn goes_on(&mut self) -> bool {
+        let mut buffer = [0; OUTPUT_BYTES_MAX];
+        loop {
+            match self.output.read(&mut buffer) {
+                Ok(0) => return false,
+                Ok(count) => {
+                    let room = OUTPUT_BYTES_MAX.saturating_sub(self.text.len());
+                    self.text.extend_from_slice(&buffer[..count.min(room)]);
+                }
+                Err(error) => return error.kind() == io::ErrorKind::WouldBlock,
+            }
+        }
+    }
+}
+
+impl Drop for Monitor {
+    fn drop(&mut self) {
+        if let Some(running) = &mut self.running {
+            end(&mut running.child);
+        }
+    }
+}
+
+fn end(child: &mut Child) {
+    let _ = child.kill();
+    let _ = child.wait();
+}

@@ -1,0 +1,64 @@
+//! The container's side of its network: addresses and routes in the supervisor's network namespace.
+
+use std::fs;
+
+use rtnetlink::{Handle, LinkUnspec};
+use shoal_network::interfaces::{bring_up_attachment, bring_up_interface, disable_ipv6, lead_out, set_ipv6_of, talk};
+use shoal_protocol::spec::NodeNetwork;
+
+use super::SuperviseError;
+use crate::embedded::bundle::Bundle;
+
+/// The first interface of a container, as Docker names it: in its first network, or on the bridge of its node if it has
+/// none.
+pub const INTERFACE: &str = "eth0";
+
+/// Configures the loopback interface and the interfaces that the driver has created in this namespace.
+pub fn configure(bundle: &Bundle) -> Result<(), SuperviseError> {
+    let network = bundle.plan.network;
+    if network == NodeNetwork::Host {
+        return Ok(()); // the network is the node's, which a task must not change
+    }
+    // This comes before the task's own kernel parameters, which may enable IPv6.
+    let interface = if network == NodeNetwork::None { "lo" } else { INTERFACE };
+    let failed = |error| SuperviseError::io("failed to set up the network", error);
+    disable_ipv6(interface).map_err(failed)?;
+    for (interface, place) in bundle.interfaces() {
+        set_ipv6_of(&interface, &place).map_err(failed)?;
+    }
+    // As in Docker, users other than root may listen on low ports and send pings. A kernel without these settings needs
+    // no other change.
+    let _ = fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
+    let _ = fs::write("/proc/sys/net/ipv4/ping_group_range", "0 2147483647");
+    for (name, value) in bundle.plan.spec.sysctls.iter().filter(|(name, _)| is_network(name)) {
+        // The names contain no path separators: that was checked with the spec.
+        let path = format!("/proc/sys/{}", name.replace('.', "/"));
+        fs::write(path, value).map_err(|error| SuperviseError::Invalid(format!("sysctl {name}={value}: {error}")))?;
+    }
+    talk(async |handle| bring_up(&handle, bundle).await).map_err(failed)
+}
+
+/// Returns true if a kernel parameter belongs to the network namespace. The supervisor sets those itself, as it owns
+/// that namespace.
+pub fn is_network(sysctl: &str) -> bool {
+    sysctl.starts_with("net.")
+}
+
+async fn bring_up(handle: &Handle, bundle: &Bundle) -> Result<(), rtnetlink::Error> {
+    const LOOPBACK: u32 = 1;
+    handle.link().set(LinkUnspec::new_with_index(LOOPBACK).up().build()).execute().await?;
+    if bundle.plan.network == NodeNetwork::None {
+        return Ok(());
+    }
+    if bundle.is_on_bridge() {
+        bring_up_interface(handle, INTERFACE, bundle.address, bundle.prefix).await?;
+    }
+    for (interface, place) in bundle.interfaces() {
+        bring_up_attachment(handle, &interface, &place).await?;
+    }
+    let leading_out = bundle.leading_out().map(|place| place.gateway);
+    match leading_out.or(Some(bundle.gateway).filter(|_| bundle.is_on_bridge())) {
+        Some(gateway) => lead_out(handle, gateway).await,
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,356 @@
+//! Builds the runtime specification of a container, with Docker's defaults. Source: OCI runtime specification 1.1;
+//! moby, `oci`.
+
+use std::collections::HashMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use libcontainer::oci_spec::OciSpecError;
+use libcontainer::oci_spec::runtime::{
+    Capabilities, Linux, LinuxBuilder, LinuxCapabilities, LinuxCapabilitiesBuilder, LinuxCpuBuilder,
+    LinuxDeviceCgroupBuilder, LinuxMemoryBuilder, LinuxNamespaceBuilder, LinuxNamespaceType, LinuxPidsBuilder,
+    LinuxResources, LinuxResourcesBuilder, Mount, MountBuilder, PosixRlimit, PosixRlimitBuilder, PosixRlimitType,
+    Process, ProcessBuilder, RootBuilder, Spec, SpecBuilder, UserBuilder,
+};
+use shoal_protocol::spec::container::Ulimit;
+
+use super::mounts::Mounted;
+use super::rootfs::User;
+use super::{SuperviseError, capabilities, network, privileged};
+use crate::embedded::bundle::{Bundle, BundleDir, read_json};
+use crate::embedded::cgroup;
+
+type Result<T> = std::result::Result<T, OciSpecError>;
+
+/// Name of the file with the specification. Processes that enter the container later read it, too.
+pub const FILE: &str = "config.json";
+
+const MASKED_PATHS: [&str; 12] = [
+    "/proc/asound",
+    "/proc/acpi",
+    "/proc/interrupts",
+    "/proc/kcore",
+    "/proc/keys",
+    "/proc/latency_stats",
+    "/proc/timer_list",
+    "/proc/timer_stats",
+    "/proc/sched_debug",
+    "/proc/scsi",
+    "/sys/firmware",
+    "/sys/devices/virtual/powercap",
+];
+
+/// Each processor has a directory here. What it tells of its heat shows what others on the machine do. Source:
+/// GHSA-6fw5-f8r9-fgfm.
+const PROCESSORS: &str = "/sys/devices/system/cpu";
+
+/// With cgroup v1, the tree of the machine's services. The runtime has no part for a container in it.
+const SERVICES: &str = "/sys/fs/cgroup/systemd";
+
+const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
+
+/// Path of the init process in the container. Source: moby, `inContainerInitPath`.
+pub const INIT: &str = "/sbin/docker-init";
+
+const CGROUP_ROOT: &str = "/sys/fs/cgroup";
+
+/// Builds the specification. It names no network namespace, because the container uses the supervisor's.
+pub fn build(bundle: &Bundle, directory: &Path, user: &User, mounted: &Mounted, limited_devices: bool) -> Result<Spec> {
+    let settings = &bundle.plan.spec;
+    let bounding = capabilities::granted(settings, limited_devices);
+    let bounding = bounding.iter().filter_map(|name| name.strip_prefix("CAP_")?.parse().ok()).collect();
+    let mut process = ProcessBuilder::default();
+    if let Some(profile) = &bundle.profile {
+        process = process.apparmor_profile(profile);
+    }
+    let process = process
+        .terminal(false)
+        .user(user_of(user)?)
+        .args(bundle.args.clone())
+        .env(bundle.env.clone())
+        .cwd(&bundle.dir)
+        .no_new_privileges(settings.privileges.as_ref().is_some_and(|privileges| privileges.no_new_privileges))
+        .oom_score_adj(settings.oom_score_adj) // without it, containers would be as protected as the daemon is
+        .rlimits(settings.ulimits.iter().map(rlimit).collect::<Result<Vec<_>>>()?)
+        .capabilities(rights(bounding, user)?)
+        .build()?;
+    SpecBuilder::default()
+        .version("1.1.0")
+        .hostname(&bundle.hostname)
+        .root(RootBuilder::default().path(directory.join("rootfs")).readonly(settings.read_only).build()?)
+        .process(process)
+        .mounts(mounts(directory, bundle, mounted)?)
+        .linux(linux(bundle, limited_devices)?)
+        .build()
+}
+
+/// Returns the specification for the runtime, and the capabilities of the container's process, which it lacks. The
+/// runtime would give them up too early: a process that may gain privileges by a set-user-ID program needs
+/// `CAP_SYS_ADMIN` to install a filter of system calls. Source: seccomp(2).
+pub fn without_capabilities(mut spec: Spec) -> Option<(Spec, LinuxCapabilities)> {
+    let mut process = spec.process().clone()?;
+    let capabilities = process.capabilities().clone()?;
+    process.set_capabilities(None);
+    spec.set_process(Some(process));
+    Some((spec, capabilities))
+}
+
+/// Returns the container's own process from its specification.
+pub fn process(directory: &BundleDir) -> std::result::Result<Process, SuperviseError> {
+    let spec: Option<Spec> = read_json(&directory.path(FILE))
+        .map_err(|error| SuperviseError::io("failed to read the container's specification", error))?;
+    spec.and_then(|spec| spec.process().clone())
+        .ok_or_else(|| SuperviseError::Failed("the container has no specification".to_owned()))
+}
+
+/// Returns an additional process of the container: its own, with another user, command and directory.
+pub fn further_process(mut process: Process, user: &User, args: &[String], dir: &str) -> Result<Process> {
+    let bounding = process.capabilities().as_ref().and_then(|own| own.bounding().clone()).unwrap_or_default();
+    process.set_capabilities(Some(rights(bounding, user)?));
+    process.set_user(user_of(user)?);
+    process.set_args(Some(args.to_vec()));
+    process.set_cwd(PathBuf::from(dir));
+    Ok(process)
+}
+
+/// Returns the capabilities of a process. As with Docker, users other than root have the bounding set alone.
+fn rights(bounding: Capabilities, user: &User) -> Result<LinuxCapabilities> {
+    let effective = if user.uid == 0 { bounding.clone() } else { Capabilities::new() };
+    LinuxCapabilitiesBuilder::default()
+        .bounding(bounding)
+        .effective(effective.clone())
+        .permitted(effective)
+        .inheritable(Capabilities::new())
+        .ambient(Capabilities::new())
+        .build()
+}
+
+fn user_of(user: &User) -> Result<libcontainer::oci_spec::runtime::User> {
+    UserBuilder::default().uid(user.uid).gid(user.gid).additional_gids(user.groups.clone()).build()
+}
+
+fn linux(bundle: &Bundle, limited_devices: bool) -> Result<Linux> {
+    let mut namespaces =
+        vec![LinuxNamespaceType::Pid, LinuxNamespaceType::Ipc, LinuxNamespaceType::Uts, LinuxNamespaceType::Mount];
+    if !limited_devices {
+        // Docker's default on the unified hierarchy.
+        namespaces.push(LinuxNamespaceType::Cgroup);
+    }
+    let namespaces = namespaces.into_iter().map(|kind| LinuxNamespaceBuilder::default().typ(kind).build());
+    let sysctls = bundle.plan.spec.sysctls.iter().filter(|(name, _)| !network::is_network(name));
+    let (devices, masked, readonly) = match bundle.is_privileged() {
+        true => (privileged::devices()?, Vec::new(), Vec::new()),
+        false => (Vec::new(), masked_paths(), readonly_paths()),
+    };
+    LinuxBuilder::default()
+        .cgroups_path(format!("/{}", bundle.cgroup))
+        .namespaces(namespaces.collect::<Result<Vec<_>>>()?)
+        .resources(resources(bundle)?)
+        .sysctl(sysctls.map(|(name, value)| (name.clone(), value.clone())).collect::<HashMap<_, _>>())
+        .devices(devices)
+        .masked_paths(masked)
+        .readonly_paths(readonly)
+        .build()
+}
+
+/// Returns the paths that a container cannot read.
+fn masked_paths() -> Vec<String> {
+    let processors = fs::read_dir(PROCESSORS).into_iter().flatten().flatten();
+    let heat = processors.map(|processor| processor.path().join("thermal_throttle")).filter(|path| path.exists());
+    let mut heat: Vec<String> = heat.filter_map(|path| path.into_os_string().into_string().ok()).collect();
+    heat.sort_unstable();
+    let services = (!cgroup::is_unified()).then(|| SERVICES.to_owned());
+    MASKED_PATHS.map(str::to_owned).into_iter().chain(heat).chain(services).collect()
+}
+
+/// Returns the paths that are read-only in a container. The hierarchies of cgroup v1 are among them, because the
+/// runtime mounts them writable whatever the mount's options say.
+fn readonly_paths() -> Vec<String> {
+    let hierarchies = fs::read_dir(CGROUP_ROOT).into_iter().flatten().flatten();
+    let hierarchies = hierarchies.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    let names = hierarchies.map(|entry| entry.path().to_string_lossy().into_owned());
+    let names = names.filter(|_| !cgroup::is_unified()).chain([CGROUP_ROOT.to_owned()]);
+    READONLY_PATHS.map(str::to_owned).into_iter().chain(names).collect()
+}
+
+/// Returns the mounts that the runtime adds to the root file system, except those whose targets the service uses
+/// itself.
+fn mounts(directory: &Path, bundle: &Bundle, mounted: &Mounted) -> Result<Vec<Mount>> {
+    let of_kernel = if bundle.is_privileged() { "rw" } else { "ro" };
+    let mut mounts = vec![
+        mount("/proc", "proc", "proc", &["nosuid", "noexec", "nodev"])?,
+        mount("/dev", "tmpfs", "tmpfs", &["nosuid", "strictatime", "mode=755", "size=65536k"])?,
+        mount(
+            "/dev/pts",
+            "devpts",
+            "devpts",
+            &["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"],
+        )?,
+        mount("/sys", "sysfs", "sysfs", &["nosuid", "noexec", "nodev", of_kernel])?,
+        mount(CGROUP_ROOT, "cgroup", "cgroup", &[of_kernel, "nosuid", "noexec", "nodev"])?,
+        mount("/dev/mqueue", "mqueue", "mqueue", &["nosuid", "noexec", "nodev"])?,
+        mount("/dev/shm", "tmpfs", "shm", &["nosuid", "noexec", "nodev", "mode=1777", "size=67108864"])?,
+    ];
+    let access = if bundle.plan.spec.read_only { "ro" } else { "rw" };
+    for name in super::NETWORK_FILES {
+        mounts.push(mount(&format!("/etc/{name}"), "bind", directory.join(name), &["rbind", "rprivate", access])?);
+    }
+    if let Some(init) = &bundle.init {
+        mounts.push(mount(INIT, "bind", init, &["bind", "ro", "nosuid", "nodev"])?);
+    }
+    mounts.retain(|mount| !mounted.targets.iter().any(|target| mount.destination() == Path::new(target)));
+    mounts.extend(mounted.left.iter().cloned());
+    Ok(mounts)
+}
+
+/// Returns a mount in the format of the specification.
+pub fn mount(destination: &str, kind: &str, source: impl Into<PathBuf>, options: &[&str]) -> Result<Mount> {
+    let options: Vec<String> = options.iter().map(|option| (*option).to_owned()).collect();
+    MountBuilder::default().destination(destination).typ(kind).source(source).options(options).build()
+}
+
+/// Converts a limit. -1 means no limit.
+fn rlimit(limit: &Ulimit) -> Result<PosixRlimit> {
+    let value = |limit: i64| u64::try_from(limit).unwrap_or(u64::MAX);
+    let kind = format!("RLIMIT_{}", limit.name.to_ascii_uppercase()).parse::<PosixRlimitType>();
+    let kind = kind.map_err(|_| OciSpecError::Other(format!("invalid ulimit type: {}", limit.name)))?;
+    PosixRlimitBuilder::default().typ(kind).soft(value(limit.soft)).hard(value(limit.hard)).build()
+}
+
+fn resources(bundle: &Bundle) -> Result<LinuxResources> {
+    let bounds = bundle.bounds();
+    let devices = LinuxDeviceCgroupBuilder::default().allow(bundle.is_privileged()).access("rwm").build()?;
+    let mut resources = LinuxResourcesBuilder::default().devices([devices]);
+    if let Some(limit) = bounds.memory {
+        let mut memory = LinuxMemoryBuilder::default().limit(limit);
+        if cgroup::limits_swap() {
+            // This limits memory and swap together.
+            memory = memory.swap(limit.saturating_mul(2));
+        }
+        resources = resources.memory(memory.build()?);
+    }
+    if let Some(quota) = bounds.quota {
+        resources = resources.cpu(LinuxCpuBuilder::default().quota(quota).period(cgroup::CPU_PERIOD_MICROS).build()?);
+    }
+    if let Some(limit) = bounds.processes {
+        resources = resources.pids(LinuxPidsBuilder::default().limit(limit).build()?);
+    }
+    resources.build()
+}
+
+#[cfg(test)]
+mod tests {
+    use libcontainer::oci_spec::runtime::Capability;
+    use serde_json::{Value, json};
+    use shoal_protocol::spec::container::{CAPABILITIES, ULIMITS};
+    use shoal_protocol::spec::{ContainerSpec, Limits};
+
+    use super::*;
+
+    fn bundle(spec: ContainerSpec, limits: Limits) -> Bundle {
+        let mut bundle = Bundle::for_test(spec);
+        bundle.plan.limits = limits;
+        bundle
+    }
+
+    fn user(uid: u32) -> User {
+        User { uid, gid: 7, groups: vec![8], home: "/".to_owned() }
+    }
+
+    #[test]
+    fn the_runtime_gets_what_the_specification_asks_for() {
+        let settings = ContainerSpec {
+            capability_drop: vec!["ALL".to_owned()],
+            capability_add: vec!["CAP_KILL".to_owned()],
+            ulimits: vec![Ulimit { name: "nofile".to_owned(), soft: 100, hard: -1 }],
+            sysctls: [("kernel.msgmax", "9"), ("net.core.somaxconn", "9")]
+                .map(|(k, v)| (k.to_owned(), v.to_owned()))
+                .into(),
+            oom_score_adj: 5,
+            read_only: true,
+            ..ContainerSpec::default()
+        };
+        let bundle = bundle(settings, Limits { nano_cpus: 500_000_000, memory_bytes: 0, pids: 9 });
+        let left = mount("/dev/shm", "tmpfs", "tmpfs", &["mode=1777"]).unwrap();
+        let mounted = Mounted { targets: vec!["/dev/shm".to_owned()], left: vec![left] };
+        let spec = build(&bundle, Path::new("/c"), &user(0), &mounted, false).unwrap();
+        let mut got = serde_json::to_value(&spec).unwrap();
+        let mounts = got["mounts"].take();
+        let paths = [got["linux"]["maskedPaths"].take(), got["linux"]["readonlyPaths"].take()];
+        let want = json!({
+            "ociVersion": "1.1.0",
+            "hostname": "web",
+            "root": {"path": "/c/rootfs", "readonly": true},
+            "process": {
+                "terminal": false,
+                "user": {"uid": 0, "gid": 7, "additionalGids": [8]},
+                "args": ["sleep", "1"],
+                "env": ["A=1"],
+                "cwd": "/srv",
+                "noNewPrivileges": false,
+                "apparmorProfile": "guard",
+                "oomScoreAdj": 5,
+                "rlimits": [{"type": "RLIMIT_NOFILE", "soft": 100, "hard": u64::MAX}],
+                "capabilities": {
+                    "bounding": ["CAP_KILL"], "effective": ["CAP_KILL"], "permitted": ["CAP_KILL"], "inheritable": [], "ambient": [],
+                },
+            },
+            "mounts": null,
+            "annotations": {},
+            "linux": {
+                "cgroupsPath": "/shoal/n/t", "devices": [],
+                "namespaces": [{"type": "pid"}, {"type": "ipc"}, {"type": "uts"}, {"type": "mount"}, {"type": "cgroup"}],
+                "resources": {
+                    "devices": [{"allow": false, "access": "rwm"}],
+                    "cpu": {"quota": 50_000, "period": 100_000},
+                    "pids": {"limit": 9},
+                },
+                "sysctl": {"kernel.msgmax": "9"},
+                "maskedPaths": null,
+                "readonlyPaths": null,
+            },
+        });
+        assert_eq!(got, want);
+        assert!(paths.iter().all(|paths| paths.as_array().is_some_and(|paths| paths.len() > 5)), "{paths:?}");
+        let mounts = mounts.as_array().unwrap();
+        let bind = json!({"destination": "/etc/hosts", "type": "bind", "source": "/c/hosts", "options": ["rbind", "rprivate", "ro"]});
+        assert!(mounts.contains(&bind), "{mounts:?}");
+        let shared: Vec<&Value> = mounts.iter().filter(|mount| mount["destination"] == "/dev/shm").collect();
+        assert_eq!(
+            shared,
+            [&json!({"destination": "/dev/shm", "type": "tmpfs", "source": "tmpfs", "options": ["mode=1777"]})]
+        );
+    }
+
+    #[test]
+    fn the_runtime_knows_every_capability_and_limit() {
+        for name in CAPABILITIES {
+            assert!(name.strip_prefix("CAP_").unwrap().parse::<Capability>().is_ok(), "{name}");
+        }
+        for name in ULIMITS {
+            assert!(rlimit(&Ulimit { name: name.to_owned(), soft: 1, hard: 1 }).is_ok(), "{name}");
+        }
+    }
+
+    /// Guards against CVE-2022-24769, CVE-2022-29162, CVE-2025-27612: programs inherit capabilities.
+    #[test]
+    fn another_process_has_no_more_rights_than_the_containers_own() {
+        let rights = ["CAP_CHOWN", "CAP_KILL"];
+        let process = |uid: u32, effective: &[&str], args: &[&str], dir: &str| -> Process {
+            serde_json::from_value(json!({
+                "noNewPrivileges": true,
+                "rlimits": [{"type": "RLIMIT_NOFILE", "soft": 1, "hard": 2}],
+                "capabilities":
+                    {"bounding": rights, "effective": effective, "permitted": effective, "inheritable": [], "ambient": []},
+                "user": {"uid": uid, "gid": 7, "additionalGids": [8]},
+                "args": args,
+                "cwd": dir,
+            }))
+            .unwrap()
+        };
+        for (uid, effective) in [(0, &rights[..]), (1000, &[])] {
+            let further = further_process(process(5, &[], &["sleep"], "/"), &user(uid), &["id".to_owned()], "/tmp");
+            assert_eq!(further.unwrap(), process(uid, effective, &["id"], "/tmp"), "{uid}");
+        }
+    }
+}

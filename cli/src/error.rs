@@ -2,6 +2,7 @@
 
 use std::io;
 
+use shoal_protocol::docker_api::KnownError;
 use shoal_template::TemplateError;
 
 /// The reasons for a command to fail. Changes that the daemon has already made are not undone.
@@ -65,6 +66,11 @@ impl CliError {
             Self::Failed(text) => Self::Failed(format!("{text}\n{hint}")),
             Self::Unreachable { .. } | Self::Template(_) | Self::Misused(_) | Self::Ended(_) | Self::Detached => self,
         }
+    }
+
+    /// Returns true if the daemon answered with this error, also where a command has added context to it.
+    pub(crate) fn is(&self, known: KnownError) -> bool {
+        KnownError::parse(&self.to_string()) == Some(known)
     }
 
     /// Returns true if the daemon does not know the requested object.

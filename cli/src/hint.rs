@@ -1,5 +1,6 @@
 //! Suggestions for misspelled names in errors, and for commands that people type by habit.
 
+use shoal_protocol::docker_api::KnownError;
 use shoal_protocol::docker_api::{Node, Service};
 use strsim::osa_distance;
 
@@ -55,7 +56,7 @@ pub(crate) fn instead_of(parent: &str, command: &str) -> Option<String> {
 
 /// Adds shoal's own commands to the daemon's error outside a cluster, which has Docker's words.
 pub(crate) fn outside_a_cluster(error: CliError) -> CliError {
-    let is_outside = error.to_string().contains("Use \"docker swarm init\"");
+    let is_outside = error.is(KnownError::NotInCluster);
     if is_outside { error.with("With this client: 'shoal init', or 'shoal join'.") } else { error }
 }
 

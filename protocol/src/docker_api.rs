@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+mod error;
 mod moves;
 mod network;
 mod node;
@@ -19,6 +20,7 @@ mod task;
 mod upgrade;
 mod usage;
 
+pub use error::KnownError;
 pub use moves::{MoveProgress, NodeVolumes, PlacedVolume};
 pub use network::{Network, NetworkContainer, NetworkPeer, NetworkService, NetworkTask};
 pub use node::{Description, EngineDescription, ManagerStatus, Node, NodeState, NodeStatus, Plugin, Reachability};

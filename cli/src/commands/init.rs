@@ -3,6 +3,7 @@
 use std::io::Cursor;
 use std::path::{Path, PathBuf};
 
+use shoal_protocol::docker_api::KnownError;
 use shoal_protocol::docker_api::{Node, Swarm};
 use shoal_protocol::spec::cluster::{ClusterSpec, InitRequest};
 use tokio::io::AsyncReadExt;
@@ -95,7 +96,7 @@ async fn restore(client: &Client, file: &Path, args: &InitArgs) -> Result<(), Cl
     let answer = loop {
         let passphrase = Cursor::new(format!("{}\n", passphrases.next().expect("one is left")));
         match client.upload(hyper::Method::POST, &path, passphrase.chain(backup)).await {
-            Err(error) if passphrases.peek().is_some() && error.to_string().contains("passphrase is wrong") => {
+            Err(error) if passphrases.peek().is_some() && error.is(KnownError::WrongPassphrase) => {
                 backup = tokio::fs::File::open(file).await.map_err(failed)?;
             }
             answer => break answer?,

@@ -4,12 +4,10 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
+use shoal_protocol::docker_api::KnownError;
 use shoal_protocol::spec::SpecError;
 use shoal_protocol::write::WriteError;
 
-/// The error of a node outside any cluster. Source: Docker Engine 20.10, as captured.
-const NOT_IN_CLUSTER: &str = "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to \
-                              connect this node to swarm and try again.";
 /// The error of a worker for requests that only managers answer. Source: Docker Engine 20.10, as captured.
 const ONLY_MANAGERS: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. \
                              Please run this command on a manager node or promote the current node to a manager.";
@@ -66,7 +64,7 @@ impl ApiError {
 
     /// Returns the error for a node that is in no cluster (503).
     pub fn not_in_cluster() -> Self {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, NOT_IN_CLUSTER)
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, KnownError::NotInCluster.to_string())
     }
 
     /// Returns the error for a node whose keys are sealed on its disk (503).
@@ -114,8 +112,6 @@ impl From<WriteError> for ApiError {
         let text = error.to_string();
         let (status, code) = match error {
             WriteError::Invalid(_) => (StatusCode::BAD_REQUEST, "InvalidArgument"),
-            // Swarm reports a port that is taken as an invalid argument, and other collisions as conflicts.
-            WriteError::Conflict(_) if text.starts_with("port ") => (StatusCode::BAD_REQUEST, "InvalidArgument"),
             WriteError::Conflict(_) => (StatusCode::CONFLICT, "AlreadyExists"),
             WriteError::Precondition(_) => (StatusCode::BAD_REQUEST, "FailedPrecondition"),
             WriteError::OutOfSequence => (StatusCode::INTERNAL_SERVER_ERROR, "Unknown"),
@@ -147,7 +143,7 @@ mod tests {
                 "rpc error: code = AlreadyExists desc = name conflicts with an existing object: service web already exists",
             ),
             (
-                WriteError::Conflict("port '80' is already in use by service 'web' (id) as an ingress port".into()),
+                WriteError::Invalid("port '80' is already in use by service 'web' (id) as an ingress port".into()),
                 400,
                 "rpc error: code = InvalidArgument desc = port '80' is already in use by service 'web' (id) as an ingress port",
             ),

@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::Value;
 use shoal_protocol::docker_api::Created;
+use shoal_protocol::docker_api::KnownError;
 use shoal_protocol::object::{self, FileSpec, Kind};
 use shoal_protocol::spec::templates;
 use shoal_protocol::write::{Write, WriteError};
@@ -115,7 +116,7 @@ async fn update(
             (Some(data), Kind::Config | Kind::Network) => object.data == *data,
         };
     if !is_same {
-        return Err(WriteError::Invalid("only updates to Labels are allowed".to_owned()).into());
+        return Err(WriteError::Invalid(KnownError::ImmutableData.to_string()).into());
     }
     let spec = FileSpec::parse(kind, &spec)?.to_json();
     let written = api.backend.write(Write::UpdateObject { kind, id: object.id, version, spec }).await?;

@@ -10,6 +10,7 @@ use std::num::NonZeroU32;
 use ring::pbkdf2;
 use serde::{Deserialize, Serialize};
 use shoal_protocol::catalog::Position;
+use shoal_protocol::docker_api::KnownError;
 use shoal_protocol::record::Record;
 use shoal_protocol::value::{ClusterObject, Value};
 use shoal_protocol::{Key, WallTime, codec};
@@ -37,7 +38,7 @@ pub enum BackupError {
     #[error("the file is not a backup, or a later version of shoal wrote it")]
     NotABackup,
     /// The passphrase is wrong, or the file was changed or cut short.
-    #[error("failed to open the backup: the passphrase is wrong or the file is damaged")]
+    #[error("{}", KnownError::WrongPassphrase)]
     Sealed,
     /// The operating system gave no random bytes, or the state cannot be encoded.
     #[error("failed to write the backup")]

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 use shoal_compose::Stack;
 use shoal_protocol::Kind;
+use shoal_protocol::docker_api::KnownError;
 use shoal_protocol::docker_api::{Created, File, FileBody, Network, NetworkCreated};
 use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::spec::{NodeNetwork, ServiceSpec};
@@ -165,7 +166,7 @@ async fn update(client: &Client, kind: Kind, body: &FileBody, old: &File) -> Res
         Ok(_) => return Ok(()),
         Err(error) => failed(&format!("update {word}"), &body.name, &error),
     };
-    let is_other = error.to_string().contains("only updates to Labels");
+    let is_other = error.is(KnownError::ImmutableData);
     Err(if is_other { error.with(&format!("a {word} keeps its data: give the new one another name")) } else { error })
 }
 

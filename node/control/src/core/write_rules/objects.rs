@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use shoal_protocol::codec;
+use shoal_protocol::docker_api::KnownError;
 use shoal_protocol::object::network::{self, Block, NetworkSpec, NetworkState};
 use shoal_protocol::object::{self, FileSpec, Kind, Object, ObjectHead, SEAL_BYTES};
 use shoal_protocol::settings::ClusterSettings;
@@ -166,7 +167,7 @@ pub(super) fn update(
     let wanted = FileSpec::parse(kind, spec).map_err(|error| WriteError::Invalid(error.to_string()))?;
     let was_template = FileSpec::read(&current.head.spec).is_ok_and(|spec| spec.is_template());
     if (&wanted.name, wanted.is_template()) != (&current.head.name, was_template) {
-        return Err(WriteError::Invalid("only updates to Labels are allowed".to_owned()));
+        return Err(WriteError::Invalid(KnownError::ImmutableData.to_string()));
     }
     let index = at.index;
     let head = ObjectHead { index, updated: at.wall, spec: spec.to_owned(), ..current.head };

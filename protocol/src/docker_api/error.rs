@@ -1,0 +1,46 @@
+//! API errors that clients react to.
+//!
+//! Docker's error responses have a status and a message, but no code. So the messages here are part of the API: the
+//! daemon writes them from this type, clients parse them back into it, and they are never reworded.
+
+/// An error that a client recognises in a response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum KnownError {
+    /// The node is not a member of a cluster. Source: Docker Engine 20.10.
+    #[error(
+        "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect this node to \
+         swarm and try again."
+    )]
+    NotInCluster,
+    /// An update would change more of a secret or config than its labels. Source: SwarmKit, `UpdateSecret`.
+    #[error("only updates to Labels are allowed")]
+    ImmutableData,
+    /// A backup failed to decrypt.
+    #[error("failed to open the backup: the passphrase is wrong or the file is damaged")]
+    WrongPassphrase,
+}
+
+impl KnownError {
+    /// Recognises the message of a response, which may have a prefix such as Swarm's `rpc error: …`.
+    pub fn parse(message: &str) -> Option<Self> {
+        [Self::NotInCluster, Self::ImmutableData, Self::WrongPassphrase]
+            .into_iter()
+            .find(|known| message.contains(&known.to_string()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::KnownError::{self, *};
+
+    #[test]
+    fn messages_of_released_daemons_are_recognised() {
+        for (message, want) in [
+            ("rpc error: code = InvalidArgument desc = only updates to Labels are allowed", Some(ImmutableData)),
+            ("failed to open the backup: the passphrase is wrong or the file is damaged", Some(WrongPassphrase)),
+            ("This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state.", None),
+        ] {
+            assert_eq!(KnownError::parse(message), want, "{message}");
+        }
+    }
+}

@@ -14,6 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use shoal_containers::driver::files::{FileError, TaskFiles};
 use shoal_containers::driver::{Driver, DriverError, Exit, HealthReport, shortened};
 use shoal_containers::moves::Moves;
+use shoal_control::backoff;
 use shoal_control::core::Withheld;
 use shoal_control::task::{ContainerPlan, DriverCall, DriverReport, Farewell, Running};
 use shoal_protocol::TaskId;
@@ -355,19 +356,20 @@ impl Shared {
 
     /// Reports every change of a container's health status. Never returns.
     async fn follow_health(&self, task: TaskId) -> Infallible {
-        let (mut known, mut delay) = (None, WAIT_AGAIN_MIN);
+        let (mut known, mut retries) = (None, 0);
         loop {
             match self.driver.health(task, known).await {
                 Ok(Some(HealthReport { status, output })) => {
-                    (known, delay) = (Some(status), WAIT_AGAIN_MIN);
+                    known = Some(status);
+                    retries = 0;
                     self.report(task, DriverReport::Health { status, output }).await;
                 }
                 Ok(None) => return future::pending().await,
                 Err(error) => {
                     // If the container has ended, `wait` reports it.
                     tracing::debug!(%task, error = chain(&error), "failed to read a container's health; retrying");
-                    tokio::time::sleep(delay).await;
-                    delay = (delay * 2).min(WAIT_AGAIN_MAX);
+                    tokio::time::sleep(backoff::exponential(WAIT_AGAIN_MIN, WAIT_AGAIN_MAX, retries)).await;
+                    retries = retries.saturating_add(1);
                 }
             }
         }
@@ -383,7 +385,7 @@ impl Shared {
     /// Waits for the end of a container. If the engine restarts meanwhile, asks again, because the engine still knows
     /// how the container ended.
     async fn wait(&self, task: TaskId) -> Exit {
-        let mut delay = WAIT_AGAIN_MIN;
+        let mut retries = 0;
         loop {
             match self.driver.wait(task).await {
                 Ok(exit) => return exit,
@@ -399,12 +401,13 @@ impl Shared {
                     | DriverError::Failed { .. }),
                 ) => {
                     tracing::debug!(%task, error = chain(&error), "failed to wait for a container; retrying");
+                    let delay = backoff::exponential(WAIT_AGAIN_MIN, WAIT_AGAIN_MAX, retries);
                     // Most containers end with their engine, which takes seconds to be back and tell.
                     if tokio::time::timeout(delay, self.lost(task)).await.is_ok() {
                         self.report(task, DriverReport::Lost).await;
                         tokio::time::sleep(delay).await;
                     }
-                    delay = (delay * 2).min(WAIT_AGAIN_MAX);
+                    retries = retries.saturating_add(1);
                 }
             }
         }

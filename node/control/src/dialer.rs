@@ -7,7 +7,7 @@
 //!
 //! A member that is *far* is dialled only when something asks for it, once.
 //!
-//! Attempts that are refused become rarer, and all failed ones together draw on an [`Allowance`]. The caller makes the
+//! Attempts that are refused become rarer, and all failed ones together draw on a [`TokenBucket`]. The caller makes the
 //! connections and reports how each attempt ended. Time is an argument.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +17,9 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal_protocol::{NodeId, Time};
+
+use crate::backoff;
+use crate::token_bucket::TokenBucket;
 
 #[cfg(test)]
 mod tests;
@@ -54,47 +57,6 @@ const ADDRESSES_MAX: usize = 8;
 /// many: up to about 32 missing members are dialled as often as a single one.
 const FAILURES: (u32, Duration) = (128, Duration::from_millis(50));
 
-/// Limits how often something may happen: a burst, and then at a steady pace. Source: the token bucket, as virtual
-/// scheduling (ITU-T I.371).
-#[derive(Debug)]
-pub struct Allowance {
-    burst: u32,
-    every: Duration,
-    /// Time at which the whole burst is available again.
-    full_at: Time,
-}
-
-impl Allowance {
-    /// Returns an allowance of `burst` at once and one more after each `every`.
-    pub fn new(burst: u32, every: Duration) -> Self {
-        Self { burst, every, full_at: Time(0) }
-    }
-
-    /// Changes how many are allowed at once.
-    pub fn set_burst(&mut self, burst: u32) {
-        self.burst = burst;
-    }
-
-    /// Takes one, and returns false if there is none.
-    pub fn take(&mut self, now: Time) -> bool {
-        let allowed = self.ready_at() <= now;
-        if allowed {
-            self.full_at = self.full_at.max(now) + self.every;
-        }
-        allowed
-    }
-
-    /// Returns one that was taken.
-    pub fn give_back(&mut self) {
-        self.full_at = self.full_at - self.every;
-    }
-
-    /// Returns when the next one is available.
-    pub fn ready_at(&self) -> Time {
-        (self.full_at + self.every) - self.every * self.burst
-    }
-}
-
 /// How an attempt ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
@@ -115,7 +77,7 @@ pub struct Dialer {
     random: StdRng,
     targets: BTreeMap<NodeId, Target>,
     far: BTreeSet<NodeId>,
-    allowance: Allowance,
+    allowance: TokenBucket,
 }
 
 #[derive(Debug)]
@@ -150,7 +112,7 @@ impl Target {
 impl Dialer {
     /// Returns a dialer for the node `me`, without members.
     pub fn new(me: NodeId, seed: u64) -> Self {
-        let allowance = Allowance::new(FAILURES.0, FAILURES.1);
+        let allowance = TokenBucket::new(FAILURES.0, FAILURES.1);
         Self { me, random: StdRng::seed_from_u64(seed), targets: BTreeMap::new(), far: BTreeSet::new(), allowance }
     }
 
@@ -262,7 +224,7 @@ impl Dialer {
     /// Records how an attempt at an address of a member ended.
     pub fn ended(&mut self, node: NodeId, address: SocketAddr, outcome: Outcome, now: Time) {
         if matches!(outcome, Outcome::Admitted | Outcome::Crossed) {
-            self.allowance.give_back();
+            self.allowance.refund();
         }
         let jitter = self.jitter();
         let Some(target) = self.targets.get_mut(&node) else { return };
@@ -275,7 +237,7 @@ impl Dialer {
             Outcome::Refused => REFUSED_SPACING_MAX,
             Outcome::Failed => SPACING_MAX,
         };
-        let spacing = SPACING_MIN.saturating_mul(1 << target.failures.min(8)).min(longest);
+        let spacing = backoff::exponential(SPACING_MIN, longest, target.failures);
         target.failures = target.failures.saturating_add(1);
         target.is_sought = !self.far.contains(&node);
         target.due = now.max(began + spacing) + jitter;

@@ -6,6 +6,7 @@
 #![warn(missing_docs)]
 
 pub mod allocator;
+pub mod backoff;
 pub mod balance;
 pub mod catalog;
 pub mod certificates;
@@ -26,6 +27,7 @@ pub mod routes;
 pub mod scheduler;
 pub mod store;
 pub mod task;
+pub mod token_bucket;
 pub mod updater;
 pub mod view;
 pub mod wiring;

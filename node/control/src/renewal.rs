@@ -14,6 +14,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal_protocol::{NodeId, Now, Time, WallTime};
 
+use crate::backoff;
+
 /// Maximum time before expiry at which a certificate is renewed. One with a short lifetime is renewed in the last third
 /// of it.
 pub const RENEW_BEFORE: Duration = Duration::from_secs(30 * 86_400);
@@ -139,7 +141,7 @@ impl Renewal {
     /// Records that the last attempt failed. The next one uses another source, if there is one.
     pub fn failed(&mut self, now: Time) {
         let (least, most) = if self.outdated { (OUTDATED_PAUSE_MIN, PAUSE_MIN) } else { (PAUSE_MIN, PAUSE_MAX) };
-        let pause = least.saturating_mul(1 << self.failures.min(10)).min(most);
+        let pause = backoff::exponential(least, most, self.failures);
         self.failures = self.failures.saturating_add(1);
         self.under_way = false;
         self.next = now + pause + (pause / 4).mul_f64(self.random.random());

@@ -30,7 +30,7 @@ pub use health::Health;
 pub use suspicion::PROBE_WAIT;
 pub use ticks::TICK_EVERY;
 
-use crate::dialer::Allowance;
+use crate::token_bucket::TokenBucket;
 use crate::wiring::Wiring;
 use suspicion::Suspicion;
 use ticks::Ticks;
@@ -247,7 +247,7 @@ pub struct View {
     ticks: Ticks,
     /// Time at which a node last became suspect, or was heard again.
     wavered: Time,
-    rounds: Allowance,
+    rounds: TokenBucket,
     /// Times at which members recently became suspect.
     fallen: BTreeMap<NodeId, Time>,
     requests: u64,
@@ -270,7 +270,7 @@ impl View {
             reported: BTreeMap::new(),
             ticks: Ticks::new(now),
             wavered: now,
-            rounds: Allowance::new(ROUNDS.0, ROUNDS.1),
+            rounds: TokenBucket::new(ROUNDS.0, ROUNDS.1),
             fallen: BTreeMap::new(),
             requests: 0,
             refuted: 0,

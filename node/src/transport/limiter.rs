@@ -7,6 +7,8 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use shoal_control::connections::network;
+use shoal_control::token_bucket::TokenBucket;
+use shoal_protocol::Time;
 
 /// Number of attempts that an address may make in a burst.
 const BURST: u32 = 20;
@@ -18,34 +20,32 @@ const REFILL: Duration = Duration::from_secs(1);
 /// is forgotten: who has very many addresses gets more attempts then, but keeps nobody else from joining.
 const ADDRESSES_MAX: usize = 1024;
 
-/// A rate limiter for each source address. Source: the token bucket, as virtual scheduling (ITU-T I.371).
+/// A rate limiter with one token bucket for each source address.
 #[derive(Debug, Default)]
 pub(super) struct Limiter {
-    /// Time at which an address has its whole burst again.
-    full_at: BTreeMap<IpAddr, Instant>,
+    buckets: BTreeMap<IpAddr, TokenBucket>,
+    /// The first attempt, from which the buckets count their time.
+    origin: Option<Instant>,
 }
 
 impl Limiter {
     /// Counts an attempt and returns true if it is allowed.
     pub(super) fn allow(&mut self, source: IpAddr, now: Instant) -> bool {
         let source = network(source);
-        if self.full_at.len() >= ADDRESSES_MAX && !self.full_at.contains_key(&source) {
-            let first = self.full_at.iter().min_by_key(|(_, full_at)| **full_at).map(|(source, _)| *source);
-            first.map(|first| self.full_at.remove(&first));
+        let now = Time(0) + now.duration_since(*self.origin.get_or_insert(now));
+        if self.buckets.len() >= ADDRESSES_MAX
+            && !self.buckets.contains_key(&source)
+            && let Some((&fullest, _)) = self.buckets.iter().min_by_key(|(_, bucket)| bucket.full_at())
+        {
+            self.buckets.remove(&fullest);
         }
-        let full_at = self.full_at.entry(source).or_insert(now);
-        let next = (*full_at).max(now) + REFILL;
-        let allowed = next <= now + REFILL * BURST;
-        if allowed {
-            *full_at = next;
-        }
-        allowed
+        self.buckets.entry(source).or_insert_with(|| TokenBucket::new(BURST, REFILL)).take(now)
     }
 
-    /// Gives an attempt back, as it was a legitimate one.
+    /// Refunds an attempt that turned out to be legitimate.
     pub(super) fn refund(&mut self, source: IpAddr) {
-        if let Some(full_at) = self.full_at.get_mut(&network(source)) {
-            *full_at = full_at.checked_sub(REFILL).unwrap_or(*full_at);
+        if let Some(bucket) = self.buckets.get_mut(&network(source)) {
+            bucket.refund();
         }
     }
 }
@@ -78,7 +78,7 @@ mod tests {
         for address in 0..5000u32 {
             limiter.allow(IpAddr::V4(address.into()), start);
         }
-        assert_eq!(limiter.full_at.len(), ADDRESSES_MAX);
+        assert_eq!(limiter.buckets.len(), ADDRESSES_MAX);
         assert!(limiter.allow([10, 0, 0, 1].into(), start));
         assert!(!limiter.allow(in_one_network(1), start), "a used burst is remembered");
     }

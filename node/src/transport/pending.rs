@@ -18,8 +18,8 @@ use libp2p::swarm::{
 };
 use libp2p::{Multiaddr, PeerId};
 use shoal_control::connections::network;
-use shoal_control::dialer::Allowance;
 use shoal_control::quota::Limits;
+use shoal_control::token_bucket::TokenBucket;
 use shoal_network::room::{Place, Room};
 use shoal_protocol::Time;
 
@@ -67,14 +67,14 @@ pub(super) struct Handshakes {
     of_members: Room<IpAddr>,
     members: BTreeSet<IpAddr>,
     /// Handshakes that members may still begin.
-    in_vain: Allowance,
+    in_vain: TokenBucket,
     /// The origin of the allowance's time.
     started: Instant,
 }
 
 impl Default for Handshakes {
     fn default() -> Self {
-        let in_vain = Allowance::new(IN_VAIN.0, IN_VAIN.1);
+        let in_vain = TokenBucket::new(IN_VAIN.0, IN_VAIN.1);
         Self {
             under_way: BTreeMap::new(),
             of_strangers: Room::new(HANDSHAKES),
@@ -105,7 +105,7 @@ impl Handshakes {
     /// Notes that a connection from this address has become a link.
     pub(super) fn succeeded(&mut self, source: IpAddr) {
         if self.is_member(source) {
-            self.in_vain.give_back();
+            self.in_vain.refund();
         }
     }
 

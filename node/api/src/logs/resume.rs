@@ -9,6 +9,7 @@
 
 use std::time::Duration;
 
+use shoal_control::backoff;
 use shoal_protocol::WallTime;
 
 use shoal_containers::driver::{LogLine, LogQuery, LogStream};
@@ -178,7 +179,7 @@ impl Progress {
                     // A short interruption is not reported.
                     0 | 1 => Step::Wait { pause: BREAK_WAIT_MIN, tell: None },
                     breaks => {
-                        let pause = BREAK_WAIT_MIN.saturating_mul(1 << breaks.min(16)).min(BREAK_WAIT_MAX);
+                        let pause = backoff::exponential(BREAK_WAIT_MIN, BREAK_WAIT_MAX, breaks);
                         Step::Wait { pause, tell: self.tell_once(reason) }
                     }
                 }

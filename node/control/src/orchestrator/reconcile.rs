@@ -13,6 +13,7 @@ use shoal_protocol::{NodeId, TaskId, TaskState, Time};
 
 use super::slot::{Until, head, is_held, should_run, shut_down};
 use super::{Desired, Input, Memory, Plan, global, replicas, reported, slot, template_of};
+use crate::backoff;
 use crate::scheduler::{Cluster, Node, Placer, Refusals, Request, TaskResources};
 
 mod jobs;
@@ -350,7 +351,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         self.explain_stay(slot, position, &note);
         let delay = if is_rejected {
             let rounds = self.memory.rejections.get(&name).copied().unwrap_or(0);
-            REJECTED_DELAY.saturating_mul(1 << rounds.min(16)).min(REJECTED_DELAY_MAX)
+            backoff::exponential(REJECTED_DELAY, REJECTED_DELAY_MAX, rounds)
         } else {
             Duration::from_nanos(self.restart_policy().delay.unwrap_or(RESTART_DELAY_NANOS_DEFAULT))
         };

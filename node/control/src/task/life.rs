@@ -14,6 +14,7 @@ use shoal_protocol::{Now, ServiceId, TaskState, Time, WallTime};
 
 use super::health::HealthStatus;
 use super::{DriverReport, Found, FoundState, Running};
+use crate::backoff;
 
 /// Number of failed attempts to stop a container after which it is removed by force, including its output.
 pub const STOP_ATTEMPTS_MAX: u32 = 3;
@@ -206,9 +207,8 @@ impl Life {
             }
             DriverReport::NotYet { reason } => {
                 if self.answered(Call::Prepare) {
-                    let doublings = self.attempts.min(16);
+                    self.retry = now.time + backoff::exponential(PREPARE_DELAY_MIN, PREPARE_DELAY_MAX, self.attempts);
                     self.attempts = self.attempts.saturating_add(1);
-                    self.retry = now.time + (PREPARE_DELAY_MIN * 2u32.pow(doublings)).min(PREPARE_DELAY_MAX);
                     if !self.status.state.is_terminal() {
                         self.status.error = shorten(&reason, ERROR_BYTES_MAX);
                     }
@@ -355,9 +355,8 @@ impl Life {
     }
 
     fn retry_later(&mut self, what: &str, error: &str, now: Now) {
-        let doublings = self.attempts.min(16);
+        self.retry = now.time + backoff::exponential(RETRY_DELAY_MIN, RETRY_DELAY_MAX, self.attempts);
         self.attempts = self.attempts.saturating_add(1);
-        self.retry = now.time + (RETRY_DELAY_MIN * 2u32.pow(doublings)).min(RETRY_DELAY_MAX);
         if !self.status.state.is_terminal() {
             self.status.error = shorten(&format!("failed to {what} its container: {error}"), ERROR_BYTES_MAX);
         }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use shoal_control::backoff;
 use shoal_protocol::WallTime;
 
 use super::RegistryError;
@@ -90,7 +91,7 @@ impl Retries {
         if self.count == self.patience.repetitions_max || asked > self.patience.pause_max {
             return None;
         }
-        let own = self.patience.first_pause * 2u32.pow(self.count);
+        let own = backoff::exponential(self.patience.first_pause, Duration::MAX, self.count);
         self.count += 1;
         Some(own.max(asked))
     }

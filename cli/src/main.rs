@@ -35,7 +35,6 @@ mod time;
 mod top;
 mod typed;
 mod usage;
-mod words;
 
 use std::ffi::OsString;
 use std::process::ExitCode;

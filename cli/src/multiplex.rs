@@ -5,13 +5,10 @@ use std::io::{self, Write};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 
+use shoal_protocol::docker_api::frame;
+
 use crate::error::CliError;
 use crate::output::written;
-
-/// Length of the header before each piece of output: the stream, three zero bytes, and the length in big-endian order.
-const HEADER_BYTES: usize = 8;
-/// Upper bound on the size of a piece of output in bytes.
-const PIECE_BYTES_MAX: usize = 4 << 20;
 
 /// The stream that a piece of output was written to.
 #[derive(Debug, PartialEq, Eq)]
@@ -73,28 +70,18 @@ impl Pieces {
 
     /// Returns the next complete piece; `None` if more bytes are needed.
     pub(crate) fn next(&mut self) -> Result<Option<(Stream, Vec<u8>)>, CliError> {
-        let Some((header, _)) = self.buffer.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
-        let [stream, _, _, _, length @ ..] = *header;
-        let length = u32::from_be_bytes(length) as usize;
-        let stream = match stream {
-            0 | 1 => Some(Stream::Stdout),
-            2 => Some(Stream::Stderr),
-            shoal_protocol::docker_api::SYSTEM_ERROR_STREAM => None,
-            _ => return Err(CliError::Failed("the daemon's answer is not a stream of output".to_owned())),
-        };
-        if length > PIECE_BYTES_MAX {
-            return Err(CliError::Failed(format!(
-                "the daemon's answer is malformed: a piece of output has {length} bytes"
-            )));
+        let decoded =
+            frame::decode(&self.buffer).map_err(|error| CliError::Failed(format!("the daemon's answer is {error}")))?;
+        let Some((stream, payload)) = decoded else { return Ok(None) };
+        let payload = payload.to_vec();
+        self.buffer.drain(..frame::HEADER_BYTES + payload.len());
+        match stream {
+            frame::Stream::Stdout => Ok(Some((Stream::Stdout, payload))),
+            frame::Stream::Stderr => Ok(Some((Stream::Stderr, payload))),
+            frame::Stream::SystemError => {
+                Err(CliError::Failed(String::from_utf8_lossy(&payload).trim_end().to_owned()))
+            }
         }
-        if self.buffer.len() < HEADER_BYTES + length {
-            return Ok(None);
-        }
-        let rest = self.buffer.split_off(HEADER_BYTES + length);
-        let mut piece = std::mem::replace(&mut self.buffer, rest);
-        piece.drain(..HEADER_BYTES);
-        let stream = stream.ok_or_else(|| CliError::Failed(String::from_utf8_lossy(&piece).trim_end().to_owned()))?;
-        Ok(Some((stream, piece)))
     }
 }
 

@@ -15,13 +15,13 @@ use shoal_protocol::spec::{
     RESTART_DELAY_NANOS_DEFAULT, RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig, UpdateOrder,
 };
 use shoal_protocol::units::{Bytes, NanoCpus, Nanos, go_duration};
+use shoal_protocol::words::{self, Dialect};
 
 use crate::error::CliError;
 use crate::given::set;
 use crate::health::HealthArgs;
 use crate::ports::Publish;
 use crate::settings::SettingArgs;
-use crate::words;
 
 /// Upper bound on the size of an `--env-file` in bytes.
 const ENV_FILE_BYTES_MAX: u64 = 1 << 20;
@@ -296,7 +296,7 @@ impl SpecArgs {
         set(&mut container.hostname, self.hostname.clone());
         set(&mut container.read_only, self.read_only);
         if let Some(entrypoint) = &self.entrypoint {
-            container.command = words::split(entrypoint)
+            container.command = words::split(entrypoint, Dialect::Flag)
                 .map_err(|reason| CliError::Misused(format!("--entrypoint '{entrypoint}': {reason}")))?;
         }
         Ok(())

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 mod error;
+pub mod frame;
 mod moves;
 mod network;
 mod node;
@@ -38,9 +39,6 @@ pub use usage::{NodeUsage, TaskUsage};
 /// A header of `exec` and `attach`. In a request it asks for an empty piece after the last output, and in the response
 /// it promises one. Without that piece, output that broke off looks like the whole.
 pub const MARK_END: &str = "x-shoal-mark-end";
-
-/// The number of the stream whose piece tells that output is missing, and why. Source: moby, `stdcopy.Systemerr`.
-pub const SYSTEM_ERROR_STREAM: u8 = 3;
 
 /// The version of an object, which an update has to name in `?version=`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value as Json, json};
 use shoal_protocol::units::{Bytes, Nanos, go_duration};
+use shoal_protocol::words::{self, Dialect};
 
 use crate::error::Fault;
 use crate::schema::{ATTACHMENT, Field, Kind, ULIMIT};
@@ -15,7 +16,7 @@ mod short;
 
 pub(crate) use short::host_ip;
 
-pub(crate) use short::{is_path, split_words};
+pub(crate) use short::is_path;
 
 /// What is worth telling the user about a file.
 #[derive(Debug, Default)]
@@ -49,7 +50,9 @@ impl Notes {
             Kind::TextsOrOne => texts(node, true, false),
             Kind::TextsOrNumbers => texts(node, false, true),
             Kind::Command => match &node.value {
-                Value::Text(text) => split_words(text).map(Json::from).map_err(|reason| Fault::new(node.line, reason)),
+                Value::Text(text) => {
+                    words::split(text, Dialect::Stack).map(Json::from).map_err(|reason| Fault::new(node.line, reason))
+                }
                 _ => texts(node, false, false),
             },
             Kind::Test => match &node.value {

@@ -3,16 +3,12 @@
 use std::io;
 
 use axum::body::{Body, BodyDataStream};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 
 use shoal_containers::driver::LogStream;
-
-/// Length of a header: one byte for the stream, three zeros, and the piece's length in big-endian order.
-pub(super) const HEADER_BYTES: usize = 8;
-/// Upper bound on the bytes of one piece; a larger one means a different format and ends the stream with an error.
-const PIECE_BYTES_MAX: usize = 4 << 20;
+use shoal_protocol::docker_api::frame::{self, HEADER_BYTES, Malformed, Stream};
 
 /// A stream of complete pieces, each with its header.
 pub(super) type Frames = BoxStream<'static, io::Result<Bytes>>;
@@ -25,36 +21,23 @@ pub(super) fn content_type(raw: bool) -> &'static str {
 /// Puts a header before the parts of one piece.
 pub(super) fn frame(stream: LogStream, parts: &[&[u8]]) -> Bytes {
     match stream {
-        LogStream::Stdout => numbered(1, parts),
-        LogStream::Stderr => numbered(2, parts),
+        LogStream::Stdout => frame::encode(Stream::Stdout, parts).into(),
+        LogStream::Stderr => frame::encode(Stream::Stderr, parts).into(),
     }
 }
 
 /// Returns the piece at which clients stop with an error.
 pub(super) fn system_error(text: &str) -> Bytes {
-    numbered(shoal_protocol::docker_api::SYSTEM_ERROR_STREAM, &[text.as_bytes(), b"\n"])
-}
-
-fn numbered(stream: u8, parts: &[&[u8]]) -> Bytes {
-    let length: usize = parts.iter().map(|part| part.len()).sum();
-    let mut frame = BytesMut::with_capacity(HEADER_BYTES + length);
-    frame.put_u8(stream);
-    frame.put_bytes(0, 3);
-    frame.put_u32(u32::try_from(length).expect("a line of output is far below 4 GiB"));
-    for part in parts {
-        frame.put_slice(part);
-    }
-    frame.freeze()
+    frame::encode(Stream::SystemError, &[text.as_bytes(), b"\n"]).into()
 }
 
 /// Returns the stream and the content of a complete piece; `None` if it is malformed.
 pub(super) fn unframe(frame: &Bytes) -> Option<(LogStream, Bytes)> {
-    let stream = match frame.first()? {
-        0 | 1 => LogStream::Stdout,
-        2 => LogStream::Stderr,
-        _ => return None,
-    };
-    (frame.len() >= HEADER_BYTES).then(|| (stream, frame.slice(HEADER_BYTES..)))
+    match frame::decode(frame).ok()?? {
+        (Stream::Stdout, payload) => Some((LogStream::Stdout, frame.slice_ref(payload))),
+        (Stream::Stderr, payload) => Some((LogStream::Stderr, frame.slice_ref(payload))),
+        (Stream::SystemError, _) => None,
+    }
 }
 
 /// Splits another node's response into complete pieces, so that the output of several nodes can be interleaved.
@@ -96,14 +79,15 @@ pub(super) fn split(body: Body) -> Frames {
 }
 
 fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
-    let Some((header, _)) = buffer.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
-    let [stream, _, _, _, length @ ..] = *header;
-    let length = u32::from_be_bytes(length) as usize;
-    if !(0..=2).contains(&stream) || length > PIECE_BYTES_MAX {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "not a stream of output"));
+    match frame::decode(buffer) {
+        Ok(None) => Ok(None),
+        Ok(Some((Stream::Stdout | Stream::Stderr, payload))) => {
+            Ok(Some(buffer.split_to(HEADER_BYTES + payload.len()).freeze()))
+        }
+        Ok(Some((Stream::SystemError, _))) | Err(Malformed) => {
+            Err(io::Error::new(io::ErrorKind::InvalidData, Malformed))
+        }
     }
-    let whole = HEADER_BYTES + length;
-    Ok((buffer.len() >= whole).then(|| buffer.split_to(whole).freeze()))
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use futures::StreamExt;
 use futures::stream;
 use serde::Deserialize;
 use shoal_containers::driver::{DriverError, LogLine, LogQuery, LogStream};
+use shoal_protocol::docker_api::frame::HEADER_BYTES;
 use shoal_protocol::token::Role;
 use shoal_protocol::{ServiceId, TaskId, WallTime};
 
@@ -237,7 +238,7 @@ pub(super) async fn of_container(api: &Api, task: TaskId, raw: bool, query: &Log
                 Some(LogLine { stream: LogStream::Stderr, time: now, bytes: with_details(text.into()) })
             }
         };
-        let skipped = if raw { crate::frames::HEADER_BYTES } else { 0 };
+        let skipped = if raw { HEADER_BYTES } else { 0 };
         std::future::ready(line.map(|line| Ok(output::render(&line, wanted).slice(skipped..))))
     });
     let left = wanted.until.map(|until| Duration::from_nanos(until.0.saturating_sub(api.backend.now().0)));

@@ -181,32 +181,3 @@ pub(super) fn hosts(node: &Node) -> Result<Json, Fault> {
     };
     items.iter().enumerate().map(read).collect()
 }
-
-/// Splits a command at white space, except within quotes and after backslashes; `#` begins a comment. Source:
-/// google/shlex.
-pub(crate) fn split_words(text: &str) -> Result<Vec<String>, String> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None::<char>);
-    let mut chars = text.chars();
-    while let Some(char) = chars.next() {
-        match (quote, char) {
-            (Some(open), _) if open == char => quote = None,
-            (Some('"') | None, '\\') => {
-                let escaped = chars.next().ok_or("the command ends with a backslash")?;
-                word.get_or_insert_default().push(escaped);
-            }
-            (Some(_), _) => word.get_or_insert_default().push(char),
-            (None, '\'' | '"') => {
-                quote = Some(char);
-                word.get_or_insert_default();
-            }
-            (None, '#') if word.is_none() => _ = chars.find(|char| *char == '\n'),
-            (None, ' ' | '\t' | '\r' | '\n') => words.extend(word.take()),
-            (None, _) => word.get_or_insert_default().push(char),
-        }
-    }
-    if quote.is_some() {
-        return Err("a quote of the command is not closed".to_owned());
-    }
-    words.extend(word);
-    Ok(words)
-}

@@ -3,6 +3,7 @@
 use shoal_protocol::Kind;
 use shoal_protocol::docker_api::{Service, Updated};
 use shoal_protocol::spec::{PortConfig, ServiceSpec};
+use shoal_protocol::words::{self, Dialect};
 
 use crate::client::{Client, escape};
 use crate::commands::service::{WaitArgs, warn, warn_of_split_volumes};
@@ -18,7 +19,6 @@ use crate::progress::{self, Asked};
 use crate::registry::{self, RegistryArgs};
 use crate::settings::ChangedSettingArgs;
 use crate::spec::{self, SpecArgs};
-use crate::words;
 
 /// Flags of `service update`.
 #[derive(Debug, clap::Args)]
@@ -219,8 +219,8 @@ fn change(spec: &mut ServiceSpec, args: &UpdateArgs) -> Result<(), CliError> {
     let container = &mut template.container_spec;
     set(&mut container.image, args.image.clone());
     if let Some(text) = &args.args {
-        container.args =
-            words::split(text).map_err(|reason| CliError::Misused(format!("--args '{text}': {reason}")))?;
+        container.args = words::split(text, Dialect::Flag)
+            .map_err(|reason| CliError::Misused(format!("--args '{text}': {reason}")))?;
     }
     spec::change_env(&mut container.env, &args.env_rm, &spec::env_from_flags(&args.env_add)?);
     spec::change_labels(&mut container.labels, &args.container_label_rm, &args.container_label_add);

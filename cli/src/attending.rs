@@ -89,9 +89,11 @@ impl<'a> Attended<'a> {
     /// Connects the user with the program until its output ends. Returns how it has ended; `None` if it goes on.
     pub(crate) async fn join(&self, from_start: bool) -> Result<Option<Outcome>, CliError> {
         let Session { client, path, keys, .. } = &self.0;
-        let (stdin, logs) = (u8::from(keys.is_some()), u8::from(from_start));
+        let stdin = u8::from(keys.is_some());
+        let logs = u8::from(from_start);
         let path = format!("{path}/attach?stream=1&stdout=1&stderr=1&stdin={stdin}&logs={logs}");
-        let (connection, has_heard) = (client.upgrade(&path, &Value::Null).await?, Cell::new(true));
+        let connection = client.upgrade(&path, &Value::Null).await?;
+        let has_heard = Cell::new(true);
         let lingered = async {
             self.end(LINGER).await?;
             while has_heard.replace(false) {

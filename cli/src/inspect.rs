@@ -20,7 +20,8 @@ pub(crate) fn render<T: DeserializeOwned>(found: &[Value], format: Option<&str>)
         None | Some("") => json_pretty(found),
         Some("json" | "{{json .}}") => json_lines(found),
         Some(template) => {
-            let (template, zeros) = (Template::parse(template)?, Zeros::of_type::<T>());
+            let template = Template::parse(template)?;
+            let zeros = Zeros::of_type::<T>();
             let mut text = String::new();
             for object in found {
                 text.push_str(&template.execute(object, &|parent, name| zeros.get(parent, name))?);

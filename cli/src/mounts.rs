@@ -38,7 +38,8 @@ impl FromStr for MountFlag {
             (MountKind::Tmpfs, mount.tmpfs_options.is_some()),
         ] {
             if has_options && mount.kind != owner {
-                let (owner, kind) = (owner.name(), mount.kind.name());
+                let owner = owner.name();
+                let kind = mount.kind.name();
                 return Err(format!("cannot mix '{owner}-*' options with mount type '{kind}'"));
             }
         }
@@ -163,7 +164,8 @@ pub(crate) fn fields(text: &str) -> Result<Vec<String>, String> {
 /// Parses a quoted field up to its closing quote. Two quotes stand for one.
 fn quoted_field(text: &str) -> Result<(String, &str), String> {
     let unbalanced = || "extraneous or missing \" in quoted-field".to_owned();
-    let (mut field, mut rest) = (String::new(), text);
+    let mut field = String::new();
+    let mut rest = text;
     loop {
         let (part, tail) = rest.split_once('"').ok_or_else(unbalanced)?;
         field.push_str(part);

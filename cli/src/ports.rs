@@ -98,7 +98,8 @@ fn short(text: &str) -> Result<(Vec<PortConfig>, Option<IpAddr>), String> {
     };
     let targets = range(target)?;
     let published = published.unwrap_or(0..=0);
-    let (to, from) = (targets.len(), published.len());
+    let to = targets.len();
+    let from = published.len();
     // Several published ports may lead to one target port.
     if to.max(from) > RANGE_MAX
         || (to != 1 && from != 1 && to != from)
@@ -131,7 +132,8 @@ fn open_range(text: &str) -> Result<Option<RangeInclusive<u16>>, String> {
 
 fn range(text: &str) -> Result<RangeInclusive<u16>, String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last) = (number(first)?, number(last)?);
+    let first = number(first)?;
+    let last = number(last)?;
     if first > last { Err(format!("'{text}' is not a range of ports")) } else { Ok(first..=last) }
 }
 

@@ -72,7 +72,8 @@ impl Asked {
 /// update that was rolled back is an error, even though the service then runs well.
 pub(crate) async fn wait(client: &Client, id: &str, name: &str, asked: Asked, quiet: bool) -> Result<(), CliError> {
     let mut display = if quiet { Display::Silent } else { Display::new() };
-    let (service, turns) = (Changed { id: id.to_owned(), name: name.to_owned(), asked }, Semaphore::new(1));
+    let service = Changed { id: id.to_owned(), name: name.to_owned(), asked };
+    let turns = Semaphore::new(1);
     let result = tokio::select! {
         result = converge(client, &service, &turns, &mut display) => result,
         _ = tokio::signal::ctrl_c() => {
@@ -101,7 +102,8 @@ pub(crate) async fn wait_for_stack(
 ) -> Result<(), CliError> {
     let names: Vec<&str> = services.iter().map(|service| &*service.name).collect();
     let mut displays = if quiet { names.iter().map(|_| Display::Silent).collect() } else { Display::of_each(&names) };
-    let (turns, mut failures) = (Semaphore::new(REQUESTS_MAX), Vec::new());
+    let turns = Semaphore::new(REQUESTS_MAX);
+    let mut failures = Vec::new();
     let each = services.iter().zip(&mut displays).map(async |(service, display)| {
         let error = converge(client, service, &turns, display).await.err();
         error.iter().for_each(|error| display.verify(&error.to_string()));
@@ -139,7 +141,8 @@ async fn converge(
     turns: &Semaphore,
     display: &mut Display,
 ) -> Result<(), CliError> {
-    let (name, asked) = (&changed.name, changed.asked);
+    let name = &changed.name;
+    let asked = changed.asked;
     let mut converged_since: Option<Instant> = None;
     let mut failure: Option<String> = None;
     loop {

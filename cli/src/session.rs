@@ -49,7 +49,8 @@ impl Session<'_> {
     /// `heard` after each piece of output.
     pub(crate) async fn hold(&self, hijacked: Hijacked, heard: impl Fn()) -> Result<(), CliError> {
         let Hijacked { connection, marks_end } = hijacked;
-        let ((from, to), is_typed) = (tokio::io::split(connection), self.keys.is_some());
+        let (from, to) = tokio::io::split(connection);
+        let is_typed = self.keys.is_some();
         if !self.tty {
             return tokio::select! {
                 output = show(from, false, marks_end, heard) => output,
@@ -93,7 +94,8 @@ async fn show(
     heard: impl Fn(),
 ) -> Result<(), CliError> {
     let mut is_whole = !marks_end;
-    let (mut buffer, mut pieces) = (vec![0; BUFFER_BYTES], Pieces::default());
+    let mut buffer = vec![0; BUFFER_BYTES];
+    let mut pieces = Pieces::default();
     loop {
         let count = from.read(&mut buffer).await;
         match count.map_err(|error| CliError::Failed(format!("the output ended early: {error}")))? {
@@ -116,7 +118,8 @@ async fn show(
 async fn pass_on(mut to: impl AsyncWrite + Unpin, is_typed: bool, mut watch: Option<Watch>) -> Result<(), CliError> {
     let stdin = io::stdin().as_fd().try_clone_to_owned();
     let stdin = stdin.map_err(|error| CliError::Failed(format!("failed to open standard input: {error}")))?;
-    let (mut stdin, mut buffer) = (File::from_std(stdin.into()), vec![0; BUFFER_BYTES]);
+    let mut stdin = File::from_std(stdin.into());
+    let mut buffer = vec![0; BUFFER_BYTES];
     // An input that cannot be read counts as ended. A program that stops reading is no failure either: its output tells
     // when it ends.
     while is_typed && let Ok(count @ 1..) = stdin.read(&mut buffer).await {

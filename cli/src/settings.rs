@@ -171,7 +171,8 @@ impl FromStr for UlimitFlag {
         let (name, limits) = text.split_once('=').ok_or_else(invalid)?;
         let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
         let number = |text: &str| text.parse::<i64>().map_err(|_| invalid());
-        let (soft, hard) = (number(soft)?, number(hard)?);
+        let soft = number(soft)?;
+        let hard = number(hard)?;
         if hard != -1 && (soft == -1 || soft > hard) {
             return Err(format!("ulimit soft limit must be less than or equal to hard limit: {soft} > {hard}"));
         }
@@ -202,7 +203,8 @@ impl SettingArgs {
         if self.cap_add.is_empty() && self.cap_drop.is_empty() {
             return;
         }
-        let (mut to_add, mut to_drop) = (capabilities(&self.cap_add), capabilities(&self.cap_drop));
+        let mut to_add = capabilities(&self.cap_add);
+        let mut to_drop = capabilities(&self.cap_drop);
         let mut added = capabilities(&container.capability_add);
         let mut dropped = capabilities(&container.capability_drop);
         if to_add.remove(CAPABILITY_RESET) {
@@ -272,7 +274,8 @@ impl ChangedSettingArgs {
     fn apply_hosts(&self, hosts: &mut Vec<String>) {
         let is_removed = |entry: &String| {
             let mut words = entry.split_whitespace();
-            let (address, name) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+            let address = words.next().unwrap_or_default();
+            let name = words.next().unwrap_or_default();
             self.host_rm.iter().any(|gone| {
                 let (gone, of) = gone.split_once(':').unwrap_or((gone, ""));
                 gone == name && (of.is_empty() || of == address)

@@ -32,7 +32,8 @@ fn directory() -> PathBuf {
 fn helps() -> Vec<(String, String)> {
     let mut root = crate::Cli::command();
     root.build();
-    let (mut helps, mut left) = (Vec::new(), vec![("shoal".to_owned(), root)]);
+    let mut helps = Vec::new();
+    let mut left = vec![("shoal".to_owned(), root)];
     while let Some((name, command)) = left.pop() {
         let is_shown = |command: &&Command| !command.is_hide_set();
         left.extend(

@@ -233,12 +233,14 @@ impl SpecArgs {
     }
 
     fn apply_restart(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
-        let (is_job, condition) = (spec.mode.is_job(), self.restart_condition);
+        let is_job = spec.mode.is_job();
+        let condition = self.restart_condition;
         if is_job && condition == Some(RestartCondition::Any) {
             let text = "restart-condition any cannot be used with jobs: a task that completed has done its work";
             return Err(CliError::Misused(text.to_owned()));
         }
-        let (delay, window) = (self.restart_delay.map(|delay| delay.0), self.restart_window.map(|window| window.0));
+        let delay = self.restart_delay.map(|delay| delay.0);
+        let window = self.restart_window.map(|window| window.0);
         if condition.is_none() && delay.is_none() && window.is_none() && self.restart_max_attempts.is_none() {
             return Ok(());
         }

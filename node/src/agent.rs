@@ -356,7 +356,8 @@ impl Shared {
 
     /// Reports every change of a container's health status. Never returns.
     async fn follow_health(&self, task: TaskId) -> Infallible {
-        let (mut known, mut retries) = (None, 0);
+        let mut known = None;
+        let mut retries = 0;
         loop {
             match self.driver.health(task, known).await {
                 Ok(Some(HealthReport { status, output })) => {

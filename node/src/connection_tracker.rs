@@ -136,7 +136,8 @@ mod tests {
     #[tokio::test]
     async fn a_task_that_retires_gets_no_connections_and_ends_those_it_has() {
         let serving = Arc::new(ConnectionTracker::default());
-        let (first, second) = (serving.connect(TASK).unwrap(), serving.connect(TASK).unwrap());
+        let first = serving.connect(TASK).unwrap();
+        let second = serving.connect(TASK).unwrap();
         let other = serving.connect(TaskId(2)).unwrap();
         let retiring = tokio::spawn({
             let serving = serving.clone();
@@ -160,7 +161,8 @@ mod tests {
     #[tokio::test]
     async fn only_the_connections_of_a_task_that_has_ended_hear_of_it() {
         let serving = Arc::new(ConnectionTracker::default());
-        let (own, other) = (serving.connect(TASK).unwrap(), serving.connect(TaskId(2)).unwrap());
+        let own = serving.connect(TASK).unwrap();
+        let other = serving.connect(TaskId(2)).unwrap();
         serving.end(TASK);
         assert!(own.ended.is_cancelled() && !other.ended.is_cancelled());
     }

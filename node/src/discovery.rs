@@ -61,7 +61,8 @@ pub struct Beacon {
 impl Beacon {
     /// Starts to listen. Announcements from members of the cluster go to `heard`, this node's own included.
     pub fn spawn(config: BeaconConfig, heard: mpsc::Sender<(NodeId, SocketAddr)>) -> Self {
-        let (announce, stop) = (Arc::new(Notify::new()), CancellationToken::new());
+        let announce = Arc::new(Notify::new());
+        let stop = CancellationToken::new();
         tokio::spawn(stop.clone().run_until_cancelled_owned(keep(config, announce.clone(), heard)));
         Self { announce, _stop: stop.drop_guard() }
     }
@@ -106,7 +107,8 @@ async fn serve(
 ) -> io::Error {
     // One byte more than the longest announcement, so that longer datagrams are recognized.
     let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
-    let (mut window, mut read) = (Instant::now(), 0);
+    let mut window = Instant::now();
+    let mut read = 0;
     loop {
         let received = async {
             if read >= READ_MAX {

@@ -37,7 +37,8 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let is_first = |name: &str| std::env::args_os().nth(1).is_some_and(|first| first == name);
-    let (shows, ends) = (is_first(ShowConfig::SUBCOMMAND), is_first(END_CONTAINERS));
+    let shows = is_first(ShowConfig::SUBCOMMAND);
+    let ends = is_first(END_CONTAINERS);
     let loaded = if shows || ends {
         // The remaining arguments are the daemon's flags.
         let (name, command) = if shows {

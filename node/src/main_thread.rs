@@ -28,7 +28,8 @@ impl Wake for Unpark {
 
 /// Runs a future to its end. The tasks that it spawns, and its I/O and timers of tokio, belong to `runtime`.
 pub fn run<T>(runtime: &Handle, future: impl Future<Output = T>) -> T {
-    let (_entered, mut future) = (runtime.enter(), pin!(future));
+    let _entered = runtime.enter();
+    let mut future = pin!(future);
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     loop {
         if let Poll::Ready(result) = future.as_mut().poll(&mut Context::from_waker(&waker)) {

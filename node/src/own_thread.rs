@@ -22,7 +22,8 @@ impl OwnThread {
     /// Starts a thread. The system shows the first 15 bytes of its name.
     pub fn start(name: String) -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        let (handle, ended) = (runtime.handle().clone(), CancellationToken::new());
+        let handle = runtime.handle().clone();
+        let ended = CancellationToken::new();
         let running = ended.clone().drop_guard();
         thread::Builder::new().name(name).spawn(move || runtime.block_on(ended.cancelled()))?;
         Ok(Self { runtime: handle, _running: running })

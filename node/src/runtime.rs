@@ -137,18 +137,23 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let mut registry = Registry::default();
     let counters = ShellMetrics::register(&mut registry, &disk, loaded.incarnation);
     let metrics = Arc::new(Metrics::new(registry));
-    let (engine, events) = (Arc::new(OnceLock::new()), Arc::new(Hub::default()));
+    let engine = Arc::new(OnceLock::new());
+    let events = Arc::new(Hub::default());
     note_engine(&engine, &config, &loaded.settings);
-    let (locked, waiting) = (Locked::default(), Waiting::default());
+    let locked = Locked::default();
+    let waiting = Waiting::default();
     let status = own_status(&config, addresses.advertised);
-    let (insecure, sources) = (config.insecure_registries.clone(), layer_sources::LayerSources(api_loop.clone()));
+    let insecure = config.insecure_registries.clone();
+    let sources = layer_sources::LayerSources(api_loop.clone());
     let storage = Arc::new(StorageOnDemand::new(
         &config.data_dir,
         &status.hostname,
         insecure,
         config.image_sharing.then(|| Arc::new(sources) as _),
     ));
-    let (is_locked, missing, is_output_open) = (locked.flag(), waiting.missing(), config.workers_read_all_logs);
+    let is_locked = locked.flag();
+    let missing = waiting.missing();
+    let is_output_open = config.workers_read_all_logs;
     let own = backend::Own { status, is_locked, missing, storage: storage.clone(), is_output_open };
     housekeeping::begin(api_loop.clone(), config.image_rules());
     let backend = backend::NodeBackend::new(api_loop, own, engine.clone(), events.clone());

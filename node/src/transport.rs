@@ -271,7 +271,8 @@ impl TransportHandle {
 
     /// Queues a message for several nodes, like [`TransportHandle::send`]. It is encoded once for each level.
     pub fn send_all(&self, to: &[NodeId], message: &PeerMessage) {
-        let (mut frames, needed) = (BTreeMap::new(), message.level());
+        let mut frames = BTreeMap::new();
+        let needed = message.level();
         for link in to.iter().filter_map(|node| self.shared.link(*node)).filter(|link| link.level >= needed) {
             if let Some(frame) = frames.entry(link.level).or_insert_with(|| encode(message, link.level)) {
                 link.send(frame.clone(), Priority::Own);

@@ -90,7 +90,8 @@ mod tests {
             ("x", &[b"abx"], (b"ab", true)),
         ] {
             let mut watch = Watch::new(keys.parse().unwrap());
-            let (mut passed, mut left) = (Vec::new(), false);
+            let mut passed = Vec::new();
+            let mut left = false;
             for piece in typed {
                 assert!(!left, "{keys}");
                 let (more, found) = watch.feed(piece);

@@ -114,7 +114,8 @@ mod tests {
     #[test]
     fn addresses_lead_to_each_other() {
         let subnet: Ipv6Subnet = "fd00:1::/64".parse().unwrap();
-        let (ipv4, ipv6) = (Ipv4Addr::new(10, 0, 1, 2), "fd00:1::a00:102".parse().unwrap());
+        let ipv4 = Ipv4Addr::new(10, 0, 1, 2);
+        let ipv6 = "fd00:1::a00:102".parse().unwrap();
         assert_eq!((subnet.ipv6_of(ipv4), subnet.ipv4_of(ipv6)), (ipv6, Some(ipv4)));
         for elsewhere in ["fd00:2::a00:102", "fd00:1::1:a00:102", "fe80::1"] {
             assert_eq!(subnet.ipv4_of(elsewhere.parse().unwrap()), None, "{elsewhere}");

@@ -118,7 +118,8 @@ impl VoterSet {
     /// Returns true if the set can have been decided. Received sets may contain anything.
     pub fn is_valid(&self) -> bool {
         let list_is_valid = |list: &[NodeId]| list.len() <= VOTERS_MAX && list.is_sorted_by(|a, b| a < b);
-        let (has_previous, change) = (!self.previous.is_empty(), self.version as u64);
+        let has_previous = !self.previous.is_empty();
+        let change = self.version as u64;
         (1..u64::MAX).contains(&change)
             && !self.members.is_empty()
             && list_is_valid(&self.members)

@@ -96,7 +96,8 @@ mod tests {
     fn lineages_know_what_they_share() {
         let now = |milliseconds: u64| WallTime(milliseconds * 1_000_000);
         let after = |last: Option<&Lineage>, index, at| Lineage::after(last, index, NodeId(1), (now(at), now(at)), 5);
-        let (one, other) = (after(None, 10, 100), after(None, 12, 200));
+        let one = after(None, 10, 100);
+        let other = after(None, 12, 200);
         assert!(other.id > one.id);
         assert_eq!((one.shares_with(None), other.shares_with(None)), (10, 12));
         assert_eq!((one.shares_with(Some(&other)), other.shares_with(Some(&one))), (10, 10));
@@ -112,7 +113,8 @@ mod tests {
     fn a_majority_that_lives_goes_on_in_a_later_lineage_than_the_stray_ones() {
         let now = |milliseconds: u64| WallTime(milliseconds * 1_000_000);
         let after = |last: Option<&Lineage>, index, at| Lineage::after(last, index, NodeId(1), (now(at), now(at)), 5);
-        let (stray, legitimate) = (after(None, 10, 900), after(None, 10, 100));
+        let stray = after(None, 10, 900);
+        let legitimate = after(None, 10, 100);
         let answer = after(None, 12, 100).against(&BTreeSet::from([stray.id]));
         assert!(answer.id > stray.id, "also where a clock was ahead");
         assert!(answer.is_against(stray.id) && !answer.is_against(0) && !stray.is_against(0));

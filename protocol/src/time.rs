@@ -92,7 +92,8 @@ pub fn utc(secs: i64) -> String {
 }
 
 fn date_and_clock(time: OffsetDateTime, separator: char) -> String {
-    let ((year, month, day), (hour, minute, second)) = (time.to_calendar_date(), time.to_hms());
+    let (year, month, day) = time.to_calendar_date();
+    let (hour, minute, second) = time.to_hms();
     format!("{year:04}-{:02}-{day:02}{separator}{hour:02}:{minute:02}:{second:02}", u8::from(month))
 }
 

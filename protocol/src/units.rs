@@ -34,7 +34,8 @@ impl FromStr for Nanos {
         if text == "0" {
             return Ok(Self(0));
         }
-        let (mut rest, mut total) = (text, 0u64);
+        let mut rest = text;
+        let mut total = 0u64;
         if rest.is_empty() {
             return Err(invalid());
         }
@@ -117,7 +118,8 @@ pub fn go_duration(nanos: u64) -> String {
             return format!("{}{unit}", decimal(nanos, size));
         }
     }
-    let (minutes, rest) = (nanos / 60_000_000_000, nanos % 60_000_000_000);
+    let minutes = nanos / 60_000_000_000;
+    let rest = nanos % 60_000_000_000;
     let seconds = decimal(rest, 1_000_000_000);
     match (minutes / 60, minutes % 60) {
         (0, 0) => format!("{seconds}s"),
@@ -157,7 +159,8 @@ fn sized(bytes: u64, base: f64, units: &[&'static str]) -> String {
 }
 
 fn reduced(bytes: u64, base: f64, units: &[&'static str]) -> (f64, &'static str) {
-    let (mut value, mut unit) = (bytes as f64, 0);
+    let mut value = bytes as f64;
+    let mut unit = 0;
     while value >= base && unit + 1 < units.len() {
         value /= base;
         unit += 1;

@@ -616,7 +616,8 @@ mod round_trip {
         let generic = GenericResources::parse(["gpu=2", "ssd=a", "ssd=b"]).unwrap();
         let given = SlotTask { generic: generic.clone(), ..SlotTask::default() };
         let task = SlotTask { id: TaskId(1), ports: vec![port], ..SlotTask::default() };
-        let (id, ranges) = (ServiceId(1), vec!["10.0.0.0/24".parse().unwrap()]);
+        let id = ServiceId(1);
+        let ranges = vec!["10.0.0.0/24".parse().unwrap()];
         for (key, value) in [
             (Key::Service(id), Value::Service(service)),
             (Key::Service(id), Value::Service(scaled)),

@@ -11,7 +11,9 @@ pub enum Dialect {
 
 /// Splits a text at white space, except within quotes and after backslashes.
 pub fn split(text: &str, dialect: Dialect) -> Result<Vec<String>, String> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None::<char>);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None::<char>;
     let mut chars = text.chars();
     while let Some(char) = chars.next() {
         match (quote, char) {

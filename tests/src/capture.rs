@@ -107,7 +107,8 @@ fn lost(socket: &OwnedFd) -> Result<u32> {
     let mut length = u32::try_from(size_of_val(&statistics))?;
     // SAFETY: the pointers are to live values, and `length` says how large the first one is.
     let result = unsafe {
-        let (value, length) = ((&raw mut statistics).cast(), &raw mut length);
+        let value = (&raw mut statistics).cast();
+        let length = &raw mut length;
         libc::getsockopt(socket.as_raw_fd(), libc::SOL_PACKET, libc::PACKET_STATISTICS, value, length)
     };
     if result == 0 { Ok(statistics.tp_drops) } else { Err(io::Error::last_os_error()).context("ask for statistics") }

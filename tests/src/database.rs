@@ -95,7 +95,9 @@ pub fn watch(out: &Path, limit: Duration, action: impl FnOnce() -> Result<()>) -
 /// Returns the longest time in which a file did not grow, until `is_over` is set.
 fn longest_silence(acknowledged: &Path, is_over: &AtomicBool) -> Duration {
     let length = || fs::metadata(acknowledged).map_or(0, |status| status.len());
-    let (mut known, mut since, mut longest) = (length(), Instant::now(), Duration::ZERO);
+    let mut known = length();
+    let mut since = Instant::now();
+    let mut longest = Duration::ZERO;
     while !is_over.load(Ordering::Relaxed) {
         std::thread::sleep(LOOK_INTERVAL);
         longest = longest.max(since.elapsed());

@@ -37,7 +37,8 @@ pub fn name_of(address: impl Into<IpAddr>, limit: Duration) -> Result<Option<Str
 fn ask(name: Name, kind: RecordType, limit: Duration) -> Result<Vec<RData>> {
     let mut question = Message::new(rand::random(), MessageType::Query, OpCode::Query);
     question.add_query(Query::query(name.clone(), kind));
-    let (bytes, began) = (question.to_vec()?, Instant::now());
+    let bytes = question.to_vec()?;
+    let began = Instant::now();
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.set_read_timeout(Some(AGAIN_AFTER))?;
     // A connected socket takes no answers from other addresses.

@@ -87,7 +87,8 @@ fn read<S: Read>(
     is_whole: impl Fn(&[u8]) -> bool,
     set_timeout: impl Fn(&S) -> Result<()>,
 ) -> Result<Answer> {
-    let (mut bytes, mut chunk) = (Vec::new(), vec![0; 1 << 16]);
+    let mut bytes = Vec::new();
+    let mut chunk = vec![0; 1 << 16];
     while !is_whole(&bytes) {
         set_timeout(stream)?;
         match stream.read(&mut chunk).context("read answer")? {

@@ -46,12 +46,16 @@ pub struct Load {
 impl Load {
     /// Starts to send `per_second` requests to `port`, through each of `nodes` in turn.
     pub fn start(lab: &Lab, nodes: &[usize], port: u16, per_second: u32) -> Self {
-        let (stop, sent) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let stop = Arc::new(AtomicBool::new(false));
+        let sent = Arc::new(AtomicUsize::new(0));
         let addresses: Vec<_> = nodes.iter().map(|node| SocketAddr::new(lab.node(*node).address(), port)).collect();
-        let (start, period) = (Instant::now(), Duration::from_secs(1) / per_second);
+        let start = Instant::now();
+        let period = Duration::from_secs(1) / per_second;
         let sender = |number: u32| {
-            let (stop, sent) = (stop.clone(), sent.clone());
-            let (addresses, namespace) = (addresses.clone(), lab.client_namespace());
+            let stop = stop.clone();
+            let sent = sent.clone();
+            let addresses = addresses.clone();
+            let namespace = lab.client_namespace();
             std::thread::spawn(move || {
                 http::enter(namespace.as_deref())?;
                 let mut requests = Vec::new();

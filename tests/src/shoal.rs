@@ -42,14 +42,16 @@ pub fn run(command: Command, limit: Duration) -> Result<Output> {
 
 /// Runs a command like [`run`], with `input` on its standard input.
 pub fn run_with(mut command: Command, input: String, limit: Duration) -> Result<Output> {
-    let (start, limit) = (Instant::now(), patient(limit));
+    let start = Instant::now();
+    let limit = patient(limit);
     let mut child = command
         .stdin(if input.is_empty() { Stdio::null() } else { Stdio::piped() })
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .with_context(|| format!("run {command:?}"))?;
-    let (mut out, mut err) = (child.stdout.take().context("no stdout")?, child.stderr.take().context("no stderr")?);
+    let mut out = child.stdout.take().context("no stdout")?;
+    let mut err = child.stderr.take().context("no stderr")?;
     if let Some(mut stdin) = child.stdin.take() {
         // A command that does not read its input reports why, so a failed write is ignored. The thread ends with the
         // command.
@@ -62,7 +64,8 @@ pub fn run_with(mut command: Command, input: String, limit: Duration) -> Result<
         String::from_utf8_lossy(&bytes).into_owned()
     };
     std::thread::scope(|scope| {
-        let (stdout, stderr) = (scope.spawn(move || read(&mut out)), scope.spawn(move || read(&mut err)));
+        let stdout = scope.spawn(move || read(&mut out));
+        let stderr = scope.spawn(move || read(&mut err));
         let mut late = false;
         let status = loop {
             if let Some(status) = child.try_wait()? {
@@ -75,7 +78,8 @@ pub fn run_with(mut command: Command, input: String, limit: Duration) -> Result<
             std::thread::sleep(crate::wait::patient(Duration::from_millis(2)));
         };
         let took = start.elapsed();
-        let (stdout, mut stderr) = (stdout.join().unwrap_or_default(), stderr.join().unwrap_or_default());
+        let stdout = stdout.join().unwrap_or_default();
+        let mut stderr = stderr.join().unwrap_or_default();
         if late {
             stderr.push_str(&format!("killed after {limit:?}"));
         }

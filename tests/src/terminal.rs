@@ -60,7 +60,8 @@ impl Terminal {
     }
 
     fn read(&mut self) -> Result<()> {
-        let (mut from, written) = (self.ours.try_clone()?, self.written.clone());
+        let mut from = self.ours.try_clone()?;
+        let written = self.written.clone();
         thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(count @ 1..) = from.read(&mut buffer) {
@@ -174,7 +175,9 @@ impl Screen {
         let columns = usize::from(columns);
         let mut screen = Self { columns, cells: Vec::new() };
         screen.cells.resize(usize::from(rows), vec![Self::EMPTY; columns]);
-        let (mut x, mut y, mut style) = (0, 0, Style::default());
+        let mut x = 0;
+        let mut y = 0;
+        let mut style = Style::default();
         let mut characters = written.chars();
         while let Some(character) = characters.next() {
             match character {

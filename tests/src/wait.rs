@@ -22,7 +22,8 @@ pub fn wait_for<T>(
     limit: Duration,
     mut condition: impl FnMut() -> Result<Option<T>>,
 ) -> Result<(T, Duration)> {
-    let (start, limit) = (Instant::now(), patient(limit));
+    let start = Instant::now();
+    let limit = patient(limit);
     loop {
         let reason = match condition() {
             Ok(Some(value)) => return Ok((value, start.elapsed())),

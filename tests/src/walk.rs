@@ -158,7 +158,8 @@ fn talk(lab: &Lab, report: &mut Report) -> Result<()> {
     report.run(lab, 1, &["service", "create", "--name", "back", "--network", "shop", "--replicas", "2", IMAGE])?;
     let ports = format!("{FRONT}:80");
     report.run(lab, 1, &["service", "create", "--name", "front", "--network", "shop", "-p", &ports, IMAGE])?;
-    let (mut asked, mut seen) = (0, BTreeSet::new());
+    let mut asked = 0;
+    let mut seen = BTreeSet::new();
     let took = wait_until("both tasks of 'back' answer 'front'", SEE_WAIT, || {
         asked += 1;
         let fields = lab.get(asked % 3 + 1, FRONT, "/ask?name=back", SEE_WAIT)?.fields();

@@ -108,7 +108,8 @@ fn body(space: &Namespace<'_>, key: &str, object: &Json, data: Vec<u8>) -> FileB
     let templating = object["template_driver"]
         .as_str()
         .map(|name| shoal_protocol::object::Templating { name: name.to_owned(), ..Default::default() });
-    let (name, labels) = (space.name_of(key, object), space.labels(&object["labels"]));
+    let name = space.name_of(key, object);
+    let labels = space.labels(&object["labels"]);
     FileBody { name, labels, templating, data: Some(STANDARD.encode(data)), ..FileBody::default() }
 }
 

@@ -10,7 +10,9 @@ use crate::interpolate::Variables;
 /// with ` #`.
 pub(crate) fn read(content: &[u8], own: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>, Fault> {
     let text = content::decode(content)?.replace("\r\n", "\n");
-    let (mut variables, mut rest, mut line) = (BTreeMap::new(), text.as_str(), 1);
+    let mut variables = BTreeMap::new();
+    let mut rest = text.as_str();
+    let mut line = 1;
     loop {
         let start = rest.trim_start();
         line += lines(&rest[..rest.len() - start.len()]);
@@ -74,7 +76,8 @@ fn quoted(text: &str, quote: char) -> Option<(&str, &str)> {
 }
 
 fn unescape(text: &str) -> String {
-    let (mut plain, mut chars) = (String::new(), text.chars());
+    let mut plain = String::new();
+    let mut chars = text.chars();
     while let Some(char) = chars.next() {
         match (char, char == '\\') {
             (_, true) => match chars.next() {

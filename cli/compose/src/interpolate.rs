@@ -48,7 +48,8 @@ impl Variables<'_> {
         if depth > DEPTH_MAX {
             return Err(format!("more than {DEPTH_MAX} variables are nested"));
         }
-        let (mut filled, mut rest) = (String::new(), text);
+        let mut filled = String::new();
+        let mut rest = text;
         while let Some(place) = rest.find('$') {
             filled.push_str(&rest[..place]);
             rest = &rest[place + 1..];

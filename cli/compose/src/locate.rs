@@ -25,7 +25,8 @@ pub(crate) fn locate(request: &Request<'_>, error: ComposeError) -> ComposeError
 
 /// Follows keys as far as they lead. Returns their number, and the line of the last value.
 fn find(root: &Node, path: &str) -> (usize, usize) {
-    let (mut node, mut depth) = (root, 0);
+    let mut node = root;
+    let mut depth = 0;
     for key in path.split(['.', '[']).filter(|key| !key.is_empty()) {
         let next = match &node.value {
             Value::Map(entries) => entries.get(key),

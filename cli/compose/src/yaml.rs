@@ -72,7 +72,8 @@ pub(crate) fn read(text: &str) -> Result<Document, Fault> {
     let mut builder = Builder::default();
     while let Some(event) = parser.next_event() {
         let (event, span) = event.map_err(|error| {
-            let (mark, info) = (error.marker(), error.info());
+            let mark = error.marker();
+            let info = error.info();
             let remedy = if info.contains("tab") { "; indent with spaces" } else { "" };
             // What is not closed is only noticed behind the last line.
             Fault::new(

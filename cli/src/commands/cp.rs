@@ -135,7 +135,8 @@ impl<'a> Files<'a> {
 
     /// Copies a path out of the container. Returns the size of its archive.
     async fn fetch(&self, given: &str, args: &CpArgs) -> Result<u64, CliError> {
-        let (mut path, mut status) = (given.to_owned(), self.status(given).await?);
+        let mut path = given.to_owned();
+        let mut status = self.status(given).await?;
         if args.follow_link && !status.link_target.is_empty() {
             let target = status.link_target;
             status = self.status(&target).await?;
@@ -147,7 +148,8 @@ impl<'a> Files<'a> {
         let (destination, there) = local::followed(&args.destination)?;
         let landing = Landing::choose((given, status.kind()), (&destination, there))?;
         let (archive, mut arriving) = io::pipe().map_err(failed("make a pipe"))?;
-        let (name, keeps_owners) = (last_name(&path).to_owned(), args.archive);
+        let name = last_name(&path).to_owned();
+        let keeps_owners = args.archive;
         let unpacking = tokio::task::spawn_blocking(move || local::unpack(archive, &name, &landing, keeps_owners));
         let fetched = self.client.get_to(&self.route(&path), &mut arriving).await;
         drop(arriving);

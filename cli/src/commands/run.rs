@@ -169,7 +169,8 @@ async fn attend(client: &Client, job: &str, args: &RunArgs) -> Result<Outcome, C
 /// Waits until the job's task is being started, and says what it waits for. Also returns the time of the look before.
 async fn started(client: &Client, job: &str) -> Result<(Task, Instant), CliError> {
     let mut looked = Instant::now();
-    let (path, mut said) = (format!("/tasks?{}", query(&[Filter::new("service", job)])), String::new());
+    let path = format!("/tasks?{}", query(&[Filter::new("service", job)]));
+    let mut said = String::new();
     loop {
         let before = std::mem::replace(&mut looked, Instant::now());
         let tasks: Vec<Task> = client.get(&path).await?;

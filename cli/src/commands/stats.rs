@@ -179,8 +179,8 @@ mod tests {
 
     fn reading(busy_ns: u64) -> Vec<NodeUsage> {
         let node = |hostname: &str, tasks| NodeUsage { hostname: hostname.to_owned(), tasks, ..NodeUsage::default() };
-        let (web, db) =
-            (task("zw28l6ocpszcx94qkcx0wpr9u", "web", 2, busy_ns), task("ax71cpsr0tts8rho76677b555", "db", 1, 0));
+        let web = task("zw28l6ocpszcx94qkcx0wpr9u", "web", 2, busy_ns);
+        let db = task("ax71cpsr0tts8rho76677b555", "db", 1, 0);
         vec![node("n1", vec![web]), node("n2", vec![db])]
     }
 

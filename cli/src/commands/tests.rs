@@ -46,7 +46,8 @@ fn is_read(request: &str) -> bool {
 
 /// Returns a command line for each visible command that takes a name, with [`TYPED`] for every name.
 fn calls() -> Vec<Vec<String>> {
-    let (mut calls, mut left) = (Vec::new(), vec![(Vec::new(), Cli::command())]);
+    let mut calls = Vec::new();
+    let mut left = vec![(Vec::new(), Cli::command())];
     while let Some((words, command)) = left.pop() {
         for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
             left.push(([&words[..], &[below.get_name().to_owned()]].concat(), below.clone()));
@@ -82,8 +83,10 @@ struct Daemon {
 impl Daemon {
     fn start(name: &'static str, role: &'static str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let (socket, requests) = (dir.path().join("socket"), Arc::<Mutex<Vec<String>>>::default());
-        let (listener, heard) = (UnixListener::bind(&socket).unwrap(), requests.clone());
+        let socket = dir.path().join("socket");
+        let requests = Arc::<Mutex<Vec<String>>>::default();
+        let listener = UnixListener::bind(&socket).unwrap();
+        let heard = requests.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 // A client may go away before it has read the answer.
@@ -104,7 +107,9 @@ impl Daemon {
 }
 
 fn serve(stream: &UnixStream, object: (&str, &str), heard: &Mutex<Vec<String>>) -> io::Result<()> {
-    let (mut reader, mut request, mut length) = (BufReader::new(stream), String::new(), 0);
+    let mut reader = BufReader::new(stream);
+    let mut request = String::new();
+    let mut length = 0;
     reader.read_line(&mut request)?;
     let mut line = String::new();
     while reader.read_line(&mut line)? > 2 {

@@ -49,7 +49,8 @@ impl Display {
 
     /// Returns a display for each of several services.
     pub(super) fn of_each(names: &[&str]) -> Vec<Self> {
-        let (all, width) = (MultiProgress::new(), names.iter().map(|name| name.len()).max().unwrap_or(0));
+        let all = MultiProgress::new();
+        let width = names.iter().map(|name| name.len()).max().unwrap_or(0);
         let of = |name: &&str| match io::stderr().is_terminal() {
             true => Self::Row { prefix: format!("{name:<width$}  "), bar: all.add(line()), look: String::new() },
             false => Self::lines(format!("{name}: ")),
@@ -98,7 +99,8 @@ impl Display {
                 for (slot, (state, reason)) in &look.slots {
                     let bar = slots.entry(slot.clone()).or_insert_with(|| all.insert_before(verify, line()));
                     let reason = if reason.is_empty() { String::new() } else { format!("  {reason}") };
-                    let (position, name) = (position(slot, look), state.name());
+                    let position = position(slot, look);
+                    let name = state.name();
                     bar.set_message(format!(
                         "{position}: {name:<10} [{}]{}",
                         arrow(*state),

@@ -66,7 +66,8 @@ pub(super) fn measure(service: &Service, tasks: &[Task]) -> (Look, Stand) {
     let stand = match failures.first() {
         _ if may_be_over && completed >= total => Stand::Done,
         Some(failed) if completed + failures.len() as u64 >= total => {
-            let (count, why) = (failures.len(), &failed.status.err);
+            let count = failures.len();
+            let why = &failed.status.err;
             Stand::Failed(format!("{count} of {total} tasks failed and are not retried: {why}"))
         }
         Some(_) | None => Stand::UnderWay,

@@ -19,7 +19,8 @@ use crate::error::CliError;
 /// Stores a login for the registry that it names. Returns the file that has it unencrypted; `None` if a helper keeps
 /// it.
 pub(crate) async fn keep(auth: &RegistryAuth) -> Result<Option<PathBuf>, CliError> {
-    let (files, file) = (Files::read()?, file_path()?);
+    let files = Files::read()?;
+    let file = file_path()?;
     let key = key_of(auth.registry());
     let helper = files.helper(key);
     let entry = if helper.is_empty() {
@@ -41,7 +42,8 @@ pub(crate) async fn keep(auth: &RegistryAuth) -> Result<Option<PathBuf>, CliErro
 
 /// Removes the logins for a registry, by whatever address they name it. Returns false if there was none.
 pub(crate) async fn forget(registry: &str) -> Result<bool, CliError> {
-    let (files, key) = (Files::read()?, key_of(registry));
+    let files = Files::read()?;
+    let key = key_of(registry);
     let helper = files.helper(key);
     let mut was_known = !helper.is_empty() && helper::call(helper, "erase", key.as_bytes()).await?.is_some();
     if files.auths.keys().any(|kept| host_of(kept) == host_of(key)) {

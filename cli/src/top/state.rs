@@ -319,7 +319,8 @@ impl State {
 
     /// Scrolls so that the selected row is visible and the screen is full.
     fn settle(&mut self) {
-        let (height, count) = (self.height, self.rows.len());
+        let height = self.height;
+        let count = self.rows.len();
         let place = &mut self.places[self.pane.index()];
         let lowest = (place.index + 1).saturating_sub(height);
         place.offset = place.offset.clamp(lowest, place.index.max(lowest)).min(count.saturating_sub(height));
@@ -387,7 +388,9 @@ impl State {
     /// Returns the latest events, the newest first, as rows of the events pane.
     pub(crate) fn latest_events(&self, most: usize) -> Vec<Row> {
         let events = self.events.iter().take(most).cloned().collect();
-        let (look, rates, usages) = (&self.look, &self.rates, &self.usages);
+        let look = &self.look;
+        let rates = &self.rates;
+        let usages = &self.usages;
         let source = Source { look, rates, usages, events: &events, scope: None, ended: false, now: self.now };
         source.rows(Pane::Events)
     }

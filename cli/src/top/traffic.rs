@@ -125,7 +125,8 @@ mod tests {
 
     #[test]
     fn rates_are_differences_and_a_restart_is_none() {
-        let (before, mut after) = (Traffic::parse(TEXT), Traffic::parse(TEXT));
+        let before = Traffic::parse(TEXT);
+        let mut after = Traffic::parse(TEXT);
         after.0.get_mut(&port("80", "tcp")).unwrap().received = 3000.0;
         after.0.get_mut(&port("53", "udp")).unwrap().accepted = 1.0;
         let rates = after.rates(&before, 2_000_000_000);

@@ -113,7 +113,9 @@ pub(crate) async fn logs(
 }
 
 async fn output(client: &Client, task: &str) -> Result<String, CliError> {
-    let (mut framed, mut pieces, mut text) = (Vec::new(), Pieces::default(), Vec::new());
+    let mut framed = Vec::new();
+    let mut pieces = Pieces::default();
+    let mut text = Vec::new();
     client.get_to(&format!("/tasks/{}/logs?stdout=1&stderr=1&tail={LOG_LINES}", escape(task)), &mut framed).await?;
     pieces.feed(&framed);
     while let Some((_, piece)) = pieces.next()? {

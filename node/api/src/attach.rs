@@ -95,7 +95,9 @@ pub(super) async fn attach(
     let query: AttachQuery = query_of(&request)?;
     let inventory = api.backend.inventory().await?;
     let ContainerInfo { plan, standing, state, .. } = containers::find(inventory.containers(false).await?, &name)?;
-    let (task, raw, wish) = (plan.task, plan.spec.tty, query.wish());
+    let task = plan.task;
+    let raw = plan.spec.tty;
+    let wish = query.wish();
     let attaching = match standing {
         _ if !is_on(query.stream.as_deref()) => ready(None).boxed(),
         Some(_) => api.keeper().await?.attach(task, wish).await?,

@@ -41,7 +41,8 @@ impl Wishes {
         if let Some(name) = name.as_ref().filter(|name| Reference::parse(name).is_none() || name.contains('@')) {
             return Err(ApiError::invalid(format!("invalid reference format: '{name}' is no NAME[:TAG]")));
         }
-        let (created, author) = (now.to_string(), self.get("author"));
+        let created = now.to_string();
+        let author = self.get("author");
         let step = json!({"created": created, "author": author, "comment": comment});
         // An image has a step for each layer, or none at all.
         let history = base["history"].as_array().cloned().or(base.is_null().then(Vec::new));
@@ -66,7 +67,8 @@ pub(super) async fn commit(
     Query(query): Query<Vec<(String, String)>>,
     body: String,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
-    let (wishes, inventory) = (Wishes(query), api.backend.inventory().await?);
+    let wishes = Wishes(query);
+    let inventory = api.backend.inventory().await?;
     let container = api.container(wishes.get("container").unwrap_or_default()).await?;
     let base = match inventory.image(&container.image_id).await {
         Ok(image) => serde_json::from_str(&image.config).unwrap_or_default(),
@@ -106,7 +108,8 @@ fn has_ended_or_is_paused(error: ApiError) -> Result<bool, ApiError> {
 
 /// Returns the settings of a container that an image can have too.
 fn settings_of(container: &ContainerInfo) -> Value {
-    let (mut settings, spec) = (render::container(container)["Config"].take(), &container.plan.spec);
+    let mut settings = render::container(container)["Config"].take();
+    let spec = &container.plan.spec;
     if container.standing.is_none() {
         settings["Env"] = container.env.iter().filter(|variable| !variable.starts_with("HOSTNAME=")).cloned().collect();
     }

@@ -45,8 +45,10 @@ pub(super) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>)
     let ancestors = ancestors(inventory.as_ref(), &filters).await?;
     let mut found = inventory.containers(is_on(query.size.as_deref())).await?;
     let created = |key| filters.values(key).iter().map(|name| Ok(find(found.clone(), name)?.created)).collect();
-    let (before, since): (Result<Vec<_>, ApiError>, Result<Vec<_>, ApiError>) = (created("before"), created("since"));
-    let (before, since) = (before?, since?);
+    let before: Result<Vec<_>, ApiError> = created("before");
+    let since: Result<Vec<_>, ApiError> = created("since");
+    let before = before?;
+    let since = since?;
     found.retain(|container| {
         (all || matches!(render::container_state(container), "running" | "paused" | "restarting"))
             && before.iter().all(|time| container.created < *time)

@@ -128,7 +128,8 @@ impl Wished {
         let mut body: Map<String, Value> =
             serde_json::from_str(body).map_err(|error| ApiError::invalid(format!("invalid JSON: {error}")))?;
         let mut part = |name| json::take(&mut body, name).unwrap_or_else(|| json!({}));
-        let (host, networking) = (part("HostConfig"), part("NetworkingConfig"));
+        let host = part("HostConfig");
+        let networking = part("NetworkingConfig");
         let invalid = |error: json::JsonError| ApiError::invalid(format!("invalid JSON: {error}"));
         let wished = Self {
             sent: host.as_object().cloned().unwrap_or_default(),
@@ -209,7 +210,8 @@ impl Wished {
             serde_json::from_str::<Value>(image).ok().and_then(|mut image| image.get_mut("config").map(Value::take));
         // The driver names what is wrong with an image's own settings.
         let image: Config = image.and_then(|image| json::read_value(image).ok()).unwrap_or_default();
-        let (config, host) = (&self.config, &self.host);
+        let config = &self.config;
+        let host = &self.host;
         let (entrypoint, cmd) = config.command(&image);
         let exposed: Map<_, _> = image.exposed_ports.into_iter().chain(config.exposed_ports.clone()).collect();
         let labels: BTreeMap<_, _> = image.labels.into_iter().chain(config.labels.clone()).collect();
@@ -249,13 +251,16 @@ impl Wished {
         let grace = |seconds| u64::try_from(seconds).map_or(GRACE_ENDLESS, Duration::from_secs).min(GRACE_ENDLESS);
         let stop_grace = config.stop_timeout.map_or(Duration::from_nanos(STOP_GRACE_NANOS_DEFAULT), grace);
         let spec = ContainerSpec { mounts: spec.mounts.iter().map(Mount::cleaned).collect(), ..spec };
-        let (network, log_driver, endpoints) = (named.mode, host.log_driver(), Vec::new());
+        let network = named.mode;
+        let log_driver = host.log_driver();
+        let endpoints = Vec::new();
         Ok(NewContainer { id, name, spec, network, stop_grace, log_driver, limits, settings, endpoints })
     }
 
     /// Returns the settings that a task has in the same form.
     fn spec(&self) -> Result<ContainerSpec, ApiError> {
-        let (config, host) = (&self.config, &self.host);
+        let config = &self.config;
+        let host = &self.host;
         let dns =
             Dns { nameservers: host.dns.clone(), search: host.dns_search.clone(), options: host.dns_options.clone() };
         Ok(ContainerSpec {
@@ -288,7 +293,8 @@ impl Config {
     /// Returns entrypoint and command. An entrypoint of the request does without the image's command.
     fn command(&self, image: &Self) -> (Vec<String>, Vec<String>) {
         let words = |words: &Option<Words>| words.clone().map(Vec::from).unwrap_or_default();
-        let (own, cmd) = (words(&self.entrypoint), words(&self.cmd));
+        let own = words(&self.entrypoint);
+        let cmd = words(&self.cmd);
         let cmd = if cmd.is_empty() && own.is_empty() { words(&image.cmd) } else { cmd };
         let entrypoint = if self.entrypoint.is_some() { own } else { words(&image.entrypoint) };
         (if entrypoint == [""] { Vec::new() } else { entrypoint }, cmd)
@@ -314,7 +320,8 @@ impl EndpointConfig {
             let last = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
             (last(alias), last(target))
         };
-        let (aliases, links) = (self.aliases.clone(), self.links.iter().map(link).collect());
+        let aliases = self.aliases.clone();
+        let links = self.links.iter().map(link).collect();
         Ok(Endpoint { is_local, chosen, aliases, links, interface: 0 })
     }
 

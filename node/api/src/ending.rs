@@ -48,7 +48,8 @@ pub(super) async fn kill(
     Query(query): Query<SignalQuery>,
 ) -> Result<StatusCode, ApiError> {
     let container = api.container(&name).await?;
-    let (task, signal) = (container.plan.task, query.signal().unwrap_or("KILL").to_owned());
+    let task = container.plan.task;
+    let signal = query.signal().unwrap_or("KILL").to_owned();
     let sent = match container.standing {
         Some(_) => api.keep(|keeper| async move { keeper.kill(task, &signal).await }).await,
         None => api.backend.inventory().await?.signal(task, &signal).await.map_err(ApiError::from),
@@ -64,8 +65,10 @@ pub(super) async fn stop(
     Path(name): Path<String>,
     Query(query): Query<SignalQuery>,
 ) -> Result<StatusCode, ApiError> {
-    let (how, container) = (query.stopping()?, api.container(&name).await?);
-    let (task, runs) = (container.plan.task, matches!(container.state, ContainerState::Running { .. }));
+    let how = query.stopping()?;
+    let container = api.container(&name).await?;
+    let task = container.plan.task;
+    let runs = matches!(container.state, ContainerState::Running { .. });
     let has_stopped = match container.standing {
         Some(_) => api.keep(|keeper| async move { keeper.stop(task, &how).await }).await?,
         None if runs => {
@@ -82,7 +85,8 @@ pub(super) async fn restart(
     Path(name): Path<String>,
     Query(query): Query<SignalQuery>,
 ) -> Result<StatusCode, ApiError> {
-    let (how, container) = (query.stopping()?, api.container(&name).await?);
+    let how = query.stopping()?;
+    let container = api.container(&name).await?;
     container.standing.as_ref().ok_or_else(|| running::of_task(&container, "restart"))?;
     api.keep(|keeper| async move { keeper.restart(container.plan.task, &how).await }).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -110,8 +114,8 @@ pub(super) async fn wait(
     };
     // A task's container ends once.
     let has_ended = matches!(container.state, ContainerState::Exited { .. });
-    let (task, is_removed) =
-        (container.plan.task, condition == Condition::Removed || condition == Condition::NextExit && has_ended);
+    let task = container.plan.task;
+    let is_removed = condition == Condition::Removed || condition == Condition::NextExit && has_ended;
     let waiting = match container.standing {
         Some(_) => api.keeper().await?.wait(task, condition)?.map(Ok).boxed(),
         None => async move { inventory.wait(task, is_removed).await }.boxed(),

@@ -98,7 +98,8 @@ impl Api {
     fn publish_event(&self, kind: &'static str, action: &'static str, id: &str, (key, value): (&str, &str)) {
         // An engine has events of its own for these.
         if self.backend.engine().is_none() {
-            let (id, attributes) = (id.to_owned(), [(key.to_owned(), value.to_owned())].into());
+            let id = id.to_owned();
+            let attributes = [(key.to_owned(), value.to_owned())].into();
             self.backend.events().publish(Event {
                 kind,
                 action,
@@ -185,7 +186,10 @@ fn overflow(missed: u64) -> String {
         ("error".to_owned(), format!("this reader was too slow: {missed} events are missing, and no more come")),
     ];
     let time = WallTime::default();
-    let (kind, action, id, scope) = ("daemon", "overflow", String::new(), Scope::Local);
+    let kind = "daemon";
+    let action = "overflow";
+    let id = String::new();
+    let scope = Scope::Local;
     Event { kind, action, id, attributes: attributes.into(), scope, time }.line()
 }
 

@@ -178,7 +178,9 @@ async fn launch(api: Api, id: String, task: TaskId, program: Program) -> Result<
     };
     api.execs.lock().runs(&id, launched.pid, launched.terminal.map(Arc::new));
     let ended = CancellationToken::new();
-    let (stdin, stdout, stderr) = (launched.stdin, launched.stdout, launched.stderr);
+    let stdin = launched.stdin;
+    let stdout = launched.stdout;
+    let stderr = launched.stderr;
     let keys = api.execs.lock().keys(&id);
     let ends = Ends { stdin, stdout, stderr, ended: ended.clone(), until: Until::Ended, keys };
     tokio::spawn(async move {

@@ -42,7 +42,8 @@ pub(super) async fn push(api: &Api, name: &str, tag: &str, headers: &HeaderMap) 
         reference.ok_or_else(|| ApiError::invalid(format!("invalid reference format: '{image}' is no NAME[:TAG]")))?;
     let steps = api.backend.inventory().await?.push(&image, login(headers)?.auth).await?;
     let first = format!("The push refers to repository [{}/{}]", reference.registry(), reference.repository());
-    let (api, name) = (api.clone(), name.to_owned());
+    let api = api.clone();
+    let name = name.to_owned();
     let steps = steps.inspect(move |step| {
         if let Ok(PushStep::Tagged { tag, .. }) = step {
             let name = without_version(&name);

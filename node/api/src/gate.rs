@@ -56,7 +56,8 @@ pub(super) struct Asked(pub(super) String);
 
 async fn answer(api: Api, mut request: Request, next: Next) -> Response {
     let started = Instant::now();
-    let (method, caller) = (request.method().clone(), Caller::from_extensions(request.extensions()));
+    let method = request.method().clone();
+    let caller = Caller::from_extensions(request.extensions());
     let is_write = may_change(&method, request.uri().path());
     let outcome = match route(&api, &caller, &request) {
         Ok((Some(engine), uri)) => {
@@ -292,7 +293,8 @@ mod tests {
             std::future::pending().await
         };
         let refused = |body: Body| async { within(limit, Request::new(body), read).await.unwrap_err() };
-        let (slow_client, slow_node) = (refused(silent()).await, refused(Body::from("whole")).await);
+        let slow_client = refused(silent()).await;
+        let slow_node = refused(Body::from("whole")).await;
         assert_eq!(slow_client.status, StatusCode::REQUEST_TIMEOUT);
         assert_eq!(slow_client.message, "the request's body did not arrive within 0 s");
         assert_eq!(slow_node.status, StatusCode::SERVICE_UNAVAILABLE);

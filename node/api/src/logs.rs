@@ -63,7 +63,8 @@ struct Wanted {
 
 impl Wanted {
     fn parse(query: &LogsQuery) -> Result<Self, ApiError> {
-        let (stdout, stderr) = (is_on(query.stdout.as_deref()), is_on(query.stderr.as_deref()));
+        let stdout = is_on(query.stdout.as_deref());
+        let stderr = is_on(query.stderr.as_deref());
         if !stdout && !stderr {
             return Err(ApiError::invalid("Bad parameters: you must choose at least one stream"));
         }

@@ -66,14 +66,17 @@ impl Metrics {
         let requests = Family::default();
         // From 0.25 ms to 8 s.
         let latency = Histogram::new(exponential_buckets(0.000_25, 2.0, 16));
-        let (nodes, tasks) = (Family::<StateLabels, Count>::default(), Family::<StateLabels, Count>::default());
+        let nodes = Family::<StateLabels, Count>::default();
+        let tasks = Family::<StateLabels, Count>::default();
         for state in NodeState::ALL {
             nodes.get_or_create(&StateLabels { state: state.name() }).set(0);
         }
         for state in TaskState::ALL {
             tasks.get_or_create(&StateLabels { state: state.name() }).set(0);
         }
-        let (leases_held, quarantined, quorum) = (Count::default(), Count::default(), Count::default());
+        let leases_held = Count::default();
+        let quarantined = Count::default();
+        let quorum = Count::default();
         registry.register("shoal_api_requests", "API requests answered, by method and status", requests.clone());
         registry.register(
             "shoal_api_latency_seconds",

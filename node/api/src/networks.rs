@@ -136,7 +136,8 @@ pub(super) async fn create(State(api): State<Api>, request: Request) -> Result<R
         return Ok((StatusCode::CREATED, Json(NetworkCreated { id, warning: String::new() })).into_response());
     }
     NetworkSpec::parse(&body)?;
-    let (id, spec) = (ObjectId(rand::random()), spec.to_json());
+    let id = ObjectId(rand::random());
+    let spec = spec.to_json();
     let write = Write::CreateObject { kind: Kind::Network, id, spec, data: Vec::new(), key_generation: 0 };
     let written = api.backend.write(write).await.map_err(|error| match error {
         // In Docker the engine refuses this, so the message lacks the prefix of Swarm's errors.
@@ -207,7 +208,8 @@ pub(super) async fn prune(
     Query(query): Query<ListQuery>,
     mut request: Request,
 ) -> Result<Json<Value>, ApiError> {
-    let (engine, filters) = (api.engine_behind(&request), query.filters.as_deref());
+    let engine = api.engine_behind(&request);
+    let filters = query.filters.as_deref();
     let networks = api.chosen(filters, &PRUNE_FILTERS, &LOCAL_PRUNE_FILTERS).await?;
     let mut deleted = Vec::new();
     for network in networks.into_iter().filter(|network| !network.is_ingress()) {

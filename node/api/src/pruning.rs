@@ -65,7 +65,8 @@ pub(super) async fn containers(
 ) -> Result<Json<Value>, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &CHOICES)?;
     let is_chosen = chooser(&filters, api.backend.now())?;
-    let (mut deleted, mut bytes) = (Vec::new(), 0);
+    let mut deleted = Vec::new();
+    let mut bytes = 0;
     for container in api.backend.inventory().await?.containers(true).await? {
         let has_ended = matches!(container_state(&container), "created" | "exited");
         if container.standing.is_none() || !has_ended || !is_chosen(container.created, &container.plan.spec.labels) {
@@ -89,7 +90,8 @@ pub(super) fn chooser(
     filters: &Filters,
     now: WallTime,
 ) -> Result<impl Fn(WallTime, &BTreeMap<String, String>) -> bool, ApiError> {
-    let (until, spares) = (until(filters, now)?, !filters.values("label!").is_empty());
+    let until = until(filters, now)?;
+    let spares = !filters.values("label!").is_empty();
     Ok(move |created, labels: &BTreeMap<String, String>| {
         let is_spared = spares && filters.labels("label!", labels);
         until.is_none_or(|until| created <= until) && filters.labels("label", labels) && !is_spared
@@ -129,7 +131,8 @@ mod tests {
             config: String::new(),
             layers: layers.iter().map(|(layer, bytes)| ((*layer).to_owned(), *bytes)).collect(),
         };
-        let (first, second) = (image(&[("base", 100), ("a", 10)]), image(&[("base", 100), ("b", 5)]));
+        let first = image(&[("base", 100), ("a", 10)]);
+        let second = image(&[("base", 100), ("b", 5)]);
         let both = [first.clone(), second.clone()];
         for (after, want) in [(&both[..], 0), (&both[1..], 10), (&both[..1], 5), (&[], 115)] {
             assert_eq!(reclaimed(&both, after), want);

@@ -46,7 +46,8 @@ impl CreateQuery {
     /// Returns the wanted image. As in Docker's API, `tag` may be a digest. It replaces a tag in the name, but no
     /// digest.
     fn reference(&self) -> Result<Reference, ApiError> {
-        let (name, tag) = (&*self.from_image, &*self.tag);
+        let name = &*self.from_image;
+        let tag = &*self.tag;
         let untagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name);
         let text = match tag {
             _ if tag.is_empty() || name.contains('@') => name.to_owned(),
@@ -68,7 +69,8 @@ impl CreateQuery {
 
 /// `POST /images/create?fromImage=`. As with Docker, a name without a tag stands for all tags of its repository.
 pub(super) async fn pull(api: &Api, query: &CreateQuery, headers: &HeaderMap) -> Result<Response, ApiError> {
-    let (name, auth) = (query.reference()?, login(headers)?.auth);
+    let name = query.reference()?;
+    let auth = login(headers)?.auth;
     let inventory = api.backend.inventory().await?;
     let is_one = name == name.clone().with_default_tag();
     let images = if is_one { vec![name.clone()] } else { inventory.tags(&name, auth.as_ref()).await? };
@@ -114,8 +116,8 @@ impl Pulling {
             for image in &images {
                 is_new |= self.one(image).await?;
             }
-            let (name, status) =
-                (name.to_string(), if is_new { "Downloaded newer image for" } else { "Image is up to date for" });
+            let name = name.to_string();
+            let status = if is_new { "Downloaded newer image for" } else { "Image is up to date for" };
             api.tell_of_image("pull", &name, without_version(&name));
             Ok(json!({"status": format!("Status: {status} {name}")}))
         };
@@ -129,7 +131,8 @@ impl Pulling {
     async fn one(&self, reference: &Reference) -> Result<bool, DriverError> {
         let name = reference.to_string();
         let id = async || self.inventory.image(&name).await.ok().map(|image| image.info.id);
-        let (before, mut reported) = (id().await, PullState::default());
+        let before = id().await;
+        let mut reported = PullState::default();
         let mut pull = self.inventory.pull(&name, self.auth.as_ref()).await?;
         loop {
             tokio::select! {

@@ -87,7 +87,8 @@ impl Source<'_> {
 
     fn states(&self) -> (BTreeMap<TaskState, u64>, BTreeMap<NodeId, u64>) {
         let up = self.up();
-        let (mut states, mut running) = (BTreeMap::new(), BTreeMap::new());
+        let mut states = BTreeMap::new();
+        let mut running = BTreeMap::new();
         for (_, _, task) in self.all_tasks() {
             let state = self.state_of(task, &up);
             *states.entry(state).or_default() += 1;

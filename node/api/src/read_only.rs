@@ -74,7 +74,8 @@ fn is_like(path: &str, open: &str) -> bool {
         let name = path.strip_prefix(before).and_then(|rest| rest.strip_suffix(after));
         return name.is_some_and(|name| !name.is_empty());
     }
-    let (mut parts, mut wanted) = (path.split('/'), open.split('/'));
+    let mut parts = path.split('/');
+    let mut wanted = open.split('/');
     loop {
         match (parts.next(), wanted.next()) {
             (None, None) => return true,

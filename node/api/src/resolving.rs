@@ -110,7 +110,8 @@ impl Api {
         if self.backend.snapshot(Want::default()).await?.level < Level::RESOLVED_IMAGES {
             return Ok(Vec::new());
         }
-        let (tag, resolved) = (reference.to_string(), &mut spec.task_template.container_spec.resolved_images);
+        let tag = reference.to_string();
+        let resolved = &mut spec.task_template.container_spec.resolved_images;
         let answers = self.ask_nodes(&tag, id).await?;
         if let Some((ids, behind)) = loaded(&answers) {
             // Tasks from before the cluster resolved tags are not replaced for the image that they have.

@@ -31,7 +31,8 @@ pub(super) async fn create(
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     let wished = Wished::read(&body)?;
     let name = if query.name.is_empty() { names::made_up(rand::random()) } else { creation::name(&query.name)? };
-    let (id, named) = (hex::encode(rand::random::<[u8; 32]>()), wished.networks()?);
+    let id = hex::encode(rand::random::<[u8; 32]>());
+    let named = wished.networks()?;
     api.keeper().await?;
     let image = api.backend.inventory().await?.image(wished.image()).await?;
     let mut new = wished.container(id.clone(), name, &named, &image.config, api.inherited(&wished).await?)?;
@@ -76,7 +77,8 @@ pub(super) async fn update(
     Path(name): Path<String>,
     body: String,
 ) -> Result<Json<Value>, ApiError> {
-    let (container, (update, warnings)) = (api.container(&name).await?, creation::read_update(&body)?);
+    let container = api.container(&name).await?;
+    let (update, warnings) = creation::read_update(&body)?;
     container.standing.as_ref().ok_or_else(|| of_task(&container, "update"))?;
     api.keep(|keeper| async move { keeper.update(container.plan.task, update).await }).await?;
     Ok(Json(json!({"Warnings": warnings})))
@@ -88,7 +90,8 @@ pub(super) async fn rename(
     Path(name): Path<String>,
     Query(query): Query<NameQuery>,
 ) -> Result<StatusCode, ApiError> {
-    let (container, name) = (api.container(&name).await?, creation::name(&query.name)?);
+    let container = api.container(&name).await?;
+    let name = creation::name(&query.name)?;
     container.standing.as_ref().ok_or_else(|| of_task(&container, "rename"))?;
     if name == container.plan.name {
         return Err(ApiError::invalid("Renaming a container with the same name as its current name"));
@@ -99,7 +102,8 @@ pub(super) async fn rename(
 
 /// Returns the error for something that only a service decides for the container of its task.
 pub(super) fn of_task(container: &ContainerInfo, verb: &str) -> ApiError {
-    let (name, service) = (&container.plan.name, &container.plan.service_name);
+    let name = &container.plan.name;
+    let service = &container.plan.service_name;
     let text = format!("cannot {verb} the container {name}: it belongs to the service {service}, so update that");
     ApiError::new(StatusCode::CONFLICT, text)
 }

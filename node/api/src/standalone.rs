@@ -164,7 +164,8 @@ impl Api {
         let networks = &inspected["NetworkSettings"]["Networks"];
         let mut names = names_in_engine(network).into_iter().flatten();
         let Some(engine_name) = names.find(|name| networks.get(name).is_some()) else {
-            let (id, name) = (inspected["Id"].as_str().unwrap_or(&container), &network.head.name);
+            let id = inspected["Id"].as_str().unwrap_or(&container);
+            let name = &network.head.name;
             return Err(ApiError::internal(format!("container {id} is not connected to network {name}")));
         };
         let force = json::take(&mut request, "Force").unwrap_or_default();

@@ -51,7 +51,8 @@ pub(super) async fn of_container(
 ) -> Result<Response, ApiError> {
     let container = containers::find(api.backend.inventory().await?.containers(false).await?, &name)?;
     if !is_running(&container) {
-        let (name, never) = (format!("/{}", container.plan.name), render::NEVER.to_owned());
+        let name = format!("/{}", container.plan.name);
+        let never = render::NEVER.to_owned();
         let nothing =
             ContainerStats { name, id: container.id, read: never.clone(), preread: never, ..Default::default() };
         return Ok(Json(nothing).into_response());

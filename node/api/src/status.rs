@@ -167,7 +167,8 @@ fn new_voters(facts: &StatusFacts) -> Vec<String> {
 /// Returns a reminder if all nodes were upgraded and the cluster still works as the version before.
 fn unfinished_upgrade(facts: &StatusFacts) -> Option<String> {
     let is_due = facts.level < Level::OWN && !facts.nodes.iter().any(|node| is_behind(node.status.as_ref()));
-    let (new, old) = (Level::OWN, facts.level);
+    let new = Level::OWN;
+    let old = facts.level;
     is_due.then(|| {
         format!(
             "all nodes run {new}: 'shoal upgrade finish' turns on what is new, and then no node can go back to {old}"
@@ -176,7 +177,8 @@ fn unfinished_upgrade(facts: &StatusFacts) -> Option<String> {
 }
 
 fn certificate_warning(facts: &StatusFacts) -> Option<String> {
-    let (Validity { expires: ends, lifetime }, now) = (facts.certificate, facts.now);
+    let Validity { expires: ends, lifetime } = facts.certificate;
+    let now = facts.now;
     let soon = CREDENTIAL_WARNING.min(lifetime / 12);
     if ends <= now {
         Some(format!(

@@ -299,7 +299,8 @@ impl Backend for Fake {
         let place = |network: ObjectId| {
             let name = self.store.lock().unwrap().object(Kind::Network, network).unwrap().name.clone();
             let subnet = "10.0.1.0/24".parse().unwrap();
-            let (address, gateway) = (Ipv4Addr::new(10, 0, 1, 9), Ipv4Addr::new(10, 0, 1, 1));
+            let address = Ipv4Addr::new(10, 0, 1, 9);
+            let gateway = Ipv4Addr::new(10, 0, 1, 1);
             let [engine_name, _] = engine_names(network, &name, subnet);
             (
                 Attachment { network, name, address, subnet, gateway, ipv6: None, mtu: 1420, is_internal: false },

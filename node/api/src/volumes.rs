@@ -122,14 +122,17 @@ pub(super) async fn create(State(api): State<Api>, body: String) -> Result<(Stat
 pub(super) async fn prune(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Json<Value>, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &["all", "label", "label!"])?;
     let takes_named = !filters.values("all").is_empty() && filters.any("all", |all| is_on(Some(all)));
-    let (volumes, is_chosen) = (api.backend.volumes().await?, pruning::chooser(&filters, api.backend.now())?);
-    let (mut removed, mut bytes) = (Vec::new(), 0);
+    let volumes = api.backend.volumes().await?;
+    let is_chosen = pruning::chooser(&filters, api.backend.now())?;
+    let mut removed = Vec::new();
+    let mut bytes = 0;
     for volume in volumes.volumes(false).await? {
         let labels = &volume.settings.labels;
         if !(takes_named || labels.contains_key(LABEL_ANONYMOUS)) || !is_chosen(volume.created, labels) {
             continue;
         }
-        let (name, measured) = (volume.name.clone(), tokio::task::spawn_blocking(|| volume.measured()).await);
+        let name = volume.name.clone();
+        let measured = tokio::task::spawn_blocking(|| volume.measured()).await;
         if volumes.remove_volume(&name).await? == VolumeRemoval::Removed {
             bytes += measured.ok().and_then(|volume| volume.ok()?.bytes).unwrap_or_default();
             api.tell_of_volume("destroy", &name);

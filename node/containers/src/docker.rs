@@ -316,7 +316,8 @@ impl Driver for DockerDriver {
             Ok(id) => id,
             Err(error) => match status(&error) {
                 Some(404) if !self.has_image(&plan.spec.image).await? => {
-                    let (image, node) = (plan.spec.image.clone(), self.config.hostname.clone());
+                    let image = plan.spec.image.clone();
+                    let node = self.config.hostname.clone();
                     return Err(DriverError::NoSuchImage { image, node });
                 }
                 Some(400) => return Err(refusal(message(error))),

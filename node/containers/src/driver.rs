@@ -337,7 +337,8 @@ pub trait Driver: Send + Sync + 'static {
     /// Runs another program in a running container, with no more rights than the container has. Returns as soon as the
     /// program runs. The program continues if the caller drops the result, and ends with its container.
     async fn execute(&self, task: TaskId, program: &Program) -> Result<Launched, DriverError> {
-        let (engine, name) = (self.engine(), program.args.first());
+        let engine = self.engine();
+        let name = program.args.first();
         Err(DriverError::Refused(format!("failed to run {name:?} in the container of {task}: use {engine} directly")))
     }
 

@@ -214,7 +214,8 @@ impl EmbeddedDriver {
     async fn program(&self) -> Result<&SealedProgram, DriverError> {
         let what = "failed to copy this program to memory, from where it enters containers";
         let copy = || async {
-            let (program, containers) = (self.config.supervisor_exe.clone(), self.storage.containers.clone());
+            let program = self.config.supervisor_exe.clone();
+            let containers = self.storage.containers.clone();
             let copy = move || SealedProgram::copy_of(&program, life::supervisors(&containers)?);
             tokio::task::spawn_blocking(copy).await.map_err(failed(what))?.map_err(failed(what))
         };
@@ -332,7 +333,8 @@ impl Driver for EmbeddedDriver {
     }
 
     async fn wait(&self, task: TaskId) -> Result<Exit, DriverError> {
-        let ((directory, bundle), limit) = (self.bundle(task)?, self.config.write_limit_bytes);
+        let (directory, bundle) = self.bundle(task)?;
+        let limit = self.config.write_limit_bytes;
         loop {
             match read_state(&directory).map_err(failed("failed to look at container"))? {
                 Life::Ended(record) => return Ok(Exit { code: record.code, error: record.error }),

@@ -346,7 +346,8 @@ impl Driver for FakeDriver {
     ) -> Result<BoxStream<'static, Result<LogLine, DriverError>>, DriverError> {
         let engine = self.lock();
         let container = engine.containers.get(&task).ok_or(DriverError::NoSuchTask(task))?;
-        let (output, exit) = (Arc::clone(&container.output), container.exit.subscribe());
+        let output = Arc::clone(&container.output);
+        let exit = container.exit.subscribe();
         Ok(output::stream(output, exit, query))
     }
 
@@ -432,7 +433,8 @@ impl Container {
         self.running = Some(running.clone());
         self.signals = Some(signals);
         self.exit.send_replace(None);
-        let (exit, output) = (self.exit.clone(), Arc::clone(&self.output));
+        let exit = self.exit.clone();
+        let output = Arc::clone(&self.output);
         tokio::spawn(async move {
             let code = process.run(|stream, text| output::keep(&output, stream, text)).await;
             exit.send_replace(Some(Exit { code, error: String::new() }));

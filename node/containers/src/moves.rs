@@ -240,7 +240,9 @@ impl Moves {
             .filter(|(_, record)| matches!(record.stage, Stage::Whole | Stage::Taken))
             .map(|(ticket, record)| (ticket.clone(), record.clone()))
             .collect();
-        let (changed, state, clearing) = (watch::Sender::new(()), Mutex::new(state), Default::default());
+        let changed = watch::Sender::new(());
+        let state = Mutex::new(state);
+        let clearing = Default::default();
         let ended = CancellationToken::new();
         let moves = Arc::new(Self { me, directory, volumes, sources, state, changed, clearing, ended });
         // All have to be known before the first one looks for those that move with it.
@@ -307,7 +309,8 @@ impl Moves {
     /// Returns the time until the next listing. It is due when a volume stops to count as leaving, and after
     /// [`LOOK_INTERVAL`] at the latest.
     fn next_look(&self) -> Duration {
-        let (state, now) = (self.lock(), Instant::now());
+        let state = self.lock();
+        let now = Instant::now();
         let soonest = state.offers.values().filter_map(|offer| offer.leaves_for(now)).min();
         soonest.unwrap_or(LOOK_INTERVAL).clamp(Duration::from_millis(100), LOOK_INTERVAL)
     }

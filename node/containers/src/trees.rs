@@ -183,7 +183,8 @@ mod tests {
     #[test]
     fn links_are_removed_and_not_followed() {
         let directory = tempfile::tempdir().unwrap();
-        let (tree, outside) = (directory.path().join("tree"), directory.path().join("outside"));
+        let tree = directory.path().join("tree");
+        let outside = directory.path().join("outside");
         for path in [&tree, &outside] {
             fs::create_dir(path).unwrap();
         }
@@ -202,14 +203,16 @@ mod tests {
     #[test]
     fn nothing_outside_is_removed_when_directories_are_moved_meanwhile() {
         let directory = tempfile::tempdir().unwrap();
-        let (tree, outside) = (directory.path().join("tree"), directory.path().join("outside"));
+        let tree = directory.path().join("tree");
+        let outside = directory.path().join("outside");
         fs::create_dir(&outside).unwrap();
         fs::write(outside.join("file"), "kept").unwrap();
         for _ in 0..50 {
             fs::create_dir(&tree).unwrap();
             nest(&tree, 40);
             let mover = std::thread::spawn({
-                let (inner, place) = (tree.join("1/1/1"), outside.join("moved"));
+                let inner = tree.join("1/1/1");
+                let place = outside.join("moved");
                 move || {
                     while fs::rename(&inner, &place).is_ok() {
                         let _ = fs::rename(&place, &inner);

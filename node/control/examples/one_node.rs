@@ -55,7 +55,8 @@ fn in_short(action: &Action) -> String {
 }
 
 fn running() -> Running {
-    let (container_id, started) = ("c1".to_owned(), WallTime(0));
+    let container_id = "c1".to_owned();
+    let started = WallTime(0);
     Running { container_id, pid: 1, address: None, started, health: None, keeps_data: false }
 }
 

@@ -67,7 +67,8 @@ impl Balancer {
         let usable: Vec<_> = candidates().filter(|(tier, ..)| *tier == best).map(|(_, task, b)| (task, b)).collect();
         let mut draw = || usable[rng.random_range(0..usable.len())];
         let rank = |(task, backend): (TaskId, &Backend)| (self.open(task), backend.node != here);
-        let (first, second) = (draw(), draw());
+        let first = draw();
+        let second = draw();
         Some(if rank(second) < rank(first) { second.0 } else { first.0 })
     }
 

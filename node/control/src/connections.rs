@@ -241,7 +241,9 @@ mod tests {
             max in 1usize..20,
             steps in prop::collection::vec((any::<bool>(), 0u16..4, 0u8..6, 0u64..9000), 0..200),
         ) {
-            let (mut table, mut now, mut ids) = (ConnectionTable::new(max), Time(0), Vec::new());
+            let mut table = ConnectionTable::new(max);
+            let mut now = Time(0);
+            let mut ids = Vec::new();
             for (adds, port, number, passed) in steps {
                 now = now + Duration::from_millis(passed);
                 match adds {

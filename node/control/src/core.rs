@@ -444,7 +444,8 @@ mod tests {
     #[test]
     fn a_calm_node_wakes_once_for_pings_and_leases() {
         for stirred in (5_000..6_000).step_by(130) {
-            let (mut control, mut disk) = (alone(NodeStatus::default()), Disk::default());
+            let mut control = alone(NodeStatus::default());
+            let mut disk = Disk::default();
             watch(&mut control, &mut disk, 0, stirred);
             control.handle_event(Event::Storage(None), at(stirred));
             let mut wakes = 0;
@@ -459,7 +460,8 @@ mod tests {
 
     #[test]
     fn a_node_that_connects_during_the_farewell_hears_it_too() {
-        let (mut control, mut disk) = (alone(NodeStatus::default()), Disk::default());
+        let mut control = alone(NodeStatus::default());
+        let mut disk = Disk::default();
         let mut connect = |control: &mut Control, node, time| {
             control.handle_event(Event::PeerUp { node, granted: RoleGrant::first(Role::Worker) }, at(time));
             let is_farewell = |action: &Action| matches!(action, Action::Send { to, message: PeerMessage::Farewell { restarting: true }, .. } if *to == node);

@@ -135,7 +135,8 @@ impl Dialer {
                     }
                 }
                 None => {
-                    let (is_linked, due) = (is_linked(node), now + self.politeness(node));
+                    let is_linked = is_linked(node);
+                    let due = now + self.politeness(node);
                     let is_sought = !self.far.contains(&node);
                     let target = Target { addresses, tried: 0, failures: 0, attempt: None, is_linked, is_sought, due };
                     self.targets.insert(node, target);
@@ -203,7 +204,8 @@ impl Dialer {
         let due = self.targets.iter().filter(|(_, target)| is_due(target));
         let mut due: Vec<(Time, NodeId)> = due.map(|(node, target)| (target.due, *node)).collect();
         due.sort_unstable();
-        let (mut room, mut begun) = (UNDER_WAY_MAX.saturating_sub(self.under_way()), Vec::new());
+        let mut room = UNDER_WAY_MAX.saturating_sub(self.under_way());
+        let mut begun = Vec::new();
         for (_, node) in due {
             let Some(target) = self.targets.get_mut(&node) else { continue };
             if is_coming(node) {

@@ -327,7 +327,8 @@ mod tests {
     /// Returns a worker of a star with `size` nodes. It keeps links to the nodes 2 to 10, and has none yet.
     fn spoke(size: u128, seed: u64) -> Discovery {
         let mut discovery = Discovery::new(ME, seed, Time(0));
-        let (near, far) = ((2..=10).map(NodeId).collect(), (11..=size).map(NodeId).collect());
+        let near = (2..=10).map(NodeId).collect();
+        let far = (11..=size).map(NodeId).collect();
         discovery.handle_event(Event::Known { near, far }, Time(0));
         assert!(actions(&mut discovery).contains(&Action::Announce), "a node that starts announces itself at once");
         discovery

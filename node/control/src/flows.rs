@@ -262,7 +262,9 @@ mod tests {
 
     #[test]
     fn a_client_with_all_flows_makes_room_for_others() {
-        let (mut flows, greedy, other) = (Flows::new(16), IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
+        let mut flows = Flows::new(16);
+        let greedy = IpAddr::from([10, 0, 0, 1]);
+        let other = IpAddr::from([10, 0, 0, 2]);
         let mut begin = |client: IpAddr, port: u16, now: Time| {
             let key = FlowKey { client: SocketAddr::new(client, port), ..key(0) };
             let mut id = None;
@@ -329,7 +331,9 @@ mod tests {
             max in 1usize..5,
             steps in prop::collection::vec((0u8..5, 0u16..8, 0u64..40), 0..80),
         ) {
-            let (mut flows, mut now, mut ids) = (Flows::new(max), at(0), BTreeMap::new());
+            let mut flows = Flows::new(max);
+            let mut now = at(0);
+            let mut ids = BTreeMap::new();
             for (step, client, seconds) in steps {
                 match step {
                     0 => { ids.insert(client, begin(&mut flows, client, now).0); }

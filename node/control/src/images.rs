@@ -148,7 +148,8 @@ pub fn superfluous(
     let may_go = |usage: &Usage| usage.was_needed && (usage.is_pulled || rules.takes_loaded);
     let idle = images.iter().filter(|(_, usage)| may_go(usage));
     let (since, id) = idle.filter_map(|(id, usage)| Some((usage.idle_since?, id))).min()?;
-    let (unused, free) = (now.since(since), room.free_percent());
+    let unused = now.since(since);
+    let free = room.free_percent();
     if rules.kept.is_some_and(|kept| unused >= kept) {
         Some((id.clone(), Reason::Unused(unused)))
     } else if rules.is_short(room) {
@@ -181,7 +182,8 @@ mod tests {
         let needed = Usage { idle_since: None, ..pulled(0) };
         let by_hand = Usage { was_needed: false, ..pulled(0) };
         let loaded = Usage { is_pulled: false, ..pulled(0) };
-        let (long, short) = (Reason::Unused(HOUR * 9), Reason::Room(9));
+        let long = Reason::Unused(HOUR * 9);
+        let short = Reason::Room(9);
         let all = Rules { takes_loaded: true, ..RULES };
         let for_ever = Rules { kept: None, ..RULES };
         let off = Rules { kept: None, free_percent: 0, takes_loaded: true };
@@ -209,7 +211,8 @@ mod tests {
     #[test]
     fn the_time_without_use_begins_with_the_last_one() {
         let mut images = BTreeMap::from([("a".to_owned(), Usage { is_pulled: true, ..Usage::default() })]);
-        let (used, unused) = (BTreeSet::from(["a".to_owned()]), BTreeSet::new());
+        let used = BTreeSet::from(["a".to_owned()]);
+        let unused = BTreeSet::new();
         for (needed, now, want) in [
             (&unused, 1, (false, Some(at(1)))),
             (&unused, 2, (false, Some(at(1)))),

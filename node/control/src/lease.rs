@@ -443,11 +443,13 @@ impl Leases {
     fn on_ask(&mut self, asker: Holder, round: u64, asks: &[Ask], now: Time) {
         let voters = self.voters().version;
         if !self.is_ready() {
-            let (answers, ending) = (Vec::new(), Vec::new());
+            let answers = Vec::new();
+            let ending = Vec::new();
             self.send(asker.node, LeaseMessage::Answers { voters, round, ready: false, answers, ending });
             return;
         }
-        let (mut at_once, mut later) = (Vec::new(), Vec::new());
+        let mut at_once = Vec::new();
+        let mut later = Vec::new();
         for &ask in asks.iter().filter(|ask| ask.lease.is_valid() && ask.epoch > 0).take(ITEMS_MAX) {
             let slot = self.slots.entry(ask.lease).or_default();
             match slot.vote(asker, ask.epoch, now) {

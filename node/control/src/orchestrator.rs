@@ -69,7 +69,8 @@ impl Desired {
     /// of the last update.
     pub fn now(object: &ServiceObject, progress: Option<&Progress>) -> Result<Self, SpecError> {
         let mut spec = ServiceSpec::read(&object.spec)?;
-        let (mut index, mut ports) = (object.index, object.ports.clone());
+        let mut index = object.index;
+        let mut ports = object.ports.clone();
         let state = object.progress_of_update(progress).map(|progress| progress.state);
         if matches!(state, Some(UpdateState::Paused | UpdateState::RollbackPaused))
             && let Some(Ok(before)) = object.previous_spec.as_deref().map(ServiceSpec::read)

@@ -168,7 +168,8 @@ mod tests {
             steps in prop::collection::vec((any::<bool>(), 0u8..20, 1usize..9), 0..200),
         ) {
             let limits = Limits { total: 40, each: 8, own: 5 };
-            let (mut quota, mut taken) = (Quota::new(limits), Vec::new());
+            let mut quota = Quota::new(limits);
+            let mut taken = Vec::new();
             for (takes, user, amount) in steps {
                 if takes && quota.take(&User(user), amount) {
                     taken.push((User(user), amount));

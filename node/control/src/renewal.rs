@@ -94,7 +94,8 @@ impl Renewal {
     /// Starts with the present certificate, which may have expired.
     pub fn new(valid: Validity, seed: u64, now: Now) -> Self {
         let random = StdRng::seed_from_u64(seed);
-        let (next, clocks) = (now.time, now);
+        let next = now.time;
+        let clocks = now;
         Self { random, valid, next, clocks, failures: 0, asked: None, under_way: false, outdated: false }
     }
 
@@ -273,7 +274,8 @@ mod tests {
         let mut renewal = renewal();
         let managers = BTreeSet::from([A, B]);
         let mut now = at(60, 0);
-        let (mut last, mut pauses) = (None, Vec::new());
+        let mut last = None;
+        let mut pauses = Vec::new();
         for _ in 0..20 {
             let source = renewal.poll(&managers, false, now).unwrap();
             assert_ne!(Some(source), last, "another one each time");

@@ -61,7 +61,8 @@ pub fn route_table(store: &Store, health: impl Fn(NodeId) -> Health) -> RouteTab
     }
     // The tasks of a service whose spec cannot be read keep running, so their ports stay open as well.
     for service in store.unreadable_services() {
-        let (name, ports) = (service.to_string(), store.ports_of_tasks(service));
+        let name = service.to_string();
+        let ports = store.ports_of_tasks(service);
         add_routes(&mut table, service, &name, &ports, &BTreeMap::new(), store, &health);
     }
     table

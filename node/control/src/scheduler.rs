@@ -185,7 +185,8 @@ impl Cluster {
     /// count as one task.
     pub fn occupy_beyond(&mut self, node: NodeId, resources: TaskResources<'_>, other: TaskResources<'_>) {
         let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else { return };
-        let (own, others) = (resources.reservations, other.reservations);
+        let own = resources.reservations;
+        let others = other.reservations;
         usage.nano_cpus = usage.nano_cpus.saturating_add(own.nano_cpus.saturating_sub(others.nano_cpus));
         usage.memory_bytes = usage.memory_bytes.saturating_add(own.memory_bytes.saturating_sub(others.memory_bytes));
         for port in resources.host_ports_beyond(other) {
@@ -197,7 +198,8 @@ impl Cluster {
     /// Removes a task from a node's account, except for what `other` has as well. That one stays.
     pub fn vacate_beyond(&mut self, node: NodeId, resources: TaskResources<'_>, other: TaskResources<'_>) {
         let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else { return };
-        let (own, others) = (resources.reservations, other.reservations);
+        let own = resources.reservations;
+        let others = other.reservations;
         usage.nano_cpus = usage.nano_cpus.saturating_sub(own.nano_cpus.saturating_sub(others.nano_cpus));
         usage.memory_bytes = usage.memory_bytes.saturating_sub(own.memory_bytes.saturating_sub(others.memory_bytes));
         for port in resources.host_ports_beyond(other) {

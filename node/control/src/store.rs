@@ -247,7 +247,8 @@ impl Store {
         let Key::TaskStatus(node, task) = record.key else {
             return Ok(());
         };
-        let (is_ahead, bytes) = (!self.is_assigned(node, task), record.body.as_ref().map_or(0, Vec::len));
+        let is_ahead = !self.is_assigned(node, task);
+        let bytes = record.body.as_ref().map_or(0, Vec::len);
         if bytes > if is_ahead { REPORT_AHEAD_BYTES_MAX } else { REPORT_BYTES_MAX } {
             return Err(RecordError::BodyTooLarge { bytes });
         }

@@ -152,7 +152,8 @@ fn is_unseen(input: &Input<'_>) -> bool {
 /// Gives such an update its progress. Tasks that end by themselves are not watched, since a failure would have the
 /// earlier version do its work again.
 fn join(input: &Input<'_>) -> Step {
-    let (state, message) = (UpdateState::Updating, in_progress(input));
+    let state = UpdateState::Updating;
+    let message = in_progress(input);
     let progress = Progress { index: input.index, state, started: input.now.wall, completed: None, message };
     let slots = if input.change == Change::OneOffTasks { &[] } else { input.slots };
     let next = go_on(&Input { slots, ..*input }, &progress, &[]);

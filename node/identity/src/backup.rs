@@ -144,7 +144,8 @@ mod tests {
 
     #[test]
     fn a_backup_opens_with_its_passphrase_alone() {
-        let (node, made) = (NodeKey::generate(), WallTime(7));
+        let node = NodeKey::generate();
+        let made = WallTime(7);
         let (membership, cluster) = create_cluster(&node, &Default::default(), made).unwrap();
         let (records, _) =
             bootstrap::first_records(node.node_id(), Availability::Active, cluster.clone(), made).unwrap();

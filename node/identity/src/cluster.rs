@@ -157,7 +157,8 @@ pub fn next_edition(
     now: WallTime,
 ) -> Result<ClusterObject, IdentityError> {
     let mut next = cluster.next_edition();
-    let (mut former, mut unlock) = (Vec::new(), None);
+    let mut former = Vec::new();
+    let mut unlock = None;
     if let Some(key) = key {
         let mut present = ClusterSecrets::open(&cluster.sealed, key, cluster.id)?;
         former.push((cluster.key_generation, key.clone()));

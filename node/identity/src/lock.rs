@@ -109,7 +109,8 @@ pub struct AtRest {
 impl AtRest {
     /// Converts a node's keys to the form for the disk.
     pub fn new(key: &NodeKey, membership: &Membership) -> Result<Self, IdentityError> {
-        let (identity, plain) = (key.to_bytes(), membership.to_bytes()?);
+        let identity = key.to_bytes();
+        let plain = membership.to_bytes()?;
         let Some(lock) = &membership.lock else {
             return Ok(Self { identity: identity.to_vec(), membership: plain.to_vec() });
         };

@@ -85,7 +85,8 @@ mod tests {
 
     #[test]
     fn a_secret_opens_with_its_key_as_itself_alone() {
-        let (key, other) = (ManagerKey::generate().unwrap(), ManagerKey::generate().unwrap());
+        let key = ManagerKey::generate().unwrap();
+        let other = ManagerKey::generate().unwrap();
         let sealed = seal_secret(&key, CLUSTER, ID, b"hidden").unwrap();
         assert_eq!(sealed.len(), b"hidden".len() + SEAL_BYTES);
         assert_eq!(open_secret(&key, CLUSTER, ID, &sealed).unwrap().as_slice(), b"hidden");

@@ -43,7 +43,8 @@ fn the_first_manager_is_a_member_of_its_cluster() {
 
 #[test]
 fn credentials_that_do_not_fit_are_refused() {
-    let (key, other_key) = (NodeKey::generate(), NodeKey::generate());
+    let key = NodeKey::generate();
+    let other_key = NodeKey::generate();
     let (membership, cluster) = create_cluster(&key, &Default::default(), NOW).unwrap();
     let (other, _) = create_cluster(&key, &Default::default(), NOW).unwrap();
     let root = membership.root().unwrap();
@@ -143,7 +144,8 @@ fn the_unlock_key_is_the_managers_and_outlives_an_edition() {
 
     let settings = ClusterSettings { auto_lock: true, ..Default::default() };
     let (locked, cluster) = create_cluster(&key, &settings, NOW).unwrap();
-    let (manager_key, lock) = (locked.manager_key.unwrap(), locked.lock.unwrap());
+    let manager_key = locked.manager_key.unwrap();
+    let lock = locked.lock.unwrap();
     let mut secrets = opened(&cluster, &manager_key);
     assert_eq!(secrets.lock(&cluster), Some(lock.clone()));
     assert_eq!(lock.number, 1);

@@ -62,7 +62,8 @@ mod tests {
 
     #[test]
     fn only_the_owner_opens_it_for_its_purpose() {
-        let (key, other) = (NodeKey::generate(), NodeKey::generate());
+        let key = NodeKey::generate();
+        let other = NodeKey::generate();
         let sealed = seal_to(&key.public_key(), b"keys", b"hidden").unwrap();
         assert_eq!(open_with(&key, b"keys", &sealed).unwrap().as_slice(), b"hidden");
         let mut damaged = sealed.clone();

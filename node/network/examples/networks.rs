@@ -58,7 +58,8 @@ async fn measure() -> Result<()> {
     println!("state: {:.1} MB", memory_mb()? - before);
     let mut given = AssignedAddresses::default();
     given.adopt(MINE, &BTreeMap::from([(NETWORK, address(FIRST))]));
-    let (templates, standalones) = (BTreeMap::new(), Standalones::default());
+    let templates = BTreeMap::new();
+    let standalones = Standalones::default();
     let derive = |store: &Store| plan(store, ME, &given, &templates, &standalones, |_| Health::Alive);
     report("derive", &(0..ROUNDS).map(|_| timed(|| derive(&store)).1).collect::<Vec<_>>());
 
@@ -90,7 +91,8 @@ async fn measure() -> Result<()> {
 fn fill(store: &mut Store) -> Result<()> {
     let subnet = Subnet::new(address(0), 16);
     let state = NetworkState { blocks: vec![Block::new(subnet)] };
-    let (created, updated) = (WallTime(1), WallTime(1));
+    let created = WallTime(1);
+    let updated = WallTime(1);
     let spec = r#"{"Name":"large","Driver":"overlay"}"#.to_owned();
     let head = ObjectHead { index: 1, created, updated, key_generation: 0, name: "large".to_owned(), spec };
     put(store, Key::Object(Kind::Network, NETWORK), &Value::Object(Object { head, data: codec::encode(&state)? }))?;
@@ -128,8 +130,10 @@ fn fill(store: &mut Store) -> Result<()> {
 /// Writes a task and its status. Tasks are assigned to the nodes in turn.
 fn put_task(store: &mut Store, service: u32, task: u32, state: TaskState) -> Result<()> {
     let number = service * TASKS_EACH + task;
-    let (id, node) = (TaskId(number.into()), number % NODES);
-    let (service, slot) = (ServiceId(service.into()), SlotName::Replica(task + 1));
+    let id = TaskId(number.into());
+    let node = number % NODES;
+    let service = ServiceId(service.into());
+    let slot = SlotName::Replica(task + 1);
     let planned = SlotTask {
         id,
         node: Some(node_id(node)),
@@ -202,7 +206,8 @@ fn time_lookups(pid: u32) -> Result<Vec<Duration>> {
             let mut question = Message::new(7, MessageType::Query, OpCode::Query);
             let name = Name::from_ascii(format!("tasks.service-{}", number % SERVICES))?;
             question.add_query(Query::query(name, RecordType::A));
-            let (bytes, mut answer) = (question.to_vec()?, [0; 4096]);
+            let bytes = question.to_vec()?;
+            let mut answer = [0; 4096];
             let (length, time) = timed(|| socket.send(&bytes).and_then(|_| socket.recv(&mut answer)));
             let answers = Message::from_vec(&answer[..length?])?.answers.len();
             ensure!(answers >= TASKS_EACH as usize - 1, "{answers} answers");

@@ -125,7 +125,8 @@ pub async fn nft(commands: &str) -> io::Result<String> {
 
 /// Runs `nft` commands in another network namespace.
 pub async fn nft_within(namespace: &File, commands: &str) -> io::Result<String> {
-    let (namespace, mut command) = (namespace.try_clone()?, Command::new("nft"));
+    let namespace = namespace.try_clone()?;
+    let mut command = Command::new("nft");
     // SAFETY: the function runs between fork and exec, where it makes one system call and allocates nothing.
     unsafe {
         command.pre_exec(move || Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?));

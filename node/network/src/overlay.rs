@@ -279,8 +279,11 @@ mod tests {
         let (plans, _) = watch::channel(Arc::default());
         let (requests, mut requested) = mpsc::channel(REQUESTS_MAX);
         let overlay = Overlay { parts: Arc::default(), plans, requests, links: LinksCell::default() };
-        let (network, task, subnet) = (ObjectId(5), TaskId(1), "10.0.1.0/24".parse().unwrap());
-        let (address, gateway) = (Ipv4Addr::new(10, 0, 1, 2), Ipv4Addr::new(10, 0, 1, 1));
+        let network = ObjectId(5);
+        let task = TaskId(1);
+        let subnet = "10.0.1.0/24".parse().unwrap();
+        let address = Ipv4Addr::new(10, 0, 1, 2);
+        let gateway = Ipv4Addr::new(10, 0, 1, 1);
         let name = "skynet".to_owned();
         let place =
             Attachment { network, name, address, subnet, gateway, ipv6: None, mtu: MTU_DEFAULT, is_internal: false };

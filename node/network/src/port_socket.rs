@@ -69,7 +69,8 @@ impl PortSocket {
     /// Sends a datagram to a client, from `local` if that is given. Never blocks.
     pub fn send(&self, datagram: &[u8], client: SocketAddr, local: Option<IpAddr>) -> io::Result<()> {
         let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
-        let (descriptor, payload) = (self.inner.as_raw_fd(), [IoSlice::new(datagram)]);
+        let descriptor = self.inner.as_raw_fd();
+        let payload = [IoSlice::new(datagram)];
         let client = SockaddrStorage::from(client);
         match local {
             None => sendmsg(descriptor, &payload, &[], flags, Some(&client)),

@@ -144,7 +144,8 @@ impl ResolvConf {
     /// The engine adds `ndots:0` itself. But where the option is set, even to 0, it passes no names without a dot on to
     /// the node. Source: moby, `daemon/libnetwork/resolver.go`, `NdotsSet`.
     pub fn find_services_with_engine<'a>(self, own: &Dns, networks: impl Iterator<Item = &'a str>) -> Dns {
-        let (mut all, mut dns) = (self.with(own), own.clone());
+        let mut all = self.with(own);
+        let mut dns = own.clone();
         if all.ndots().is_some_and(|dots| dots > 0) {
             all.find_services(networks);
             dns.search = all.search;

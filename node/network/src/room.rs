@@ -162,7 +162,8 @@ mod tests {
         let room = Room::new(Limits::new(1, 1));
         let held = room.acquire(name("a")).await;
         let wait = |source: &str| {
-            let (room, source) = (room.clone(), name(source));
+            let room = room.clone();
+            let source = name(source);
             tokio::spawn(async move { room.acquire(source).await })
         };
         let [gives_up, second, third] = [wait("b"), wait("c"), wait("d")];

@@ -23,7 +23,8 @@ impl Shared {
     /// Prepares a container as far as possible beside its predecessor. If it has named volumes, it is removed again and
     /// only the image stays.
     pub(super) async fn check_successor(&self, mut plan: ContainerPlan, new_ports: &[PublishedPort]) -> DriverReport {
-        let (task, name) = (plan.task, plan.name.clone());
+        let task = plan.task;
+        let name = plan.name.clone();
         let names = volume_names(&plan.spec.mounts, &plan.context);
         let volumes: Vec<Mount> = plan.spec.mounts.extract_if(.., |mount| mount.is_named_volume()).collect();
         let report = match self.try_successor(&plan, &volumes, new_ports).await {

@@ -38,7 +38,8 @@ fn has_clients(tables: &str) -> bool {
     let sockets = || {
         tables.lines().filter_map(|line| {
             let mut fields = line.split_whitespace().skip(1);
-            let ((local, port), (remote, _)) = (fields.next()?.split_once(':')?, fields.next()?.split_once(':')?);
+            let (local, port) = fields.next()?.split_once(':')?;
+            let (remote, _) = fields.next()?.split_once(':')?;
             Some((port, fields.next()?, local == remote))
         })
     };

@@ -117,7 +117,8 @@ async fn a_pull_ends_when_its_task_is_not_wanted_any_more() {
 #[tokio::test]
 async fn a_task_is_stopped_when_its_connections_have_ended() {
     let mut bench = Bench::new();
-    let (task, serving) = (TaskId(1), bench.agent.shared.serving.clone());
+    let task = TaskId(1);
+    let serving = bench.agent.shared.serving.clone();
     bench.prepare(task, "fake/web");
     bench.agent.call(task, DriverCall::Start(task));
     bench.expect("prepared").await;

@@ -99,7 +99,9 @@ fn load_beside(command: Command, mut arguments: Vec<OsString>, default: &Path) -
         let is_meant = |entry: &&Entry| entry.counts && words.contains(&format!("--{}", entry.key).as_str());
         match (entries.iter().find(is_meant), &path) {
             (Some(entry), Some(path)) => {
-                let (reason, key, line) = (first_line(&error), &entry.key, entry.line);
+                let reason = first_line(&error);
+                let key = &entry.key;
+                let line = entry.line;
                 LoadError::Conflict(format!("{reason}\n{key} is set in {}:{line}", path.display()))
             }
             _ => LoadError::CommandLine(error),
@@ -123,9 +125,11 @@ fn read(command: &Command, path: &Path) -> Result<(Vec<Entry>, Vec<LoadError>), 
     let at = |at: usize, reason: String| LoadError::Line { path: path.to_owned(), line: line_of(at), reason };
     let table = DeTable::parse(&text)
         .map_err(|error| at(error.span().map_or(0, |span| span.start), error.message().to_owned()))?;
-    let (mut entries, mut unknown) = (Vec::new(), Vec::new());
+    let mut entries = Vec::new();
+    let mut unknown = Vec::new();
     for (key, value) in table.get_ref() {
-        let (begin, name) = (key.span().start, key.get_ref());
+        let begin = key.span().start;
+        let name = key.get_ref();
         let Some(argument) = find(command, name) else {
             if let Some(meant) = meant_by(command, name) {
                 return Err(at(begin, format!("unknown key '{name}': did you mean '{meant}'?")));
@@ -236,7 +240,8 @@ impl Loaded {
     pub fn effective(&self) -> String {
         let mut text = String::new();
         for argument in settings(&self.command) {
-            let (id, key) = (argument.get_id().as_str(), argument.get_long().unwrap_or_default());
+            let id = argument.get_id().as_str();
+            let key = argument.get_long().unwrap_or_default();
             let origin = self.origin(argument, key);
             let values: Vec<String> = if is_boolean(argument) {
                 self.matches.get_one::<bool>(id).map(bool::to_string).into_iter().collect()

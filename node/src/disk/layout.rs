@@ -305,7 +305,8 @@ pub(super) fn set_first_layout(database: &Database, records: &[Record]) {
     let mut rows = transaction.open_table(RECORDS).unwrap();
     rows.retain(|_, _| false).unwrap();
     for Record { key, stamp, author, schema, body } in records.iter().cloned() {
-        let (layer, body) = (FirstLayer::Base, body.map(serde_bytes::ByteBuf::from));
+        let layer = FirstLayer::Base;
+        let body = body.map(serde_bytes::ByteBuf::from);
         let first = FirstRecord { key, stamp, author, schema, layer, body };
         let row = [key.canonical(), vec![0]].concat();
         rows.insert(row.as_slice(), codec::encode(&first).unwrap().as_slice()).unwrap();

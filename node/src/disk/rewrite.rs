@@ -126,7 +126,8 @@ mod tests {
         disk.write(Batch { cluster: Some(b"more".to_vec()), ..Batch::default() }).await.unwrap();
         disk.close().await;
         assert!(!shows(dir.path()));
-        let (mut left, mut reader) = (Vec::new(), old);
+        let mut left = Vec::new();
+        let mut reader = old;
         io::Read::read_to_end(&mut reader, &mut left).unwrap();
         assert!(!left.is_empty() && left.iter().all(|byte| *byte == 0), "the old file is overwritten");
         let (disk, after) = reopened(dir.path());

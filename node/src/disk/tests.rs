@@ -81,7 +81,8 @@ async fn acknowledged_batches_are_there_after_a_restart() {
 #[tokio::test]
 async fn an_older_record_does_not_replace_a_newer_one() {
     let dir = tempfile::tempdir().unwrap();
-    let (old, new) = (record(1, 1, b"old"), record(1, 2, b"new"));
+    let old = record(1, 1, b"old");
+    let new = record(1, 2, b"new");
     let loaded = reopened(dir.path(), vec![storing(vec![new.clone()]), storing(vec![old])]).await;
     assert_eq!(loaded.records, [new]);
 }

@@ -92,7 +92,8 @@ async fn relay_on_links(
     stream: Box<dyn TunnelStream>,
     mut permit: Permit,
 ) -> io::Result<()> {
-    let (client, port) = (client.into_std()?, port.clone());
+    let client = client.into_std()?;
+    let port = port.clone();
     let relayed = shared.config.links.spawn(async move {
         let client = TcpStream::from_std(client)?;
         let (used, evicted) = permit.watch();
@@ -138,7 +139,8 @@ async fn connect(
     permit: &Permit,
 ) -> Option<(Counted, Upstream)> {
     let deadline = Instant::now() + CONNECT_WAIT;
-    let (mut tried, mut pending) = (BTreeSet::new(), BTreeSet::new());
+    let mut tried = BTreeSet::new();
+    let mut pending = BTreeSet::new();
     let mut attempts = FuturesUnordered::new();
     loop {
         let newest = port.choose(&tried, (shared.config.clock)());

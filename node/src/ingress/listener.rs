@@ -31,7 +31,8 @@ pub(super) async fn listen(shared: Arc<Shared>, port: Arc<Port>, closing: Cancel
     let opened = closing.run_until_cancelled(open_port(&shared, &port, open)).await;
     let Some(listener) = opened else { return };
     let forwarder = shared.config.forwarders.acceptor(port.published.number).clone();
-    let (published, of_acceptor) = (port.published, shared.clone());
+    let published = port.published;
+    let of_acceptor = shared.clone();
     // Aborted together with this future: an acceptor that was left behind would keep the forwarders alive, and so
     // itself.
     let accepting = AbortOnDropHandle::new(forwarder.spawn(async move {
@@ -144,8 +145,10 @@ async fn accept(shared: &Arc<Shared>, port: &Arc<Port>, listener: std::net::TcpL
 /// Forwards `client` in a tokio task of its own.
 fn spawn_forwarding(shared: &Arc<Shared>, port: &Arc<Port>, admitted: Admitted, client: std::net::TcpStream) {
     port.metrics.add(|port| &port.accepted, 1);
-    let (shared, port) = (shared.clone(), port.clone());
-    let (forwarders, number) = (shared.config.forwarders.clone(), port.published.number);
+    let shared = shared.clone();
+    let port = port.clone();
+    let forwarders = shared.config.forwarders.clone();
+    let number = port.published.number;
     forwarders.spawn(number, |place| async move {
         let _admitted = admitted;
         match TcpStream::from_std(client) {

@@ -242,7 +242,8 @@ impl Collector for IngressMetrics {
                 ConstCounter::new(counter.get()).encode(family.encode_family(&labels)?)?;
             }
         }
-        let (name, help) = ("shoal_ingress_open", "Open client connections (UDP: flows), by published port");
+        let name = "shoal_ingress_open";
+        let help = "Open client connections (UDP: flows), by published port";
         let mut family = encoder.encode_descriptor(name, help, None, ConstGauge::new(0i64).metric_type())?;
         for (labels, counters) in &ports {
             let open = i64::try_from(counters.open.get()).unwrap_or(i64::MAX);
@@ -301,7 +302,8 @@ mod tests {
     #[test]
     fn ports_are_counted_apart_and_together() {
         let metrics = Arc::new(IngressMetrics::default());
-        let (web, db) = (metrics.port(PublishedPort::tcp(80)), metrics.port(PublishedPort::tcp(5432)));
+        let web = metrics.port(PublishedPort::tcp(80));
+        let db = metrics.port(PublishedPort::tcp(5432));
         metrics.port(PublishedPort::udp(80)).add(|port| &port.accepted, 7);
         web.add(|port| &port.accepted, 2);
         db.add(|port| &port.accepted, 1);

@@ -102,7 +102,8 @@ impl Port {
         let mut state = self.state();
         let State { route, balancer, rng, counts, .. } = &mut *state;
         let task = balancer.choose(route, self.here, tried, rng, now)?;
-        let (backend, counts) = (route.backends.get(&task)?.clone(), counts.get(&task)?.clone());
+        let backend = route.backends.get(&task)?.clone();
+        let counts = counts.get(&task)?.clone();
         balancer.opening(task);
         Some(Counted { port: self.clone(), task, backend, counts })
     }

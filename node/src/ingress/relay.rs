@@ -103,7 +103,8 @@ pub(super) async fn relay_tcp(
     evicted: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let result = {
-        let ((from_client, to_client), (from_task, to_task)) = (client.split(), task.split());
+        let (from_client, to_client) = client.split();
+        let (from_task, to_task) = task.split();
         let has_ended = AtomicBool::new(false);
         // The direction that ends last needs no shutdown, as both connections are closed right after it.
         let end = async |mut writer: WriteHalf<'_>| match has_ended.swap(true, Ordering::Relaxed) {
@@ -151,7 +152,8 @@ pub(super) async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
     evicted: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let result = {
-        let ((from_tcp, to_tcp), (from_stream, to_stream)) = (tcp.split(), tokio::io::split(stream));
+        let (from_tcp, to_tcp) = tcp.split();
+        let (from_stream, to_stream) = tokio::io::split(stream);
         let there = async {
             let (from_tcp, mut to_stream) = copy(from_tcp, to_stream, bytes.0).await?;
             to_stream.shutdown().await.map(|()| from_tcp)

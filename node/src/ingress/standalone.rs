@@ -31,7 +31,8 @@ impl HostPorts for IngressHandle {
 
     async fn remove(&self, port: PublishedPort) {
         self.wanted.send_if_modified(|wanted| wanted.standalone.remove(&port).is_some());
-        let (mut tried, mut wanted) = (self.shared.tried.subscribe(), self.wanted.subscribe());
+        let mut tried = self.shared.tried.subscribe();
+        let mut wanted = self.wanted.subscribe();
         // A service may have waited for the port, which then stays open.
         let is_wanted = |wanted: &super::Wanted| {
             wanted.table.contains_key(&port) || wanted.host.contains_key(&port) || wanted.standalone.contains_key(&port)

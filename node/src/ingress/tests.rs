@@ -92,7 +92,8 @@ impl EchoTask {
 
     async fn start_at(address: IpAddr, name: u8) -> Self {
         let listener = TcpListener::bind((address, 0)).await.unwrap();
-        let (address, served) = (listener.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
+        let address = listener.local_addr().unwrap();
+        let served = Arc::new(AtomicUsize::new(0));
         let count = served.clone();
         let server = tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
@@ -191,7 +192,9 @@ async fn echo(stream: &mut TcpStream, text: &[u8]) {
 
 #[tokio::test]
 async fn both_local_and_remote_tasks_are_reached() {
-    let (a, b, port) = (EchoTask::start(b'a').await, EchoTask::start(b'b').await, free_port().await);
+    let a = EchoTask::start(b'a').await;
+    let b = EchoTask::start(b'b').await;
+    let port = free_port().await;
     let (near, far) = two_nodes();
     let backends = [(1, HERE, a.address), (2, THERE, b.address)];
     // The far node uses the same loopback address, so its listener finds the port taken. Only its route table matters
@@ -211,7 +214,9 @@ async fn both_local_and_remote_tasks_are_reached() {
 
 #[tokio::test]
 async fn a_tunnel_reaches_only_published_ports_of_local_tasks() {
-    let (task, other, port) = (EchoTask::start(b'a').await, EchoTask::start(b'b').await, free_port().await);
+    let task = EchoTask::start(b'a').await;
+    let other = EchoTask::start(b'b').await;
+    let port = free_port().await;
     let far = ingress();
     publish(&far, port, &[(1, HERE, task.address), (2, THERE, other.address)]).await;
     for (id, container_port, want) in [
@@ -235,8 +240,10 @@ async fn a_tunnel_reaches_only_published_ports_of_local_tasks() {
 
 #[tokio::test]
 async fn a_dead_task_behind_a_tunnel_is_an_answer_not_a_connection() {
-    let (task, port) = (EchoTask::start(b'a').await, free_port().await);
-    let (far, address) = (ingress(), task.address);
+    let task = EchoTask::start(b'a').await;
+    let port = free_port().await;
+    let far = ingress();
+    let address = task.address;
     publish(&far, port, &[(1, HERE, address)]).await;
     task.kill().await;
     let (mut near_end, far_end) = tokio::io::duplex(1024);
@@ -247,7 +254,9 @@ async fn a_dead_task_behind_a_tunnel_is_an_answer_not_a_connection() {
 
 #[tokio::test]
 async fn no_request_fails_when_a_task_dies() {
-    let (a, b, port) = (EchoTask::start(b'a').await, EchoTask::start(b'b').await, free_port().await);
+    let a = EchoTask::start(b'a').await;
+    let b = EchoTask::start(b'b').await;
+    let port = free_port().await;
     let ingress = ingress();
     publish(&ingress, port, &[(1, HERE, a.address), (2, HERE, b.address)]).await;
     a.kill().await;
@@ -262,7 +271,9 @@ async fn no_request_fails_when_a_task_dies() {
 
 #[tokio::test]
 async fn a_task_that_is_about_to_be_stopped_gets_no_connection_from_anywhere() {
-    let (a, b, port) = (EchoTask::start(b'a').await, EchoTask::start(b'b').await, free_port().await);
+    let a = EchoTask::start(b'a').await;
+    let b = EchoTask::start(b'b').await;
+    let port = free_port().await;
     let (near, far) = two_nodes();
     // Both route tables still list the task that is about to be stopped.
     let backends = [(1, THERE, a.address), (2, HERE, b.address)];
@@ -293,7 +304,8 @@ async fn a_task_that_is_about_to_be_stopped_gets_no_connection_from_anywhere() {
 
 #[tokio::test]
 async fn stalled_tasks_and_silent_nodes_are_passed_over() {
-    let (task, port) = (EchoTask::start(b'a').await, free_port().await);
+    let task = EchoTask::start(b'a').await;
+    let port = free_port().await;
     let (stalled, _queue) = blackhole();
     let ingress = ingress();
     let gone = SocketAddr::new(LOCALHOST, 1);
@@ -308,7 +320,9 @@ async fn stalled_tasks_and_silent_nodes_are_passed_over() {
 
 #[tokio::test]
 async fn suspect_tasks_are_used_when_no_other_is_left() {
-    let (a, b, port) = (EchoTask::start(b'a').await, EchoTask::start(b'b').await, free_port().await);
+    let a = EchoTask::start(b'a').await;
+    let b = EchoTask::start(b'b').await;
+    let port = free_port().await;
     let ingress = ingress();
     let mut route = route(&[(1, HERE, a.address), (2, HERE, b.address)]);
     route.backends.get_mut(&TaskId(1)).unwrap().suspect = true;
@@ -323,7 +337,8 @@ async fn suspect_tasks_are_used_when_no_other_is_left() {
 
 #[tokio::test]
 async fn a_client_without_backends_is_reset_and_one_that_waits_is_served() {
-    let (task, port) = (EchoTask::start(b'a').await, free_port().await);
+    let task = EchoTask::start(b'a').await;
+    let port = free_port().await;
     let ingress = ingress();
     publish(&ingress, port, &[]).await;
     let error = connect(port).await.unwrap_err();
@@ -347,7 +362,8 @@ async fn a_client_that_nobody_will_serve_is_not_kept_waiting() {
 
 #[tokio::test]
 async fn either_side_may_end_first() {
-    let (task, port) = (EchoTask::start(b'a').await, free_port().await);
+    let task = EchoTask::start(b'a').await;
+    let port = free_port().await;
     let (near, far) = two_nodes();
     far.apply(BTreeMap::from([(tcp(port), route(&[(1, THERE, task.address)]))]), BTreeMap::new());
     for node in [HERE, THERE] {
@@ -366,7 +382,9 @@ async fn either_side_may_end_first() {
 #[tokio::test]
 async fn a_broken_task_connection_is_a_reset_not_an_end() {
     let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
-    let (address, port, ingress) = (listener.local_addr().unwrap(), free_port().await, ingress());
+    let address = listener.local_addr().unwrap();
+    let port = free_port().await;
+    let ingress = ingress();
     publish(&ingress, port, &[(1, HERE, address)]).await;
     // Waiting for the port may have made any number of earlier connections.
     let server = tokio::spawn(async move {
@@ -389,7 +407,9 @@ async fn a_broken_task_connection_is_a_reset_not_an_end() {
 async fn bulk_arrives_whole_and_a_slow_reader_stops_the_writer() {
     const BYTES: usize = 64 << 20;
     let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
-    let (address, port, ingress) = (listener.local_addr().unwrap(), free_port().await, ingress());
+    let address = listener.local_addr().unwrap();
+    let port = free_port().await;
+    let ingress = ingress();
     let sent = Arc::new(AtomicUsize::new(0));
     let count = sent.clone();
     tokio::spawn(async move {
@@ -469,7 +489,9 @@ async fn a_task_gets_the_address_of_its_client_on_request() {
 
 #[tokio::test]
 async fn changing_the_table_keeps_connections_and_draws_no_new_ones_to_what_left() {
-    let (a, b, port) = (EchoTask::start(b'a').await, EchoTask::start(b'b').await, free_port().await);
+    let a = EchoTask::start(b'a').await;
+    let b = EchoTask::start(b'b').await;
+    let port = free_port().await;
     let ingress = ingress();
     publish(&ingress, port, &[(1, HERE, a.address)]).await;
     let (mut old, _) = connect(port).await.unwrap();
@@ -490,7 +512,9 @@ async fn changing_the_table_keeps_connections_and_draws_no_new_ones_to_what_left
 
 #[tokio::test]
 async fn the_table_may_change_under_load() {
-    let (a, b, port) = (EchoTask::start(b'a').await, EchoTask::start(b'b').await, free_port().await);
+    let a = EchoTask::start(b'a').await;
+    let b = EchoTask::start(b'b').await;
+    let port = free_port().await;
     let ingress = ingress();
     let all = [(1, HERE, a.address), (2, HERE, b.address)];
     publish(&ingress, port, &all).await;
@@ -520,7 +544,8 @@ async fn the_table_may_change_under_load() {
 
 #[tokio::test]
 async fn connections_beyond_the_bound_wait() {
-    let (task, port) = (EchoTask::start(b'a').await, free_port().await);
+    let task = EchoTask::start(b'a').await;
+    let port = free_port().await;
     let ingress = Ingress::spawn(config(HERE, 2), Arc::<Nodes>::default());
     publish(&ingress, port, &[(1, HERE, task.address)]).await;
     wait_for("probe to end", || async { ingress.metrics().all.open.get() == 0 }).await;
@@ -536,7 +561,8 @@ async fn connections_beyond_the_bound_wait() {
 
 #[tokio::test]
 async fn a_taken_port_is_reported_and_opened_once_it_is_free() {
-    let (task, ingress) = (EchoTask::start(b'a').await, ingress());
+    let task = EchoTask::start(b'a').await;
+    let ingress = ingress();
     let squatter = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let port = squatter.local_addr().unwrap().port();
     ingress.apply(BTreeMap::from([(tcp(port), route(&[(1, HERE, task.address)]))]), BTreeMap::new());
@@ -552,7 +578,8 @@ async fn a_taken_port_is_reported_and_opened_once_it_is_free() {
 
 #[tokio::test]
 async fn a_port_is_opened_on_the_address_of_its_service_alone() {
-    let (task, port) = (EchoTask::start(b'a').await, free_port().await);
+    let task = EchoTask::start(b'a').await;
+    let port = free_port().await;
     let config = IngressConfig { publish_addr: None, ..config(HERE, CONNECTIONS_MAX) };
     let ingress = Ingress::spawn(config, Arc::<Nodes>::default());
     let on = |address: &str| Route {
@@ -598,7 +625,9 @@ fn a_node_that_publishes_on_one_address_opens_no_other() {
 
 #[tokio::test]
 async fn a_host_port_leads_to_the_local_task_alone() {
-    let (task, port, ingress) = (EchoTask::start(b'a').await, free_port().await, ingress());
+    let task = EchoTask::start(b'a').await;
+    let port = free_port().await;
+    let ingress = ingress();
     ingress.apply(BTreeMap::new(), BTreeMap::from([(tcp(port), task.address)]));
     wait_for("host port", || async { connect(port).await.is_ok() }).await;
     let (mut near_end, far_end) = tokio::io::duplex(1024);
@@ -612,7 +641,9 @@ async fn a_host_port_leads_to_the_local_task_alone() {
 
 #[tokio::test]
 async fn ports_close_with_the_last_handle() {
-    let (task, port, ingress) = (EchoTask::start(b'a').await, free_port().await, ingress());
+    let task = EchoTask::start(b'a').await;
+    let port = free_port().await;
+    let ingress = ingress();
     publish(&ingress, port, &[(1, HERE, task.address)]).await;
     drop(ingress);
     wait_for("port closed", || async { TcpStream::connect((LOCALHOST, port)).await.is_err() }).await;

@@ -97,7 +97,8 @@ fn begin(
             }
         }
     };
-    let (now, task) = ((shared.config.clock)(), counted.task);
+    let now = (shared.config.clock)();
+    let task = counted.task;
     let mut sent = None;
     let ended = shared.flows().begin(key, task, now, |id| {
         let flow = Flow::new(shared, port, socket, key, id, task);

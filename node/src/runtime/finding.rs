@@ -89,7 +89,8 @@ impl Finder {
 
     fn ask_names(&self) {
         let Ok(permit) = self.asking.clone().try_acquire_owned() else { return };
-        let (transport, seeds) = (self.transport.clone(), self.seeds.clone());
+        let transport = self.transport.clone();
+        let seeds = self.seeds.clone();
         tokio::spawn(async move {
             transport.dial_seeds(&seeds).await;
             drop(permit);

@@ -60,7 +60,8 @@ impl Member {
 
     /// Returns the unlock key; `None` if autolock is off.
     pub(super) fn unlock_key(&self) -> Result<Option<Zeroizing<String>>, WriteError> {
-        let ((secrets, _), (_, cluster)) = (self.secrets()?, self.managers_key()?);
+        let (secrets, _) = self.secrets()?;
+        let (_, cluster) = self.managers_key()?;
         Ok(secrets.lock(cluster).map(|lock| lock.key.to_text()))
     }
 
@@ -229,7 +230,8 @@ impl Member {
             Some(Source::Manager(manager)) => Issuer::Manager(manager),
             Some(Source::Itself) => Issuer::Itself(self.renew(self.control.me(), &self.renewing.key.public_key())),
         };
-        let (present, expires) = (self.membership.lock.clone(), *self.renewing.expires().borrow());
+        let present = self.membership.lock.clone();
+        let expires = *self.renewing.expires().borrow();
         let wanted = Wanted { role, root, lock, present, expires };
         self.renewing.begin(self.transport.clone(), wanted, issuer, now.wall);
     }

@@ -109,16 +109,19 @@ impl Daemon {
     /// Starts to join for the flag `--join`, and retries until that succeeds. With `stored`, the node returns as the
     /// same member.
     pub(super) fn join(&mut self, token: &str, stored: Option<Stored>) -> Result<(), InvalidToken> {
-        let (seeds, token) = (self.config.join.clone(), token.parse()?);
+        let seeds = self.config.join.clone();
+        let token = token.parse()?;
         let key = stored.as_ref().map_or_else(NodeKey::generate, |stored| stored.key.clone());
-        let (availability, stored) = (Availability::Active, stored.map(Arc::new));
+        let availability = Availability::Active;
+        let stored = stored.map(Arc::new);
         self.try_to_join(Attempt { key, seeds, token, availability, stored, again: true }, None, Duration::ZERO);
         Ok(())
     }
 
     fn try_to_join(&mut self, attempt: Attempt, reply: Option<Reply>, after: Duration) {
         let (sender, result) = oneshot::channel();
-        let (listen, advertise) = (self.addresses.listen, self.addresses.advertised);
+        let listen = self.addresses.listen;
+        let advertise = self.addresses.advertised;
         self.links.runtime().spawn(async move {
             tokio::time::sleep(after).await;
             let (events, receiver) = mpsc::channel(EVENTS_MAX);

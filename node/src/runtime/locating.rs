@@ -119,7 +119,8 @@ impl Daemon {
         }
         if let Some(member) = &mut self.member {
             let status = member.control().own_status().clone();
-            let (address, ranges) = (Some(self.addresses.advertised), machine.ranges);
+            let address = Some(self.addresses.advertised);
+            let ranges = machine.ranges;
             member.handle(Event::Status(Box::new(NodeStatus { address, ranges, ..status })));
         }
     }

@@ -36,7 +36,8 @@ fn ranges(routes: &str) -> impl Iterator<Item = Subnet> {
     let number = |field: &str| u32::from_str_radix(field, 16).ok().map(u32::from_be);
     let range = move |line: &str| {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-        let (to, mask) = (number(fields.get(1)?)?, number(fields.get(7)?)?);
+        let to = number(fields.get(1)?)?;
+        let mask = number(fields.get(7)?)?;
         Some(Subnet::new(Ipv4Addr::from_bits(to), mask.leading_ones() as u8))
     };
     routes.lines().skip(1).filter_map(range).filter(|range| range.prefix() >= RANGE_PREFIX_MIN)

@@ -333,7 +333,9 @@ impl Member {
     }
 
     fn probe(&self, node: NodeId, address: Option<SocketAddr>, request: u64) {
-        let (transport, sender, probed) = (self.transport.clone(), self.sender.clone(), self.notes.probes());
+        let transport = self.transport.clone();
+        let sender = self.sender.clone();
+        let probed = self.notes.probes();
         tokio::spawn(async move {
             let alive = match address {
                 Some(address) => transport.probe(node, address, PROBE_TIMEOUT).await,

@@ -78,7 +78,8 @@ impl Stored {
     /// Decodes the stored state. Needs `unlock` if its keys are sealed.
     pub(super) fn read(loaded: Loaded, unlock: Option<&UnlockKey>) -> anyhow::Result<Self> {
         let damaged = "the store of this node is damaged: move its data directory away and join the cluster again";
-        let (identity, membership) = (loaded.identity.context(damaged)?, loaded.cluster.context(damaged)?);
+        let identity = loaded.identity.context(damaged)?;
+        let membership = loaded.cluster.context(damaged)?;
         let (key, membership) = AtRest::open(&identity, &membership, unlock).context(damaged)?;
         Ok(Self {
             key,
@@ -146,7 +147,9 @@ impl Daemon {
     /// Resumes a stored membership.
     pub(super) async fn resume(&mut self, stored: Stored) -> anyhow::Result<()> {
         let Stored { key, membership, records, leases, catalog, left_behind, addresses } = stored;
-        let (seeds, transport, restarted) = (self.seeds(), None, true);
+        let seeds = self.seeds();
+        let transport = None;
+        let restarted = true;
         let start =
             Start { key, membership, records, leases, catalog, left_behind, restarted, addresses, transport, seeds };
         self.begin(start, false).await
@@ -162,7 +165,8 @@ impl Daemon {
 
     /// Starts the shells and the decisions of a member.
     pub(super) async fn begin(&mut self, start: Start, is_new: bool) -> anyhow::Result<()> {
-        let (node, cluster) = (start.key.node_id(), start.membership.cluster()?);
+        let node = start.key.node_id();
+        let cluster = start.membership.cluster()?;
         self.note_membership(&start, is_new).await?;
         let (driver, overlay) = self.open_driver(node, cluster, &start.records).await?;
         let status = self.node_status(driver.as_ref(), reported_volumes(&start.records, node)).await?;
@@ -177,7 +181,8 @@ impl Daemon {
         let renewing = Renewing::start(start.key, expires, self.disk.clone(), seed, now);
         let ingress = self.start_ingress(node, seed, driver.returns_answers(), &transport);
         let (files, file_asks) = files::start(node, transport.clone(), self.config.socket());
-        let ((reports, driver_reports), (sender, events)) = (mpsc::channel(EVENTS_MAX), mpsc::channel(EVENTS_MAX));
+        let (reports, driver_reports) = mpsc::channel(EVENTS_MAX);
+        let (sender, events) = mpsc::channel(EVENTS_MAX);
         let (agent, moves) = self.start_agent(node, &driver, &transport, files, ingress.serving(), reports)?;
         let boot = Boot {
             me: node,

@@ -138,8 +138,12 @@ async fn tell_room(
 
 /// Merges several batches into one. For each key, the latest batch decides.
 fn join<'a>(batches: impl Iterator<Item = &'a PersistBatch>) -> Result<Batch, shoal_protocol::codec::CodecError> {
-    let (mut records, mut removed) = (Vec::new(), BTreeSet::new());
-    let (mut leases, mut catalog, mut left_behind, mut incarnation) = (None, None, None, None);
+    let mut records = Vec::new();
+    let mut removed = BTreeSet::new();
+    let mut leases = None;
+    let mut catalog = None;
+    let mut left_behind = None;
+    let mut incarnation = None;
     let mut room = Room::Reserve;
     for batch in batches {
         for record in &batch.records {
@@ -180,7 +184,8 @@ mod tests {
 
     #[test]
     fn the_last_word_on_a_key_is_kept() {
-        let (kept, gone) = (Key::Service(ServiceId(1)), Key::Service(ServiceId(2)));
+        let kept = Key::Service(ServiceId(1));
+        let gone = Key::Service(ServiceId(2));
         let record = |key, seq| {
             let stamp = Stamp { lineage: 0, epoch: 1, seq };
             shoal_control::store::Store::seal(key, stamp, NodeId(1), None).unwrap()

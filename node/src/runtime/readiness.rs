@@ -103,7 +103,8 @@ impl Needs {
     }
 
     async fn wait(self, missing: Missing) {
-        let (started, mut complaints) = (Instant::now(), Complaints::default());
+        let started = Instant::now();
+        let mut complaints = Complaints::default();
         while let Err(reason) = self.check().await {
             complaints.log(&reason);
             if missing.get().as_ref() != Some(&reason) {

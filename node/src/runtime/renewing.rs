@@ -101,7 +101,9 @@ impl Renewing {
 
     /// Starts to obtain and store a certificate, in a task beside the event loop.
     pub(super) fn begin(&self, transport: TransportHandle, wanted: Wanted, from: Issuer, wall: WallTime) {
-        let (sender, disk, key) = (self.sender.clone(), self.disk.clone(), self.key.clone());
+        let sender = self.sender.clone();
+        let disk = self.disk.clone();
+        let key = self.key.clone();
         tokio::spawn(async move {
             let renewed = obtain(&transport, &disk, wanted, &key, from, wall).await;
             // The membership may have ended meanwhile.
@@ -238,7 +240,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_worker_gets_stores_and_uses_a_new_certificate() {
-        let (manager_key, worker_key) = (NodeKey::generate(), NodeKey::generate());
+        let manager_key = NodeKey::generate();
+        let worker_key = NodeKey::generate();
         let (of_manager, cluster) = create_cluster(&manager_key, &Default::default(), START).unwrap();
         let root = of_manager.root().unwrap();
         let opened = ClusterSecrets::open(&cluster.sealed, of_manager.manager_key.as_ref().unwrap(), cluster.id);
@@ -338,7 +341,8 @@ mod tests {
         let key = NodeKey::generate();
         let settings = ClusterSettings { auto_lock: true, ..Default::default() };
         let (locked, cluster) = create_cluster(&key, &settings, wall()).unwrap();
-        let (manager_key, first) = (locked.manager_key.clone().unwrap(), locked.lock.clone().unwrap());
+        let manager_key = locked.manager_key.clone().unwrap();
+        let first = locked.lock.clone().unwrap();
         let mut secrets = ClusterSecrets::open(&cluster.sealed, &manager_key, cluster.id).unwrap();
         secrets.relock().unwrap();
         let second = Lock { number: 2, ..secrets.lock(&cluster).unwrap() };
@@ -375,7 +379,8 @@ mod tests {
         }
         disk.close().await;
         let (_, loaded) = disk::open(dir.path()).unwrap();
-        let (identity, membership) = (loaded.identity.unwrap(), loaded.cluster.unwrap());
+        let identity = loaded.identity.unwrap();
+        let membership = loaded.cluster.unwrap();
         assert!(AtRest::open(&identity, &membership, Some(&first.key)).is_err(), "the former key opens nothing");
         assert_eq!(AtRest::open(&identity, &membership, Some(&second.key)).unwrap().1, present);
     }

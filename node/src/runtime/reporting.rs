@@ -87,7 +87,8 @@ impl Reporter {
     /// Starts from the present state, which gives no events.
     pub(super) fn new(hub: Arc<Hub>, control: &Control, tells_containers: bool, now: WallTime) -> Self {
         let found = objects(control).into_iter().filter_map(|object| Some((object, object.facts(control)?)));
-        let (objects, containers) = (found.collect(), BTreeMap::new());
+        let objects = found.collect();
+        let containers = BTreeMap::new();
         Self { hub, started: now, tells_containers, objects, containers }
     }
 
@@ -163,7 +164,9 @@ fn node_facts(control: &Control, node: NodeId) -> Option<Facts> {
         let leads = control.leases().holder(LeaseId::CATALOG).is_some_and(|(holder, _)| holder == node);
         tracked.extend([("leader", leads.to_string()), ("reachability", reachability.to_owned())]);
     }
-    let (index, created, updated) = (object.index, object.created, object.updated);
+    let index = object.index;
+    let created = object.created;
+    let updated = object.updated;
     Some(Facts { name: hostname.to_owned(), index, created, updated, tracked })
 }
 
@@ -177,12 +180,16 @@ fn service_facts(control: &Control, service: ServiceId) -> Option<Facts> {
     // The state of an earlier spec's update does not apply to the present spec.
     let progress = object.progress_of_update(control.store().progress(service));
     tracked.extend(progress.map(|progress| ("updatestate", progress.state.name().to_owned())));
-    let (index, created, updated) = (object.index, object.created, object.updated);
+    let index = object.index;
+    let created = object.created;
+    let updated = object.updated;
     Some(Facts { name: spec.name.clone(), index, created, updated, tracked })
 }
 
 fn object_facts(object: &ObjectHead) -> Facts {
-    let (index, created, updated) = (object.index, object.created, object.updated);
+    let index = object.index;
+    let created = object.created;
+    let updated = object.updated;
     Facts { name: object.name.clone(), index, created, updated, tracked: BTreeMap::new() }
 }
 

@@ -25,9 +25,11 @@ pub(super) async fn serve(
     let tls = Arc::new(tls);
     for (host, reads_only) in config.all_hosts() {
         let open = {
-            let (host, tls) = (host.clone(), tls.clone());
+            let host = host.clone();
+            let tls = tls.clone();
             move || {
-                let (host, tls) = (host.clone(), tls.clone());
+                let host = host.clone();
+                let tls = tls.clone();
                 async move { Listening::open(&host, tls.as_ref().as_ref(), reads_only).await }
             }
         };
@@ -36,7 +38,8 @@ pub(super) async fn serve(
             Err(error @ ListenError::Tcp { .. }) => Err(error),
             Err(error) => return Err(error),
         };
-        let (router, ended) = (router.clone(), ended.clone());
+        let router = router.clone();
+        let ended = ended.clone();
         serving.push(tokio::spawn(async move {
             let Some(socket) = ended.run_until_cancelled(opened(first, open)).await else { return };
             socket.serve(router, ended.cancelled_owned()).await;
@@ -48,7 +51,8 @@ pub(super) async fn serve(
             socket.map_err(|error| format!("failed to listen on --metrics-addr {address}: {error}"))
         };
         let first = open().await;
-        let (router, ended) = (router.clone(), ended.clone());
+        let router = router.clone();
+        let ended = ended.clone();
         serving.push(tokio::spawn(async move {
             let Some(socket) = ended.run_until_cancelled(opened(first, open)).await else { return };
             socket.serve_metrics(router, ended.cancelled_owned()).await;
@@ -59,7 +63,8 @@ pub(super) async fn serve(
 
 /// Returns the socket of the first attempt or, if that failed, of the first later one that succeeds.
 async fn opened<T, E: Display>(first: Result<T, E>, open: impl AsyncFn() -> Result<T, E>) -> T {
-    let (mut attempt, mut complaints) = (first, Complaints::default());
+    let mut attempt = first;
+    let mut complaints = Complaints::default();
     loop {
         match attempt {
             Ok(socket) => return socket,

@@ -60,7 +60,8 @@ impl Shells {
     ) -> Self {
         overlay.use_links(TransportLinks(transport.clone()));
         standalone::watch(driver.clone(), events.clone());
-        let (disk, certificate) = (renewing.disk.clone(), renewing.expires());
+        let disk = renewing.disk.clone();
+        let certificate = renewing.expires();
         Self { node, driver, overlay, transport, disk, certificate, events, changed: watch::Sender::new(()), moves }
     }
 }

@@ -358,7 +358,8 @@ impl Service {
         if let Some(peers) = wanted.peers {
             let addresses = peers.values().flatten().map(SocketAddr::ip);
             self.swarm.behaviour_mut().handshakes.set_members(addresses);
-            let (now, shared) = (self.time(), &self.shared);
+            let now = self.time();
+            let shared = &self.shared;
             self.dialer.set(peers, |node| shared.link(node).is_some(), now);
         }
         for address in wanted.dials {
@@ -396,7 +397,8 @@ impl Service {
     fn check_admissions(&mut self) {
         let admission = self.shared.admission();
         let trust = admission.credentials().map(|(_, trust)| trust);
-        let (now, lowest) = ((self.shared.clock)(), admission.level());
+        let now = (self.shared.clock)();
+        let lowest = admission.level();
         let fits = |certificate: &Certificate| {
             !admission.banned.contains(&certificate.node) && trust.is_some_and(|trust| trust.fits(certificate, now))
         };

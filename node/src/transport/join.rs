@@ -208,7 +208,8 @@ impl TransportHandle {
             return Ok(Answer::Managers(managers.into_iter().take(MANAGERS_MAX).collect()));
         }
 
-        let (secret, advertise) = (token.secret.clone(), self.shared.advertise);
+        let secret = token.secret.clone();
+        let advertise = self.shared.advertise;
         let ask = JoinAsk::Admit { secret, advertise, availability };
         let deciding = exchange(&mut stream, &ask);
         match within(DECISION_TIMEOUT + HELLO_TIMEOUT, deciding).await.map_err(unreachable)? {
@@ -340,7 +341,8 @@ fn introduction(shared: &Shared) -> (JoinAnswer, Option<Role>) {
             .take(MANAGERS_MAX)
             .collect(),
     };
-    let (root_pem, certificate) = (trust.newest().pem().to_owned(), membership.certificate.clone());
+    let root_pem = trust.newest().pem().to_owned();
+    let certificate = membership.certificate.clone();
     (JoinAnswer::Root { root_pem, certificate, managers }, Some(membership.role()))
 }
 

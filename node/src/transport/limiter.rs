@@ -56,7 +56,8 @@ mod tests {
 
     #[test]
     fn a_burst_is_allowed_and_then_one_a_second() {
-        let (source, other) = ([10, 0, 0, 1].into(), [10, 0, 0, 2].into());
+        let source = [10, 0, 0, 1].into();
+        let other = [10, 0, 0, 2].into();
         let start = Instant::now();
         let mut limiter = Limiter::default();
         let allowed = (0..100).filter(|_| limiter.allow(source, start)).count();

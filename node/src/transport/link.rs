@@ -260,7 +260,8 @@ impl Link {
 
     /// Reads messages until the stream ends. Returns the violation if the peer broke the protocol.
     async fn read(&self, mut reader: ReadHalf<PeerStream>, events: &mpsc::Sender<TransportEvent>) -> Option<String> {
-        let (mut buffer, mut silence) = (BytesMut::new(), Duration::ZERO);
+        let mut buffer = BytesMut::new();
+        let mut silence = Duration::ZERO;
         loop {
             buffer.reserve(READ_BYTES);
             let began = Instant::now();

@@ -101,8 +101,10 @@ async fn the_docker_driver_conforms() -> anyhow::Result<()> {
 #[ignore = "needs root and Docker Engine"]
 async fn nodes_share_an_engine_and_a_restarted_daemon_finds_its_own() -> anyhow::Result<()> {
     let image = TestImage::build()?;
-    let (one, other) = (test_node(), test_node());
-    let (first, second) = (connect(&one).await?, connect(&other).await?);
+    let one = test_node();
+    let other = test_node();
+    let first = connect(&one).await?;
+    let second = connect(&other).await?;
     first.load_image(&mut &image.archive[..]).await?;
 
     let plan = plan(&one, &image, 1, 0);
@@ -134,7 +136,8 @@ async fn a_port_that_is_taken_is_refused() -> anyhow::Result<()> {
     let node = test_node();
     let driver = connect(&node).await?;
     driver.load_image(&mut &image.archive[..]).await?;
-    let (first, second) = (plan(&node, &image, 1, 28_411), plan(&node, &image, 2, 28_411));
+    let first = plan(&node, &image, 1, 28_411);
+    let second = plan(&node, &image, 2, 28_411);
     driver.prepare(&first).await?;
     driver.start(first.task).await?;
     driver.prepare(&second).await?;
@@ -168,7 +171,8 @@ async fn addresses_of_a_cluster_that_was_left_are_free() -> anyhow::Result<()> {
     let driver = Arc::new(connect(&test_node()).await?).standalone().context("an engine has other containers")?;
     let place = |network: u128, subnet: &str| {
         let subnet: Subnet = subnet.parse()?;
-        let (gateway, address) = (subnet.host(1), subnet.host(2));
+        let gateway = subnet.host(1);
+        let address = subnet.host(2);
         let name = format!("net{network}");
         let network = ObjectId(network);
         anyhow::Ok(Attachment { network, name, address, subnet, gateway, ipv6: None, mtu: 1280, is_internal: false })
@@ -228,7 +232,8 @@ impl Drop for Engine {
 #[ignore = "needs root and Docker Engine"]
 async fn an_end_is_seen_across_a_restart_of_the_engine() -> anyhow::Result<()> {
     let engine = Engine::up()?;
-    let (node, image) = (test_node(), TestImage::build()?);
+    let node = test_node();
+    let image = TestImage::build()?;
     let driver = Arc::new(connect_to(engine.host(), &node).await?);
     driver.load_image(&mut &image.archive[..]).await?;
     let plan = plan(&node, &image, 1, 0);
@@ -287,8 +292,8 @@ impl Daemon {
             ("server", rcgen::ExtendedKeyUsagePurpose::ServerAuth),
             ("client", rcgen::ExtendedKeyUsagePurpose::ClientAuth),
         ] {
-            let (key, mut params) =
-                (rcgen::KeyPair::generate()?, rcgen::CertificateParams::new(["localhost".to_owned()])?);
+            let key = rcgen::KeyPair::generate()?;
+            let mut params = rcgen::CertificateParams::new(["localhost".to_owned()])?;
             params.extended_key_usages = vec![usage];
             std::fs::write(path(name), params.signed_by(&key, &ca)?.pem())?;
             std::fs::write(path(&format!("{name}-key")), key.serialize_pem())?;
@@ -304,7 +309,8 @@ impl Daemon {
             let flags = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
             flags.chain(["--tlsverify".to_owned()]).collect::<Vec<_>>()
         };
-        let (server, client) = (way("server"), way("client"));
+        let server = way("server");
+        let client = way("client");
         Self::start_on(engine, &server, client, dir)
     }
 
@@ -335,7 +341,8 @@ impl Daemon {
 
     fn ok(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let output = self.docker(arguments).output()?;
-        let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let out = String::from_utf8_lossy(&output.stdout);
+        let err = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "docker {}: {out}{err}", arguments.join(" "));
         Ok(out.into_owned())
     }

@@ -329,11 +329,9 @@ fn a_set_user_id_program_gains_the_rights_of_its_owner_unless_that_is_ruled_out(
 fn containers_outlive_the_daemon_and_are_found_again() {
     isolated(async {
         let (node, driver) = Node::new().await?;
-        let (runs, ended, created) = (
-            node.plan(1, "trap 'exit 4' TERM; echo up; sleep 1000 & wait"),
-            node.plan(2, "exit 9"),
-            node.plan(3, "exit 0"),
-        );
+        let runs = node.plan(1, "trap 'exit 4' TERM; echo up; sleep 1000 & wait");
+        let ended = node.plan(2, "exit 9");
+        let created = node.plan(3, "exit 0");
         let running = start(&driver, &runs).await?;
         start(&driver, &ended).await?;
         driver.wait(ended.task).await?;
@@ -392,8 +390,10 @@ fn a_container_that_writes_too_much_is_ended_and_its_files_are_removed() {
         drop(driver);
         let driver = EmbeddedDriver::open_alone(EmbeddedConfig { write_limit_bytes: 4 << 20, ..node.config() }).await?;
         let write = |file: &str| format!("busybox dd if=/dev/zero of={file} bs=1M count=5; busybox sleep 1000");
-        let (mut modest, greedy) = (node.plan(1, &write("/data/file")), node.plan(2, &write("/file")));
-        let (source, target) = ("data".to_owned(), "/data".to_owned());
+        let mut modest = node.plan(1, &write("/data/file"));
+        let greedy = node.plan(2, &write("/file"));
+        let source = "data".to_owned();
+        let target = "/data".to_owned();
         modest.spec.mounts.push(Mount { kind: MountKind::Volume, source, target, ..Mount::default() });
         start(&driver, &modest).await?;
         let written = node.data.path().join("volumes/data/_data/file");

@@ -97,7 +97,8 @@ impl Sides {
         let plan = self.plan(number, ContainerSpec { image: reference, ..image.spec });
         let (engine, own) =
             tokio::join!(look(&self.engine, &archive, &plan, row.end), look(&self.own, &archive, &plan, row.end));
-        let (engine, own) = (engine.context("Docker Engine")?, own.context("shoal")?);
+        let engine = engine.context("Docker Engine")?;
+        let own = own.context("shoal")?;
         for text in row.shows {
             ensure!(engine.shows(text), "Docker Engine does not show {text:?}: {engine:#?}");
         }

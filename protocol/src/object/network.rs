@@ -438,7 +438,8 @@ mod tests {
             let request = NetworkRequest::read(&format!("{{{}}}", &more[1..])).unwrap();
             Ok::<_, String>((spec, request.ipv6(ObjectId(1)).unwrap().to_string()))
         };
-        let (derived, named) = (Ipv6Subnet::of_network(ObjectId(1)).to_string(), "fd00:1::/64".to_owned());
+        let derived = Ipv6Subnet::of_network(ObjectId(1)).to_string();
+        let named = "fd00:1::/64".to_owned();
         let invalid = |text: &str| Err(text.to_owned());
         for (config, want) in [
             ("", Ok((0, derived.clone()))),

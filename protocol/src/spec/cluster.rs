@@ -174,7 +174,8 @@ impl ClusterSpec {
             self.on_node_loss.clone_from(&sent.on_node_loss);
         }
         let or = |new: u64, old: u64| if new == 0 { old } else { new };
-        let (new, old) = (&sent.raft, &self.raft);
+        let new = &sent.raft;
+        let old = &self.raft;
         self.raft = Raft {
             snapshot_interval: or(new.snapshot_interval, old.snapshot_interval),
             keep_old_snapshots: new.keep_old_snapshots.or(old.keep_old_snapshots),

@@ -66,7 +66,8 @@ impl FromStr for Constraint {
             (None, Some((key, value))) => (key, false, value),
             (None, None) => return Err(InvalidConstraint::Operator),
         };
-        let (key, value) = (key.trim(), value.trim());
+        let key = key.trim();
+        let value = value.trim();
         if !is_key(key) {
             return Err(InvalidConstraint::Key(key.to_owned()));
         }

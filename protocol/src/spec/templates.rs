@@ -319,7 +319,8 @@ mod tests {
 
     #[test]
     fn content_reads_what_the_task_has() {
-        let (task, env) = (context(), ["A=1=2".to_owned()]);
+        let task = context();
+        let env = ["A=1=2".to_owned()];
         let context = PayloadContext {
             task: &task,
             env: &env,

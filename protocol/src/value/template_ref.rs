@@ -79,7 +79,8 @@ mod tests {
         // Computed with Python's hashlib.
         let hash = 337_576_032_501_709_381_559_717_602_770_858_978_612;
         assert_eq!(TemplateRef::hash_of(json), hash);
-        let (whole, named) = (TemplateRef::Whole(json.to_owned()), TemplateRef::Named(hash));
+        let whole = TemplateRef::Whole(json.to_owned());
+        let named = TemplateRef::Named(hash);
         for (form, text) in [
             (&whole, json.to_owned()),
             (&named, format!("{hash:032x}")),

@@ -62,7 +62,8 @@ struct Layout {
 /// Formats values by a format string. Missing and surplus arguments are errors.
 pub(super) fn printf(format: &str, arguments: &[Cow<'_, Value>]) -> Result<String, String> {
     let mut arguments = arguments.iter();
-    let (mut text, mut rest) = (String::new(), format);
+    let mut text = String::new();
+    let mut rest = format;
     while let Some((before, behind)) = rest.split_once('%') {
         text.push_str(before);
         let (layout, behind) = layout(behind)?;

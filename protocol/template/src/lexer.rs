@@ -180,7 +180,8 @@ impl<'a> Lexer<'a> {
 
     /// Parses `.A.B` at the start of `text`. Returns the names and the length in bytes.
     fn path(&self, text: &str) -> Result<(Vec<String>, usize), TemplateError> {
-        let (mut path, mut bytes) = (Vec::new(), 0);
+        let mut path = Vec::new();
+        let mut bytes = 0;
         while let Some(behind) = text[bytes..].strip_prefix('.') {
             let name = word(behind);
             if name.starts_with(|first: char| first.is_ascii_digit()) || (name.is_empty() && bytes > 0) {
@@ -196,7 +197,8 @@ impl<'a> Lexer<'a> {
     }
 
     fn quoted(&mut self) -> Result<(), TemplateError> {
-        let (mut text, mut chars) = (String::new(), self.rest().char_indices().skip(1));
+        let mut text = String::new();
+        let mut chars = self.rest().char_indices().skip(1);
         while let Some((offset, char)) = chars.next() {
             match char {
                 '"' => {

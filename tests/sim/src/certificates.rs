@@ -93,7 +93,8 @@ impl Sim {
         let due: Vec<_> = self.refused.iter().filter(|refused| is_due(*refused)).map(|(pair, _)| *pair).collect();
         for (a, b) in due {
             self.refused.remove(&(a, b));
-            let (is_up, is_linked) = (|at: usize| self.hosts[at].is_running(), self.linked(a, b) && self.linked(b, a));
+            let is_up = |at: usize| self.hosts[at].is_running();
+            let is_linked = self.linked(a, b) && self.linked(b, a);
             match is_up(a) && is_up(b) {
                 true if is_linked => self.meet(a, b),
                 true => drop(self.refused.insert((a, b), self.now + DIAL_AGAIN_AFTER)),
@@ -104,7 +105,8 @@ impl Sim {
 
     fn next_source(&mut self, index: usize, now: Now) -> Option<Source> {
         let control = self.hosts[index].control()?;
-        let (roles, cluster) = (control.roles(), control.store().cluster());
+        let roles = control.roles();
+        let cluster = control.store().cluster();
         let lifetime = cluster.map_or(CERTIFICATE_DEFAULT, |cluster| cluster.settings.certificate());
         let signs = roles.wanted() == self.hosts[index].granted.role && cluster.is_some_and(|it| self.opens(index, it));
         let is_outdated = roles.is_outdated();
@@ -116,7 +118,8 @@ impl Sim {
 
     /// Gives a node its next certificate if the source grants it, and shows it to the node's peers.
     pub(super) fn renew(&mut self, index: usize, source: Source) {
-        let (id, now) = (self.hosts[index].id, self.hosts[index].clock(self.now()));
+        let id = self.hosts[index].id;
+        let now = self.hosts[index].clock(self.now());
         let Some((granted, root, expires)) = self.issued(index, source, now.wall) else {
             return self.hosts[index].papers.renewal.failed(now.time);
         };
@@ -148,8 +151,11 @@ impl Sim {
         if by != index && (self.hosts[by].paused || !self.linked(index, by) || !self.linked(by, index)) {
             return None;
         }
-        let (control, store) = (host.control()?, self.hosts[by].control()?.store());
-        let (cluster, record, spec) = (store.cluster()?, store.node(host.id)?, store.node_spec(host.id)?);
+        let control = host.control()?;
+        let store = self.hosts[by].control()?.store();
+        let cluster = store.cluster()?;
+        let record = store.node(host.id)?;
+        let spec = store.node_spec(host.id)?;
         let may = spec.role == Role::Worker || by == index || keys::may_have_key(store, host.id);
         let granted = RoleGrant { role: spec.role, index: record.index, key_generation: cluster.key_generation };
         let clock = self.hosts[by].clock(self.now()).wall;
@@ -169,14 +175,16 @@ impl Sim {
     /// Returns what the certificate of a node proves to another one. Of a root that is not known, that is no key
     /// generation.
     pub(super) fn shown(&self, to: usize, by: usize) -> RoleGrant {
-        let (granted, signer) = (self.hosts[by].granted, self.hosts[to].papers.signer(&self.hosts[by].papers.root));
+        let granted = self.hosts[by].granted;
+        let signer = self.hosts[to].papers.signer(&self.hosts[by].papers.root);
         if signer == Signer::Unknown { RoleGrant { key_generation: 0, ..granted } } else { granted }
     }
 
     /// Returns whether two nodes admit each other. Otherwise they try again in a second.
     pub(super) fn admit_each_other(&mut self, a: usize, b: usize) -> bool {
         let admits = |by: usize, other: usize| {
-            let (papers, peer) = (&self.hosts[by].papers, &self.hosts[other]);
+            let papers = &self.hosts[by].papers;
+            let peer = &self.hosts[other];
             let members = Members(papers.trust.listed.clone());
             let now = self.hosts[by].clock(self.now()).wall;
             members.admit(peer.id, papers.signer(&peer.papers.root))
@@ -194,10 +202,12 @@ impl Sim {
 
     /// A manager tells a node that it refuses whether that was removed from the cluster.
     fn tell_if_removed(&mut self, by: usize, other: usize) {
-        let (manager, node) = (&self.hosts[by], &self.hosts[other]);
+        let manager = &self.hosts[by];
+        let node = &self.hosts[other];
         let is_removed = manager.control().is_some_and(|control| control.store().is_banned(node.id));
         if is_removed && manager.granted.role == Role::Manager {
-            let (life, event) = (node.life, Box::new(Event::Banned));
+            let life = node.life;
+            let event = Box::new(Event::Banned);
             self.queue(Duration::from_millis(5), other, MemberEvent::Event { life, event });
         }
     }
@@ -208,7 +218,8 @@ impl Sim {
         self.hosts[index].papers.trust = trust;
         let now = self.hosts[index].clock(self.now()).wall;
         for peer in (0..self.hosts.len()).filter(|peer| *peer != index) {
-            let (papers, other) = (&self.hosts[index].papers, &self.hosts[peer]);
+            let papers = &self.hosts[index].papers;
+            let other = &self.hosts[peer];
             let is_newest = other.granted.key_generation == generation(papers.newest_root());
             let stays = members.may_stay(other.id, is_newest, other.papers.expires, now);
             if !stays && self.is_connected(index, other.id) {

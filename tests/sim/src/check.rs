@@ -106,7 +106,8 @@ impl History {
             let others = others.flat_map(|host| host.addresses().map(move |found| (host.id, found)));
             let is_same = |(_, (other, theirs)): &(NodeId, (TaskId, _))| *other != task && *theirs == place;
             for (node, (other, _)) in others.filter(is_same) {
-                let (address, here) = (place.1, hosts[at].id);
+                let address = place.1;
+                let here = hosts[at].id;
                 self.violation(format!(
                     "{task} on {here} and {other} on {node} have {address} at {now:?}; replay: SHOAL_SEED={seed}"
                 ));

@@ -15,7 +15,8 @@ const STOP_MAX_MS: u64 = 1_500;
 impl Sim {
     pub(super) fn drive(&mut self, index: usize, task: TaskId, call: DriverCall) {
         let life = self.hosts[index].life;
-        let (starts, stops) = (matches!(call, DriverCall::Start(_)), matches!(call, DriverCall::Stop { .. }));
+        let starts = matches!(call, DriverCall::Start(_));
+        let stops = matches!(call, DriverCall::Stop { .. });
         let mut reports = match &call {
             DriverCall::Check { plan, .. } | DriverCall::Prepare(plan) if self.missing.contains(&*plan.spec.image) => {
                 let error = format!("No such image: {}", plan.spec.image);

@@ -41,7 +41,8 @@ impl Sim {
 
     /// Recovers the cluster from the state of one host, as `shoal recover` does.
     pub fn recover(&mut self, index: usize) -> Result<(), WriteError> {
-        let (now, random) = (self.hosts[index].clock(self.now()), self.random.random());
+        let now = self.hosts[index].clock(self.now());
+        let random = self.random.random();
         let answers = |at: &usize| {
             let host = &self.hosts[*at];
             host.is_running() && !host.paused && self.linked(index, *at) && self.linked(*at, index)
@@ -57,7 +58,8 @@ impl Sim {
 
     /// Lets the cluster go on in the lineage that a host's decisions ask for.
     pub(super) fn succeed(&mut self, index: usize) {
-        let (now, random) = (self.hosts[index].clock(self.now()), self.random.random());
+        let now = self.hosts[index].clock(self.now());
+        let random = self.random.random();
         let succeeded = self.hosts[index].control().map(|control| control.succeed(now, random));
         if let Some(Ok(recovered)) = succeeded {
             trace::at(self.now.0, index);

@@ -296,7 +296,8 @@ impl Sim {
     fn connect(&mut self, a: usize, b: usize) {
         for (at, peer) in [(a, b), (b, a)] {
             let up = Event::PeerUp { node: self.hosts[peer].id, granted: self.shown(at, peer) };
-            let (life, peer) = (self.hosts[at].life, (peer, self.hosts[peer].life));
+            let life = self.hosts[at].life;
+            let peer = (peer, self.hosts[peer].life);
             self.queue(Duration::from_millis(5), at, MemberEvent::Met { life, peer, event: Box::new(up) });
         }
     }

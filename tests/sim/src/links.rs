@@ -79,7 +79,8 @@ impl Sim {
         }
         *self.links.entry((a.min(b), a.max(b))).or_default() += 1;
         for (at, peer) in [(a, b), (b, a)] {
-            let (life, node) = (self.hosts[at].life, self.hosts[peer].id);
+            let life = self.hosts[at].life;
+            let node = self.hosts[peer].id;
             self.queue(Duration::ZERO, at, MemberEvent::Event { life, event: Box::new(Event::PeerDown { node }) });
         }
         if self.linked(a, b) && self.linked(b, a) {
@@ -132,7 +133,8 @@ impl Sim {
             return;
         }
         for (at, peer) in [(a, b), (b, a)] {
-            let (life, node) = (self.hosts[at].life, self.hosts[peer].id);
+            let life = self.hosts[at].life;
+            let node = self.hosts[peer].id;
             self.queue(Duration::ZERO, at, MemberEvent::Event { life, event: Box::new(Event::Incompatible { node }) });
         }
     }
@@ -178,7 +180,8 @@ impl Sim {
         let at = (self.now + Duration::from_millis(delay)).max(self.hosts[from].last_arrival(peer));
         self.hosts[from].set_last_arrival(peer, at);
         let event = Box::new(Event::Message { from: self.hosts[from].id, message });
-        let (life, link) = (self.hosts[peer].life, self.link(from, peer));
+        let life = self.hosts[peer].life;
+        let link = self.link(from, peer);
         self.queue(at.since(self.now), peer, MemberEvent::Said { life, link, from, event });
     }
 

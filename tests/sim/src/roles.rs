@@ -37,7 +37,8 @@ impl Sim {
     pub fn change_node(&mut self, at: usize, node: usize, change: impl FnOnce(&mut NodeSpec)) -> Option<RequestId> {
         let id = self.hosts[node].id;
         let store = self.hosts[at].control()?.store();
-        let (version, mut spec) = (store.node(id)?.index, store.node_spec(id)?.clone());
+        let version = store.node(id)?.index;
+        let mut spec = store.node_spec(id)?.clone();
         change(&mut spec);
         let spec = serde_json::to_string(&spec).ok()?;
         Some(self.request(at, Write::UpdateNode { id, version, spec }))
@@ -48,7 +49,9 @@ impl Sim {
         let object = self.hosts[at].control()?.store().service(id)?;
         let mut spec: serde_json::Value = serde_json::from_str(&object.spec).ok()?;
         spec["TaskTemplate"]["ForceUpdate"] = object.index.into();
-        let (version, spec, credentials) = (object.index, spec.to_string(), CredentialsChange::Keep);
+        let version = object.index;
+        let spec = spec.to_string();
+        let credentials = CredentialsChange::Keep;
         Some(self.request(at, Write::UpdateService { id, version, spec, rollback: false, credentials }))
     }
 

@@ -57,7 +57,8 @@ struct Moment;
 
 impl FormatTime for Moment {
     fn format_time(&self, line: &mut Writer<'_>) -> fmt::Result {
-        let (ms, node) = (NOW.load(Ordering::Relaxed), NODE.load(Ordering::Relaxed));
+        let ms = NOW.load(Ordering::Relaxed);
+        let node = NODE.load(Ordering::Relaxed);
         write!(line, "{:>4}.{:03} n{node}", ms / 1000, ms % 1000)
     }
 }

@@ -107,9 +107,11 @@ impl Network {
     }
 
     fn lay_cable(self, index: usize) -> Result<()> {
-        let (name, port) = (self.namespace(index), port(index));
+        let name = self.namespace(index);
+        let port = port(index);
         let mac = self.mac(index);
-        let (address, gateway) = (format!("{}/24", self.address(index)), self.address(CLIENTS).to_string());
+        let address = format!("{}/24", self.address(index));
+        let gateway = self.address(CLIENTS).to_string();
         ip(&["netns", "add", &name])?;
         self.ip_at_switch(&[
             "link", "add", &port, "type", "veth", "peer", "name", "eth0", "address", &mac, "netns", &name,

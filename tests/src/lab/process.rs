@@ -83,7 +83,8 @@ fn cgroups_of(node_id: &str) -> Vec<PathBuf> {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let roots = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(1);
-        let (point, kind) = (fields.next()?, fields.next()?);
+        let point = fields.next()?;
+        let kind = fields.next()?;
         kind.starts_with("cgroup").then(|| PathBuf::from(point))
     });
     roots.map(|root| root.join("shoal").join(node_id)).filter(|path| path.is_dir()).collect()

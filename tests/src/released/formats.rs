@@ -24,7 +24,9 @@ pub fn all() -> Result<Vec<String>> {
     for message in samples(|message: &PeerMessage| codec::encode(message).is_ok()) {
         lines.push(format!("message {}", hex::encode(codec::encode(&message)?)));
     }
-    let (node, service, object) = (NodeId(1), ServiceId(2), ObjectId(3));
+    let node = NodeId(1);
+    let service = ServiceId(2);
+    let object = ObjectId(3);
     record(&mut lines, |_| Key::Cluster, |value: ClusterObject| Value::Cluster(value))?;
     record(&mut lines, |_| Key::Voters, |value: VoterSet| Value::Voters(value))?;
     record(&mut lines, |claim: &Claim| Key::Claim(claim.lease), |value: Claim| Value::Claim(value))?;
@@ -53,7 +55,8 @@ fn record<T: Serialize + DeserializeOwned + Clone>(
     let found = samples(|body: &T| value(body.clone()).check(&key(body)).is_ok());
     ensure!(!found.is_empty(), "no sample of {} is valid", std::any::type_name::<T>());
     for body in found {
-        let (key, stamp) = (key(&body), Stamp { lineage: 5, epoch: 300, seq: 6 });
+        let key = key(&body);
+        let stamp = Stamp { lineage: 5, epoch: 300, seq: 6 };
         let record = Record { key, stamp, author: NodeId(8), schema: SCHEMA, body: Some(value(body).seal()?) };
         lines.push(format!("record {:032x} {}", record.hash(), hex::encode(codec::encode(&record)?)));
     }

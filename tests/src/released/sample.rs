@@ -17,7 +17,8 @@ const TEXTS: [&str; 6] = ["", "a", "name", "10.1.2.0/24", "fd00:1:2:3::/64", "{}
 /// Returns values of `T` that have each variant of each enum in it at least once, the same ones in each run. Values
 /// that `is_valid` refuses are left out.
 pub fn samples<T: DeserializeOwned>(is_valid: impl Fn(&T) -> bool) -> Vec<T> {
-    let (mut seen, mut values) = (BTreeSet::new(), Vec::new());
+    let mut seen = BTreeSet::new();
+    let mut values = Vec::new();
     for seed in 0..ATTEMPTS {
         let mut sampler = Sampler { state: seed, variants: BTreeSet::new(), depth: 0 };
         let Ok(value) = T::deserialize(&mut sampler) else { continue };

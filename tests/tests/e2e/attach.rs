@@ -40,7 +40,8 @@ fn interact(driver: Driver) -> Result<()> {
     let lab = cluster(2, driver, |config| config.managers = 1)?;
     lab.form()?;
     let work = || {
-        let (image, archive) = (TestImage::build()?, lab.node(2).dir().join("busybox.tar"));
+        let image = TestImage::build()?;
+        let archive = lab.node(2).dir().join("busybox.tar");
         fs::write(&archive, &image.archive)?;
         lab.node(2).shoal().ok(&["image", "load", "-i", &archive.to_string_lossy()])?;
         let user = User { lab: &lab, image: image.reference };

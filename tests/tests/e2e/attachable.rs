@@ -40,7 +40,8 @@ fn on_driver(driver: Driver) -> Result<()> {
 }
 
 fn join_networks(lab: &Lab, driver: Driver) -> Result<()> {
-    let (one, two) = (lab.node(1), lab.node(2));
+    let one = lab.node(1);
+    let two = lab.node(2);
     docker(one, &["network", "create", "-d", "overlay", "--attachable", "--ipv6", "skynet"])?.success()?;
     docker(one, &["network", "create", "-d", "overlay", "closed"])?.success()?;
     lab.node(1).shoal().ok(&[
@@ -92,7 +93,8 @@ fn join_networks(lab: &Lab, driver: Driver) -> Result<()> {
 
 /// Runs the demo image in a container that answers with its own name instead of a task's identifier.
 fn start(node: Node<'_>, name: &str, flags: &[&str]) -> Result<Place> {
-    let (says, unique) = (format!("SHOAL_TASK_ID={name}"), format!("CONTAINER={}/{name}", node.dir().display()));
+    let says = format!("SHOAL_TASK_ID={name}");
+    let unique = format!("CONTAINER={}/{name}", node.dir().display());
     docker(node, &[&["run", "-d", "--name", name, "-e", &says, "-e", &unique], flags, &[IMAGE]].concat())?.success()?;
     let namespace = namespace_with(&unique)?.context("it does not run")?;
     Ok(Place { node: node.index, namespace, address: address(node, name)?.unwrap_or(Ipv4Addr::UNSPECIFIED) })

@@ -34,7 +34,8 @@ fn by_hand(driver: Driver) -> Result<()> {
     let lab = cluster(2, driver, |config| config.managers = 1)?;
     lab.form()?;
     let work = || {
-        let (manager, image) = (lab.node(1).shoal(), TestImage::build()?);
+        let manager = lab.node(1).shoal();
+        let image = TestImage::build()?;
         let archive = lab.node(2).dir().join("busybox.tar");
         fs::write(&archive, &image.archive)?;
         lab.node(2).shoal().ok(&["image", "load", "-i", &archive.to_string_lossy()])?;
@@ -97,7 +98,8 @@ fn copy(lab: &Lab, client: &str, container: &str, command: &dyn Fn(&[&str]) -> C
     }
     let texts = ["whole/a.txt", "whole/site/a.txt", "whole/empty/a.txt", "whole/empty/site/a.txt", "content/a.txt"];
     for name in texts.into_iter().chain(["whole/c.txt", "b.txt", "d.txt"]) {
-        let (text, status) = (fs::read(local.join(name)).context(name)?, local.join(name).symlink_metadata()?);
+        let text = fs::read(local.join(name)).context(name)?;
+        let status = local.join(name).symlink_metadata()?;
         ensure!(text == b"text\n" && status.permissions().mode() == 0o100_751, "{name}: {status:?}");
     }
     ensure!(fs::read(local.join("whole").join("é ".repeat(60)))? == large);
@@ -122,7 +124,9 @@ fn copy(lab: &Lab, client: &str, container: &str, command: &dyn Fn(&[&str]) -> C
 
 /// An engine mounts all files of a container again for a copy, also those that an earlier daemon has made.
 fn copy_beside_a_config(lab: &Lab, image: &str) -> Result<()> {
-    let (manager, worker, file) = (lab.node(1).shoal(), lab.node(2), lab.node(1).dir().join("config"));
+    let manager = lab.node(1).shoal();
+    let worker = lab.node(2);
+    let file = lab.node(1).dir().join("config");
     fs::write(&file, "a=1\n")?;
     manager.ok(&["config", "create", "conf", &file.to_string_lossy()])?;
     let flags = ["--name=configured", "--constraint=node.hostname==n2", "--config=conf", "--patience=1m"];

@@ -127,7 +127,8 @@ fn restart(lab: &Lab, nodes: &[usize]) -> Result<()> {
 }
 
 fn build_library(dir: &Path) -> Result<PathBuf> {
-    let (source, library) = (dir.join("clock.c"), dir.join("clock.so"));
+    let source = dir.join("clock.c");
+    let library = dir.join("clock.so");
     fs::write(&source, LIBRARY)?;
     let mut compiler = Command::new("cc");
     compiler.args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source);
@@ -137,7 +138,8 @@ fn build_library(dir: &Path) -> Result<PathBuf> {
 
 /// Gives a node's daemon a clock of its own from its next start on.
 fn give_clock(node: Node<'_>, library: &Path) -> Result<()> {
-    let (programs, real) = (node.dir().join("with-clock"), &node.lab.config.bin_dir);
+    let programs = node.dir().join("with-clock");
+    let real = &node.lab.config.bin_dir;
     fs::create_dir_all(&programs)?;
     set_clock(node, 0)?;
     let script = format!(

@@ -136,7 +136,8 @@ fn form_clusters(driver: Driver) -> Result<()> {
 }
 
 fn outlive(lab: &Lab, program: &Program) -> Result<()> {
-    let (name, shoal) = (program.name, lab.node(1).shoal());
+    let name = program.name;
+    let shoal = lab.node(1).shoal();
     let image = format!("shoal/{name}:latest");
     let archive = debian_image(name, &[])?;
     for node in lab.nodes() {

@@ -85,7 +85,8 @@ fn drained(trial: &Trial<'_>) -> Result<()> {
             Ok(shoal.ok(&["service", "ps", "--no-trunc", "db"])?.contains("its data is on node"))
         })
     };
-    let (from, id) = (trial.database()?.index, trial.database()?.id()?);
+    let from = trial.database()?.index;
+    let id = trial.database()?.id()?;
     trial.during("a drain until its volume is moved", || {
         shoal.ok(&["node", "update", "--availability", "drain", &id])?;
         waits()?;
@@ -118,7 +119,8 @@ fn a_database_is_whole_whichever_machine_dies_as_it_moves() -> Result<()> {
         let undisturbed = began.elapsed();
         for _ in 0..rounds {
             let from = trial.database()?.index;
-            let (victim, after) = (random.random_range(2..=3), undisturbed.mul_f64(random.random()));
+            let victim = random.random_range(2..=3);
+            let after = undisturbed.mul_f64(random.random());
             trial.during(&format!("a move from n{from} while n{victim} dies after {after:.1?}"), || {
                 std::thread::scope(|scope| {
                     let to = format!("n{}", 5 - from);

@@ -34,7 +34,8 @@ fn a_full_disk_refuses_writes_and_nothing_else() -> Result<()> {
 
 fn full_disk(lab: &Lab, node: Node<'_>) -> Result<()> {
     serve(lab, 3)?;
-    let (daemon, tasks) = (node.daemon(), node.tasks());
+    let daemon = node.daemon();
+    let tasks = node.tasks();
     let ballast = node.data_dir().join("ballast");
     for round in 0..2 {
         fill(&ballast)?;

@@ -45,7 +45,8 @@ fn drained(lab: &Lab) -> Result<()> {
     }
 
     // A node that an operator has drained stays drained.
-    let (node, watcher) = (lab.node(3), lab.node(2));
+    let node = lab.node(3);
+    let watcher = lab.node(2);
     restart(lab, node, &["--drain-on-exit".to_owned()])?;
     watcher.shoal().ok(&["node", "update", "--availability", "drain", &node.id()?])?;
     node.stop()?;
@@ -69,7 +70,8 @@ fn moved(lab: &Lab) -> Result<()> {
     serve(lab, 1)?;
     lab.node(1).shoal().ok(&["service", "update", "--update-order", "start-first", "http"])?;
     let node = lab.nodes().find(|node| !node.tasks().is_empty()).context("no node runs the task")?;
-    let (id, shoal) = (node.id()?, lab.node(1).shoal());
+    let id = node.id()?;
+    let shoal = lab.node(1).shoal();
     let load = Load::start(lab, &[1, 2, 3], PUBLISHED, RATE);
     shoal.ok(&["node", "update", "--availability", "drain", &id])?;
     wait_until("the node is empty", WAIT, || Ok(node.tasks().is_empty()))?;

@@ -50,8 +50,10 @@ fn keep(lab: &Lab) -> Result<()> {
     create("each", &["--mode", "global", "--network", "same", "--endpoint-mode", "dnsrr"])?;
     create("shut", &["--constraint", "node.hostname==n1", "--network", "inner"])?;
     create("open", &["--constraint", "node.hostname==n1", "--network", "outer"])?;
-    let (http, each) = (wait_found(lab, "http", 2)?, wait_found(lab, "each", 2)?);
-    let (shut, open) = (wait_found(lab, "shut", 1)?, wait_found(lab, "open", 1)?);
+    let http = wait_found(lab, "http", 2)?;
+    let each = wait_found(lab, "each", 2)?;
+    let shut = wait_found(lab, "shut", 1)?;
+    let open = wait_found(lab, "open", 1)?;
 
     http.values().try_for_each(|place| place.names(&http, &each))?;
     http.values().try_for_each(|place| place.is_seen(&http))?;

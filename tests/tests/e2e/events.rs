@@ -20,7 +20,8 @@ struct Events {
 
 impl Events {
     fn follow(node: Node<'_>) -> Result<Self> {
-        let (shoal, path) = (node.shoal(), node.dir().join("events.jsonl"));
+        let shoal = node.shoal();
+        let path = node.dir().join("events.jsonl");
         let mut command = Command::new(&shoal.binary);
         command.arg("-H").arg(format!("unix://{}", shoal.socket.display())).args(["events", "--format", "json"]);
         // Without `--since` the stream starts when the connection is there, and the test does not know that moment.
@@ -64,13 +65,15 @@ fn nodes_report_events_that_others_caused() -> Result<()> {
 }
 
 fn events(lab: &Lab) -> Result<()> {
-    let (first, third) = (lab.node(1), lab.node(3));
+    let first = lab.node(1);
+    let third = lab.node(3);
     let hostname = |index: usize| -> Result<String> {
         let inspected =
             lab.node(index).shoal().ok(&["node", "inspect", "self", "--format", "{{.Description.Hostname}}"])?;
         Ok(inspected.trim().to_owned())
     };
-    let (second, own) = (hostname(2)?, third.id()?);
+    let second = hostname(2)?;
+    let own = third.id()?;
     let events = Events::follow(third)?;
     first.shoal().ok(&[
         "service",

@@ -69,7 +69,8 @@ fn from_afar(driver: Driver) -> Result<()> {
     let work = || {
         idle(&cluster, 2, "far")?;
         idle(&cluster, 1, "near")?;
-        let (manager, worker) = (cluster.node(1).shoal(), cluster.node(2).shoal());
+        let manager = cluster.node(1).shoal();
+        let worker = cluster.node(2).shoal();
         let exec =
             |flags: &[&str], program: &[&str]| manager.command(&[&["exec"], flags, &["far.1"], program].concat());
         work(&cluster, &exec)?;
@@ -107,7 +108,8 @@ fn work(lab: &Lab, exec: Exec<'_>) -> Result<()> {
     ensure!(terminal.is_as_found()?);
 
     println!("much that is piped through");
-    let (input, output) = (lab.node(1).dir().join("input"), lab.node(1).dir().join("output"));
+    let input = lab.node(1).dir().join("input");
+    let output = lab.node(1).dir().join("output");
     fs::write(&input, (0..PIPED_BYTES).map(|place| (place % 251) as u8).collect::<Vec<_>>())?;
     let piped = |line: &str| -> Result<Option<i32>> {
         let mut command = exec(&["-i"], &["sh", "-c", line]);

@@ -30,7 +30,8 @@ fn old_releases_leave_the_disk_and_every_rollback_starts() -> Result<()> {
 
 fn many_releases(lab: &Lab) -> Result<()> {
     let mut registry = Registry::of_cluster_with(lab, &["--image-retention", "1s"])?;
-    let (node, ports) = (lab.node(1), format!("{PUBLISHED}:80"));
+    let node = lab.node(1);
+    let ports = format!("{PUBLISHED}:80");
     // The containers of past tasks keep their images, too.
     node.shoal().ok(&["swarm", "update", "--task-history-limit", "1"])?;
     for release in 1..=RELEASES {
@@ -70,7 +71,8 @@ fn many_releases(lab: &Lab) -> Result<()> {
 fn old_releases_leave_a_small_disk_in_time() -> Result<()> {
     let sizes = std::env::var("SHOAL_RELEASES").unwrap_or_else(|_| "50,5".to_owned());
     let (count, megabytes) = sizes.split_once(',').unwrap_or_default();
-    let (count, bytes) = (count.parse::<u8>()?, megabytes.parse::<usize>()? * 1_000_000);
+    let count = count.parse::<u8>()?;
+    let bytes = megabytes.parse::<usize>()? * 1_000_000;
     let lab = cluster(1, Driver::Embedded, |_| {})?;
     let options = CString::new(format!("size={}", 43 * bytes))?;
     // Taking the test cluster down unmounts it.
@@ -80,7 +82,9 @@ fn old_releases_leave_a_small_disk_in_time() -> Result<()> {
 }
 
 fn fill_with_releases(lab: &Lab, count: u8, bytes: usize) -> Result<()> {
-    let (mut registry, node, mut least) = (Registry::of_cluster(lab)?, lab.node(1), u64::MAX);
+    let mut registry = Registry::of_cluster(lab)?;
+    let node = lab.node(1);
+    let mut least = u64::MAX;
     let create = [
         "service",
         "create",
@@ -145,7 +149,9 @@ fn an_operator_logs_in_pulls_and_prunes() -> Result<()> {
 fn by_hand(lab: &Lab) -> Result<()> {
     let registry = Registry::of_cluster(lab)?;
     registry.push("1", 1)?;
-    let (address, image, home) = (registry.address.to_string(), registry.image("1"), tempfile::tempdir()?);
+    let address = registry.address.to_string();
+    let image = registry.image("1");
+    let home = tempfile::tempdir()?;
     let run = |args: &[&str], input: &str| {
         let mut command = lab.node(1).shoal().command(args);
         command.env("DOCKER_CONFIG", home.path());

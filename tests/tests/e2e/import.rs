@@ -38,7 +38,8 @@ shoal() { "$SHOAL" "${@/#NODE/n1}"; }
 #[test]
 #[ignore = "needs root and Docker Engine"]
 fn a_swarm_on_docker_is_imported_with_its_data() -> Result<()> {
-    let (cluster, dir) = (formed(1)?, tempfile::tempdir()?);
+    let cluster = formed(1)?;
+    let dir = tempfile::tempdir()?;
     let engine = |verb: &str| {
         let mut command = Command::new(repository().join("scripts/engine"));
         command.arg(verb).arg(dir.path().join("engine"));
@@ -49,7 +50,8 @@ fn a_swarm_on_docker_is_imported_with_its_data() -> Result<()> {
 }
 
 fn import(lab: &Lab, dir: &Path) -> Result<()> {
-    let (shoal, swarm) = (lab.node(1).shoal(), format!("unix://{}/engine/docker.sock", dir.display()));
+    let shoal = lab.node(1).shoal();
+    let swarm = format!("unix://{}/engine/docker.sock", dir.display());
     let shell = |script: &str| {
         let mut command = Command::new("bash");
         command.args(["-c", &format!("{PROGRAMS}{script}")]).current_dir(dir).env("DOCKER_HOST", &swarm);

@@ -46,7 +46,8 @@ fn talk(lab: &Lab) -> Result<()> {
         let service = ["--name", name, "--network", "skynet", "--replicas", replicas, IMAGE];
         shoal.ok(&[&CREATE[..], &service].concat())?;
     }
-    let (http, shop) = (wait_found(lab, "http", 3)?, wait_found(lab, "shop", 1)?);
+    let http = wait_found(lab, "http", 3)?;
+    let shop = wait_found(lab, "shop", 1)?;
     // From each node. Tasks of the service itself must reach themselves, too.
     let all_reach_all = || {
         let mut places = http.values().chain(shop.values());
@@ -76,7 +77,8 @@ fn hears_routers(node: Node<'_>) -> Result<()> {
         let path = format!("/proc/sys/net/ipv6/conf/{name}");
         http::in_namespace(node.namespace().as_deref(), || Ok(fs::read_to_string(path)?.trim().to_owned()))
     };
-    let (forwards, hears) = (read("all/forwarding")?, read("eth0/accept_ra")?);
+    let forwards = read("all/forwarding")?;
+    let hears = read("eth0/accept_ra")?;
     ensure!(forwards == "0" || hears == "2", "forwarding is {forwards}, accept_ra is {hears}");
     Ok(())
 }

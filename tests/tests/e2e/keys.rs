@@ -208,9 +208,11 @@ fn thief(lab: &Lab, stolen: &Stolen, root: &str) -> Result<()> {
 
 /// Connects to node 2 with a certificate. Returns true if the node accepts it.
 fn is_let_in(lab: &Lab, key: &NodeKey, membership: Membership) -> Result<bool> {
-    let (from, to) = (lab.node(1), lab.node(2));
+    let from = lab.node(1);
+    let to = lab.node(2);
     let manager = to.id()?.parse()?;
-    let (listen, address) = (SocketAddr::new(from.address(), 0), SocketAddr::new(to.address(), PORT));
+    let listen = SocketAddr::new(from.address(), 0);
+    let address = SocketAddr::new(to.address(), PORT);
     http::in_namespace(from.namespace().as_deref(), || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {

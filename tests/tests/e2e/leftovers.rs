@@ -126,8 +126,12 @@ struct Parts {
 
 /// Returns the parts that the tasks on a node need. Fails while a task is being started or stopped.
 fn needed(node: Node<'_>) -> Result<Parts> {
-    let (tasks, services, id) = (get(node, "/tasks")?, get(node, "/services")?, node.id()?);
-    let (mut parts, mut running, mut networks) = (Parts::default(), BTreeSet::new(), BTreeSet::new());
+    let tasks = get(node, "/tasks")?;
+    let services = get(node, "/services")?;
+    let id = node.id()?;
+    let mut parts = Parts::default();
+    let mut running = BTreeSet::new();
+    let mut networks = BTreeSet::new();
     for task in list(&tasks) {
         let is_running = task["Status"]["State"] == "running";
         ensure!(is_running == (task["DesiredState"] == "running"), "task {} is on its way", text(task, "ID"));

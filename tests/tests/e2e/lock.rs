@@ -187,7 +187,8 @@ fn keys_of(lab: &Lab, node: Node<'_>) -> Result<Vec<Vec<u8>>> {
     let (store, loaded) = disk::open(&node.data_dir())?;
     tokio::runtime::Builder::new_current_thread().build()?.block_on(store.close());
     node.start_and_wait(START_WAIT)?;
-    let (identity, membership) = (loaded.identity.context("no key")?, loaded.cluster.context("no membership")?);
+    let identity = loaded.identity.context("no key")?;
+    let membership = loaded.cluster.context("no membership")?;
     let (key, membership) = AtRest::open(&identity, &membership, None)?;
     ensure!(lab.node(1).id()? == key.node_id().to_string(), "another node's");
     let manager_key = codec::encode(membership.manager_key.as_ref().context("not a manager")?)?;
@@ -267,7 +268,8 @@ fn stolen(node: Node<'_>, key: &str) -> Result<()> {
 
 fn is_locked(node: Node<'_>) -> Result<()> {
     let state = docker(node, &["info", "--format", "{{.Swarm.LocalNodeState}}"], "")?.success()?;
-    let (docker, shoal) = (docker(node, &["node", "ls"], "")?, node.shoal().run(&["service", "ls"])?);
+    let docker = docker(node, &["node", "ls"], "")?;
+    let shoal = node.shoal().run(&["service", "ls"])?;
     ensure!(state.trim() == "locked", "{state}");
     ensure!(docker.code == 1 && docker.stderr.contains(LOCKED), "{docker:?}");
     ensure!(shoal.code == 1 && shoal.stderr.contains(LOCKED), "{shoal:?}");

@@ -34,7 +34,8 @@ struct Follow {
 
 impl Follow {
     fn begin(node: Node<'_>) -> Result<Self> {
-        let (shoal, path) = (node.shoal(), node.dir().join("followed"));
+        let shoal = node.shoal();
+        let path = node.dir().join("followed");
         let output = File::create(&path)?;
         let mut command = Command::new(&shoal.binary);
         command.arg("-H").arg(format!("unix://{}", shoal.socket.display()));
@@ -301,7 +302,8 @@ fn as_docker(lab: &Lab) -> Result<()> {
         (&["--since", "2100-01-01T00:00:00Z"], Some(0)),
     ] {
         let args = [flags, &["count"]].concat();
-        let (ours, theirs) = (logs(asked, "shoal", &args)?, logs(asked, "docker", &args)?);
+        let ours = logs(asked, "shoal", &args)?;
+        let theirs = logs(asked, "docker", &args)?;
         ensure!(ours.code == 0 && theirs.code == 0, "{args:?}: {ours:?} {theirs:?}");
         for (ours, theirs) in [(&ours.stdout, &theirs.stdout), (&ours.stderr, &theirs.stderr)] {
             ensure!(sorted(ours) == sorted(theirs), "{args:?}: {ours} is not {theirs}");

@@ -121,7 +121,8 @@ fn formed(nodes: usize) -> Result<Cluster> {
 
 /// Loads an image with a shell on all nodes, and returns its reference.
 fn load_busybox(lab: &Lab) -> Result<String> {
-    let (image, archive) = (shoal_containers::conformance::TestImage::build()?, lab.node(1).dir().join("busybox.tar"));
+    let image = shoal_containers::conformance::TestImage::build()?;
+    let archive = lab.node(1).dir().join("busybox.tar");
     std::fs::write(&archive, &image.archive)?;
     lab.node(1).shoal().ok(&["image", "load", "--all", "-i", &archive.to_string_lossy()])?;
     Ok(image.reference)
@@ -138,7 +139,8 @@ fn check(lab: &Lab, result: Result<()>) -> Result<()> {
 }
 
 fn serve(lab: &Lab, replicas: usize) -> Result<()> {
-    let (count, ports) = (replicas.to_string(), format!("{PUBLISHED}:80"));
+    let count = replicas.to_string();
+    let ports = format!("{PUBLISHED}:80");
     let http = ["--name", "http", "--replicas", &count, "-p", &ports, IMAGE];
     lab.node(1).shoal().ok(&[&CREATE[..], &http].concat())?;
     wait_well(lab, replicas, &[])

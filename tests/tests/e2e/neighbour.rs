@@ -59,7 +59,8 @@ fn a_greedy_neighbour_takes_nothing_that_others_need() -> Result<()> {
 
 /// Mounts a file system of its own at `target`. Taking the test cluster down unmounts it.
 fn give_disk(file: &Path, target: &Path) -> Result<()> {
-    let (file, target) = (file.to_string_lossy(), target.to_string_lossy());
+    let file = file.to_string_lossy();
+    let target = target.to_string_lossy();
     for words in
         [&["truncate", "-s", DISK, &file][..], &["mkfs.ext4", "-q", &file], &["mount", "-o", "loop", &file, &target]]
     {

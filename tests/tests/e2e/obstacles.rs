@@ -122,7 +122,8 @@ fn trials(lab: &Lab, disk: PathBuf) -> Result<()> {
     registry.push("2", 2)?;
     let second = registry.image("2");
     let mut site = Site { lab, disk, registry, second, mount: lab.config.dir.join("files") };
-    let (mut rows, mut failures) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut failures = Vec::new();
     // An engine only looks for the user when it starts the container.
     let is_told_late = |obstacle| obstacle == NoSuchUser && lab.config.driver == Driver::Docker;
     let all = TRIALS.iter().flat_map(|(operation, obstacles)| obstacles.iter().map(|obstacle| (*operation, *obstacle)));

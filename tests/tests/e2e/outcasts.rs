@@ -28,7 +28,8 @@ fn a_removed_node_is_refused_and_one_that_was_off_for_long_is_not() -> Result<()
 }
 
 fn coming_back(lab: &Lab) -> Result<()> {
-    let (expired, removed) = (lab.node(3), lab.node(4));
+    let expired = lab.node(3);
+    let removed = lab.node(4);
     let capture = listen(lab)?;
     lab.nodes().try_for_each(|node| node.start_and_wait(START_WAIT).map(|_| ()))?;
     let token = two_managers(lab)?;

@@ -61,7 +61,8 @@ fn talk(lab: &Lab) -> Result<()> {
     }
     let shop = wait_found(lab, "shop", 1)?;
     let db = wait_found(lab, "db", 1)?;
-    let (shop, db) = (shop.values().next().context("no shop")?, db.values().next().context("no db")?);
+    let shop = shop.values().next().context("no shop")?;
+    let db = db.values().next().context("no db")?;
     ensure!(shop.resolve("db")?.is_none(), "a name was found in another network");
     ensure!(shop.get(db.address).is_err(), "a task of another network answered");
     // Each node with a container in a network reaches each task in it, and the answers find their way back.
@@ -220,7 +221,8 @@ fn mends_networks(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
     output(&router(node)?, &["sh", "-c", &format!("nft flush ruleset && {links}")])?;
     // The engine's own rules stay, as it does not set them again.
     let family = if lab.config.driver == Driver::Docker { "bridge" } else { "inet" };
-    let (machine, table) = (node.namespace().context("no namespace")?, format!("shoal-{}", &node.id()?[..8]));
+    let machine = node.namespace().context("no namespace")?;
+    let table = format!("shoal-{}", &node.id()?[..8]);
     output(&machine, &["nft", "delete", "table", family, &table])?;
     let is_over = AtomicBool::new(false);
     let took = thread::scope(|scope| {
@@ -309,7 +311,8 @@ fn loses_a_node(lab: &Lab, http: &BTreeMap<String, Place>, shop: &Place) -> Resu
     let (victim, socket) = led_away.context("all run on one node")?;
     let died = lab.node(victim).crash()?;
     let lost: BTreeSet<&String> = http.iter().filter(|(_, place)| place.node == victim).map(|(task, _)| task).collect();
-    let (mut longest, mut answered) = (Duration::ZERO, None);
+    let mut longest = Duration::ZERO;
+    let mut answered = None;
     while died.elapsed() < Duration::from_secs(6) {
         let began = Instant::now();
         let task = shop.get(shared);

@@ -196,7 +196,8 @@ fn watch_epochs(lab: &Lab, stop: &AtomicBool) -> Result<usize> {
             let status: Value = serde_json::from_slice(&answer.body)?;
             looks += 1;
             for row in status["Leases"].as_array().context("status has no Leases")? {
-                let (lease, epoch) = (text(row, "Lease"), row["Epoch"].as_u64().context("no epoch")?);
+                let lease = text(row, "Lease");
+                let epoch = row["Epoch"].as_u64().context("no epoch")?;
                 // A lease without a known holder has no epoch.
                 let known = !text(row, "Holder").is_empty();
                 let before = highest.entry((node.index, lease.to_owned())).or_default();

@@ -19,7 +19,8 @@ fn taken_port(lab: &Lab) -> Result<()> {
     let squatter = http::in_namespace(node.namespace().as_deref(), || {
         std::net::TcpListener::bind(("0.0.0.0", PUBLISHED)).context("bind")
     })?;
-    let (ports, args) = (format!("{PUBLISHED}:80"), ["service", "create", "--detach", "--name", "http", "-p"]);
+    let ports = format!("{PUBLISHED}:80");
+    let args = ["service", "create", "--detach", "--name", "http", "-p"];
     lab.node(1).shoal().ok(&[&args[..], &[&ports, IMAGE]].concat())?;
     let told = |lab: &Lab| -> Result<bool> {
         let mut places = lab.node(1).shoal().ok(&["service", "ps", "http", "--no-trunc"])?;
@@ -67,7 +68,8 @@ fn counted(lab: &Lab) -> Result<bool> {
     let sum = |family: &str| of_port(family).into_iter().map(|(_, value)| value).sum::<u64>();
     let tasks = of_port("backend_connections_total");
     let each = |name: &str| tasks.iter().any(|(labels, value)| labels.contains(name) && *value > 0);
-    let (accepted, given_up) = (sum("connections_total"), sum("given_up_total"));
+    let accepted = sum("connections_total");
+    let given_up = sum("given_up_total");
     let reached = sum("backend_connections_total");
     let are_all = tasks.len() == 2 && each("name=\"http.1\"") && each("name=\"http.2\"");
     if are_all && reached == sum("connected_total") && reached == accepted - given_up && sum("backend_open") == 0 {

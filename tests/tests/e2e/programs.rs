@@ -65,7 +65,8 @@ fn chosen() -> Result<Vec<&'static str>> {
 fn outlive(driver: Driver, names: &[&str]) -> Result<()> {
     let cluster = cluster(3, driver, |config| config.managers = 1)?;
     cluster.form()?;
-    let (mut rows, mut failures) = (vec![row("seconds away", &STEPS)], Vec::new());
+    let mut rows = vec![row("seconds away", &STEPS)];
+    let mut failures = Vec::new();
     for program in PROGRAMS.iter().filter(|program| names.contains(&program.name)) {
         let trial = Trial { lab: &cluster, program, image: format!("shoal/{}:latest", program.name) };
         match trial.run() {
@@ -147,7 +148,8 @@ struct Trial<'a> {
 impl Trial<'_> {
     /// Returns how long the program did not answer in each of [`STEPS`].
     fn run(&self) -> Result<[Duration; STEPS.len()]> {
-        let (name, shoal) = (self.program.name, self.lab.node(1).shoal());
+        let name = self.program.name;
+        let shoal = self.lab.node(1).shoal();
         let image = debian_image(name, &[])?;
         for node in [2, 3] {
             self.lab.node(node).shoal().run_within(&["image", "load", "-i", &image], PACKAGES_WAIT)?.success()?;
@@ -205,7 +207,8 @@ impl Trial<'_> {
 
     /// Takes the machine's tasks away. One without data starts elsewhere; others wait until their data are moved.
     fn drain(&self, home: Node<'_>) -> Result<()> {
-        let (shoal, id) = (self.lab.node(1).shoal(), home.id()?);
+        let shoal = self.lab.node(1).shoal();
+        let id = home.id()?;
         shoal.ok(&["node", "update", "--availability", "drain", &id])?;
         if self.program.data.is_some() {
             shoal.ok(&["service", "move", self.program.name, &format!("n{}", 5 - home.index)])?;
@@ -217,7 +220,8 @@ impl Trial<'_> {
     /// Runs `action` with the program's node, and waits until a new task answers and has what the old one was told to
     /// keep. Returns the longest time without an answer.
     fn during(&self, kept: &str, action: &dyn Fn(Node<'_>) -> Result<()>) -> Result<Duration> {
-        let ((old, home), is_over) = (self.task()?, AtomicBool::new(false));
+        let (old, home) = self.task()?;
+        let is_over = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let silence = scope.spawn(|| self.longest_silence(&is_over));
             let done = action(home).and_then(|()| {
@@ -235,7 +239,8 @@ impl Trial<'_> {
 
     /// Returns the longest time without an answer until `is_over` is set.
     fn longest_silence(&self, is_over: &AtomicBool) -> Duration {
-        let (mut answered, mut longest) = (Instant::now(), Duration::ZERO);
+        let mut answered = Instant::now();
+        let mut longest = Duration::ZERO;
         while !is_over.load(Ordering::Relaxed) {
             if self.ask().is_ok() {
                 longest = longest.max(answered.elapsed());
@@ -253,7 +258,8 @@ impl Trial<'_> {
             let mut stream = TcpStream::connect_timeout(&address, QUESTION_WAIT)?;
             stream.set_read_timeout(Some(QUESTION_WAIT))?;
             stream.write_all(self.program.question)?;
-            let (mut answer, mut part) = (Vec::new(), [0; 4096]);
+            let mut answer = Vec::new();
+            let mut part = [0; 4096];
             loop {
                 let wanted = self.program.answer;
                 if answer.windows(wanted.len()).any(|window| window == wanted) {

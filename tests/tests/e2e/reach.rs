@@ -149,7 +149,8 @@ fn machine(lab: &Lab, node: usize) -> Result<Ipv4Addr> {
 
 /// Checks that a task sees which machine calls its port in host mode.
 fn sees_its_client(lab: &Lab) -> Result<()> {
-    let (to, from) = (SocketAddr::new(lab.node(1).address(), HOST_PORT), lab.node(2));
+    let to = SocketAddr::new(lab.node(1).address(), HOST_PORT);
+    let from = lab.node(2);
     wait_until("a task sees its client's address", WAIT, || {
         let answer = http::in_namespace(from.namespace().as_deref(), || http::get(to, "/client", LIMIT))?;
         let client = answer.fields().remove("Client").context("no client")?;

@@ -89,7 +89,8 @@ fn a_manager_that_was_only_cut_off_comes_back() -> Result<()> {
 
 fn strayed(lab: &Lab) -> Result<()> {
     serve(lab, 4)?;
-    let (stray, living) = (lab.node(1).shoal(), lab.node(2).shoal());
+    let stray = lab.node(1).shoal();
+    let living = lab.node(2).shoal();
     let create = |shoal: &Shoal, name: &str| {
         shoal.ok(&["service", "create", "--detach", "--name", name, "--replicas", "0", IMAGE]).map(drop)
     };

@@ -85,7 +85,8 @@ fn private_image(lab: &Lab) -> Result<()> {
 
 /// A stack that lacks a secret creates nothing, and one whose registry refuses keeps its digest.
 fn stack(lab: &Lab, registry: &Registry, pinned: &str) -> Result<()> {
-    let (node, file) = (lab.node(2), lab.node(2).dir().join("stack.yml"));
+    let node = lab.node(2);
+    let file = lab.node(2).dir().join("stack.yml");
     let deploy = ["stack", "deploy", "-c", &file.to_string_lossy(), "shop"].map(str::to_owned);
     let deploy = deploy.each_ref().map(String::as_str);
     let service = format!("image: '{}', deploy: {{replicas: 0}}", registry.image("1"));
@@ -119,7 +120,8 @@ fn refusals(lab: &Lab, registry: &Registry) -> Result<()> {
         let says_why = || {
             let tasks = shoal.json(&["service", "ps", "--no-trunc", name])?;
             let is_right = |task: &Value| {
-                let (state, error) = (text(task, "CurrentState"), text(task, "Error"));
+                let state = text(task, "CurrentState");
+                let error = text(task, "Error");
                 state.starts_with("Rejected")
                     && error.contains(&format!("No such image: {image}"))
                     && error.contains(want)

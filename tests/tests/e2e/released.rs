@@ -24,7 +24,8 @@ fn open(release: &Release) -> Result<()> {
         wait_until("both nodes are ready", WAIT, || cluster.all_ready())?;
         cluster.load_image()?;
         fill::settle(&cluster)?;
-        let (wanted, found) = (release.lines("stored.txt")?, surface::stored(&cluster)?);
+        let wanted = release.lines("stored.txt")?;
+        let found = surface::stored(&cluster)?;
         let lost: Vec<&String> = wanted.difference(&found).collect();
         ensure!(lost.is_empty(), "stored and not there, or changed: {lost:#?}");
         let kept = fs::read_to_string(manager.data_dir().join(fill::KEPT)).context("the volume's file")?;

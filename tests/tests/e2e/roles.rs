@@ -16,7 +16,8 @@ fn managers_can_be_replaced_by_workers() -> Result<()> {
 
 fn replaced(lab: &Lab) -> Result<()> {
     serve(lab, 4)?;
-    let (first, fourth) = (lab.node(1).id()?, lab.node(4).id()?);
+    let first = lab.node(1).id()?;
+    let fourth = lab.node(4).id()?;
     ensure!(!lab.node(4).is_manager(), "node 4 is a manager already, so the test proves nothing");
     let ends = || -> Result<usize> {
         let logs = lab.nodes().map(|node| std::fs::read_to_string(node.log_path()));

@@ -19,7 +19,8 @@ fn a_program_runs_once_on_another_node() -> Result<()> {
 }
 
 fn run(lab: &Lab) -> Result<()> {
-    let (shoal, image) = (lab.node(1).shoal(), TestImage::build()?);
+    let shoal = lab.node(1).shoal();
+    let image = TestImage::build()?;
     let archive = lab.node(1).dir().join("busybox.tar");
     fs::write(&archive, &image.archive)?;
     shoal.ok(&["image", "load", "--all", "-i", archive.to_str().context("a path that is not UTF-8")?])?;

@@ -122,7 +122,8 @@ fn check_templates(node: &Node, pid: i32) -> Result<()> {
         let mut values = environment.split('\0').filter_map(|variable| variable.strip_prefix(name)?.strip_prefix('='));
         values.next().with_context(|| format!("no {name} in {environment}"))
     };
-    let (slot, task) = (variable("SHOAL_TASK_SLOT")?, variable("SHOAL_TASK_ID")?);
+    let slot = variable("SHOAL_TASK_SLOT")?;
+    let task = variable("SHOAL_TASK_ID")?;
     ensure!(variable("WHO")? == format!("http.{slot}.{task} linux"), "{environment}");
     let hostname = fs::read_to_string(format!("/proc/{pid}/root/etc/hostname"))?;
     ensure!(
@@ -195,7 +196,8 @@ pub(crate) fn nowhere_on_disk(node: Node<'_>) -> Result<()> {
 /// A worker requests a secret for tasks that are not its own. Its certificate is valid, but it must get the secret only
 /// for its own task.
 fn a_thief(lab: &Lab, secret: ObjectId) -> Result<()> {
-    let (thief, manager) = (lab.node(5), lab.node(2));
+    let thief = lab.node(5);
+    let manager = lab.node(2);
     let task_of = |node: Node<'_>| -> Result<TaskId> {
         let tasks =
             manager.shoal().json(&["service", "ps", "--no-trunc", "--filter", "desired-state=running", "http"])?;
@@ -203,7 +205,8 @@ fn a_thief(lab: &Lab, secret: ObjectId) -> Result<()> {
         let task = tasks.iter().find(|task| text(task, "Node") == host).context("no task there")?;
         Ok(text(task, "ID").parse()?)
     };
-    let (own, others) = (task_of(thief)?, task_of(lab.node(4))?);
+    let own = task_of(thief)?;
+    let others = task_of(lab.node(4))?;
     thief.stop()?;
     let (store, loaded) = disk::open(&thief.data_dir())?;
     let key = NodeKey::from_bytes(loaded.identity.as_deref().context("no key")?)?;

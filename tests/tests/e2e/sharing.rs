@@ -26,8 +26,11 @@ fn an_image_is_saved_and_pushed_and_the_cluster_pulls_it_once() -> Result<()> {
 }
 
 fn share(lab: &Lab, bytes: usize) -> Result<()> {
-    let (registry, one, two) = (Registry::of_cluster(lab)?, lab.node(1), lab.node(2));
-    let (image, archive) = (registry.image("1"), one.dir().join("image.tar").to_string_lossy().into_owned());
+    let registry = Registry::of_cluster(lab)?;
+    let one = lab.node(1);
+    let two = lab.node(2);
+    let image = registry.image("1");
+    let archive = one.dir().join("image.tar").to_string_lossy().into_owned();
     fs::write(&archive, TestImage::from_layer(IMAGE, &layer(bytes)?)?.archive)?;
     two.shoal().ok(&["image", "load", "-i", &archive])?;
     two.shoal().ok(&["tag", IMAGE, &image])?;
@@ -49,7 +52,8 @@ fn share(lab: &Lab, bytes: usize) -> Result<()> {
         ensure!(id(node.index)?.is_empty(), "the image is still there");
     }
 
-    let (last, began) = (format!("node.hostname!=n{}", lab.nodes().count()), Instant::now());
+    let last = format!("node.hostname!=n{}", lab.nodes().count());
+    let began = Instant::now();
     let flags = ["--with-registry-auth", "--name=box", "--mode=global", "--constraint", &last, &image, "sleep", "1000"];
     registry.shoal(one, MARKER, &[&CREATE[..], &flags].concat())?.success()?;
     println!("{:.1?} and {} bytes from the registry", began.elapsed(), registry.sent_bytes()?);

@@ -25,11 +25,14 @@ fn nothing_grows_in_a_soak() -> Result<()> {
 }
 
 fn soak(lab: &Lab, time: Duration) -> Result<()> {
-    let (shoal, image, ports) = (lab.node(1).shoal(), load_busybox(lab)?, format!("{PUBLISHED}:80"));
+    let shoal = lab.node(1).shoal();
+    let image = load_busybox(lab)?;
+    let ports = format!("{PUBLISHED}:80");
     shoal.ok(&[&CREATE[..], &["--name", "http", "--replicas", "2", "-p", &ports, IMAGE]].concat())?;
     let talks = ["--name", "talks", "--stop-signal", "KILL", &image, "sh", "-c", "while :; do seq 9; sleep 0.1; done"];
     shoal.ok(&[&CREATE[..], &["--log-driver", "local", "--log-opt", "max-size=100k"], &talks].concat())?;
-    let (began, mut sixths) = (Instant::now(), vec![vec![Vec::new(); 3]; 6]);
+    let began = Instant::now();
+    let mut sixths = vec![vec![Vec::new(); 3]; 6];
     let mut rounds = 0;
     while let Some(sixth) = sixths.get_mut((began.elapsed().as_secs() * 6 / time.as_secs()) as usize) {
         rounds += 1;
@@ -54,7 +57,8 @@ fn soak(lab: &Lab, time: Duration) -> Result<()> {
 
 /// Deploys and removes a stack, and runs an update, a job and a standalone container.
 fn work(node: Node<'_>, image: &str, round: usize) -> Result<()> {
-    let (shoal, file) = (node.shoal(), node.dir().join("soak.yml"));
+    let shoal = node.shoal();
+    let file = node.dir().join("soak.yml");
     let service =
         format!("{{image: {IMAGE}, configs: [text], deploy: {{replicas: 2, update_config: {{monitor: 1s}}}}}}");
     fs::write(&file, format!("services: {{web: {service}}}\nconfigs: {{text: {{content: round {round}}}}}\n"))?;

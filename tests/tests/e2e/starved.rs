@@ -30,7 +30,8 @@ impl Share {
 
     /// Gives the daemons this part of one processor.
     fn limit(&self, percent: u32) -> Result<()> {
-        let (period, quota) = (100_000, percent * 1000);
+        let period = 100_000;
+        let quota = percent * 1000;
         if self.0.is_unified {
             return self.0.set("cpu.max", format!("{quota} {period}"));
         }

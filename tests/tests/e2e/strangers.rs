@@ -58,7 +58,8 @@ pub(crate) fn two_managers(lab: &Lab) -> Result<String> {
     lab.node(2).shoal().ok(&["join", "--token", manager.trim(), &seed(lab)])?;
     let archive = repository().join("target/demo/whoami.tar");
     first.shoal().ok(&["image", "load", "-i", &archive.to_string_lossy(), "--all"])?;
-    let (ports, marked) = (format!("{PUBLISHED}:80"), marked());
+    let ports = format!("{PUBLISHED}:80");
+    let marked = marked();
     let mut args = vec!["service", "create", "--name", "http", "--replicas", "2", "-p", &ports];
     args.extend(marked.iter().map(String::as_str));
     args.push(IMAGE);

@@ -89,7 +89,8 @@ fn go_on(lab: &Lab) -> Result<()> {
         away.shoal().ok(&["image", "rm", IMAGE])?;
         let before = home.tasks();
 
-        let (here, there) = (format!("n{}", home.index), format!("n{}", away.index));
+        let here = format!("n{}", home.index);
+        let there = format!("n{}", away.index);
         let command: Vec<String> =
             command.iter().map(|word| word.replace("HOME", &here).replace("AWAY", &there)).collect();
         let command: Vec<&str> = command.iter().map(String::as_str).collect();

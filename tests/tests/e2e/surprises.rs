@@ -40,7 +40,9 @@ fn a_new_image_under_an_old_tag_is_what_all_replicas_run() -> Result<()> {
 }
 
 fn new_image(lab: &Lab) -> Result<()> {
-    let (first, shoal, image) = (lab.node(1), lab.node(1).shoal(), load_busybox(lab)?);
+    let first = lab.node(1);
+    let shoal = lab.node(1).shoal();
+    let image = load_busybox(lab)?;
     call(
         first,
         "POST",
@@ -88,7 +90,8 @@ fn tasks_that_share_a_volume_see_the_same_files() -> Result<()> {
 }
 
 fn shared(lab: &Lab) -> Result<()> {
-    let (shoal, image) = (lab.node(1).shoal(), load_busybox(lab)?);
+    let shoal = lab.node(1).shoal();
+    let image = load_busybox(lab)?;
     let service = |name: &str, volume: &str, deploy: &str| {
         let deploy = format!("{{update_config: {{monitor: 1s}}, {deploy}}}");
         format!(
@@ -120,7 +123,8 @@ fn two_volumes_of_one_name_are_named_and_the_user_chooses() -> Result<()> {
 }
 
 fn two_copies(lab: &Lab) -> Result<()> {
-    let (shoal, image) = (lab.node(1).shoal(), load_busybox(lab)?);
+    let shoal = lab.node(1).shoal();
+    let image = load_busybox(lab)?;
     let settings = ["--name", "db", "--patience", "1s", "--constraint", "node.hostname!=n1", &image];
     shoal.ok(&[&CREATE[..], &MOUNT, &KILLED, &settings, &SLEEPS].concat())?;
     let tasks = || shoal.json(&["service", "ps", "--no-trunc", "db"]);
@@ -154,7 +158,8 @@ fn an_update_cuts_no_request_by_name() -> Result<()> {
 }
 
 fn by_name(lab: &Lab) -> Result<()> {
-    let (shoal, image) = (lab.node(1).shoal(), load_busybox(lab)?);
+    let shoal = lab.node(1).shoal();
+    let image = load_busybox(lab)?;
     shoal.ok(&["network", "create", "-d", "overlay", "app"])?;
     let create = [&CREATE[..], &KILLED, &["--network", "app", "--name"]].concat();
     let health = ["--health-cmd", "wget -qO- 127.0.0.1", "--health-interval", "500ms"];
@@ -183,7 +188,8 @@ fn a_damaged_file_costs_one_container_and_none_of_its_files() -> Result<()> {
 }
 
 fn damaged(lab: &Lab) -> Result<()> {
-    let (node, image) = (lab.node(1), load_busybox(lab)?);
+    let node = lab.node(1);
+    let image = load_busybox(lab)?;
     const FILES: [&str; 4] = ["none", "bundle.json", "exit.json", "state.json"];
     for name in FILES {
         let script = format!("touch /{name}; exec sleep 999");
@@ -242,7 +248,8 @@ fn a_volume_on_other_storage_is_filled_from_the_image() -> Result<()> {
 }
 
 fn other_storage(lab: &Lab) -> Result<()> {
-    let (image, storage) = (load_busybox(lab)?, tempfile::tempdir()?);
+    let image = load_busybox(lab)?;
+    let storage = tempfile::tempdir()?;
     let options = format!("volume-opt=type=none,volume-opt=o=bind,volume-opt=device={}", storage.path().display());
     let mount = format!("source=far,target=/bin,{options}");
     lab.node(1).shoal().ok(&["run", "--rm", "--mount", &mount, &image, "echo"])?;

@@ -74,7 +74,8 @@ fn over_tcp(lab: &Lab) -> Result<()> {
     let directory = tempfile::tempdir()?;
     let certificates = Certificates(directory.path());
     let address = lab.node(1).address();
-    let (ours, theirs) = (certificates.authority("ours")?, certificates.authority("theirs")?);
+    let ours = certificates.authority("ours")?;
+    let theirs = certificates.authority("theirs")?;
     let server = |params: &mut CertificateParams| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         params.subject_alt_names = vec![rcgen::SanType::IpAddress(address)];

@@ -96,7 +96,8 @@ fn given_back(mut top: Terminal, code: i32) -> Result<()> {
     let status = top.wait_end(WAIT)?;
     ensure!(status.code() == Some(code), "it ended with {status}, not {code}: {}", top.text());
     let written = top.written();
-    let (taken, back) = (written.rfind(TAKEN), written.rfind(GIVEN_BACK));
+    let taken = written.rfind(TAKEN);
+    let back = written.rfind(GIVEN_BACK);
     ensure!(taken.is_some() && taken < back, "the screen was not given back: {taken:?}, {back:?}");
     ensure!(written.contains("\u{1b}[?25h"), "the cursor stays hidden");
     ensure!(top.is_as_found()?, "the terminal's modes were not given back");

@@ -35,8 +35,10 @@ fn published_ports_are_answered_over_ipv6() -> Result<()> {
 }
 
 fn datagrams(lab: &Lab) -> Result<()> {
-    let (replicas, variable) = (REPLICAS.to_string(), format!("UDP_PORT={PORT}"));
-    let (tcp, udp) = (format!("{PUBLISHED}:80"), format!("{PORT}:{PORT}/udp"));
+    let replicas = REPLICAS.to_string();
+    let variable = format!("UDP_PORT={PORT}");
+    let tcp = format!("{PUBLISHED}:80");
+    let udp = format!("{PORT}:{PORT}/udp");
     let args = ["service", "create", "--name", "http", "--replicas", &replicas, "-e", &variable];
     lab.node(1).shoal().ok(&[&args[..], &["-p", &tcp, "-p", &udp, IMAGE]].concat())?;
     wait_well(lab, REPLICAS, &[])?;

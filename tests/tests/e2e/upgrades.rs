@@ -127,7 +127,8 @@ fn upgrade_from(release: &str) -> Result<()> {
     let seed = std::env::var("SHOAL_SEED").map_or_else(|_| Ok(rand::rng().random()), |seed| seed.parse())?;
     println!("repeat with SHOAL_SEED={seed}");
     let mut random = StdRng::seed_from_u64(seed);
-    let (old, new) = (released_programs(release)?, bin_dir()?);
+    let old = released_programs(release)?;
+    let new = bin_dir()?;
     let cluster = cluster(5, Driver::Embedded, |config| config.bin_dir = old.clone())?;
     let out = tempfile::tempdir()?;
     let result = (|| {
@@ -135,7 +136,9 @@ fn upgrade_from(release: &str) -> Result<()> {
         cluster.load_image()?;
         cluster.load_packages(PACKAGES[0], &PACKAGES[1..])?;
         serve(&cluster, out.path())?;
-        let (mut before, mut written, mut restarts) = (containers(&cluster), Written(Vec::new()), Vec::new());
+        let mut before = containers(&cluster);
+        let mut written = Written(Vec::new());
+        let mut restarts = Vec::new();
         let load = Load::start(&cluster, &[1, 2, 3, 4, 5], PUBLISHED, PER_SECOND);
         for (stage, programs) in [("forward", &new), ("back", &old), ("forward again", &new)] {
             let mut order: Vec<usize> = (1..=5).collect();
@@ -206,13 +209,15 @@ fn stays_out(lab: &Lab, old: &Path) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn a_cluster_of_the_first_version_is_upgraded_at_once() -> Result<()> {
-    let (old, new) = (released_programs(FIRST)?, bin_dir()?);
+    let old = released_programs(FIRST)?;
+    let new = bin_dir()?;
     let cluster = cluster(3, Driver::Embedded, |config| config.bin_dir = old)?;
     let result = (|| {
         cluster.form()?;
         cluster.load_image()?;
         super::serve(&cluster, 3)?;
-        let (before, mut written) = (containers(&cluster), Written(Vec::new()));
+        let before = containers(&cluster);
+        let mut written = Written(Vec::new());
         written.write(&cluster, 1)?;
         cluster.nodes().try_for_each(|node| node.stop())?;
         let begin = Instant::now();

@@ -41,7 +41,8 @@ fn a_hundred_thousand_impatient_clients_leave_nothing_behind() -> Result<()> {
 }
 
 fn impatient(lab: &Lab) -> Result<()> {
-    let (shoal, ports) = (lab.node(1).shoal(), format!("{PUBLISHED}:80"));
+    let shoal = lab.node(1).shoal();
+    let ports = format!("{PUBLISHED}:80");
     shoal.ok(&[&CREATE[..], &ON_N2, &["--name", "http", "-p", &ports, IMAGE]].concat())?;
     let measure = || lab.nodes().map(Footprint::of).collect::<Result<Vec<_>>>();
     let before = measure()?;
@@ -68,7 +69,8 @@ fn no_watcher_holds_a_task_up() -> Result<()> {
 }
 
 fn watchers(lab: &Lab) -> Result<()> {
-    let (shoal, image) = (lab.node(1).shoal(), load_busybox(lab)?);
+    let shoal = lab.node(1).shoal();
+    let image = load_busybox(lab)?;
     let script = "i=0; while :; do i=$((i+1)); seq 50000; echo $i >/next; mv /next /round; sleep 0.05; done";
     shoal
         .ok(&[&CREATE[..], &ON_N2, &["--name", "loud", "--stop-signal", "KILL", &image, "sh", "-c", script]].concat())?;
@@ -98,7 +100,8 @@ fn a_late_reader_gets_all_output_of_a_job() -> Result<()> {
 
 fn late_reader(lab: &Lab) -> Result<()> {
     const BYTES: u64 = 48 << 20; // more than the log keeps
-    let (image, script) = (load_busybox(lab)?, format!("yes {} | head -c {BYTES}", "x".repeat(200)));
+    let image = load_busybox(lab)?;
+    let script = format!("yes {} | head -c {BYTES}", "x".repeat(200));
     let line = [&["run", "--rm"][..], &ON_N2, &[&image, "sh", "-c", &script]].concat();
     let mut client = lab.node(1).shoal().command(&line).stdout(Stdio::piped()).spawn()?;
     // This is the reader's fault, not a wait for a condition. Watchers are dropped sooner.

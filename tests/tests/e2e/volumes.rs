@@ -37,7 +37,8 @@ fn volumes_move_with_engines() -> Result<()> {
 
 /// Moves a volume to another node and back, then tests backup and restore.
 fn moved(lab: &Lab) -> Result<()> {
-    let (shoal, image) = (lab.node(1).shoal(), TestImage::build()?);
+    let shoal = lab.node(1).shoal();
+    let image = TestImage::build()?;
     let archive = lab.node(1).dir().join("busybox.tar");
     fs::write(&archive, &image.archive)?;
     shoal.ok(&["image", "load", "--all", "-i", archive.to_str().context("a path that is not UTF-8")?])?;
@@ -70,7 +71,8 @@ fn moved(lab: &Lab) -> Result<()> {
 
 /// Another service has the port of the machine that the task needs.
 fn refused_by_a_full_node(lab: &Lab, to: &str) -> Result<()> {
-    let (shoal, port) = (lab.node(1).shoal(), "--publish=mode=host,published=9090,target=80");
+    let shoal = lab.node(1).shoal();
+    let port = "--publish=mode=host,published=9090,target=80";
     let image = shoal.ok(&["service", "inspect", "-f", "{{.Spec.TaskTemplate.ContainerSpec.Image}}", "db"])?;
     let create = |name: &str, place: &str| {
         shoal.ok(&[&CREATE[..], &["--name", name, "--constraint", place, port, image.trim(), "sleep", "1000"]].concat())
@@ -85,7 +87,8 @@ fn refused_by_a_full_node(lab: &Lab, to: &str) -> Result<()> {
 /// Backs the volume up while its task runs, and restores it under another name.
 fn copied(lab: &Lab, node: usize) -> Result<()> {
     let shoal = lab.node(1).shoal();
-    let (archive, from) = (lab.node(1).dir().join("rows.tar"), volume(lab, node)?);
+    let archive = lab.node(1).dir().join("rows.tar");
+    let from = volume(lab, node)?;
     let back_up = |flags: &[&str]| -> Result<()> {
         let backup = [&["volume", "backup"], flags, &["rows"]].concat();
         let output = shoal.command(&backup).stdout(File::create(&archive)?).output()?;
@@ -138,7 +141,8 @@ fn interrupted(lab: &Lab) -> Result<()> {
     for round in 0..rounds {
         let from = holder(lab)?;
         let count = rows(lab, from)?;
-        let (victim, after) = (random.random_range(2..=3), undisturbed.took.mul_f64(random.random()));
+        let victim = random.random_range(2..=3);
+        let after = undisturbed.took.mul_f64(random.random());
         let moved = std::thread::scope(|scope| {
             let to = format!("n{}", 5 - from);
             let moving = scope.spawn(move || lab.node(1).shoal().run(&["volume", "move", "rows", &to]));

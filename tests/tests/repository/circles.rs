@@ -47,9 +47,11 @@ fn packages(root: &Path) -> Vec<String> {
 
 /// Returns the text without comments and without `#[cfg(test)]` items.
 fn production(text: &str) -> String {
-    let (mut lines, mut skipped) = (Vec::new(), None);
+    let mut lines = Vec::new();
+    let mut skipped = None;
     for line in text.lines() {
-        let (start, indent) = (line.trim_start(), line.len() - line.trim_start().len());
+        let start = line.trim_start();
+        let indent = line.len() - line.trim_start().len();
         match skipped {
             Some(at) if at == indent && (line.ends_with(';') || start.starts_with('}')) => skipped = None,
             Some(_) => {}
@@ -62,7 +64,8 @@ fn production(text: &str) -> String {
 
 /// Returns the modules of a package with their text.
 fn modules(root: &Path) -> BTreeMap<Module, String> {
-    let (mut modules, mut left) = (BTreeMap::new(), vec![root.to_path_buf()]);
+    let mut modules = BTreeMap::new();
+    let mut left = vec![root.to_path_buf()];
     while let Some(folder) = left.pop() {
         for entry in fs::read_dir(&folder).unwrap() {
             let path: PathBuf = entry.unwrap().path();
@@ -107,7 +110,8 @@ fn paths(text: &str) -> Vec<Vec<String>> {
 
 /// Adds the paths of a group, whose text begins after its opening brace.
 fn expand(prefix: &str, text: &str, found: &mut Vec<String>) {
-    let (mut depth, mut item) = (0, String::new());
+    let mut depth = 0;
+    let mut item = String::new();
     for c in text.chars() {
         match c {
             '}' if depth == 0 => break,
@@ -166,7 +170,8 @@ fn arrows(modules: &BTreeMap<Module, String>) -> Arrows<'_> {
 
 /// Returns the modules that can be reached from one.
 fn reached<'a>(arrows: &Arrows<'a>, from: &'a Module) -> BTreeSet<&'a Module> {
-    let (mut seen, mut left) = (BTreeSet::new(), vec![from]);
+    let mut seen = BTreeSet::new();
+    let mut left = vec![from];
     while let Some(module) = left.pop() {
         left.extend(arrows[module].iter().copied().filter(|next| seen.insert(*next)));
     }
@@ -195,7 +200,8 @@ fn no_module_uses_one_that_uses_it() {
         assert!(!modules.is_empty(), "{package} has no modules");
         circles(&arrows(&modules)).into_iter().map(move |circle| format!("{package}: {circle}"))
     });
-    let (found, known): (BTreeSet<String>, BTreeSet<String>) = (found.collect(), KNOWN.map(str::to_owned).into());
+    let found: BTreeSet<String> = found.collect();
+    let known: BTreeSet<String> = KNOWN.map(str::to_owned).into();
     let new: Vec<&String> = found.difference(&known).collect();
     let gone: Vec<&String> = known.difference(&found).collect();
     assert!(new.is_empty() && gone.is_empty(), "new circles: {new:#?}\nin KNOWN, but gone or changed: {gone:#?}");

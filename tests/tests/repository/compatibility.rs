@@ -38,7 +38,9 @@ fn quoted(text: &str) -> Vec<String> {
 
 fn rows(document: &str) -> Vec<Row> {
     let flag = Regex::new("--[a-z0-9]+(-[a-z0-9]+)*").unwrap();
-    let (mut rows, mut groups, mut commands) = (Vec::new(), Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut groups = Vec::new();
+    let mut commands = Vec::new();
     for line in document.lines() {
         if let Some(title) = line.strip_prefix("## ") {
             groups = title.split(", ").filter_map(|part| part.strip_prefix("docker ")).map(str::to_owned).collect();
@@ -81,10 +83,12 @@ fn has_flag(help: &str, flag: &str) -> bool {
 #[test]
 fn the_page_names_every_command_and_flag_of_docker_that_is_missing() {
     let rows = rows(&read("docs/compatibility.md"));
-    let (mut findings, mut known) = (Vec::new(), BTreeSet::new());
+    let mut findings = Vec::new();
+    let mut known = BTreeSet::new();
     for line in read("tests/compat/commands.txt").lines().filter(|line| !line.starts_with('#')) {
         let mut words = line.split(' ');
-        let (group, command) = (words.next().unwrap(), words.next().unwrap());
+        let group = words.next().unwrap();
+        let command = words.next().unwrap();
         let help = help(group, command);
         let mut check = |what: String, is_lacking: bool, is_there: bool| {
             if is_lacking == is_there {
@@ -116,7 +120,8 @@ fn differences_that_are_listed_are_explained() {
     let document = pages.split_whitespace().collect::<Vec<_>>().join(" ");
     let list = read("tests/compat/differences.txt");
     let mut findings = Vec::new();
-    let (mut entries, mut quotes) = (0, 0);
+    let mut entries = 0;
+    let mut quotes = 0;
     for line in list.lines().map(str::trim) {
         entries += usize::from(line.starts_with("== "));
         if let Some(words) = line.strip_prefix("docs: ") {

@@ -72,7 +72,8 @@ fn is_allowed(expression: &str) -> bool {
                 '(' => depth += 1,
                 ')' => depth = depth.saturating_sub(1),
                 ' ' if depth == 0 && expression[at..].starts_with(operator) => {
-                    let (left, right) = (&expression[..at], &expression[at + operator.len()..]);
+                    let left = &expression[..at];
+                    let right = &expression[at + operator.len()..];
                     return match operator {
                         " OR " => is_allowed(left) || is_allowed(right),
                         _ => is_allowed(left) && is_allowed(right),
@@ -153,7 +154,8 @@ fn the_bill_of_materials_has_every_package_that_is_inside() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let bill: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(bill["metadata"]["component"]["version"], env!("CARGO_PKG_VERSION"));
-    let (components, inside) = (list(&bill, "components"), inside());
+    let components = list(&bill, "components");
+    let inside = inside();
     assert_eq!(components.len(), inside.lines().count());
     for (component, line) in components.iter().zip(inside.lines()) {
         assert!(line.starts_with(&format!("{} {} ", text(component, "name"), text(component, "version"))), "{line}");

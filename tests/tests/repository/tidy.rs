@@ -84,7 +84,8 @@ impl Source {
 /// Returns all Rust files of the repository, without build results.
 fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let (mut sources, mut left) = (Vec::new(), ["protocol", "node", "cli", "tests"].map(|dir| root.join(dir)).to_vec());
+    let mut sources = Vec::new();
+    let mut left = ["protocol", "node", "cli", "tests"].map(|dir| root.join(dir)).to_vec();
     while let Some(directory) = left.pop() {
         for entry in fs::read_dir(&directory).unwrap() {
             let path = entry.unwrap().path();
@@ -122,7 +123,8 @@ fn find(sources: &[Source], chosen: impl Fn(&Source) -> bool, texts: &[&str]) ->
 fn holds(line: &str, text: &str) -> bool {
     let is_word = |c: Option<char>| c.is_some_and(|c| c.is_alphanumeric() || c == '_');
     line.match_indices(text).any(|(at, _)| {
-        let (before, after) = (line[..at].chars().next_back(), line[at + text.len()..].chars().next());
+        let before = line[..at].chars().next_back();
+        let after = line[at + text.len()..].chars().next();
         let opens = text.starts_with(char::is_alphabetic) && is_word(before);
         let goes_on = matches!(text, "Instant" | "tokio" | "HashMap" | "HashSet") && is_word(after);
         !opens && !goes_on
@@ -275,7 +277,8 @@ fn source_files_that_the_documentation_names_exist() {
 /// Each row of the table of shared limits names its tests in the last column. Tests name their advisories themselves.
 #[test]
 fn tests_that_prove_something_about_security_exist() {
-    let (sources, pages) = (sources(), pages());
+    let sources = sources();
+    let pages = pages();
     let exists = |name: &str| sources.iter().any(|source| source.text.contains(&format!("fn {name}(")));
     let mut findings = Vec::new();
     let page = "design/limits.md";
@@ -313,7 +316,8 @@ fn every_file_is_a_module() {
         path.ends_with("lib.rs") || path.ends_with("main.rs") || folder == "bin" || folder == "examples"
     };
     let is_declared = |path: &Path| {
-        let (folder, name) = (path.parent().unwrap(), path.file_stem().unwrap().display());
+        let folder = path.parent().unwrap();
+        let name = path.file_stem().unwrap().display();
         let parents = [folder.with_extension("rs"), folder.join("lib.rs"), folder.join("main.rs")];
         sources.iter().any(|source| parents.contains(&source.path) && source.text.contains(&format!("mod {name};")))
     };

@@ -72,7 +72,8 @@ fn address(answer: &[u8]) -> Option<Ipv4Addr> {
     let mut at = after_name(answer, 12)? + 4;
     loop {
         let data = after_name(answer, at)? + 10;
-        let (kind, length) = (answer.get(data - 10..data - 8)?, answer.get(data - 2..data)?);
+        let kind = answer.get(data - 10..data - 8)?;
+        let length = answer.get(data - 2..data)?;
         let end = data + usize::from(u16::from_be_bytes([length[0], length[1]]));
         if let ([0, 1], Ok(address)) = (kind, <[u8; 4]>::try_from(answer.get(data..end)?)) {
             return Some(address.into());

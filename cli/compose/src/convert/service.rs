@@ -161,7 +161,8 @@ fn capabilities(add: &Json, drop: &Json) -> (BTreeSet<String>, BTreeSet<String>)
         let names: BTreeSet<String> = names.collect();
         if names.contains("ALL") { BTreeSet::from(["ALL".to_owned()]) } else { names }
     };
-    let (add, drop) = (read(add), read(drop));
+    let add = read(add);
+    let drop = read(drop);
     let drop = drop.difference(&add).cloned().collect();
     (add, drop)
 }
@@ -185,7 +186,8 @@ fn healthcheck(check: Option<&Json>) -> Result<Json, Fault> {
 
 fn resources(service: &Json) -> Result<Json, Fault> {
     let resources = &service["deploy"]["resources"];
-    let (limits, reservations) = (&resources["limits"], &resources["reservations"]);
+    let limits = &resources["limits"];
+    let reservations = &resources["reservations"];
     // Files for `docker compose` have the limits of a container beside its other settings.
     let either = |one: &Json, other: &Json| if one.is_null() { other.clone() } else { one.clone() };
     let limited =

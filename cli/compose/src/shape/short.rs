@@ -40,7 +40,9 @@ impl Notes {
             return Err(format!("unknown protocol '{protocol}' in '{text}', expected tcp or udp"));
         }
         let mut parts = rest.rsplitn(3, ':');
-        let (target, published, address) = (parts.next().unwrap_or_default(), parts.next(), parts.next());
+        let target = parts.next().unwrap_or_default();
+        let published = parts.next();
+        let address = parts.next();
         let invalid = || format!("'{text}' is no port, expected [[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]");
         let targets = range(target).ok_or_else(invalid)?;
         let published = match published {
@@ -108,7 +110,8 @@ pub(crate) fn host_ip(text: &str) -> Result<std::net::IpAddr, String> {
 fn range(text: &str) -> Option<(u16, u16)> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok()).flatten();
-    let (first, last) = (number(first)?, number(last)?);
+    let first = number(first)?;
+    let last = number(last)?;
     (first <= last).then_some((first, last))
 }
 

@@ -216,11 +216,13 @@ fn is_date(value: &str) -> bool {
 
 /// Compares keys as go-yaml sorts them: numbers within them by value, and letters after everything else.
 pub(crate) fn compare_keys(one: &str, other: &str) -> Ordering {
-    let (one, other): (Vec<char>, Vec<char>) = (one.chars().collect(), other.chars().collect());
+    let one: Vec<char> = one.chars().collect();
+    let other: Vec<char> = other.chars().collect();
     let Some(place) = one.iter().zip(&other).position(|(one, other)| one != other) else {
         return one.len().cmp(&other.len());
     };
-    let (left, right) = (one[place], other[place]);
+    let left = one[place];
+    let right = other[place];
     let follows_digit = place > 0 && one[place - 1].is_numeric();
     match (left.is_alphabetic(), right.is_alphabetic()) {
         (true, true) => return left.cmp(&right),
@@ -230,7 +232,8 @@ pub(crate) fn compare_keys(one: &str, other: &str) -> Ordering {
     }
     let digits =
         |chars: &[char]| -> String { chars[place..].iter().take_while(|char| char.is_ascii_digit()).collect() };
-    let (mut first, mut second) = (digits(&one), digits(&other));
+    let mut first = digits(&one);
+    let mut second = digits(&other);
     let before = one[..place].iter().rev().take_while(|char| char.is_ascii_digit());
     if (left == '0' || right == '0') && before.into_iter().any(|char| *char != '0') {
         // The numbers have begun before the place where they differ.

@@ -78,7 +78,8 @@ mod tests {
         let from = tempfile::tempdir().unwrap();
         fs::write(from.path().join("a"), "new").unwrap();
         for name in ["site", "."] {
-            let (to, mut archive) = (tempfile::tempdir().unwrap(), Vec::new());
+            let to = tempfile::tempdir().unwrap();
+            let mut archive = Vec::new();
             pack(from.path(), name, &mut archive).unwrap();
             let cut = unpack(&archive[..1536], name, &landing(to.path(), "copy"), false).unwrap_err();
             assert_eq!((cut.kind(), fs::read_dir(to.path()).unwrap().count()), (io::ErrorKind::UnexpectedEof, 0));

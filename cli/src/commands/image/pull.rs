@@ -45,7 +45,8 @@ pub(super) async fn follow(
     is_last: impl Fn(&str) -> bool,
 ) -> Result<bool, CliError> {
     let mut lines = Lines::new(client.post_stream(auth, path).await?);
-    let (mut progress, mut is_whole) = (Progress { shows_bytes: stderr().is_terminal(), ..Progress::default() }, false);
+    let mut progress = Progress { shows_bytes: stderr().is_terminal(), ..Progress::default() };
+    let mut is_whole = false;
     while let Some(line) = lines.next().await? {
         let line: Value = serde_json::from_slice(&line)
             .map_err(|error| CliError::Failed(format!("failed to decode the daemon's answer: {error}")))?;
@@ -71,7 +72,8 @@ struct Progress {
 
 impl Progress {
     fn render(&mut self, line: &Value) -> String {
-        let (status, id) = (line["status"].as_str().unwrap_or_default(), line["id"].as_str().unwrap_or_default());
+        let status = line["status"].as_str().unwrap_or_default();
+        let id = line["id"].as_str().unwrap_or_default();
         let clear = if self.layers.is_empty() { "" } else { "\r\x1b[K" };
         if let Some(bytes) = line["progressDetail"]["current"].as_u64() {
             if !self.shows_bytes {

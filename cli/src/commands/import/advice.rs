@@ -29,7 +29,8 @@ fn reader(source: &Source, secret: &Value) -> Option<String> {
             list(&task["Spec"]["ContainerSpec"]["Secrets"]).iter().find(|file| file["SecretID"] == secret["ID"])?;
         let path = std::path::Path::new("/run/secrets").join(text(&file["File"]["Name"]));
         let container = text(&task["Status"]["ContainerStatus"]["ContainerID"]);
-        let (node, container) = (host_of(source, task)?, container.get(..12)?);
+        let node = host_of(source, task)?;
+        let container = container.get(..12)?;
         let read = format!("docker exec -u 0 {} cat {}", quoted(container), quoted(&path.to_string_lossy()));
         Some(remotely(node, &read))
     })
@@ -41,7 +42,8 @@ pub(super) fn labels(source: &Source, existing: &Existing) -> Option<String> {
         |(key, value): (&String, &Value)| existing.nodes.iter().any(|node| node["Spec"]["Labels"][key] == *value);
     let lacks = |node: &&Value| node["Spec"]["Labels"].as_object().is_some_and(|labels| !labels.iter().all(is_here));
     let command = |node: &Value| {
-        let (labels, name) = (flags("--label-add", &node["Spec"]["Labels"]), text(&node["Description"]["Hostname"]));
+        let labels = flags("--label-add", &node["Spec"]["Labels"]);
+        let name = text(&node["Description"]["Hostname"]);
         format!("  shoal node update {labels}NODE    # in the place of {}\n", quoted(name))
     };
     let commands: String = source.nodes.iter().filter(lacks).map(command).collect();
@@ -52,7 +54,8 @@ pub(super) fn labels(source: &Source, existing: &Existing) -> Option<String> {
 pub(super) fn constraints(spec: &Value) -> Option<String> {
     let mut constraints = list(&spec["TaskTemplate"]["Placement"]["Constraints"]).iter().map(text);
     let bound = constraints.find(|constraint| constraint.trim_start().to_lowercase().starts_with("node.id"))?;
-    let (name, bound) = (text(&spec["Name"]), quoted(bound));
+    let name = text(&spec["Name"]);
+    let bound = quoted(bound);
     Some(format!("Service {name} names a node of the swarm:\n  shoal service update --constraint-rm {bound} {name}\n"))
 }
 
@@ -87,9 +90,11 @@ fn copies(source: &Source, service: &Value, start: &str) -> String {
         // Swarm forgets the tasks of a service that is scaled down.
         nodes.insert("OLD_NODE");
     }
-    let (mut by_hand, mut commands) = (String::new(), Vec::new());
+    let mut by_hand = String::new();
+    let mut commands = Vec::new();
     for mount in data_mounts(&service["Spec"]) {
-        let (name, driver) = (text(&mount["Source"]), &mount["VolumeOptions"]["DriverConfig"]);
+        let name = text(&mount["Source"]);
+        let driver = &mount["VolumeOptions"]["DriverConfig"];
         let has_options = driver["Options"].as_object().is_some_and(|options| !options.is_empty());
         if mount["Type"] == "bind" {
             by_hand += &format!("  # copy {} to the nodes here, unless they share it\n", quoted(name));

@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn a_matrix_shows_who_reaches_whom() {
-        let (web, db) = (("web.1.x", "10.0.1.2"), ("db.1.y", "10.0.1.9"));
+        let web = ("web.1.x", "10.0.1.2");
+        let db = ("db.1.y", "10.0.1.9");
         let well = [
             node("n1", &[(web.0, web.1, Some(0.05)), (db.0, db.1, Some(0.44))]),
             node("n2", &[(web.0, web.1, Some(0.5)), (db.0, db.1, Some(0.04))]),

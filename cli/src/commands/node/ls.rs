@@ -142,8 +142,8 @@ mod tests {
         ] {
             let node = json!({"Description": {"TLSInfo": {"TrustRoot": mine}}});
             let info = json!({"Swarm": {"Cluster": cluster}});
-            let (node, info) =
-                (shoal_protocol::json::read_value(node).unwrap(), shoal_protocol::json::read_value(info).unwrap());
+            let node = shoal_protocol::json::read_value(node).unwrap();
+            let info = shoal_protocol::json::read_value(info).unwrap();
             assert_eq!(tls_status(&node, &info), want);
         }
     }

@@ -89,7 +89,8 @@ enum ModeName {
 
 /// Creates a service and waits until it runs.
 pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliError> {
-    let (wait, registry) = (args.wait, args.registry);
+    let wait = args.wait;
+    let registry = args.registry;
     let secrets = files::resolve(client, Kind::Secret, &args.secret).await?;
     let configs = files::resolve(client, Kind::Config, &args.config).await?;
     let attachments = networks::resolve(client, &args.network).await?;

@@ -203,7 +203,8 @@ fn container(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
 }
 
 fn settings(text: &mut String, settings: &ContainerSpec) -> std::fmt::Result {
-    let (add, drop) = (&settings.capability_add, &settings.capability_drop);
+    let add = &settings.capability_add;
+    let drop = &settings.capability_drop;
     if !add.is_empty() || !drop.is_empty() {
         writeln!(text, "Capabilities:")?;
     }

@@ -112,11 +112,9 @@ impl Prefixes<'_> {
             let mut pairs = details.split(',').filter_map(|pair| pair.split_once('='));
             pairs.find(|(key, _)| *key == name).map_or("", |(_, value)| value)
         };
-        let (node_id, service_id, task_id) = (
-            detail("com.docker.swarm.node.id"),
-            detail("com.docker.swarm.service.id"),
-            detail("com.docker.swarm.task.id"),
-        );
+        let node_id = detail("com.docker.swarm.node.id");
+        let service_id = detail("com.docker.swarm.service.id");
+        let task_id = detail("com.docker.swarm.task.id");
         let shown = |id: &str| if self.args.no_trunc { id.to_owned() } else { short_id(id).to_owned() };
         // An object that no longer exists is shown by its ID, because the line itself matters more.
         let (service, node) = if self.args.no_resolve {

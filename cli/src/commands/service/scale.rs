@@ -63,7 +63,8 @@ pub(crate) async fn run(client: &Client, args: ScaleArgs) -> Result<(), CliError
 /// Changes the number of tasks of a service. Returns its identifier, and what to wait for.
 async fn scale_one(client: &Client, scale: &Scale) -> Result<(String, Asked), CliError> {
     let mut service: Service = client.get(&format!("/services/{}", escape(&scale.service))).await?;
-    let (asked, old) = (Asked::by(&service.spec, &service), service.spec.clone());
+    let asked = Asked::by(&service.spec, &service);
+    let old = service.spec.clone();
     if !service.spec.mode.scale(scale.replicas) {
         return Err(CliError::Failed("scale can only be used with replicated or replicated-job mode".to_owned()));
     }

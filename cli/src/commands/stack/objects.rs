@@ -79,8 +79,9 @@ pub(super) async fn check_external(client: &Client, names: &[String]) -> Result<
 pub(super) async fn check_external_files(client: &Client, stack: &Stack) -> Result<(), CliError> {
     let found = find(client, stack).await?;
     for file in stack.services.iter().flat_map(|service| service.spec.task_template.container_spec.files()) {
-        let (own, word, name) =
-            (if file.kind == Kind::Secret { &stack.secrets } else { &stack.configs }, file.kind.name(), file.name);
+        let own = if file.kind == Kind::Secret { &stack.secrets } else { &stack.configs };
+        let word = file.kind.name();
+        let name = file.name;
         if !own.iter().any(|own| own.name == name) && !found.contains_key(&(file.kind, name.to_owned())) {
             return Err(CliError::Failed(format!(
                 "{word} not found: {name}; create it first, with shoal {word} create {name} FILE"
@@ -143,7 +144,8 @@ pub(super) async fn write_files(client: &Client, stack: &Stack) -> Result<Ids, C
     let mut ids: BTreeMap<_, _> = found.iter().map(|(key, file)| (key.clone(), file.id.clone())).collect();
     let secrets = stack.secrets.iter().map(|body| (Kind::Secret, body));
     for (kind, body) in secrets.chain(stack.configs.iter().map(|body| (Kind::Config, body))) {
-        let (word, key) = (kind.name(), (kind, body.name.clone()));
+        let word = kind.name();
+        let key = (kind, body.name.clone());
         match found.get(&key) {
             Some(old) => update(client, kind, body, old).await?,
             None => {

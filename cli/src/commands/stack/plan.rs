@@ -18,7 +18,8 @@ pub(super) fn service(new: &ServiceSpec, old: Option<&ServiceSpec>) -> Vec<Strin
     let Some(old) = old else {
         return vec![format!("create service {} from {}", new.name, new.task_template.container_spec.image)];
     };
-    let (new_shown, old_shown) = (json!(new.as_shown()), json!(old.as_shown()));
+    let new_shown = json!(new.as_shown());
+    let old_shown = json!(old.as_shown());
     let mut changes = Vec::new();
     compare("", &old_shown, &new_shown, &mut changes);
     if changes.is_empty() && new.mode.is_job() {

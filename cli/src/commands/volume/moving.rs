@@ -111,7 +111,8 @@ impl Tracker {
             self.failure = Some(progress.error);
             return Ok(());
         }
-        let (bars, quiet) = (&self.bars, self.quiet || !stderr().is_terminal());
+        let bars = &self.bars;
+        let quiet = self.quiet || !stderr().is_terminal();
         let moving = self.volumes.entry(progress.volume.clone()).or_insert_with(|| {
             let bar = if quiet { ProgressBar::hidden() } else { bars.add(ProgressBar::new_spinner()) };
             bar.set_style(ProgressStyle::default_spinner());

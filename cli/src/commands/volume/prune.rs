@@ -34,7 +34,8 @@ pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError
     let unlisted = nodes.iter().find(|node| !node.error.is_empty());
     let mut failed =
         unlisted.map(|node| CliError::Failed(format!("the volumes of node {} were not pruned", node.hostname)));
-    let (mut deleted, mut bytes) = (String::new(), 0);
+    let mut deleted = String::new();
+    let mut bytes = 0;
     for (node, volume) in unused {
         match client.delete(&path(&volume.name, "", &node.id)).await {
             Ok(()) => {

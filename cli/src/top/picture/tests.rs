@@ -36,7 +36,8 @@ fn every_pane_is_drawn() {
     state.take_event(happened(NOW - 4_000_000_000, "web"), NOW);
     state.take_event(happened(NOW - 2_000_000_000, "db"), NOW);
     let used = |time_ns, processor_ns| {
-        let (id, memory_bytes) = ("task-1".to_owned(), Some(5 << 20));
+        let id = "task-1".to_owned();
+        let memory_bytes = Some(5 << 20);
         let task =
             TaskUsage { id, service: "web".to_owned(), time_ns, processor_ns, memory_bytes, ..TaskUsage::default() };
         vec![NodeUsage { tasks: vec![task], ..NodeUsage::default() }]

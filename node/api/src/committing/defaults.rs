@@ -48,7 +48,8 @@ impl Defaults {
             }
         }
         let words = |words: Option<Words>| words.map(Vec::from).map(|words| if words == [""] { vec![] } else { words });
-        let (entrypoint, cmd) = (words(newer.entrypoint), words(newer.cmd).unwrap_or_default());
+        let entrypoint = words(newer.entrypoint);
+        let cmd = words(newer.cmd).unwrap_or_default();
         // The arguments of one program are not those of another.
         if !cmd.is_empty() || entrypoint.as_ref().is_some_and(|words| !words.is_empty()) {
             self.cmd = Some(Words::Many(cmd));

@@ -75,7 +75,10 @@ fn ports(word: &str) -> Option<impl Iterator<Item = String>> {
 
 /// Splits a text as a shell does, and replaces `$NAME` and `${NAME}`.
 fn words(text: &str, value_of: &dyn Fn(&str) -> String) -> Result<Vec<String>, String> {
-    let (mut words, mut word, mut quote, mut bytes) = (Vec::new(), None::<String>, None, 0);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
+    let mut bytes = 0;
     let mut rest = text.chars().peekable();
     while let Some(next) = rest.next() {
         let piece = match (next, quote) {

@@ -226,7 +226,8 @@ mod tests {
         };
         let [created, running] = [Phase::Created, Phase::Running].map(container);
         let [failed, ended] = [Phase::Ended(None), Phase::Ended(Some(3))].map(container);
-        let (create, start) = ("5 container create (name=web.1.x)", "5 container start (name=web.1.x)");
+        let create = "5 container create (name=web.1.x)";
+        let start = "5 container start (name=web.1.x)";
         let die = "5 container die (exitCode=3, name=web.1.x)";
         for (name, before, after, want) in [
             ("made", None, Some(&created), &[create][..]),

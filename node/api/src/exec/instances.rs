@@ -195,7 +195,8 @@ mod tests {
 
     #[test]
     fn a_program_runs_once_and_its_result_is_kept_for_a_while() {
-        let (mut instances, now) = (Instances::default(), Instant::now());
+        let mut instances = Instances::default();
+        let now = Instant::now();
         let id = add(&mut instances, 1, 1, now);
         assert_eq!(instances.get("x").err().unwrap().message, "No such exec instance: x");
         assert_eq!(instances.start(&id, now).unwrap().0, TaskId(1));
@@ -216,7 +217,8 @@ mod tests {
 
     #[test]
     fn a_container_with_all_the_programs_it_may_have_leaves_room_for_others() {
-        let (mut instances, now) = (Instances::default(), Instant::now());
+        let mut instances = Instances::default();
+        let now = Instant::now();
         let start = |instances: &mut Instances, number: usize, task: u128| {
             let id = add(instances, number, task, now);
             instances.start(&id, now).map(|_| ()).map_err(|error| error.status.as_u16())

@@ -84,7 +84,8 @@ async fn answer_here(
         return engine.pass(at_task::redirect(request, &call.path_at_engine(&container)?)?).await;
     }
     let client = request.extensions_mut().remove::<OnUpgrade>().map(Extension);
-    let (uri, headers) = (request.uri().clone(), request.headers().clone());
+    let uri = request.uri().clone();
+    let headers = request.headers().clone();
     let body = String::from_request(request, &api).await;
     let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
     let api = State(api);

@@ -52,7 +52,9 @@ pub(super) async fn serve<L>(mut listener: L, router: Router, shutdown: impl Fut
 where
     L: Listener<Io: Client>,
 {
-    let (ending, connections, mut shutdown) = (CancellationToken::new(), TaskTracker::new(), pin!(shutdown));
+    let ending = CancellationToken::new();
+    let connections = TaskTracker::new();
+    let mut shutdown = pin!(shutdown);
     loop {
         let stream = tokio::select! {
             () = &mut shutdown => break,
@@ -204,7 +206,8 @@ mod tests {
                 .route("/follow", get(follow))
                 .route("/leave", post(leave_http));
             let (stream, theirs) = duplex(4096);
-            let (clock, ending) = (Clock(Arc::new(watch::channel(Instant::now()).0)), CancellationToken::new());
+            let clock = Clock(Arc::new(watch::channel(Instant::now()).0));
+            let ending = CancellationToken::new();
             let mut http = http();
             http.timer(clock.clone());
             tokio::spawn(talk(http, theirs, (Hangup::Peer(CancellationToken::new()), None), router, ending.clone()));

@@ -78,7 +78,8 @@ impl TcpSocket {
 
     async fn listen(address: SocketAddr, tls: Option<TlsAcceptor>, reads_only: bool) -> io::Result<Self> {
         let listener = TcpListener::bind(address).await?;
-        let (room, shaking) = (Room::new(CONNECTIONS), Room::new(HANDSHAKES));
+        let room = Room::new(CONNECTIONS);
+        let shaking = Room::new(HANDSHAKES);
         Ok(Self { listener, tls, reads_only, room, handshakes: JoinSet::new(), shaking })
     }
 

@@ -45,7 +45,8 @@ struct Guarded {
 }
 
 async fn guarded() -> Guarded {
-    let (authority, directory) = (authority("ours"), tempfile::tempdir().unwrap());
+    let authority = authority("ours");
+    let directory = tempfile::tempdir().unwrap();
     let (cert, key) = issued(&authority, ExtendedKeyUsagePurpose::ServerAuth);
     let file = |name: &str, text: &str| {
         let path = directory.path().join(name);
@@ -162,7 +163,8 @@ async fn a_client_with_many_requests_for_metrics_leaves_room_for_another() {
 #[tokio::test]
 async fn silent_callers_keep_nobody_out() {
     let guarded = guarded().await;
-    let (mut silent, deadline) = (Vec::new(), Instant::now() + WAIT);
+    let mut silent = Vec::new();
+    let deadline = Instant::now() + WAIT;
     // Open connections until one is closed at once: then the limit on handshakes of one client is reached.
     let mut closed = 0;
     while closed == 0 {
@@ -195,7 +197,8 @@ async fn a_port_without_a_check_is_for_this_machine_alone() {
         assert!(matches!(error, ListenError::Open { .. }), "{host}: {error}");
         assert!(error.to_string().contains("use --tlsverify with --tlscacert, --tlscert and --tlskey"), "{error}");
     }
-    let (authority, directory) = (authority("ours"), tempfile::tempdir().unwrap());
+    let authority = authority("ours");
+    let directory = tempfile::tempdir().unwrap();
     let (cert, key) = issued(&authority, ExtendedKeyUsagePurpose::ServerAuth);
     let files = ["cert", "key"].map(|name| directory.path().join(name));
     fs::write(&files[0], cert).unwrap();
@@ -225,7 +228,8 @@ async fn web_pages_reach_nothing() {
 
 #[test]
 fn files_that_are_no_use_are_named() {
-    let (authority, directory) = (authority("ours"), tempfile::tempdir().unwrap());
+    let authority = authority("ours");
+    let directory = tempfile::tempdir().unwrap();
     let file = |name: &str, text: &str| {
         let path = directory.path().join(name);
         fs::write(&path, text).unwrap();

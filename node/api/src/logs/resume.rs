@@ -321,7 +321,8 @@ mod tests {
         let well = Some(Standing { node_down: false, has_ended: false });
         let broke = |lasted| Last::Break { reason: "why".to_owned(), lasted };
         let mut progress = Progress::new(query(None, None));
-        let (mut notices, mut waited) = (0, Duration::ZERO);
+        let mut notices = 0;
+        let mut waited = Duration::ZERO;
         let steps = loop {
             match progress.step(well, broke(Duration::ZERO)) {
                 Step::Wait { pause, tell } => {

@@ -56,7 +56,8 @@ impl TaskMetrics {
     /// Starts a measurement, unless one is in progress, and waits for it for a limited time.
     pub(super) async fn refresh(&self, api: &Api, me: NodeId) {
         let is_old = self.last().at.is_none_or(|at| at.elapsed() > AGE_MAX);
-        let (api, metrics) = (api.clone(), self.clone());
+        let api = api.clone();
+        let metrics = self.clone();
         let look = tokio::spawn(async move {
             let Ok(_looking) = metrics.looking.try_lock() else { return };
             if let Ok(mut tasks) = of_own_tasks(&api, me).await {
@@ -74,14 +75,15 @@ impl Collector for TaskMetrics {
         let labels = |task: &TaskUsage| {
             [("service", task.service.clone()), ("name", task.name.clone()), ("task", task.id.clone())]
         };
-        let (help, kind) = ("CPU time used by a task on this node", ConstCounter::new(0.0).metric_type());
+        let help = "CPU time used by a task on this node";
+        let kind = ConstCounter::new(0.0).metric_type();
         let mut family = encoder.encode_descriptor("shoal_task_cpu_seconds", help, None, kind)?;
         for task in tasks {
             let seconds = task.processor_ns as f64 / 1e9;
             ConstCounter::new(seconds).encode(family.encode_family(&labels(task))?)?;
         }
-        let (help, kind) =
-            ("Memory used by a task on this node, without reclaimable cache", ConstGauge::new(0i64).metric_type());
+        let help = "Memory used by a task on this node, without reclaimable cache";
+        let kind = ConstGauge::new(0i64).metric_type();
         let mut family = encoder.encode_descriptor("shoal_task_memory_bytes", help, None, kind)?;
         for task in tasks {
             let Some(bytes) = task.memory_bytes else { continue };

@@ -81,7 +81,8 @@ impl Contents {
         let ready = self.snapshot.nodes.iter().filter(|node| node.state == NodeState::Ready).count();
         let all = self.snapshot.nodes.len();
         let yes = |yes| if yes { ("yes", "well") } else { ("no", "bad") };
-        let (quorum, agree) = (yes(self.status.quorum), yes(self.status.agree));
+        let quorum = yes(self.status.quorum);
+        let agree = yes(self.status.agree);
         let waiting_is = if waiting == 0 { "" } else { "busy" };
         html.markup("<dl class=\"sums\">");
         for (name, value, class) in [
@@ -188,7 +189,8 @@ impl Contents {
         }
         html.markup("</td><td class=\"wide short\">");
         if let Some(status) = &node.status {
-            let (cores, gib) = (status.nano_cpus / 1_000_000_000, status.memory_bytes as f64 / f64::from(1 << 30));
+            let cores = status.nano_cpus / 1_000_000_000;
+            let gib = status.memory_bytes as f64 / f64::from(1 << 30);
             html.text(format_args!("{}, {gib:.1} GiB", counted(cores as usize, "core", "cores")));
         }
         html.markup("</td><td class=\"wide\">").text(node.status.as_ref().map_or("", |status| &status.engine));

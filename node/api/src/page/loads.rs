@@ -90,7 +90,8 @@ mod tests {
     #[test]
     fn a_service_uses_what_its_tasks_use() {
         let task = |id: &str, time_ns, processor_ns| {
-            let (id, service) = (id.to_owned(), "web".to_owned());
+            let id = id.to_owned();
+            let service = "web".to_owned();
             TaskUsage { id, service, time_ns, processor_ns, memory_bytes: Some(10), ..TaskUsage::default() }
         };
         let first = Loads::default().next([task("a", 0, 0), task("b", 0, 0)].into_iter());

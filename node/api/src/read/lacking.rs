@@ -25,7 +25,8 @@ impl Source<'_> {
     /// Returns the services that have fewer running tasks than they should, or may lack their data, by identifier.
     /// `now` is the time of day.
     pub(super) fn lacking(&self, now: WallTime) -> Vec<LackingService> {
-        let (up, copies) = (self.up(), self.copies());
+        let up = self.up();
+        let copies = self.copies();
         let lack = |(id, object, spec): (ServiceId, &ServiceObject, &ServiceSpec)| {
             let reason = self.lack_of(id, object, spec, &up, now).or_else(|| self.unused_copy(spec, &copies))?;
             let Counts { running, desired, .. } = self.counts(id, object, &spec.mode, &up);

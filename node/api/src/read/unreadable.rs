@@ -61,7 +61,8 @@ impl Source<'_> {
     /// Returns a secret, config or network with its identifier as its name.
     pub(super) fn unreadable_object(&self, kind: Kind, id: ObjectId) -> Option<ObjectHead> {
         self.store.unreadable(&Key::Object(kind, id))?;
-        let (name, spec) = (id.to_string(), serde_json::json!({"Name": id}).to_string());
+        let name = id.to_string();
+        let spec = serde_json::json!({"Name": id}).to_string();
         Some(ObjectHead { index: 0, created: WallTime(0), updated: WallTime(0), key_generation: 0, name, spec })
     }
 }

@@ -54,7 +54,8 @@ pub fn network(view: &ObjectView) -> Network {
 /// Renders a network with this node's containers in it and, if `is_verbose`, with all its services and their tasks.
 pub fn network_with_users(view: &ObjectView, seen: &Snapshot, is_verbose: bool) -> Network {
     let mut shown = network(view);
-    let (mut containers, mut peers) = (BTreeMap::new(), BTreeSet::new());
+    let mut containers = BTreeMap::new();
+    let mut peers = BTreeSet::new();
     let place =
         |task: &TaskView| task.networks.iter().find(|(network, _)| network.id == view.id).map(|(_, address)| *address);
     for task in seen.tasks.iter().filter(|task| task.state() == TaskState::Running) {
@@ -89,7 +90,8 @@ pub fn network_with_users(view: &ObjectView, seen: &Snapshot, is_verbose: bool) 
                     .map(|port| format!("Target: {}, Publish: {}", port.target_port, port.published_port));
                 NetworkService { vip, ports: ports.collect(), ..NetworkService::default() }
             });
-            let (endpoint_ip, info) = (address.to_string(), BTreeMap::from([("Host IP".to_owned(), ip)]));
+            let endpoint_ip = address.to_string();
+            let info = BTreeMap::from([("Host IP".to_owned(), ip)]);
             of_service.tasks.push(NetworkTask { name, endpoint_ip, info, ..NetworkTask::default() });
         }
     }

@@ -23,7 +23,8 @@ pub(super) struct Wanted {
 /// Applies the settings that a client sent to those of a cluster.
 pub(super) fn read(sent: &ClusterSpec, cluster: &ClusterObject) -> Result<Wanted, ApiError> {
     sent.check()?;
-    let (mut settings, mut shown) = (cluster.settings.clone(), cluster.shown());
+    let mut settings = cluster.settings.clone();
+    let mut shown = cluster.shown();
     if let Some(history) = sent.orchestration.task_history_retention_limit {
         // A negative number means that all tasks are kept.
         settings.task_history =

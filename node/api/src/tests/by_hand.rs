@@ -13,7 +13,8 @@ use super::*;
 #[async_trait]
 impl ByHand for Shelf {
     async fn status(&self, _: TaskId, path: &str) -> Result<Option<PathStatus>, DriverError> {
-        let (name, link_target) = ("etc".to_owned(), String::new());
+        let name = "etc".to_owned();
+        let link_target = String::new();
         Ok((path == "/etc").then_some(PathStatus {
             name,
             bytes: 0,

@@ -88,7 +88,8 @@ async fn a_node_that_asks_for_many_checks_of_networks_keeps_no_other_waiting() {
 
 #[tokio::test]
 async fn a_socket_that_only_reads_shows_the_cluster_and_changes_nothing() {
-    let (router, reader) = (api(Fake::new()), program(1000, true));
+    let router = api(Fake::new());
+    let reader = program(1000, true);
     for (client, paths) in [
         (
             "Traefik",
@@ -162,7 +163,8 @@ async fn a_worker_reads_the_output_of_its_own_services() {
 
 #[tokio::test]
 async fn the_log_tells_who_changes_something() {
-    let (router, logged) = (api(Fake::new()), Logged::capture());
+    let router = api(Fake::new());
+    let logged = Logged::capture();
     let client = Who::Client { address: [10, 0, 0, 9].into(), name: Some("ci".to_owned()) };
     send(&router, program(1000, false), (Method::DELETE, "/v1.41/services/web"), Body::empty()).await;
     send(&router, Caller { who: client, reads_only: false }, (Method::POST, "/swarm/join"), Body::empty()).await;

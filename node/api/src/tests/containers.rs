@@ -200,7 +200,8 @@ impl Images for Shelf {
         let layer = |stage| LayerState { digest: "sha256:aabbccddeeff00".to_owned(), bytes: 9, stage };
         let state = move |stage| PullState { digest: Some("sha256:aa".to_owned()), layers: vec![layer(stage)] };
         let (sender, receiver) = watch::channel(PullState::default());
-        let (image, is_known) = (image.to_owned(), auth.is_some_and(|auth| auth.username == "u"));
+        let image = image.to_owned();
+        let is_known = auth.is_some_and(|auth| auth.username == "u");
         let work = async move {
             if !is_known {
                 let reason = "no basic auth credentials".to_owned();
@@ -256,7 +257,8 @@ impl Volumes for Shelf {
 
     async fn create_volume(&self, name: &str, settings: &VolumeSettings) -> Result<VolumeInfo, DriverError> {
         let path = format!("/data/volumes/{name}/_data").into();
-        let (name, settings) = (name.to_owned(), settings.clone());
+        let name = name.to_owned();
+        let settings = settings.clone();
         Ok(VolumeInfo { name, settings, created: at(0), path, bytes: None, written: None })
     }
 

@@ -14,7 +14,9 @@ async fn tasks_are_found_by_what_people_call_them() {
         put(&mut store, Key::Slot(ServiceId(11), name), &value::Value::Slot(Slot { tasks: vec![global] }));
     }
     let server = Server::start(fake);
-    let (first, second, failed) = (TaskId(10_000_001), TaskId(10_000_002), TaskId(11_000_007));
+    let first = TaskId(10_000_001);
+    let second = TaskId(10_000_002);
+    let failed = TaskId(11_000_007);
     for (name, want) in [
         (first.to_string(), Ok(first)),
         ("web.2".to_owned(), Ok(second)),

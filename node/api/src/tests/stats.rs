@@ -35,7 +35,8 @@ pub(super) fn of_task(task: TaskId) -> ContainerStats {
 #[tokio::test]
 async fn containers_are_measured_for_dockers_client() {
     let server = Server::start(Fake { inventory: Some(Arc::new(Shelf)), ..Fake::new() });
-    let (ended, running) = ("1".repeat(64), "2".repeat(64));
+    let ended = "1".repeat(64);
+    let running = "2".repeat(64);
     let once = server.get(&format!("/containers/{running}/stats?stream=false&one-shot=true")).await;
     assert_eq!((&once["read"], &once["preread"]), (&json!(NOW.to_string()), &json!("0001-01-01T00:00:00Z")));
     assert_eq!((&once["cpu_stats"]["online_cpus"], &once["precpu_stats"]["online_cpus"]), (&json!(2), &Value::Null));

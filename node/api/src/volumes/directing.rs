@@ -93,7 +93,8 @@ impl Api {
             let tickets = (ticket.to_owned(), all.iter().cloned().collect());
             return Ok(between::lines(self.backend.moves().await?.receive_volume(volume, route.from, tickets).await?));
         }
-        let (from, all) = (route.from, all.join(","));
+        let from = route.from;
+        let all = all.join(",");
         self.post(route.to, format!("/shoal/volumes/{volume}/take?from={from}&ticket={ticket}&with={all}"), "").await
     }
 

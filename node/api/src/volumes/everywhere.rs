@@ -131,7 +131,8 @@ impl Api {
 
     async fn own_volumes(&self, sizes: bool) -> Result<NodeVolumes, ApiError> {
         let volumes = self.backend.volumes().await?;
-        let (found, users) = (volumes.volumes(sizes).await?, volumes.volume_users().await?);
+        let found = volumes.volumes(sizes).await?;
+        let users = volumes.volume_users().await?;
         let place = |volume: shoal_containers::driver::volumes::VolumeInfo| PlacedVolume {
             users: users
                 .iter()

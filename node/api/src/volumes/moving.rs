@@ -193,7 +193,9 @@ impl View {
             let template = service.spec.template();
             let request = scheduler::Request::new(service.id, &template, &service.object.ports);
             if let Some(refusal) = request.refusal(self.to.id, &cluster) {
-                let (name, to, reason) = (&service.spec.name, self.to.hostname(), scheduler::Refusals::from(refusal));
+                let name = &service.spec.name;
+                let to = self.to.hostname();
+                let reason = scheduler::Refusals::from(refusal);
                 return Err(ApiError::invalid(format!(
                     "node {to} does not take the tasks of service {name}: {reason}"
                 )));

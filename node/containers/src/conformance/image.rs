@@ -40,7 +40,8 @@ impl TestImage {
             "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{}", sha256(layer))] },
             "history": [{ "created": "2026-01-01T00:00:00Z", "created_by": "conformance suite" }],
         }))?;
-        let (layer_digest, config_digest) = (sha256(layer), sha256(&config));
+        let layer_digest = sha256(layer);
+        let config_digest = sha256(&config);
         let manifest = serde_json::to_vec(&json!({
             "schemaVersion": 2,
             "mediaType": "application/vnd.oci.image.manifest.v1+json",

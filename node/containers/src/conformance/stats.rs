@@ -21,7 +21,8 @@ impl Suite<'_> {
         ensure!(memory.limit == Some(64 << 20) && memory.used().is_some_and(|used| used > 0), "{memory:?}");
         ensure!(first.pids_stats.current == Some(1), "{:?}", first.pids_stats);
         ensure!(first.networks.as_ref().is_some_and(|networks| !networks.is_empty()), "{:?}", first.networks);
-        let (total, started) = (first.cpu_stats.cpu_usage.total_usage, Instant::now());
+        let total = first.cpu_stats.cpu_usage.total_usage;
+        let started = Instant::now();
         while within(self.driver.stats(plan.task)).await?.cpu_stats.cpu_usage.total_usage <= total {
             ensure!(started.elapsed() < CALL_MAX, "it works, and no processor time passes: {total}");
             tokio::time::sleep(PAUSE).await;

@@ -36,7 +36,8 @@ fn writable(mounts: &str, kinds: &str, own: &[String]) -> Vec<PathBuf> {
         kinds.lines().filter_map(|line| line.strip_prefix('\t')).chain(WITHOUT_DEVICE).collect();
     let point = |line: &str| {
         let (mount, filesystem) = line.split_once(" - ")?;
-        let (mount, filesystem): (Vec<&str>, Vec<&str>) = (mount.split(' ').collect(), filesystem.split(' ').collect());
+        let mount: Vec<&str> = mount.split(' ').collect();
+        let filesystem: Vec<&str> = filesystem.split(' ').collect();
         let is_writable = |options: &str| options.split(',').any(|option| option == "rw");
         let is_kept =
             local.contains(filesystem.first()?) && is_writable(mount.get(5)?) && is_writable(filesystem.get(2)?);

@@ -225,7 +225,8 @@ fn expanded(plan: &ContainerPlan, contents: Vec<FileContent>) -> Result<Vec<Zero
         let files = plan.files.iter().zip(&contents).filter(move |(file, _)| file.kind == kind);
         files.map(|(file, content)| (file.target.as_str(), content.bytes.as_slice())).collect::<Vec<_>>()
     };
-    let (secrets, configs) = (of(Kind::Secret), of(Kind::Config));
+    let secrets = of(Kind::Secret);
+    let configs = of(Kind::Config);
     let context = PayloadContext { task: &plan.context, env: &plan.spec.env, secrets: &secrets, configs: &configs };
     let mut expanded = Vec::new();
     for (file, content) in plan.files.iter().zip(&contents) {

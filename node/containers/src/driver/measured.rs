@@ -61,7 +61,8 @@ impl DriverMetrics {
     /// Creates the metrics and registers them.
     pub fn register(registry: &mut Registry) -> Self {
         let empty: fn() -> Histogram = || Histogram::new(BUCKETS);
-        let (seconds, actions) = (Family::new_with_constructor(empty), Family::new_with_constructor(empty));
+        let seconds = Family::new_with_constructor(empty);
+        let actions = Family::new_with_constructor(empty);
         let metrics = Self { calls: Family::default(), seconds, actions };
         let help = "Finished calls of the container driver, by call and outcome";
         registry.register("shoal_driver_calls", help, metrics.calls.clone());
@@ -108,7 +109,8 @@ impl Drop for Pending<'_> {
     fn drop(&mut self) {
         // It is normal to stop waiting for the end or the health of a container.
         let is_left = self.call.lasts && self.outcome == ABANDONED;
-        let (call, outcome) = (self.call.name, if is_left { "left" } else { self.outcome });
+        let call = self.call.name;
+        let outcome = if is_left { "left" } else { self.outcome };
         let seconds = self.began.elapsed().as_secs_f64();
         self.metrics.calls.get_or_create(&OutcomeLabels { call, outcome }).inc();
         if !self.call.lasts {
@@ -376,7 +378,8 @@ mod tests {
         let line = logged.lines().pop().unwrap();
         assert_eq!(line["fields"]["outcome"], "ok");
         assert!(line["fields"]["seconds"].as_f64().is_some());
-        let (span, task) = (&line["span"], TaskId(7).to_string());
+        let span = &line["span"];
+        let task = TaskId(7).to_string();
         assert_eq!((&span["name"], &span["call"]), (&"driver".into(), &"prepare".into()));
         assert_eq!((&span["task"], &span["image"]), (&task.into(), &"fake/app".into()));
     }

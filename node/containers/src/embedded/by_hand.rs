@@ -32,14 +32,17 @@ impl ByHand for Storage {
     }
 
     async fn copy_out(&self, task: TaskId, path: &str) -> Result<Files, DriverError> {
-        let ((directory, bundle), path) = (self.bundle(task)?, path.to_owned());
+        let (directory, bundle) = self.bundle(task)?;
+        let path = path.to_owned();
         Ok(in_pieces(move |out| {
             with_root(&directory, &bundle, |root| copy::write(root, &path, out)).map_err(io::Error::other)?
         }))
     }
 
     async fn copy_in(&self, task: TaskId, directory: &str, archive: Files, how: Placing) -> Result<(), DriverError> {
-        let (container, path, archive) = (self.bundle(task)?, directory.to_owned(), reader(archive));
+        let container = self.bundle(task)?;
+        let path = directory.to_owned();
+        let archive = reader(archive);
         // A task's container starts once, so nothing would read the files of one that does not run.
         if container.1.standing.is_none() {
             running(&container)?;
@@ -59,7 +62,8 @@ impl ByHand for Storage {
 
     async fn attach(&self, task: TaskId, wish: Wish) -> Result<Attached, DriverError> {
         let container = self.bundle(task)?;
-        let (state, what) = (running(&container)?, "failed to attach to the container");
+        let state = running(&container)?;
+        let what = "failed to attach to the container";
         match attaching::ask_supervisor(&container.0, wish).await {
             Ok(attached) => Ok(attached),
             Err(error) => {
@@ -74,7 +78,8 @@ impl ByHand for Storage {
     }
 
     async fn signal(&self, task: TaskId, signal: &str) -> Result<(), DriverError> {
-        let (signal, container) = (number_of(signal)?, self.bundle(task)?);
+        let signal = number_of(signal)?;
+        let container = self.bundle(task)?;
         let state = running(&container)?;
         if signal == libc::SIGKILL {
             return life::kill(&container.1, &state).await;

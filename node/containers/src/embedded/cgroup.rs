@@ -64,7 +64,8 @@ pub fn read(group: &str, file: &str) -> Option<String> {
 pub fn processes(group: &str) -> io::Result<BTreeSet<u32>> {
     let own = hierarchies()?.into_iter().map(|root| root.join(group)).find(|path| path.exists());
     let mut left = vec![own.ok_or(io::ErrorKind::NotFound)?];
-    let (mut processes, mut seen) = (BTreeSet::new(), 0);
+    let mut processes = BTreeSet::new();
+    let mut seen = 0;
     while let Some(group) = left.pop() {
         seen += 1;
         if seen > GROUPS_MAX {
@@ -119,7 +120,8 @@ impl Visit {
             Path::new("/sys/fs/cgroup").join(group).parent().map_or(Ok(()), fs::create_dir_all)?;
             return Ok(visit);
         }
-        let (mounts, own) = (fs::read_to_string("/proc/self/mountinfo")?, fs::read_to_string("/proc/self/cgroup")?);
+        let mounts = fs::read_to_string("/proc/self/mountinfo")?;
+        let own = fs::read_to_string("/proc/self/cgroup")?;
         for (root, own) in without_controllers(&mounts, &own) {
             // A process whose own group is out of sight could not go back.
             let Ok(back) = OpenOptions::new().write(true).open(root.join(own).join("cgroup.procs")) else { continue };
@@ -153,7 +155,8 @@ fn without_controllers<'a>(mounts: &'a str, groups: &'a str) -> Vec<(&'a Path, &
     let hierarchy = |line: &'a str| {
         let (mount, source) = line.split_once(" - ")?;
         let root = Path::new(mount.split(' ').nth(4)?);
-        let (kind, options) = (source.split(' ').next()?, source.rsplit(' ').next()?);
+        let kind = source.split(' ').next()?;
+        let options = source.rsplit(' ').next()?;
         match kind {
             "cgroup" => Some((root, group_in(options.split(',').find(|option| option.starts_with("name="))?)?)),
             "cgroup2" => Some((root, group_in("")?)),

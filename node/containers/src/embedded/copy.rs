@@ -121,7 +121,8 @@ pub(super) fn read(
 /// Follows all symbolic links of a path. The file to which they lead need not exist.
 fn without_links(root: &Root, path: &Path) -> rustix::io::Result<PathBuf> {
     let mut left: Vec<OsString> = path.iter().rev().map(OsString::from).collect();
-    let (mut real, mut links) = (PathBuf::new(), 0);
+    let mut real = PathBuf::new();
+    let mut links = 0;
     while let Some(name) = left.pop() {
         match name.to_str() {
             Some(".") => continue,

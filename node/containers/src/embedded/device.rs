@@ -59,7 +59,8 @@ impl Device {
         let missing = |key: &str| format!("missing required option: {key:?}");
         let kind = given("type").ok_or_else(|| missing("type"))?;
         let source = given("device").ok_or_else(|| missing("device"))?;
-        let (mut flags, mut data) = (MountFlags::empty(), Vec::new());
+        let mut flags = MountFlags::empty();
+        let mut data = Vec::new();
         for word in options.get("o").into_iter().flat_map(|text| text.split(',')).filter(|word| !word.is_empty()) {
             match FLAGS.iter().find(|(name, ..)| *name == word) {
                 Some((_, true, flag)) => flags.remove(*flag),

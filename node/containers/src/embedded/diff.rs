@@ -54,9 +54,12 @@ fn is_still_there(directory: &BundleDir) -> io::Result<()> {
 }
 
 fn compare(first: &OwnedFd, now: &OwnedFd) -> io::Result<Vec<Change>> {
-    let (mut changes, mut bytes, mut left) = (BTreeMap::new(), 0, vec![Vec::new()]);
+    let mut changes = BTreeMap::new();
+    let mut bytes = 0;
+    let mut left = vec![Vec::new()];
     while let Some(directory) = left.pop() {
-        let (before, after) = (entries(first, &directory)?, entries(now, &directory)?);
+        let before = entries(first, &directory)?;
+        let after = entries(now, &directory)?;
         let deleted = before.keys().filter(|name| !after.contains_key(*name));
         for name in after.keys().chain(deleted) {
             let path = if directory.is_empty() { name.clone() } else { [&directory[..], name].join(&b'/') };
@@ -121,7 +124,7 @@ fn entries(root: &OwnedFd, path: &[u8]) -> io::Result<BTreeMap<Vec<u8>, Marks>> 
 
 fn marks(status: &Stat) -> Marks {
     let time = |seconds: i64, nanos: u64| seconds.wrapping_mul(1_000_000_000).wrapping_add_unsigned(nanos);
-    let (changed, modified) =
-        (time(status.st_ctime, status.st_ctime_nsec), time(status.st_mtime, status.st_mtime_nsec));
+    let changed = time(status.st_ctime, status.st_ctime_nsec);
+    let modified = time(status.st_mtime, status.st_mtime_nsec);
     Marks { mode: status.st_mode, owner: (status.st_uid, status.st_gid), version: (status.st_size, changed, modified) }
 }

@@ -154,7 +154,8 @@ impl ImageStore {
     /// Opens the images below a data directory and removes what a crash left. `used` are the layers of existing
     /// containers, which stay.
     pub fn open(data_dir: &Path, used: &BTreeSet<PathBuf>) -> Result<Self, ImageError> {
-        let (images, layers) = (data_dir.join("images"), data_dir.join("layers"));
+        let images = data_dir.join("images");
+        let layers = data_dir.join("layers");
         discard(&images.join("tmp"));
         for directory in [&images.join("blobs/sha256"), &images.join("recipes"), &images.join("tmp"), &layers] {
             fs::create_dir_all(directory)
@@ -279,7 +280,8 @@ impl ImageStore {
             .collect::<Option<_>>()
             .ok_or_else(|| ImageError::Invalid("the image names a layer by something else than SHA-256".to_owned()))?;
         if diff_ids.len() != image.layers.len() || diff_ids.len() > LAYERS_MAX {
-            let (named, present) = (diff_ids.len(), image.layers.len());
+            let named = diff_ids.len();
+            let present = image.layers.len();
             return Err(ImageError::Invalid(format!(
                 "the image names {named} layers, the archive has {present} (at most {LAYERS_MAX})"
             )));
@@ -332,7 +334,8 @@ impl ImageStore {
             return Ok(bytes);
         }
         let partial = self.layers.join(format!("partial-{}", self.counter.fetch_add(1, Ordering::Relaxed)));
-        let (recipe, failed) = (self.incoming()?, |error: io::Error| ImageError::io("failed to store a layer", error));
+        let recipe = self.incoming()?;
+        let failed = |error: io::Error| ImageError::io("failed to store a layer", error);
         fs::create_dir(&partial).map_err(failed)?;
         let result = unpack(archive.layer(member)?, &partial, &recipe.file, LAYER_BYTES_MAX).and_then(|unpacked| {
             if unpacked.diff_id != diff_id {

@@ -41,7 +41,8 @@ impl Inventory for Storage {
     }
 
     async fn image(&self, image: &str) -> Result<ImageDetails, DriverError> {
-        let (images, image) = (Arc::clone(&self.images), image.to_owned());
+        let images = Arc::clone(&self.images);
+        let image = image.to_owned();
         let details = tokio::task::spawn_blocking(move || images.details(&image)).await;
         details.map_err(failed("failed to read the image"))?.map_err(|error| self.image_error(error))
     }

@@ -226,9 +226,12 @@ fn file_number(line: &[u8]) -> Option<u64> {
 fn parse(stream: LogStream, line: &[u8]) -> Option<LogLine> {
     let line = line.strip_suffix(b"\n")?;
     let mut parts = line.splitn(3, |byte| *byte == b' ');
-    let (stamp, kind, text) = (parts.next()?, parts.next()?, parts.next()?);
+    let stamp = parts.next()?;
+    let kind = parts.next()?;
+    let text = parts.next()?;
     let (seconds, nanos) = std::str::from_utf8(stamp).ok()?.split_once('.')?;
-    let (seconds, nanos): (u64, u64) = (seconds.parse().ok()?, nanos.parse().ok()?);
+    let seconds: u64 = seconds.parse().ok()?;
+    let nanos: u64 = nanos.parse().ok()?;
     let time = WallTime(seconds.checked_mul(1_000_000_000)?.checked_add(nanos)?);
     let mut bytes = text.to_vec();
     match kind {

@@ -179,7 +179,8 @@ mod tests {
     /// Guards against CVE-2021-21285, CVE-2021-41190, CVE-2026-95839: manifests that are malformed, or are two things.
     #[test]
     fn manifests_and_indexes_are_recognised_and_nonsense_is_refused() {
-        let (one, two) = (descriptor('1', ""), descriptor('2', ""));
+        let one = descriptor('1', "");
+        let two = descriptor('2', "");
         let many = vec![one.as_str(); ENTRIES_MAX + 1].join(",");
         for (text, want) in [
             (format!(r#"{{"schemaVersion":2,"config":{one},"layers":[{two}]}}"#), Ok(false)),

@@ -275,8 +275,10 @@ impl<'a, W: Write> Packer<'a, W> {
         let size = status.st_size.cast_unsigned();
         let head = |is_new: bool| [&size.to_le_bytes()[..], &[u8::from(is_new)]].concat();
         let mut reader = Whole { file: File::from(file), offset: 0, size };
-        let (mut patch, mut hashes) = (head(earlier.is_none()), Vec::new());
-        let (mut block, mut reported) = (vec![0; BLOCK_BYTES], 0);
+        let mut patch = head(earlier.is_none());
+        let mut hashes = Vec::new();
+        let mut block = vec![0; BLOCK_BYTES];
+        let mut reported = 0;
         loop {
             let offset = reader.offset;
             let length = reader.read(&mut block)?;

@@ -32,7 +32,8 @@ pub fn resolve(
     config: &EmbeddedConfig,
     subnet: Subnet,
 ) -> Result<Bundle, DriverError> {
-    let (os, architecture) = (image.config.os.as_str(), image.config.architecture.as_str());
+    let os = image.config.os.as_str();
+    let architecture = image.config.architecture.as_str();
     // Tools that put images together from archives name neither.
     if !["", "linux"].contains(&os) || !["", platform_architecture()].contains(&architecture) {
         let own = platform_architecture();

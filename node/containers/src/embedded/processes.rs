@@ -54,7 +54,8 @@ fn parse(text: &str, pids: &BTreeSet<u32>) -> Result<Processes, String> {
     let mut lines = text.lines().filter(|line| !line.is_empty());
     let titles: Vec<String> = lines.next().unwrap_or_default().split_ascii_whitespace().map(str::to_owned).collect();
     let place = titles.iter().position(|title| title == "PID").ok_or("Couldn't find PID field in ps output")?;
-    let (mut rows, mut is_ours) = (Vec::new(), false);
+    let mut rows = Vec::new();
+    let mut is_ours = false;
     for line in lines {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         let Some(pid) = fields.get(place) else { continue };

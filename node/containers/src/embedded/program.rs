@@ -93,7 +93,8 @@ fn is_same(one: &File, other: &File) -> io::Result<bool> {
     if other.metadata()?.len() != bytes {
         return Ok(false);
     }
-    let (mut left, mut right) = (vec![0; COMPARED_BYTES], vec![0; COMPARED_BYTES]);
+    let mut left = vec![0; COMPARED_BYTES];
+    let mut right = vec![0; COMPARED_BYTES];
     let mut at = 0;
     while at < bytes {
         let count = usize::try_from(bytes - at).unwrap_or(COMPARED_BYTES).min(COMPARED_BYTES);
@@ -129,13 +130,16 @@ mod tests {
 
     #[test]
     fn a_running_copy_is_used_again_if_it_is_the_same_program() {
-        let (sleep, other) = (Path::new("/bin/sleep"), Path::new("/bin/sh"));
+        let sleep = Path::new("/bin/sleep");
+        let other = Path::new("/bin/sh");
         let first = SealedProgram::copy_of(sleep, []).unwrap();
         let inode = |program: &SealedProgram| rustix::fs::fstat(&program.0).unwrap().st_ino;
         let start = |program: &Path| Command::new(program).arg("1000").stdin(Stdio::null()).spawn().unwrap();
-        let (mut sealed, mut plain) = (start(&first.path()), start(sleep));
+        let mut sealed = start(&first.path());
+        let mut plain = start(sleep);
         let running = [plain.id(), sealed.id()];
-        let (again, different) = (SealedProgram::copy_of(sleep, running), SealedProgram::copy_of(other, running));
+        let again = SealedProgram::copy_of(sleep, running);
+        let different = SealedProgram::copy_of(other, running);
         for child in [&mut sealed, &mut plain] {
             child.kill().unwrap();
             child.wait().unwrap();

@@ -98,7 +98,9 @@ pub struct Puller {
 impl Puller {
     /// Creates the pulls into a store. Registries in `insecure` need neither a valid certificate nor TLS.
     pub fn new(images: Arc<ImageStore>, insecure: Vec<Insecure>) -> Arc<Self> {
-        let (layers, refusals, room) = (Layers::new(images.clone()), Refusals::default(), Room::new(PULLS));
+        let layers = Layers::new(images.clone());
+        let refusals = Refusals::default();
+        let room = Room::new(PULLS);
         Arc::new(Self {
             registries: Registries::new(insecure),
             sharing: Sharing::new(images.clone()),
@@ -147,7 +149,9 @@ impl Puller {
         {
             return Ok((state.clone(), pulling));
         }
-        let (this, auth, stages) = (Arc::clone(self), auth.cloned(), Stages::default());
+        let this = Arc::clone(self);
+        let auth = auth.cloned();
+        let stages = Stages::default();
         let state = stages.watch();
         // This is a task of its own, so that it goes on while the caller that began it does other things.
         let work = tokio::spawn(async move { this.pull_alone(&reference, auth.as_ref(), &stages).await });
@@ -199,7 +203,8 @@ impl Puller {
         incoming.source = Some(source);
         layout.write(&incoming.file).map_err(failed)?;
         stages.begin(&digest, &layers);
-        let (mut expected, mut present) = (Vec::new(), Vec::new());
+        let mut expected = Vec::new();
+        let mut present = Vec::new();
         // A user who pulls an image again gets the recipes that version 0.1 did not write, if there is room.
         let is_repeated = diff_ids.iter().all(|diff_id| self.images.has_layer(diff_id));
         for (layer, diff_id) in layers.iter().zip(&diff_ids) {
@@ -257,7 +262,8 @@ impl Found {
         let mut layout = Layout::default();
         let (top, mut document, bytes) = repository.manifest(reference.version()).await?;
         layout.add(&top.digest, bytes);
-        let (mut manifest_digest, mut indexes) = (top.digest.clone(), 0);
+        let mut manifest_digest = top.digest.clone();
+        let mut indexes = 0;
         let manifest = loop {
             let index = match document {
                 Document::Manifest(manifest) => break manifest,
@@ -286,7 +292,8 @@ impl Found {
         layout.add(&manifest.config.digest, config);
         let diff_ids = parsed.diff_ids().to_vec();
         if diff_ids.len() != manifest.layers.len() {
-            let (named, present) = (diff_ids.len(), manifest.layers.len());
+            let named = diff_ids.len();
+            let present = manifest.layers.len();
             return Err(invalid(format!("the image names {named} layers, its manifest {present}")).into());
         }
         layout.name(&top, reference);

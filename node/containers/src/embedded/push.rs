@@ -62,8 +62,10 @@ impl Push<'_> {
         let digest = format!("sha256:{}", hex::encode(Sha256::digest(&manifest)));
         for tag in references.iter().map(Reference::version) {
             repository.put_manifest(tag, MANIFEST_TYPE, manifest.clone()).await.map_err(refused)?;
-            let (images, changing) = (self.images.clone(), self.images.changing().await);
-            let (id, source) = (image.details.info.id.clone(), first.pinned_by(&digest));
+            let images = self.images.clone();
+            let changing = self.images.changing().await;
+            let id = image.details.info.id.clone();
+            let source = first.pinned_by(&digest);
             let note = move || images.note_pushed(&id, &source, &changing).map_err(io::Error::other);
             blocking("failed to note the image's digest", note).await?;
             self.report(PushStep::Tagged { tag: tag.to_owned(), digest: digest.clone(), bytes: manifest.len() }).await;
@@ -72,7 +74,9 @@ impl Push<'_> {
     }
 
     async fn layer(&self, repository: &mut Repository<'_>, layer: &str) -> Result<Descriptor, DriverError> {
-        let (images, name, what) = (self.images.clone(), layer.to_owned(), "failed to compress a layer");
+        let images = self.images.clone();
+        let name = layer.to_owned();
+        let what = "failed to compress a layer";
         self.report(PushStep::Preparing(name.clone())).await;
         let (compressed, blob) = blocking(what, move || compress(&images, &name)).await?;
         if repository.has_blob(&blob.digest).await.map_err(refused)? {
@@ -82,7 +86,10 @@ impl Push<'_> {
         let content = || {
             let file = compressed.file.try_clone().and_then(|mut file| file.rewind().map(|()| file));
             let pieces = file.map(|file| ReaderStream::with_capacity(tokio::fs::File::from_std(file), PIECE_BYTES));
-            let (steps, name, total, mut bytes) = (self.steps.clone(), layer.to_owned(), blob.size, 0);
+            let steps = self.steps.clone();
+            let name = layer.to_owned();
+            let total = blob.size;
+            let mut bytes = 0;
             let count = move |piece: &Bytes| {
                 bytes += piece.len() as u64;
                 // A client that is behind misses nothing but a figure.

@@ -91,10 +91,13 @@ impl<W: Write> Write for Hashing<W> {
 /// Writes the archive of the layer that is unpacked in `tree`. Fails at the end if that has another digest than
 /// `diff_id`: the archive had two files of one name, or somebody has changed the tree.
 pub fn assemble(recipe: impl Read, tree: &Path, diff_id: &str, out: impl Write) -> io::Result<()> {
-    let (mut recipe, tree, mut out) = (BufReader::new(GzDecoder::new(recipe)), File::open(tree)?, Hashing::new(out));
+    let mut recipe = BufReader::new(GzDecoder::new(recipe));
+    let tree = File::open(tree)?;
+    let mut out = Hashing::new(out);
     let mut kind = [0];
     while recipe.read(&mut kind)? == 1 {
-        let (mut bytes, mut length) = ([0; 8], [0; 4]);
+        let mut bytes = [0; 8];
+        let mut length = [0; 4];
         recipe.read_exact(&mut bytes).and_then(|()| recipe.read_exact(&mut length))?;
         let mut text = recipe.by_ref().take(u32::from_le_bytes(length).into());
         if kind == [BYTES] {

@@ -100,7 +100,8 @@ pub struct Resolved {
 impl Registries {
     /// Creates the access to registries. Those in `insecure` need neither a valid certificate nor TLS.
     pub fn new(insecure: Vec<Insecure>) -> Self {
-        let (certificates, silences) = (tls::DOCKER_CERTIFICATES.into(), Silences::default());
+        let certificates = tls::DOCKER_CERTIFICATES.into();
+        let silences = Silences::default();
         Self {
             insecure,
             certificates,
@@ -147,7 +148,8 @@ impl Registries {
             Ok(Resolved { descriptor, platforms: Vec::into_iter(platforms).filter(known).collect() })
         };
         tokio::time::timeout(RESOLVE_MAX, resolve).await.unwrap_or_else(|_| {
-            let (registry, source) = (reference.registry().to_owned(), io::ErrorKind::TimedOut.into());
+            let registry = reference.registry().to_owned();
+            let source = io::ErrorKind::TimedOut.into();
             Err(RegistryError::Unreachable { registry, source })
         })
     }
@@ -205,10 +207,13 @@ impl<'a> Repository<'a> {
     /// Fetches a small blob as a whole.
     pub async fn document(&mut self, descriptor: &Descriptor) -> Result<Bytes, RegistryError> {
         if descriptor.size > DOCUMENT_BYTES_MAX {
-            let (digest, bytes) = (&descriptor.digest, descriptor.size);
+            let digest = &descriptor.digest;
+            let bytes = descriptor.size;
             return Err(self.invalid(format!("{digest} of {bytes} bytes exceeds {DOCUMENT_BYTES_MAX} bytes")));
         }
-        let (mut bytes, mut received, patience) = (Vec::new(), Received::default(), self.registries.document);
+        let mut bytes = Vec::new();
+        let mut received = Received::default();
+        let patience = self.registries.document;
         let mut download = Download::new(self, descriptor, &mut received, patience);
         while let Some(piece) = download.next().await? {
             bytes.truncate(usize::try_from(piece.at).unwrap_or_default());

@@ -101,7 +101,9 @@ fn is_static(path: &Path) -> bool {
     let bytes = |at: usize, count: usize| program.get(at..at + count);
     let u16_at = |at| bytes(at, 2).map_or(0, |b| usize::from(u16::from_le_bytes([b[0], b[1]])));
     let u32_at = |at| bytes(at, 4).map_or(0, |b| u32::from_le_bytes([b[0], b[1], b[2], b[3]]));
-    let (table, size, count) = (u32_at(32) as usize, u16_at(54), u16_at(56));
+    let table = u32_at(32) as usize;
+    let size = u16_at(54);
+    let count = u16_at(56);
     let asks_for_loader = (0..count).any(|index| u32_at(table.saturating_add(index * size)) == INTERPRETER);
     program.starts_with(b"\x7fELF\x02\x01") && !asks_for_loader
 }

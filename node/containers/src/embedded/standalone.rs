@@ -90,7 +90,8 @@ impl Own {
         };
         let fate =
             Fate { is_running: matches!(life, Life::Running(_)), is_removed: false, exits: 0, exit, restarting: 0 };
-        let (bundle, fate) = (Mutex::new(Arc::new(bundle)), watch::Sender::new(fate));
+        let bundle = Mutex::new(Arc::new(bundle));
+        let fate = watch::Sender::new(fate);
         Arc::new(Self { directory, bundle, turn: Default::default(), fate, woken: Notify::new() })
     }
 
@@ -125,7 +126,8 @@ impl Own {
         change(&mut bundle, &mut standing);
         let bundle = Arc::new(Bundle { standing: Some(standing), ..bundle });
         if bundle != before {
-            let (path, stored) = (self.directory.path("bundle.json"), bundle.clone());
+            let path = self.directory.path("bundle.json");
+            let stored = bundle.clone();
             let written = blocking("failed to store the container", move || write_durably(&path, &*stored)).await;
             written.map_err(|error| error.or_full(&self.directory.0))?;
             *locked(&self.bundle) = bundle.clone();
@@ -141,7 +143,8 @@ impl Kept {
         let bundles = bundle::list(directory).map_err(failed("failed to list containers"))?;
         for (directory, bundle) in bundles.into_iter().filter(|(_, bundle)| bundle.standing.is_some()) {
             let look = || read_state(&directory).map_err(failed("failed to look at container"));
-            let (task, is_foreign) = (bundle.plan.task, !config.has_made(&bundle));
+            let task = bundle.plan.task;
+            let is_foreign = !config.has_made(&bundle);
             if let (Life::Running(state), true) = (look()?, is_foreign) {
                 life::stop(&bundle, &state).await?;
             }

@@ -142,7 +142,8 @@ impl Storage {
         let changing = self.images.changing().await;
         let choosing = self.choosing.lock().await;
         let uses = self.uses().map_err(failed("failed to list containers"))?;
-        let (images, image) = (Arc::clone(&self.images), image.to_owned());
+        let images = Arc::clone(&self.images);
+        let image = image.to_owned();
         let removed = tokio::task::spawn_blocking(move || images.remove(&image, &uses, force, &changing));
         let removed = removed.await.map_err(failed("failed to remove the image"))?;
         let (removed, aside) = removed.map_err(|error| self.image_error(error))?;
@@ -219,7 +220,9 @@ impl Storage {
 
     /// Returns what converts errors of pulling an image for callers of the driver.
     fn pull_errors(&self, image: &str) -> impl Fn(PullError) -> DriverError + Send + 'static {
-        let (image, node, data_dir) = (image.to_owned(), self.hostname.clone(), self.data_dir.clone());
+        let image = image.to_owned();
+        let node = self.hostname.clone();
+        let data_dir = self.data_dir.clone();
         move |error| match error {
             PullError::Registry(_) | PullError::TooLong => {
                 DriverError::NotPulled { image: image.clone(), node: node.clone(), reason: error.to_string() }

@@ -127,7 +127,9 @@ impl<R: Read> Read for Entry<'_, R> {
 
 /// Reads the headers of the next entry. Returns `None` at the end of the archive.
 fn next_entry<R: Read + Seek>(source: &mut Source<R>) -> io::Result<Option<Entry<'_, R>>> {
-    let (mut long_path, mut long_link, mut records) = (None, None, None);
+    let mut long_path = None;
+    let mut long_link = None;
+    let mut records = None;
     loop {
         let mut header = Header::new_old();
         if !source.header(header.as_mut_bytes())? || header.as_bytes().iter().all(|byte| *byte == 0) {

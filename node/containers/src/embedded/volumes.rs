@@ -138,7 +138,8 @@ impl Volumes for Storage {
 
     async fn remove_volume(&self, name: &str) -> Result<VolumeRemoval, DriverError> {
         let what = "failed to remove the volume";
-        let (volumes, containers) = (self.data_dir.join(DIRECTORY), self.containers.clone());
+        let volumes = self.data_dir.join(DIRECTORY);
+        let containers = self.containers.clone();
         let name = name.to_owned();
         let taken = {
             // With this lock, no container with the volume is prepared meanwhile. Deleting its files may take minutes,
@@ -155,7 +156,8 @@ impl Volumes for Storage {
     async fn create_volume(&self, name: &str, settings: &VolumeSettings) -> Result<VolumeInfo, DriverError> {
         Device::parse(&settings.options).map_err(|error| DriverError::Invalid(format!("create {name}: {error}")))?;
         validate_volume_name(name).map_err(|error| DriverError::Invalid(error.to_string()))?;
-        let (volume, name) = (VolumeDir(self.data_dir.join(DIRECTORY).join(name)), name.to_owned());
+        let volume = VolumeDir(self.data_dir.join(DIRECTORY).join(name));
+        let name = name.to_owned();
         let settings = settings.clone();
         let _choosing = self.choosing.lock().await;
         let create = move || {
@@ -167,7 +169,8 @@ impl Volumes for Storage {
     }
 
     async fn volume_users(&self) -> Result<Vec<VolumeUser>, DriverError> {
-        let (volumes, containers) = (self.data_dir.join(DIRECTORY), self.containers.clone());
+        let volumes = self.data_dir.join(DIRECTORY);
+        let containers = self.containers.clone();
         let list = move || {
             let mut users = Vec::new();
             for (directory, bundle) in bundle::list(&containers)? {
@@ -348,7 +351,8 @@ mod tests {
     #[test]
     fn a_volume_is_taken_away_whole_if_it_is_one() {
         let directory = tempfile::tempdir().unwrap();
-        let (volumes, containers) = (directory.path().join("volumes"), directory.path().join("containers"));
+        let volumes = directory.path().join("volumes");
+        let containers = directory.path().join("containers");
         fs::create_dir(&containers).unwrap();
         fs::create_dir_all(volumes.join("a/_data/b")).unwrap();
         let record = VolumeRecord { labels: BTreeMap::new(), created: WallTime(7), options: BTreeMap::new() };

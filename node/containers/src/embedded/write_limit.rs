@@ -31,7 +31,8 @@ pub async fn exceeded(directory: &BundleDir, limit_bytes: u64) {
     let mut took = Duration::ZERO;
     loop {
         tokio::time::sleep(PAUSE_MIN.max(took * PAUSE_FACTOR)).await;
-        let (files, began) = (directory.path("upper"), Instant::now());
+        let files = directory.path("upper");
+        let began = Instant::now();
         match blocking("failed to measure the files of a container", move || tree_bytes(&files)).await {
             Ok(bytes) if bytes > limit_bytes => return,
             Ok(_) => {}
@@ -50,7 +51,8 @@ pub async fn enforce(
     limit_bytes: u64,
 ) -> Result<(), DriverError> {
     kill(bundle, state).await?;
-    let (directory, limit) = (directory.clone(), bytes_size(limit_bytes));
+    let directory = directory.clone();
+    let limit = bytes_size(limit_bytes);
     let reason = format!("wrote more than {limit} outside of its volumes: mount one, or raise container-write-limit");
     let record = move || {
         let files = directory.path("upper");

@@ -14,7 +14,8 @@ use super::{Container, HealthReport};
 /// Starts the checks of a container that was just started. They end with it.
 pub(super) fn begin(container: &Container, policy: Policy) {
     let health = container.health.clone();
-    let (mut exit, is_well) = (container.exit.subscribe(), Arc::clone(&container.is_well));
+    let mut exit = container.exit.subscribe();
+    let is_well = Arc::clone(&container.is_well);
     health.send_replace(Some(HealthReport { status: HealthStatus::Starting, output: String::new() }));
     tokio::spawn(async move {
         let started = Instant::now();

@@ -50,7 +50,8 @@ pub(super) fn stream(
         (end - wanted, end)
     };
     let lines = stream::unfold(first, move |next| {
-        let (output, exit) = (output.clone(), exit.clone());
+        let output = output.clone();
+        let exit = exit.clone();
         async move {
             loop {
                 // Asked before reading, so that everything written before the end is read after it.

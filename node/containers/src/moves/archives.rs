@@ -48,7 +48,8 @@ impl Moves {
         }
         let ticket = self.offer(name, self.me).await?;
         let (progress, receiver) = watch::channel(progress(name, "copying"));
-        let (moves, name) = (self.clone(), name.to_owned());
+        let moves = self.clone();
+        let name = name.to_owned();
         tokio::spawn(async move {
             moves.ended.run_until_cancelled(moves.back_up(&name, &ticket, progress)).await;
         });
@@ -95,7 +96,8 @@ impl Moves {
         self.store_record(ticket, Record::new(&copy, NOBODY, Stage::Coming))?;
         let path = self.volumes.create_volume(&copy, &VolumeSettings::default()).await?.path;
         check_room(name, self.find(name).await?.path, path.clone()).await?;
-        let (moves, ticket) = (self.clone(), ticket.clone());
+        let moves = self.clone();
+        let ticket = ticket.clone();
         let copying = Copying { moves, ticket, from: self.me, path: path.clone(), progress };
         let have = copying.copy_in_use().await?;
         copying.copy_rest(have, false).await?;
@@ -124,7 +126,8 @@ impl Moves {
     /// Creates a volume from a tar archive. Fails if there is a volume of that name.
     pub async fn restore(self: &Arc<Self>, name: &str, archive: Files) -> Result<(), MoveError> {
         // The end has to be recorded even if the client disconnects and nobody waits for the result any more.
-        let (moves, name) = (self.clone(), name.to_owned());
+        let moves = self.clone();
+        let name = name.to_owned();
         tokio::spawn(async move { moves.restore_here(&name, archive).await }).await.map_err(io::Error::other)?
     }
 
@@ -174,7 +177,9 @@ async fn check_room(name: &str, volume: PathBuf, copy: PathBuf) -> Result<(), Mo
     if fits(size, free) {
         return Ok(());
     }
-    let (size, free, copy) = (human_size(size), human_size(free), copy.display());
+    let size = human_size(size);
+    let free = human_size(free);
+    let copy = copy.display();
     Err(MoveError::Failed(format!(
         "no room for a copy of volume {name}: it has {size}, and {free} are free at {copy}; make room there, or stop its services and use --live"
     )))

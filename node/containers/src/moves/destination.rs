@@ -123,7 +123,8 @@ impl Moves {
         step: Step,
     ) -> (Taking, watch::Receiver<MoveProgress>) {
         let stage = if step == Step::Copying { "copying" } else { "finishing" };
-        let (wanted, (progress, receiver)) = (Arc::new(Notify::new()), watch::channel(progress(&record.volume, stage)));
+        let wanted = Arc::new(Notify::new());
+        let (progress, receiver) = watch::channel(progress(&record.volume, stage));
         let coming = Coming { wanted: wanted.clone(), progress: receiver.clone(), step };
         self.lock().coming.insert(ticket.clone(), coming);
         let copying = Copying { moves: self.clone(), ticket, from: record.other, path, progress };

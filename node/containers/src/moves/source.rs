@@ -59,7 +59,8 @@ impl Moves {
     pub async fn offer(&self, name: &str, to: NodeId) -> Result<Ticket, MoveError> {
         self.find(name).await?;
         let ticket = format!("{:032x}", rand::random::<u128>());
-        let (mut state, now) = (self.lock(), Instant::now());
+        let mut state = self.lock();
+        let now = Instant::now();
         let number = state.offers.values().map(|offer| offer.number + 1).max().unwrap_or_default();
         if state.offers.len() >= OFFERS_MAX {
             let idle = state.offers.iter().filter(|(_, offer)| offer.is_idle(now));
@@ -145,7 +146,8 @@ impl Moves {
             offer.is_sending = true;
             (offer.copy, sent)
         })?;
-        let (moves, ticket) = (self.clone(), ticket.to_owned());
+        let moves = self.clone();
+        let ticket = ticket.to_owned();
         let files = in_pieces(move |out| {
             let packed = pack_changes(&volume.path, &sent, out);
             let (sent, result) = packed.map_or_else(|error| (None, Err(error)), |sent| (Some(sent), Ok(())));

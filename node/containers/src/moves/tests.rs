@@ -146,7 +146,8 @@ impl Pair {
 
     fn asked(&self, node: NodeId) -> Result<Arc<Moves>, MoveError> {
         self.tick();
-        let (asked, asker) = (self.on(node), self.on(if node == A { B } else { A }));
+        let asked = self.on(node);
+        let asker = self.on(if node == A { B } else { A });
         asker.and(asked).ok_or_else(|| MoveError::Unreachable("it is dead".to_owned()))
     }
 
@@ -238,7 +239,8 @@ async fn a_volume_moves_once_its_containers_have_ended() {
     let pair = Pair::running();
     write(&pair, "one");
     use_volume(&pair, Some(TaskId(1)));
-    let (from, to) = (pair.on(A).unwrap(), pair.on(B).unwrap());
+    let from = pair.on(A).unwrap();
+    let to = pair.on(B).unwrap();
     let told = Moves::watch(Some(&from), Reported::new());
     let ticket = from.offer("db", B).await.unwrap();
     let mut progress = to.receive_volume("db", A, alone(&ticket)).await.unwrap();
@@ -266,7 +268,8 @@ async fn a_volume_stays_if_its_task_cannot_start_on_the_other_node() {
     let pair = Pair::running();
     write(&pair, "one");
     use_volume(&pair, Some(TaskId(1)));
-    let (from, to) = (pair.on(A).unwrap(), pair.on(B).unwrap());
+    let from = pair.on(A).unwrap();
+    let to = pair.on(B).unwrap();
     let told = Moves::watch(Some(&from), Reported::new());
     let ticket = from.offer("db", B).await.unwrap();
     let mut progress = to.receive_volume("db", A, alone(&ticket)).await.unwrap();
@@ -467,7 +470,8 @@ async fn settled(pair: &Arc<Pair>, case: &str) -> NodeId {
     let both: BTreeSet<String> = BOTH.map(str::to_owned).into();
     let waits = |node| pair.on(node).unwrap().lock().records.values().any(|record| record.stage != Stage::Gone);
     until(case, async || !waits(A) && !waits(B)).await;
-    let (on_a, on_b) = (pair.lists(A).await, pair.lists(B).await);
+    let on_a = pair.lists(A).await;
+    let on_b = pair.lists(B).await;
     assert!(on_a.is_disjoint(&on_b) && (on_a == both || on_b == both), "{case}: {on_a:?} and {on_b:?}");
     if on_a == both { A } else { B }
 }
@@ -475,7 +479,8 @@ async fn settled(pair: &Arc<Pair>, case: &str) -> NodeId {
 /// One node crashes at any point of the move and comes back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn volumes_of_the_same_tasks_arrive_together_or_not_at_all() {
-    let (mut stayed, mut moved) = (0, 0);
+    let mut stayed = 0;
+    let mut moved = 0;
     for (after, number) in (0..48).map(|case| (case / 2, case % 2)) {
         let case = format!("node {number} crashed after {after} messages");
         let pair = Pair::running();
@@ -502,7 +507,8 @@ async fn a_task_finds_all_that_the_one_before_it_wrote() {
         let mut random = StdRng::seed_from_u64(seed);
         let pair = Pair::running();
         BOTH.iter().for_each(|volume| fs::create_dir_all(pair.path(A, volume)).unwrap());
-        let (mut holder, mut written) = (A, String::new());
+        let mut holder = A;
+        let mut written = String::new();
         for step in 0..8 {
             let case = format!("seed {seed}, step {step}");
             let both: BTreeSet<String> = BOTH.map(str::to_owned).into();
@@ -538,7 +544,8 @@ async fn a_late_cleaner_leaves_the_files_of_a_task_alone() {
     write(&pair, "one");
     use_volume(&pair, Some(TaskId(1)));
     pair.shelves[0].users.lock().unwrap()[0].has_ended = true;
-    let (from, to) = (pair.on(A).unwrap(), pair.on(B).unwrap());
+    let from = pair.on(A).unwrap();
+    let to = pair.on(B).unwrap();
     let _told = Moves::watch(Some(&from), Reported::new());
     let ticket = from.offer("db", B).await.unwrap();
     let mut progress = to.receive_volume("db", A, alone(&ticket)).await.unwrap();

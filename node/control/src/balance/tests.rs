@@ -132,7 +132,8 @@ proptest! {
         tried in prop::collection::btree_set(0..6u128, 0..6),
         seed: u64,
     ) {
-        let (mut balancer, mut now) = (Balancer::default(), Time(0));
+        let mut balancer = Balancer::default();
+        let mut now = Time(0);
         for step in steps {
             match step {
                 Step::Opening(task) => balancer.opening(TaskId(task)),
@@ -143,7 +144,8 @@ proptest! {
             }
         }
         let list: Vec<_> = backends.iter().map(|(&task, &(node, suspect))| (task, node, suspect)).collect();
-        let (route, tried) = (route(&list), tried.into_iter().map(TaskId).collect::<BTreeSet<_>>());
+        let route = route(&list);
+        let tried = tried.into_iter().map(TaskId).collect::<BTreeSet<_>>();
         let choose = || balancer.choose(&route, HERE, &tried, &mut StdRng::seed_from_u64(seed), now);
         let choice = choose();
         prop_assert_eq!(choice, choose(), "equal input gives an equal choice");
@@ -164,7 +166,8 @@ proptest! {
 
     #[test]
     fn no_rest_outlasts_its_bound(failures in 1..80u32) {
-        let (mut balancer, mut now) = (Balancer::default(), Time(0));
+        let mut balancer = Balancer::default();
+        let mut now = Time(0);
         for _ in 0..failures {
             balancer.failed(TaskId(1), now);
             let until = balancer.backends[&TaskId(1)].resting_until.unwrap();

@@ -84,7 +84,8 @@ fn need(store: &Store, node: NodeId, network: ObjectId, now: &Shares) -> (Need, 
     };
     let returned =
         if Some(demand.seen) == store.stamp(&Key::Shares(network)) { demand.returned.clone() } else { Vec::new() };
-    let (wanted, tasks) = (u64::from(demand.addresses), store.slots_on(node).count() as u64);
+    let wanted = u64::from(demand.addresses);
+    let tasks = store.slots_on(node).count() as u64;
     let resting = if tasks == 0 { 0 } else { RESTING_MAX };
     let most = || tasks + (resting + room(store, network)) as u64;
     let addresses = if wanted <= tasks { wanted } else { wanted.min(most()) };
@@ -117,10 +118,13 @@ mod tests {
 
     /// Returns the only node of a cluster that has a network, at 1.3 s.
     fn with_network(spec: &str) -> (Control, Disk) {
-        let (mut control, mut disk) = (alone(NodeStatus::default()), Disk::default());
+        let mut control = alone(NodeStatus::default());
+        let mut disk = Disk::default();
         control.handle_event(Event::Found(Vec::new()), at(0));
         run(&mut control, &mut disk, 0, 100);
-        let (kind, spec, data) = (Kind::Network, spec.to_owned(), Vec::new());
+        let kind = Kind::Network;
+        let spec = spec.to_owned();
+        let data = Vec::new();
         let write = Write::CreateObject { kind, id: NETWORK, spec, data, key_generation: 0 };
         create(&mut control, &mut disk, 1_000, write);
         (control, disk)

@@ -116,7 +116,8 @@ impl Control {
     /// Replaces a record of an earlier holder that other nodes still have, if this node holds the lease of the shard.
     /// Writes this node's value of the key again, or a tombstone if it has none.
     fn replace_fenced(&mut self, record: &Record) {
-        let (key, store) = (record.key, self.replica.store());
+        let key = record.key;
+        let store = self.replica.store();
         let Some(lease) = lease_of(&key) else { return };
         let is_holder = store.claim(lease).is_some_and(|(_, claim)| claim.holder == self.me);
         let Some(epoch) = self.leadership.ready(lease).filter(|_| is_holder) else { return };

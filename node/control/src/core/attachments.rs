@@ -36,7 +36,8 @@ pub(super) struct Attachments {
 
 impl Attachments {
     pub(super) fn new(me: NodeId) -> Self {
-        let (given, resting) = (AssignedAddresses::default(), Resting::default());
+        let given = AssignedAddresses::default();
+        let resting = Resting::default();
         Self { me, given, resting, waits_since: None, standalones: Standalones::default() }
     }
 
@@ -102,7 +103,8 @@ impl Attachments {
         self.given.retain(|id| self.standalones.has(id) || agent.may_run(id).unwrap_or(wanted.contains_key(&id)));
         let is_late = self.is_late(now);
         self.resting.follow(&self.given, |network| !is_late && may_rest(store, network), now);
-        let (me, resting) = (self.me, &self.resting);
+        let me = self.me;
+        let resting = &self.resting;
         let mut round = Round { store, me, given: &mut self.given, resting, lacking: BTreeMap::new() };
         for (task, wanted) in wanted.iter_mut().filter(|(_, wanted)| wanted.desired <= TaskState::Running) {
             if let Ok(template) = &wanted.template
@@ -209,7 +211,9 @@ fn attachment(store: &Store, id: ObjectId, address: Ipv4Addr) -> Result<Attachme
     let Block { subnet, gateway, .. } = state.blocks.into_iter().find(|block| block.subnet.holds(address)).ok_or("")?;
     let spec = NetworkRequest::read(&head.spec).map_err(|error| error.to_string())?;
     let mtu = spec.mtu().unwrap_or(MTU_DEFAULT);
-    let (name, ipv6, is_internal) = (head.name.clone(), spec.ipv6(id), spec.internal);
+    let name = head.name.clone();
+    let ipv6 = spec.ipv6(id);
+    let is_internal = spec.internal;
     Ok(Attachment { network: id, name, address, subnet, gateway, ipv6, mtu, is_internal })
 }
 

@@ -131,7 +131,8 @@ fn is_recent(at: Option<Time>, now: Time) -> bool {
 impl Control {
     /// Looks whether the majority goes on, and who is a part of it.
     pub(super) fn watch_majority(&mut self, now: Now) {
-        let (store, leases) = (self.replica.store(), self.leadership.leases());
+        let store = self.replica.store();
+        let leases = self.leadership.leases();
         let before = self.continuity.name();
         if self.role() == Role::Worker {
             // Workers go where most of the voters go.

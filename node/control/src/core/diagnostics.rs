@@ -190,7 +190,8 @@ mod tests {
     fn a_disk_that_refuses_causes_a_warning_until_it_works() {
         let mut control = alone(status(1));
         let mut now = Now::default();
-        let (mut tokens, mut troubles) = (Vec::new(), Vec::new());
+        let mut tokens = Vec::new();
+        let mut troubles = Vec::new();
         for round in 0..40u64 {
             now.time = Time(0) + Duration::from_millis(250) * u32::try_from(round).unwrap();
             control.handle_event(Event::Tick, now);

@@ -150,7 +150,8 @@ impl Leadership {
     /// Tells the lease module the holders in the replicated state that may have changed. Returns whether there were
     /// any.
     pub(super) fn update_holders(&mut self, store: &Store, now: Time) -> bool {
-        let (lineage, mut is_told) = (self.leases.voters().lineage(), false);
+        let lineage = self.leases.voters().lineage();
+        let mut is_told = false;
         for lease in std::mem::take(&mut self.changed_claims) {
             if let Some((stamp, claim)) = store.claim(lease).filter(|(stamp, _)| stamp.lineage == lineage) {
                 let event = lease::Event::ClaimSeen { lease, holder: claim.holder, epoch: stamp.epoch };

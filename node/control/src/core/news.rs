@@ -161,7 +161,8 @@ mod tests {
     /// Returns the only manager of a cluster at 5 s, when it has all leases, and its disk. Another node has just
     /// connected.
     fn with_peer() -> (Control, Disk) {
-        let (mut control, mut disk) = (alone(NodeStatus::default()), Disk::default());
+        let mut control = alone(NodeStatus::default());
+        let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 5_000);
         control.handle_event(Event::PeerUp { node: PEER, granted: RoleGrant::first(Role::Manager) }, at(5_000));
         while control.poll_action().is_some() {}
@@ -175,7 +176,8 @@ mod tests {
 
     #[test]
     fn plans_and_renewals_are_counted_and_leases_told() {
-        let (mut control, mut disk) = (alone(NodeStatus::default()), Disk::default());
+        let mut control = alone(NodeStatus::default());
+        let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 5_000);
         let News { notices, counts, .. } = control.take_news();
         let acquired = notices.iter().filter(|notice| matches!(notice, Notice::LeaseAcquired { epoch: 1, .. })).count();
@@ -200,7 +202,8 @@ mod tests {
 
     #[test]
     fn a_holder_that_leaves_tells_of_each_lease_that_it_gives_back() {
-        let (mut control, mut disk) = (alone(NodeStatus::default()), Disk::default());
+        let mut control = alone(NodeStatus::default());
+        let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 5_000);
         control.handle_event(Event::Leave { restarting: true }, at(5_000));
         let notices = control.take_news().notices;
@@ -218,7 +221,8 @@ mod tests {
         let counts = control.take_news().counts;
         assert_eq!((counts.digests_equal, counts.digests_different), (1, 1));
         assert_eq!(control.disagrees_for(at(7_100).time), Duration::from_secs(2));
-        let (stamp, status) = (Stamp { lineage: 0, epoch: 1, seq: 1 }, Value::NodeStatus(NodeStatus::default()));
+        let stamp = Stamp { lineage: 0, epoch: 1, seq: 1 };
+        let status = Value::NodeStatus(NodeStatus::default());
         let record = Store::seal(Key::NodeStatus(PEER), stamp, PEER, Some(&status)).unwrap();
         let exchange = SyncMessage::Exchange { records: vec![record.clone(), record], wanted: vec![Key::Cluster] };
         say(&mut control, PeerMessage::Sync(exchange), 7_200);

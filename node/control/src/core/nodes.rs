@@ -286,7 +286,8 @@ impl Nodes {
         if !std::mem::take(&mut self.are_members_stale) {
             return false;
         }
-        let (roles, level) = (Roles::new(store, self, voters), store.level());
+        let roles = Roles::new(store, self, voters);
+        let level = store.level();
         let is_manager = |node| {
             let is_named = store.node_spec(node).is_some_and(|spec| spec.role == Role::Manager);
             is_named || roles.is_voter(node) || node == self.me && roles.is_manager(node)

@@ -264,7 +264,8 @@ mod tests {
 
     #[test]
     fn a_voter_takes_the_next_number_now_and_then() {
-        let (mut control, mut disk) = (crate::core::testing::alone(NodeStatus::default()), Disk::default());
+        let mut control = crate::core::testing::alone(NodeStatus::default());
+        let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 4_000);
         assert_eq!(state(&control).1, 1);
         let later = RENUMBER_EVERY.as_millis() as u64;

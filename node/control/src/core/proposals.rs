@@ -32,7 +32,8 @@ impl Control {
     /// Answers writes and proposes what they change, until a proposal is in flight or no write is left. Returns whether
     /// there was anything to do.
     fn propose(&mut self, now: Now) -> bool {
-        let (store, nodes) = (self.replica.store(), &self.nodes);
+        let store = self.replica.store();
+        let nodes = &self.nodes;
         let delayed = |write: &_| self.leadership.delays(write, store, nodes);
         let is_down = |node| nodes.health(node).is_gone();
         let mut has_changed = false;

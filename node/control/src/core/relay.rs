@@ -117,7 +117,8 @@ mod tests {
 
     #[test]
     fn a_follower_gets_batches_for_as_long_as_it_asks() {
-        let (mut relay, control) = (Relay::default(), alone(NodeStatus::default()));
+        let mut relay = Relay::default();
+        let control = alone(NodeStatus::default());
         relay.follows(SPOKE, 0, Time(0));
         assert_eq!(batch(&mut relay, &control, 0), ["absent"]);
         relay.mark_status(Key::NodeStatus(ME));

@@ -251,7 +251,8 @@ mod tests {
                 repair.doubt(PEER);
             }
             let compared = (0..60).step_by(2).find(|second| {
-                let (theirs, now) = (u128::from(100 + second.min(&restless_until)), Time(10_000 + second * 1_000));
+                let theirs = u128::from(100 + second.min(&restless_until));
+                let now = Time(10_000 + second * 1_000);
                 repair.heard(PEER, theirs, 1, now, &mut Counts::default());
                 repair.wait_for_calm(PEER, (theirs, 1), now);
                 !repair.due(&[PEER].into(), true, now, |_| 0).is_empty()
@@ -262,7 +263,8 @@ mod tests {
 
     #[test]
     fn a_spoke_catches_up_with_one_manager_at_a_time() {
-        let (mut repair, other) = (Repair::default(), NodeId(8));
+        let mut repair = Repair::default();
+        let other = NodeId(8);
         [PEER, other].into_iter().for_each(|node| repair.want(node));
         assert_eq!(repair.due(&BTreeSet::new(), true, Time(0), |_| 0), [PEER]);
         assert!(repair.due(&BTreeSet::new(), true, Time(100), |_| 0).is_empty());

@@ -124,7 +124,8 @@ impl Replica {
             return false;
         }
         let Some(lease) = lease_of(&record.key) else { return false };
-        let (lineage, epoch) = (record.stamp.lineage, record.stamp.epoch);
+        let lineage = record.stamp.lineage;
+        let epoch = record.stamp.epoch;
         self.store.claim(lease).is_some_and(|(stamp, _)| (lineage, epoch) < (stamp.lineage, stamp.epoch))
     }
 

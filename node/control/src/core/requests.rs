@@ -133,7 +133,8 @@ impl Requests {
 
     fn insert(&mut self, request: Option<RequestId>, write: Write, now: Time) {
         self.last += 1;
-        let (sent, returned) = (None, None);
+        let sent = None;
+        let returned = None;
         let waiting = Waiting { request, write, since: now, sent, returned, is_open: false };
         self.waiting.insert(self.last, waiting);
     }
@@ -154,7 +155,8 @@ impl Requests {
     /// Returns the writes to send to `holder` now, and notes that they were sent. `via` is the node to send them to,
     /// usually the holder itself.
     pub(super) fn take_due(&mut self, holder: (NodeId, u64), via: NodeId, now: Time) -> Vec<(RequestNumber, Write)> {
-        let (incarnation, mut due) = (self.incarnation, Vec::new());
+        let incarnation = self.incarnation;
+        let mut due = Vec::new();
         let waits_from = self.waiting.keys().next().copied().unwrap_or(self.last);
         for (&number, waiting) in &mut self.waiting {
             let is_under_way =
@@ -342,7 +344,9 @@ mod tests {
 
     #[test]
     fn other_managers_pass_writes_on_while_the_holder_does_not_answer() {
-        let (store, voters, manager) = (Store::new(), VoterSet::default(), RoleGrant::first(Role::Manager));
+        let store = Store::new();
+        let voters = VoterSet::default();
+        let manager = RoleGrant::first(Role::Manager);
         let mut nodes = Nodes::new(NodeId(9), manager, BTreeMap::new(), usize::MAX, Time(0));
         nodes.tell_view(view::Event::Members((1..=4).map(NodeId).collect()), Time(0));
         let next_hop = |requests: &Requests, nodes: &Nodes| {

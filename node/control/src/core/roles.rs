@@ -101,7 +101,8 @@ impl<'a> Roles<'a> {
 
     /// Returns the role that this node's certificate should have.
     pub fn wanted(self) -> Role {
-        let (me, granted) = (self.nodes.me(), self.nodes.own_certificate());
+        let me = self.nodes.me();
+        let granted = self.nodes.own_certificate();
         let is_needed = granted.role == Role::Manager && self.is_voter(me);
         if is_needed { Role::Manager } else { self.given(me, granted) }
     }

@@ -126,8 +126,10 @@ impl Planner {
         let history = store.cluster().map_or(TASK_HISTORY_MAX, |cluster| cluster.settings.task_history);
         let desired = desired.as_ref();
         let prepares = store.level() >= Level::PREPARES;
-        let (slots, report) = (&slots, &report);
-        let (waits_for_data, sharers) = (self.waits_for_data, &Sharers::find(service, store, cluster));
+        let slots = &slots;
+        let report = &report;
+        let waits_for_data = self.waits_for_data;
+        let sharers = &Sharers::find(service, store, cluster);
         let input =
             Input { service, desired, slots, report, progress, history, prepares, waits_for_data, sharers, now };
         let memory = self.memory.entry(service).or_default();
@@ -307,7 +309,8 @@ mod tests {
 
     #[test]
     fn a_service_that_cannot_be_read_keeps_its_tasks_until_it_is_removed() {
-        let (mut control, mut disk) = (alone(NodeStatus::default()), Disk::default());
+        let mut control = alone(NodeStatus::default());
+        let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 4_000);
         let spec = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"x"}}}"#.to_owned();
         let create = Write::CreateService { id: ID, spec: spec.clone(), credentials: None };

@@ -101,7 +101,8 @@ mod tests {
             let id = ObjectId(id);
             format!(r#"{{"File":{{"Name":"f{kind}"}},"{kind}ID":"{id}","{kind}Name":"x"}}"#)
         };
-        let (secret, config) = (file("Secret", 5), file("Config", 6));
+        let secret = file("Secret", 5);
+        let config = file("Config", 6);
         let uses = format!(r#"{{"ContainerSpec":{{"Image":"x","Secrets":[{secret}],"Configs":[{config}]}}}}"#);
         let task = |id, node, desired, template: &str| SlotTask {
             id: TaskId(id),
@@ -118,7 +119,8 @@ mod tests {
         ];
         let mut store = Store::new();
         put(&mut store, 1, Key::Slot(ServiceId(1), SlotName::Replica(1)), Some(&Value::Slot(Slot { tasks })));
-        let (created, updated) = (WallTime(1), WallTime(1));
+        let created = WallTime(1);
+        let updated = WallTime(1);
         let head =
             ObjectHead { index: 1, created, updated, key_generation: 1, name: "x".to_owned(), spec: "{}".to_owned() };
         let object = Value::Object(Object { head, data: vec![1] });

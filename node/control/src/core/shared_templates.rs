@@ -66,7 +66,8 @@ fn share(store: &Store, service: ServiceId, mut slot: Slot, stamp: Stamp) -> (Sl
             TemplateRef::Named(hash) => *hash,
         };
         let key = Key::template(service, hash);
-        let (known, written) = (store.shared_template(service, hash), store.stamp(&key));
+        let known = store.shared_template(service, hash);
+        let written = store.stamp(&key);
         let is_there = known.is_some() && written >= Some(Stamp { seq: 0, ..stamp });
         if !is_there && !lacking.contains_key(&key) {
             let json = task.template.json().or(known).map(str::to_owned).or_else(|| derive(store, service, hash));

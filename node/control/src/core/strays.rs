@@ -129,7 +129,8 @@ impl Control {
     }
 
     fn course(&self, lineage: &Lineage, now: Now) -> Course {
-        let (store, continuity) = (self.replica.store(), &self.continuity);
+        let store = self.replica.store();
+        let continuity = &self.continuity;
         let mine = store.lineage_id();
         let is_successor = lineage.is_against(mine) || lineage.has_majority_of(mine);
         // A node without a state of its own has nothing to give up.
@@ -255,7 +256,8 @@ mod tests {
     fn restored() -> Vec<Record> {
         let records = boot(NodeStatus::default()).records;
         let records = recovery::admitted(records, OTHER, Availability::Active, WallTime(5)).unwrap();
-        let (now, strays) = (WallTime(5), BTreeSet::new());
+        let now = WallTime(5);
+        let strays = BTreeSet::new();
         let beginning = recovery::Beginning { now, latest: now, random: 7, strays };
         recovery::recover(OTHER, records, &Durable::default(), Report::default(), &beginning).unwrap().records
     }
@@ -269,7 +271,8 @@ mod tests {
 
     #[test]
     fn a_cluster_that_lives_keeps_its_state() {
-        let (mut control, mut disk) = (alone(NodeStatus::default()), Disk::default());
+        let mut control = alone(NodeStatus::default());
+        let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 5_000);
         meet(&mut control, 5_000);
         assert_eq!((control.store().lineage_id(), control.store().nodes().count()), (0, 1));
@@ -290,7 +293,8 @@ mod tests {
         // A worker that hears no manager any more.
         let mut boot = boot(NodeStatus::default());
         (boot.me, boot.leases, boot.granted) = (NodeId(2), None, RoleGrant::first(Role::Worker));
-        let (mut control, mut disk) = (Control::new(boot, at(0)), Disk::default());
+        let mut control = Control::new(boot, at(0));
+        let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 1_000);
         meet(&mut control, 1_000);
         assert_eq!(control.store().lineage_id(), 0, "it may hear the others in a moment");

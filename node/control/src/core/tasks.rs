@@ -171,8 +171,10 @@ impl Tasks {
             // no task before it has heard from the managers. Containers that still run keep running.
             let fenced = (fenced || !self.is_synced) && !self.has_no_fencing || template.is_none();
             let template = template.unwrap_or_else(|| Err("the task's template has not arrived yet".to_owned()));
-            let (ports, generic) = (task.ports.clone(), task.generic.clone());
-            let (desired, annotations) = (task.desired, annotations(store, service, task.index));
+            let ports = task.ports.clone();
+            let generic = task.generic.clone();
+            let desired = task.desired;
+            let annotations = annotations(store, service, task.index);
             let attachments = Ok(Vec::new());
             let place = Wanted { service, slot, desired, template, annotations, attachments, ports, generic, fenced };
             wanted.insert(task.id, place);

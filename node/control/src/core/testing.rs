@@ -66,7 +66,8 @@ impl Disk {
 
 /// Lets `ms` milliseconds pass. Returns the answers to users, and all other actions except writes to the disk.
 pub(super) fn watch(control: &mut Control, disk: &mut Disk, from: u64, ms: u64) -> (Answers, Vec<Action>) {
-    let (mut answers, mut others) = (Vec::new(), Vec::new());
+    let mut answers = Vec::new();
+    let mut others = Vec::new();
     for time in from..from + ms {
         control.handle_event(Event::Tick, at(time));
         while let Some(action) = control.poll_action() {

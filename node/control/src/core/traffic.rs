@@ -142,7 +142,8 @@ mod tests {
         assert!(!waits(&control, 1), "there is nobody else");
         let spec = r#"{"Role":"worker","Availability":"active"}"#.to_owned();
         let node = Value::Node(NodeObject { index: 1, created: WallTime(0), updated: WallTime(0), spec });
-        let (id, desired) = (TaskId(1), TaskState::Running);
+        let id = TaskId(1);
+        let desired = TaskState::Running;
         let task = SlotTask { id, node: Some(OTHER), desired, index: 1, ..SlotTask::default() };
         let slot = Value::Slot(Slot { tasks: vec![task] });
         let stamp = Stamp { lineage: 0, epoch: 1, seq: 9 };

@@ -151,7 +151,8 @@ mod tests {
 
     #[test]
     fn a_node_without_room_refuses_writes_until_it_has_some() {
-        let (mut control, mut disk) = (alone(), Disk::default());
+        let mut control = alone();
+        let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 4_000);
         let write = || Write::CreateService { id: ServiceId(7), spec: SPEC.to_owned(), credentials: None };
         control.handle_event(Event::Storage(Some("no space left: /data".to_owned())), at(4_000));

@@ -33,7 +33,8 @@ fn next(dialer: &mut Dialer, now: Time) -> (Time, u16) {
 fn a_member_that_is_not_reached_is_tried_for_ever_and_everywhere() {
     // What a second packet after a second leaves of the time between two attempts is the time without any.
     for (takes, between_max) in [(Duration::ZERO, SECOND), (REACH_MAX, REACH_MAX + SECOND / 2)] {
-        let (mut dialer, mut last) = (dialer(&[10, 11]), Time(0));
+        let mut dialer = dialer(&[10, 11]);
+        let mut last = Time(0);
         for attempt in 0..50 {
             let (now, port) = next(&mut dialer, last);
             assert_eq!(port, 10 + attempt % 2);
@@ -88,7 +89,8 @@ fn linked_members_and_those_about_to_link_are_not_dialled() {
 
 #[test]
 fn a_node_that_refuses_is_dialled_rarely_until_certificates_change() {
-    let (mut dialer, mut now) = (dialer(&[10]), Time(0));
+    let mut dialer = dialer(&[10]);
+    let mut now = Time(0);
     let mut attempts = 0;
     while now < Time(0) + SECOND * 60 {
         (now, _) = next(&mut dialer, now);
@@ -106,7 +108,8 @@ fn many_missing_members_cost_no_more_than_some() {
     let attempts = |members| {
         let mut dialer = Dialer::new(NodeId(1), 7);
         dialer.set(everybody(members), |_| false, Time(0));
-        let (mut now, mut attempts) = (Time(0), BTreeMap::new());
+        let mut now = Time(0);
+        let mut attempts = BTreeMap::new();
         while let Some(due) = dialer.next_due().filter(|due| *due < Time(0) + SECOND * 120) {
             now = now.max(due);
             for (node, to) in dialer.take_due(now, |_| false) {
@@ -116,7 +119,8 @@ fn many_missing_members_cost_no_more_than_some() {
         }
         attempts
     };
-    let (few, many) = (attempts(10), attempts(1000));
+    let few = attempts(10);
+    let many = attempts(1000);
     assert!(few.values().all(|count| *count > 120), "{few:?}");
     let all: u32 = many.values().sum();
     assert!((2400..2600).contains(&all), "{all} in two minutes");
@@ -141,7 +145,8 @@ fn links_that_come_about_are_not_held_up() {
 
 #[test]
 fn a_far_member_is_dialled_once_for_each_time_that_it_is_needed() {
-    let (mut dialer, far) = (Dialer::new(NodeId(3), 1), NodeId(2));
+    let mut dialer = Dialer::new(NodeId(3), 1);
+    let far = NodeId(2);
     dialer.set_far([far].into());
     dialer.set(peers(2, &[10]), |_| false, Time(0));
     assert_eq!(dialer.next_due(), None);

@@ -17,7 +17,8 @@ const CHILDREN: usize = 3;
 
 /// Returns the nodes that `me` asks for the layers of an image, the best one first.
 pub fn to_ask(store: &Store, me: NodeId, image: &str, health: impl Fn(NodeId) -> Health) -> Vec<NodeId> {
-    let (mut having, mut pulling) = (BTreeSet::new(), BTreeSet::new());
+    let mut having = BTreeSet::new();
+    let mut pulling = BTreeSet::new();
     for (service, _, spec) in store.services() {
         let named = spec.task_template.container_spec.image_to_pull();
         if Reference::parse(named).is_none_or(|named| named.with_default_tag().to_string() != image) {
@@ -60,8 +61,8 @@ mod tests {
     use super::*;
 
     fn parents(having: u128, pulling: u128) -> BTreeMap<NodeId, Option<NodeId>> {
-        let (having, pulling) =
-            ((1..=having).map(NodeId).collect(), (100..100 + pulling).map(NodeId).collect::<BTreeSet<_>>());
+        let having = (1..=having).map(NodeId).collect();
+        let pulling = (100..100 + pulling).map(NodeId).collect::<BTreeSet<_>>();
         let parent = |me: &NodeId| (*me, choose(*me, &having, &(&pulling - &[*me].into())).first().copied());
         pulling.iter().map(parent).collect()
     }

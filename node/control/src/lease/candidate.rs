@@ -230,7 +230,8 @@ impl Leases {
         candidate.know_epoch(lease, epoch);
         candidate.invited.remove(&lease);
         candidate.pauses.remove(&lease);
-        let (granted, refused) = (BTreeMap::new(), BTreeSet::new());
+        let granted = BTreeMap::new();
+        let refused = BTreeSet::new();
         candidate.claims.insert(lease, Claim { epoch, granted, refused, since: now, held_until: None });
         Ask { lease, epoch }
     }
@@ -313,7 +314,8 @@ impl Leases {
         };
         claim.granted.remove(&from);
         claim.refused.insert(from);
-        let (is_attempt, refused) = (claim.held_until.is_none(), claim.refused.clone());
+        let is_attempt = claim.held_until.is_none();
+        let refused = claim.refused.clone();
         let may_grant = |voter: &&NodeId| !refused.contains(*voter) && self.is_answering(**voter, now);
         if is_attempt && voters.members.iter().filter(may_grant).count() < voters.majority() {
             self.give_up(ask.lease, false, now);
@@ -349,7 +351,8 @@ impl Leases {
     pub(super) fn give_up_all(&mut self, now: Time) {
         for lease in LeaseId::all() {
             let Some(claim) = self.candidate.claims.get(&lease) else { continue };
-            let (epoch, held) = (claim.epoch, claim.held_until.is_some());
+            let epoch = claim.epoch;
+            let held = claim.held_until.is_some();
             self.give_up(lease, false, now);
             let others = self.candidate.eligible.iter().copied().filter(|&node| node != self.me);
             if let Some(heir) = favourite(lease, others).filter(|_| held) {

@@ -127,7 +127,8 @@ impl Leases {
     /// Sends the message of the current phase to every voter that has not answered it.
     fn pursue_proposal(&mut self) {
         let Some(proposal) = &self.change.proposal else { return };
-        let (version, ballot) = (self.voters().version, proposal.ballot);
+        let version = self.voters().version;
+        let ballot = proposal.ballot;
         let (message, missing): (_, Vec<NodeId>) = match &proposal.phase {
             Phase::Preparing(promises) => {
                 let missing = self.voters().members.iter().filter(|voter| !promises.contains_key(voter));
@@ -156,7 +157,9 @@ impl Leases {
         if !has_votes && now.since(proposal.began) >= PROPOSAL_MAX {
             self.change.proposal = None;
         } else if proposal.retry_at <= now {
-            let (value, renews, began) = (proposal.value.clone(), proposal.renews, proposal.began);
+            let value = proposal.value.clone();
+            let renews = proposal.renews;
+            let began = proposal.began;
             self.start_ballot(value, renews, began, now);
         } else {
             self.pursue_proposal();
@@ -266,7 +269,8 @@ impl Leases {
         if accepted.len() < voters.majority() {
             return;
         }
-        let (decided, renews) = (proposal.value.clone(), proposal.renews);
+        let decided = proposal.value.clone();
+        let renews = proposal.renews;
         let concerned: BTreeSet<NodeId> =
             decided.members.iter().chain(&decided.previous).chain(&self.candidate.eligible).copied().collect();
         if renews && self.recollection == Recollection::Partial {
@@ -427,7 +431,8 @@ impl Leases {
     /// already. This node's own copy counts if it was a previous voter.
     fn catch_up(&mut self, now: Time) {
         let majority = self.voters().previous_majority();
-        let (me, version) = (self.me, self.voters().version);
+        let me = self.me;
+        let version = self.voters().version;
         let Some(joining) = self.change.joining.as_mut().filter(|joining| joining.is_adopted) else { return };
         if joining.asked_to_catch_up.is_some_and(|at| now.since(at) < CATCH_UP_REPEAT) {
             return;

@@ -52,7 +52,8 @@ pub(super) struct Journal {
 impl Journal {
     pub(super) fn new(state: Durable) -> Self {
         let ready = state.ready;
-        let (waiting, unsaved) = (VecDeque::new(), BTreeMap::new());
+        let waiting = VecDeque::new();
+        let unsaved = BTreeMap::new();
         Self {
             state,
             ready,

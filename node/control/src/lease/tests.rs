@@ -332,7 +332,8 @@ fn a_voter_that_restarts_interrupts_nobody_elses_lease() {
 fn one_voter_in_place_brings_the_others_in() {
     for seed in seeds(20) {
         let mut cluster = Cluster::new(seed, 4, Faults::default());
-        let (removed, spare) = (cluster.nodes[2].id, cluster.nodes[3].id);
+        let removed = cluster.nodes[2].id;
+        let spare = cluster.nodes[3].id;
         let is_ready = |cluster: &Cluster, index: usize, voter: NodeId| {
             let leases = cluster.nodes[index].leases.as_ref();
             leases.is_some_and(|leases| leases.voters().contains(voter) && leases.is_ready())
@@ -358,7 +359,8 @@ fn one_voter_in_place_brings_the_others_in() {
 
 #[test]
 fn a_change_that_its_proposer_left_half_done_is_completed() {
-    let (me, other) = (id(1), id(2));
+    let me = id(1);
+    let other = id(2);
     let durable = Durable { voters: VoterSet::first(me).successor([me, other]), ready: 2, ..Leases::bootstrap(me) };
     let mut leases = Leases::new(me, durable.clone(), false, Time(0));
     leases.handle_event(Event::Persisted(1), Time(0));
@@ -422,7 +424,8 @@ fn a_disk_that_fails_delays_promises_but_not_renewals() {
 
 #[test]
 fn a_promise_is_not_repeated_before_it_is_on_disk() {
-    let (me, other) = (id(1), id(2));
+    let me = id(1);
+    let other = id(2);
     let mut leases = Leases::new(me, Leases::bootstrap(me), false, Time(0));
     leases.handle_event(Event::Persisted(1), Time(0));
     let granted = |leases: &mut Leases| {
@@ -444,8 +447,10 @@ fn a_promise_is_not_repeated_before_it_is_on_disk() {
 #[test]
 fn no_message_makes_a_node_panic() {
     use shoal_protocol::lease::Ballot;
-    let (me, other) = (id(1), id(2));
-    let (max, lease) = (u64::MAX, LeaseId(255));
+    let me = id(1);
+    let other = id(2);
+    let max = u64::MAX;
+    let lease = LeaseId(255);
     let ballot = Ballot { round: max, node: other };
     for version in [0, 1, 2, u128::from(max), 1 << 64 | 1, u128::MAX] {
         let set = VoterSet { version, members: vec![other, me, other], previous: vec![me; 9] };

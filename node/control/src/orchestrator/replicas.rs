@@ -49,7 +49,8 @@ pub(super) fn staying_and_leaving(
     reconciler: &Reconciler<'_, '_>,
     filled: &Slot,
 ) -> (BTreeMap<NodeId, u64>, BTreeMap<NodeId, u64>) {
-    let (mut staying, mut leaving) = (BTreeMap::new(), BTreeMap::new());
+    let mut staying = BTreeMap::new();
+    let mut leaving = BTreeMap::new();
     let others = reconciler.slots.values().map(|slot| (slot, slot::head(slot)));
     for (slot, head) in others.chain([(filled, None)]) {
         // A task that is only prepared counts together with the one whose place it takes.

@@ -463,7 +463,8 @@ proptest! {
         steps in proptest::collection::vec(any_step(), 0..60),
         prepares: bool,
     ) {
-        let (mut replicas, mut image) = (3, "a");
+        let mut replicas = 3;
+        let mut image = "a";
         let mut world = World::new(4, &spec(replicas, image, ""));
         world.prepares = prepares;
         for step in steps {
@@ -496,7 +497,9 @@ proptest! {
 }
 
 fn converges(steps: Vec<Step>, global: bool) -> Result<(), TestCaseError> {
-    let (mut replicas, mut image, mut order) = (3, "a", "stop-first");
+    let mut replicas = 3;
+    let mut image = "a";
+    let mut order = "stop-first";
     let text = |replicas: u32, image: &str, order: &str| {
         let mode =
             if global { r#""Global":{}"#.to_owned() } else { format!(r#""Replicated":{{"Replicas":{replicas}}}"#) };

@@ -102,7 +102,8 @@ pub fn plan(
 
 /// Returns the addresses of containers that have ended or were lost, unless another container has the address now.
 fn gone(store: &Store, plan: &Plan, health: &impl Fn(NodeId) -> Health) -> BTreeSet<Ipv4Addr> {
-    let (mut gone, mut there) = (BTreeSet::new(), BTreeSet::new());
+    let mut gone = BTreeSet::new();
+    let mut there = BTreeSet::new();
     for node in store.listed() {
         let is_lost = health(node).is_gone();
         let standalone = plan.networks.keys().flat_map(|network| standalone::running(store, node, *network));
@@ -127,7 +128,8 @@ fn add_service(
     store: &Store,
     health: &impl Fn(NodeId) -> Health,
 ) {
-    let (mut good, mut suspect) = (BTreeSet::new(), BTreeSet::new());
+    let mut good = BTreeSet::new();
+    let mut suspect = BTreeSet::new();
     for (slot, content) in store.slots(service) {
         for task in content.tasks.iter().filter(|task| task.desired == TaskState::Running) {
             let Some((address, container, is_suspect)) = address(task, id, store, health) else { continue };

@@ -269,7 +269,8 @@ mod tests {
     /// Has the node `OTHER` report tasks at these addresses.
     fn report(store: &mut Store, state: TaskState, addresses: &[u8]) {
         for last in addresses {
-            let (task, slot) = (TaskId((*last).into()), SlotName::Replica((*last).into()));
+            let task = TaskId((*last).into());
+            let slot = SlotName::Replica((*last).into());
             let report = TaskReport {
                 service: WEB,
                 slot,

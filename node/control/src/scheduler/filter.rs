@@ -111,7 +111,8 @@ pub(super) fn suits(request: &Request<'_>, id: NodeId, node: &Node) -> Option<Fi
 
 fn has_no_room(request: &Request<'_>, node: &Node, service_tasks: u64) -> Option<Filter> {
     let lacks = |wanted: u64, used: u64, all: u64| wanted > 0 && wanted > all.saturating_sub(used);
-    let (wanted, usage) = (&request.reservations, &node.usage);
+    let wanted = &request.reservations;
+    let usage = &node.usage;
     if lacks(wanted.nano_cpus, usage.nano_cpus, node.nano_cpus)
         || lacks(wanted.memory_bytes, usage.memory_bytes, node.memory_bytes)
         || !usage.generic.leaves(&request.generic, &node.generic)

@@ -142,7 +142,8 @@ fn tasks_spread_over_what_is_free() {
     let tiny = Reservations::default();
     let part = |memory_bytes| Reservations { memory_bytes, ..Reservations::default() };
     let half = part(GIB / 2);
-    let (more, less) = (part(GIB / 50), part(GIB / 60));
+    let more = part(GIB / 50);
+    let less = part(GIB / 60);
     let template = TaskTemplate::default();
     let plain = || vec![node("a"), node("b")];
     for (name, nodes, tasks, avoid, want) in [

@@ -36,13 +36,17 @@ pub(super) fn slot_of(tasks: &[(u128, u128)]) -> Value {
 }
 
 pub(super) fn node_object(spec: &str) -> Value {
-    let (created, updated) = (WallTime(1), WallTime(2));
+    let created = WallTime(1);
+    let updated = WallTime(2);
     Value::Node(NodeObject { index: 1, created, updated, spec: spec.to_owned() })
 }
 
 pub(super) fn service_object(spec: &str) -> Value {
-    let (created, updated) = (WallTime(1), WallTime(2));
-    let (previous_spec, rolled_back, ports) = (None, false, Vec::new());
+    let created = WallTime(1);
+    let updated = WallTime(2);
+    let previous_spec = None;
+    let rolled_back = false;
+    let ports = Vec::new();
     Value::Service(ServiceObject {
         index: 1,
         created,
@@ -58,7 +62,8 @@ pub(super) fn service_object(spec: &str) -> Value {
 }
 
 pub(super) fn object(name: &str, data: &[u8]) -> Value {
-    let (created, updated) = (WallTime(1), WallTime(2));
+    let created = WallTime(1);
+    let updated = WallTime(2);
     let head =
         ObjectHead { index: 1, created, updated, key_generation: 0, name: name.to_owned(), spec: "{}".to_owned() };
     Value::Object(Object { head, data: data.to_vec() })

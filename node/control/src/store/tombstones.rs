@@ -80,7 +80,8 @@ mod tests {
     #[test]
     fn a_tombstone_is_ready_when_all_have_confirmed_this_very_one() {
         let key = Key::Service(ServiceId(1));
-        let (old, new) = (Stamp { seq: 1, ..Stamp::default() }, Stamp { seq: 2, ..Stamp::default() });
+        let old = Stamp { seq: 1, ..Stamp::default() };
+        let new = Stamp { seq: 2, ..Stamp::default() };
         let [a, b] = [NodeId(1), NodeId(2)];
         let listed = BTreeSet::from([a, b]);
         let mut tracker = Tombstones::new();

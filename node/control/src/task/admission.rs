@@ -63,7 +63,8 @@ impl Claims {
     /// Returns what is claimed here and not in `other`.
     #[must_use]
     pub fn beyond(&self, other: &Self) -> Self {
-        let (own, others) = (&self.reservations, &other.reservations);
+        let own = &self.reservations;
+        let others = &other.reservations;
         let host_ports = self.host_ports.iter().filter(|port| !other.host_ports.contains(port)).copied().collect();
         Self {
             reservations: Reservations {

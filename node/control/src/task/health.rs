@@ -58,8 +58,10 @@ impl Policy {
     /// Fills in what the service's check leaves open, from the image's check and then with Docker's defaults. Returns
     /// `None` if there is no check: none is set, it is `NONE`, or it is of a kind that Docker does not know either.
     pub fn resolve(wanted: Option<&Healthcheck>, image: Option<&Healthcheck>) -> Option<Self> {
-        let (empty, none) = (Healthcheck::default(), Healthcheck::default());
-        let (wanted, image) = (wanted.unwrap_or(&empty), image.unwrap_or(&none));
+        let empty = Healthcheck::default();
+        let none = Healthcheck::default();
+        let wanted = wanted.unwrap_or(&empty);
+        let image = image.unwrap_or(&none);
         let test = if wanted.test.is_empty() { &image.test } else { &wanted.test };
         let command: Vec<String> = match test.split_first().map(|(kind, rest)| (kind.as_str(), rest)) {
             Some(("CMD", command @ [_, ..])) => command.to_vec(),

@@ -166,7 +166,8 @@ fn a_failed_update_is_rolled_back_by_the_other_policy() {
     let go_on = UpdateConfig { failure_action: FailureAction::Continue, ..UpdateConfig::of_swarm() };
     let failed = "update rolled back due to failure or early termination of task 0000000000000000000000009";
     let going_back = Some((RollbackStarted, failed, 1));
-    let (asked, goes) = ("manually requested rollback", "update in progress");
+    let asked = "manually requested rollback";
+    let goes = "update in progress";
     let paused = "rollback paused due to failure or early termination of task 0000000000000000000000009";
     for (name, policy, rolls_back, (index, state, message), phases, failures, want) in [
         ("it fails", &back, false, (2, Updating, ""), vec![OLD], 1, Some((RollbackStarted, failed, 0))),

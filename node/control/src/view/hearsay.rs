@@ -39,7 +39,8 @@ impl View {
 
     pub(super) fn on_members(&mut self, wiring: Wiring, now: Time) {
         let before: Vec<_> = wiring.members().map(|node| (node, self.health(node).absence())).collect();
-        let (me, was_spoke) = (self.me, std::mem::replace(&mut self.is_spoke, wiring.is_spoke(self.me)));
+        let me = self.me;
+        let was_spoke = std::mem::replace(&mut self.is_spoke, wiring.is_spoke(self.me));
         if !was_spoke {
             // Its own opinion counts until a manager has answered.
             self.reported = before.iter().filter_map(|(node, absence)| Some((*node, (*absence)?))).collect();

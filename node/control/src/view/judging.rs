@@ -74,7 +74,8 @@ impl View {
         if self.is_spoke {
             return self.believe(node, now);
         }
-        let (judges, is_braked) = (self.judges(now) && self.hears_majority(), self.is_braked(now));
+        let judges = self.judges(now) && self.hears_majority();
+        let is_braked = self.is_braked(now);
         let Some(suspicion) = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut()) else { return };
         if let Some(until) = suspicion.rests_until {
             if until <= now || judges && suspicion.is_idle {

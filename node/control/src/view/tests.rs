@@ -283,7 +283,8 @@ fn a_listed_node_that_is_never_heard_is_suspected_in_the_end() {
 #[test]
 fn pings_keep_their_pace_when_a_node_becomes_calm() {
     for stirred in (5000..5500).step_by(50).map(Time) {
-        let (mut view, mut pinged) = (view(0), Vec::new());
+        let mut view = view(0);
+        let mut pinged = Vec::new();
         for until in [stirred, Time(12_000)] {
             while let Some(now) = view.poll_timeout().filter(|now| *now < until) {
                 tick(&mut view, now.0, now.0, 0);

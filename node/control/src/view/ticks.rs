@@ -45,7 +45,8 @@ pub(super) struct Ticks {
 
 impl Ticks {
     pub(super) fn new(now: Time) -> Self {
-        let (due, calm_from) = (now + TICK_EVERY, now + CALM_AFTER);
+        let due = now + TICK_EVERY;
+        let calm_from = now + CALM_AFTER;
         Self { last: now, due, calm_from, mistrust_until: Time(0), late: Duration::ZERO }
     }
 

@@ -96,7 +96,8 @@ impl World {
             let key = if at == 0 { first.clone() } else { NodeKey::generate() };
             let issued = nodes.first().map(|first| first.issue(&key, role, NOW).unwrap());
             let renewal = Renewal::new(Validity { expires: NOW, lifetime: CERTIFICATE_DEFAULT }, seed, Now::default());
-            let (membership, cluster) = (issued.unwrap_or_else(|| membership.clone()), cluster.clone());
+            let membership = issued.unwrap_or_else(|| membership.clone());
+            let cluster = cluster.clone();
             let mut node = Node { key, role, membership, cluster, renewal, ahead: 0, is_cut_off: false };
             node.begin(0);
             nodes.push(node);

@@ -273,9 +273,11 @@ mod tests {
             tasks: BTreeMap::from([(address(9), String::new())]),
             ..PlannedNetwork::new(String::new(), subnet, address(1))
         };
-        let (node, id) = (NodeId(1), ObjectId(1));
+        let node = NodeId(1);
+        let id = ObjectId(1);
         let ports = BTreeMap::from([(port(node, &name(id, subnet)).0, 7)]);
-        let (none, moved) = (BTreeSet::new(), BTreeSet::from([address(2)]));
+        let none = BTreeSet::new();
+        let moved = BTreeSet::from([address(2)]);
         let elsewhere = ["fd00:1::a00:107", "fd00:1::a00:109", "fd00:1::a00:1fe"];
         for (ipv6, connected, want) in [
             (None, &none, vec![]),

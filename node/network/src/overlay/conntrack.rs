@@ -114,7 +114,8 @@ pub(super) fn tracked(addresses: &[Ipv4Addr]) -> io::Result<BTreeMap<Ipv4Addr, V
         return Ok(found);
     }
     let marked: BTreeMap<u32, Ipv4Addr> = addresses.iter().map(|address| (mark(*address), *address)).collect();
-    let (socket, mut buffer) = (send_request(Marks::like(addresses), LIST, REQUEST_FOR_LIST)?, vec![0; LIST_BYTES]);
+    let socket = send_request(Marks::like(addresses), LIST, REQUEST_FOR_LIST)?;
+    let mut buffer = vec![0; LIST_BYTES];
     loop {
         let (length, _) = recv(&socket, &mut buffer, RecvFlags::empty())?;
         let mut rest = &buffer[..length];
@@ -166,14 +167,16 @@ fn mark_of(attributes: &[u8]) -> Option<u32> {
 fn connection(attributes: &[u8]) -> Option<Connection> {
     let state = *attribute(attribute(attribute(attributes, ABOUT)?, OF_TCP)?, STATE)?.first()?;
     let original = attribute(attributes, ORIGINAL)?;
-    let (addresses, ports) = (attribute(original, ADDRESSES)?, attribute(original, PORTS)?);
+    let addresses = attribute(original, ADDRESSES)?;
+    let ports = attribute(original, PORTS)?;
     let address = |ipv4, ipv6| {
         let ipv4 = attribute(addresses, ipv4).and_then(|bytes| <[u8; 4]>::try_from(bytes).ok()).map(IpAddr::from);
         ipv4.or_else(|| attribute(addresses, ipv6).and_then(|bytes| <[u8; 16]>::try_from(bytes).ok()).map(IpAddr::from))
     };
     let port = |number| attribute(ports, number)?.first_chunk().map(|port| u16::from_be_bytes(*port));
     let is_tcp = attribute(ports, 1)?.first() == Some(&TCP);
-    let (client, server) = (SocketAddr::new(address(1, 3)?, port(2)?), SocketAddr::new(address(2, 4)?, port(3)?));
+    let client = SocketAddr::new(address(1, 3)?, port(2)?);
+    let server = SocketAddr::new(address(2, 4)?, port(3)?);
     (is_tcp && state < LAST_ACK).then_some(Connection { client, server })
 }
 
@@ -182,7 +185,8 @@ fn attribute(mut list: &[u8], wanted: u16) -> Option<&[u8]> {
     const KIND: u16 = 0x3fff; // the other bits say how it is encoded
     loop {
         let [a, b, c, d, ..] = list else { return None };
-        let (size, kind) = (usize::from(u16::from_ne_bytes([*a, *b])), u16::from_ne_bytes([*c, *d]) & KIND);
+        let size = usize::from(u16::from_ne_bytes([*a, *b]));
+        let kind = u16::from_ne_bytes([*c, *d]) & KIND;
         let value = list.get(4..size)?;
         if kind == wanted {
             return Some(value);
@@ -198,7 +202,8 @@ impl Connection {
     pub(super) fn wake(&self) -> io::Result<()> {
         // One of the two is outside of any window.
         for sequence in [0, 1 << 31] {
-            let (packet, family) = (self.segment(sequence), if self.client.is_ipv4() { INET } else { INET6 });
+            let packet = self.segment(sequence);
+            let family = if self.client.is_ipv4() { INET } else { INET6 };
             let socket = socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, Some(rustix::net::ipproto::RAW))?;
             sendto(&socket, &packet, SendFlags::empty(), &SocketAddr::new(self.client.ip(), 0))?;
         }

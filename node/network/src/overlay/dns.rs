@@ -164,7 +164,8 @@ impl Names {
             passed_on: Semaphore::new(PASSED_ON_MAX),
             connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
         });
-        let (udp, tcp) = (PortSocket::on_one(sockets.udp)?, TcpListener::from_std(sockets.tcp)?);
+        let udp = PortSocket::on_one(sockets.udp)?;
+        let tcp = TcpListener::from_std(sockets.tcp)?;
         Ok(Answering(vec![
             tokio::spawn(server.clone().take_datagrams(udp)),
             tokio::spawn(server.take_connections(tcp)),
@@ -181,7 +182,9 @@ impl Server {
                 sleep(AFTER_FAILURE).await;
                 continue;
             };
-            let (server, socket, question) = (self.clone(), socket.clone(), buffer[..bytes].to_vec());
+            let server = self.clone();
+            let socket = socket.clone();
+            let question = buffer[..bytes].to_vec();
             tokio::spawn(async move {
                 if let Some(answer) = server.answer(question, client.ip(), false).await {
                     // The source is given explicitly: while the loopback interface is down, the kernel may not accept

@@ -30,7 +30,9 @@ impl Parts {
     /// Returns a text for the operator if a local network has given way.
     pub(super) fn collision(&self) -> Option<String> {
         self.local.networks.values().find_map(|own| {
-            let (name, subnet, other) = (&own.name, own.subnet, &self.hiding(own)?.name);
+            let name = &own.name;
+            let subnet = own.subnet;
+            let other = &self.hiding(own)?.name;
             Some(format!(
                 "containers in this node's network {name} ({subnet}) are cut off, as the cluster's network {other} has \
                  the same addresses: create one of them with another --subnet, and restart the containers"

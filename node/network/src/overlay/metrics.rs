@@ -46,8 +46,8 @@ impl Passed {
 impl OverlayMetrics {
     /// Creates the counters and registers them.
     pub fn register(registry: &mut Registry) -> Self {
-        let (packets, bytes) =
-            (Family::<DirectionLabels, Counter>::default(), Family::<DirectionLabels, Counter>::default());
+        let packets = Family::<DirectionLabels, Counter>::default();
+        let bytes = Family::<DirectionLabels, Counter>::default();
         let dropped = Family::<ReasonLabels, Counter>::default();
         let passed = |direction| {
             let labels = DirectionLabels { direction };

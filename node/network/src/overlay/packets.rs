@@ -75,7 +75,8 @@ impl Packets {
     /// Opens the interface again if another program has removed it.
     pub(super) fn repair(&mut self) -> io::Result<()> {
         if self.sending.is_finished() {
-            let (runtime, plans) = (self.runtime.clone(), self.plans.clone());
+            let runtime = self.runtime.clone();
+            let plans = self.plans.clone();
             *self = Self::start(runtime, plans, self.links.clone(), self.metrics.clone())?;
         }
         Ok(())
@@ -83,7 +84,9 @@ impl Packets {
 
     /// Receives the packets that another node sends on a stream, which replaces its earlier one.
     pub(super) fn receive(&mut self, from: NodeId, stream: Incoming) {
-        let (tun, plans, metrics) = (self.tun.clone(), self.plans.clone(), self.metrics.clone());
+        let tun = self.tun.clone();
+        let plans = self.plans.clone();
+        let metrics = self.metrics.clone();
         let receiving = self.runtime.spawn(async move {
             if let Err(error) = receive(from, stream, &tun, &plans, &metrics).await {
                 tracing::debug!(node = %from, %error, "a stream of packets ended");
@@ -209,7 +212,8 @@ mod tests {
         assert_eq!(addresses(&packet[..20]), Some(([10, 0, 1, 2].into(), [10, 0, 1, 9].into())));
         assert_eq!(addresses(&packet[..19]), None);
         packet[0] = 0x60;
-        let (from, to): (Ipv6Addr, Ipv6Addr) = ("fd00:1::a00:102".parse().unwrap(), "fd00:1::a00:109".parse().unwrap());
+        let from: Ipv6Addr = "fd00:1::a00:102".parse().unwrap();
+        let to: Ipv6Addr = "fd00:1::a00:109".parse().unwrap();
         packet[8..40].copy_from_slice(&[from.octets(), to.octets()].concat());
         assert_eq!(addresses(&packet), Some((from.into(), to.into())));
         assert_eq!(addresses(&packet[..39]), None);

@@ -118,7 +118,10 @@ impl Router {
         }
         let (connection, handle, _) = rtnetlink::new_connection()?;
         let connection = tokio::spawn(connection);
-        let (containers, ways, gone, idle) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+        let containers = BTreeMap::new();
+        let ways = BTreeMap::new();
+        let gone = BTreeSet::new();
+        let idle = BTreeSet::new();
         let router = Self { handle, connection, tunnel: 0, rules: None, containers, ways, gone, idle };
         router.up(LinkUnspec::new_with_index(LOOPBACK)).await?;
         Ok(router)
@@ -148,7 +151,8 @@ impl Router {
         if is_thorough {
             self.repair().await;
         }
-        let (mut addresses, mut ways) = (BTreeSet::new(), BTreeMap::new());
+        let mut addresses = BTreeSet::new();
+        let mut ways = BTreeMap::new();
         for network in plan.networks.values() {
             let own = std::iter::once(&network.gateway).chain(network.services.keys());
             let own = own.flat_map(|address| blocks(Subnet::new(*address, 32), network.ipv6));
@@ -163,7 +167,8 @@ impl Router {
         }
         self.set_ways(ways).await?;
         self.set_rules(Rules::new(plan, self.ways.values()), is_thorough).await?;
-        let (gone, idle) = (&plan.gone, idle(plan));
+        let gone = &plan.gone;
+        let idle = idle(plan);
         let changed: Vec<Ipv4Addr> = gone.difference(&self.gone).chain(self.idle.difference(&idle)).copied().collect();
         for (address, connections) in conntrack::tracked(&changed)? {
             // This thread also answers DNS, and each removal blocks it.

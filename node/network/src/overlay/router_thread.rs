@@ -73,7 +73,8 @@ pub(super) fn spawn(
     carrier: Handle,
     metrics: OverlayMetrics,
 ) -> io::Result<()> {
-    let (on_bridges, host) = (BTreeMap::new(), Handle::current());
+    let on_bridges = BTreeMap::new();
+    let host = Handle::current();
     let worker = Worker { node, plans, requests, links, metrics, on_bridges, host, carrier, open: None, due: None };
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     thread::Builder::new().name("overlay".to_owned()).spawn(move || runtime.block_on(worker.run())).map(drop)
@@ -262,7 +263,8 @@ impl Worker {
     }
 
     async fn lead_out(&mut self, task: TaskId, way: WayOut) -> io::Result<()> {
-        let (node, has_plan) = (self.node, self.due.is_some());
+        let node = self.node;
+        let has_plan = self.due.is_some();
         let open = self.open().await?;
         // All containers that a starting daemon finds have the same interface to the machine.
         if has_plan || open.router.ways.is_empty() {
@@ -301,7 +303,8 @@ impl Worker {
     }
 
     async fn bridge(&mut self, place: &Attachment, bridge: &str) -> io::Result<()> {
-        let (node, plan) = (self.node, self.plans.borrow().clone());
+        let node = self.node;
+        let plan = self.plans.borrow().clone();
         let network = plan.networks.get(&place.network).ok_or_else(|| io::Error::other(UNUSED))?;
         let open = self.open().await?;
         open.machine.connect(&open.router, node, network, bridge).await?;

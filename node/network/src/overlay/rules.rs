@@ -119,7 +119,8 @@ impl Table {
     /// Adds the data of a network; for IPv6 `ipv6` is its block.
     fn add(&mut self, network: &PlannedNetwork, gone: &BTreeSet<Ipv4Addr>, ipv6: Option<Ipv6Subnet>) {
         let written = |address: &Ipv4Addr| written(*address, ipv6);
-        let (subnet, gateway) = (network.subnet, written(&network.gateway));
+        let subnet = network.subnet;
+        let gateway = written(&network.gateway);
         self.extend("same", [within(subnet, ipv6)]);
         let here: Vec<String> = network.here.keys().map(written).collect();
         self.extend("gateways", here.first().map(|task| format!("{gateway} : {task}")));
@@ -131,7 +132,8 @@ impl Table {
             network.services.keys().map(|service| format!("{} : {}", written(service), mark(*service))),
         );
         for (service, tasks) in network.services.iter().filter(|(_, tasks)| !tasks.is_empty()) {
-            let (service, count) = (written(service), tasks.len());
+            let service = written(service);
+            let count = tasks.len();
             self.draws.insert(count);
             self.extend("services", [format!("{service} : goto draw{count}")]);
             let numbered = tasks.iter().enumerate();
@@ -163,7 +165,8 @@ impl Table {
             let _ = writeln!(text, "{declaration}{elements} }}");
         }
         self.draws.iter().for_each(|count| text.push_str(&format!("chain draw{count} {{ {}; }}\n", draw(*count))));
-        let (machine, tunnel) = (outside::INTERFACE, tun::NAME);
+        let machine = outside::INTERFACE;
+        let tunnel = tun::NAME;
         // Each packet passes the first rules of `leave` and `forward`. Comparisons there cost less than sets. A
         // connection that has kept its addresses stays within its network.
         let _ = write!(
@@ -306,7 +309,8 @@ mod tests {
 
     #[test]
     fn a_change_is_as_long_as_what_it_changes() {
-        let (before, after) = (rules(&[(254, &[2, 9]), (253, &[3, 4])]), rules(&[(254, &[2]), (253, &[3, 4])]));
+        let before = rules(&[(254, &[2, 9]), (253, &[3, 4])]);
+        let after = rules(&[(254, &[2]), (253, &[3, 4])]);
         assert_eq!(before.since(&before), "");
         assert_eq!(
             after.since(&before),

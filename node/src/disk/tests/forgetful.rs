@@ -258,7 +258,8 @@ fn check(bytes: &[u8], acknowledged: &BTreeMap<u128, u64>, what: &str) {
 
 #[tokio::test]
 async fn a_disk_that_failed_is_not_believed() {
-    let (mut checked, mut failures) = (0, 0);
+    let mut checked = 0;
+    let mut failures = 0;
     for seed in 0..SEEDS {
         let dir = scratch();
         let disk = Forgetful::new(dir.path(), seed);
@@ -267,7 +268,8 @@ async fn a_disk_that_failed_is_not_believed() {
         let mut seq = 0;
         while disk.state().states.len() < STATES {
             let mut often = || if random.random_range(0..4) == 0 { random.random_range(1..60) } else { 0 };
-            let (failing, failing_writes) = (often(), often() / 4);
+            let failing = often();
+            let failing_writes = often() / 4;
             disk.set(failing, failing_writes, failing / 4);
             for _ in 0..random.random_range(1..15) {
                 seq += 1;

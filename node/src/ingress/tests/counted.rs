@@ -15,7 +15,8 @@ fn text_of(ingress: &IngressHandle) -> String {
 
 /// Returns the values of one metric for the tasks of a port, by the task's identifier.
 fn of_tasks(ingress: &IngressHandle, family: &str, published: PublishedPort) -> BTreeMap<String, u64> {
-    let (number, protocol) = (published.number, published.transport.name());
+    let number = published.number;
+    let protocol = published.transport.name();
     let start =
         format!("shoal_ingress_backend_{family}{{port=\"{number}\",protocol=\"{protocol}\",name=\"web.1\",task=\"");
     let text = text_of(ingress);
@@ -29,7 +30,9 @@ fn count(ingress: &IngressHandle, family: &str, port: u16, task: u128) -> Option
 
 #[tokio::test]
 async fn a_port_counts_its_connections_and_bytes() {
-    let (task, port, ingress) = (EchoTask::start(b'a').await, free_port().await, ingress());
+    let task = EchoTask::start(b'a').await;
+    let port = free_port().await;
+    let ingress = ingress();
     ingress.apply(BTreeMap::new(), BTreeMap::from([(tcp(port), task.address)]));
     let (mut client, _) = connect_when_open(port).await;
     client.write_all(b"ping").await.unwrap();
@@ -57,19 +60,23 @@ async fn a_port_counts_its_connections_and_bytes() {
 
 #[tokio::test]
 async fn connections_are_counted_for_the_task_that_took_them() {
-    let (a, b, port) = (EchoTask::start(b'a').await, EchoTask::start(b'b').await, free_port().await);
+    let a = EchoTask::start(b'a').await;
+    let b = EchoTask::start(b'b').await;
+    let port = free_port().await;
     let (near, far) = two_nodes();
     let backends = [(1, HERE, a.address), (2, THERE, b.address)];
     publish(&near, port, &backends).await;
     far.apply(BTreeMap::from([(tcp(port), route(&backends))]), BTreeMap::new());
-    let (mut kept, mut names) = (Vec::new(), std::collections::BTreeSet::new());
+    let mut kept = Vec::new();
+    let mut names = std::collections::BTreeSet::new();
     while names.len() < 2 || kept.len() < 20 {
         let (stream, name) = connect(port).await.unwrap();
         kept.push(stream);
         names.insert(name);
     }
     wait_for("the probe of the port to end", || async { near.metrics().all.open.get() == kept.len() as u64 }).await;
-    let (open, reached) = (of_tasks(&near, "open", tcp(port)), of_tasks(&near, "connections_total", tcp(port)));
+    let open = of_tasks(&near, "open", tcp(port));
+    let reached = of_tasks(&near, "connections_total", tcp(port));
     assert_eq!((open.len(), open.values().sum::<u64>()), (2, kept.len() as u64));
     let all = near.metrics().all.clone();
     assert_eq!(reached.values().sum::<u64>(), all.connected_local.get() + all.connected_remote.get());
@@ -82,7 +89,9 @@ async fn connections_are_counted_for_the_task_that_took_them() {
 
 #[tokio::test]
 async fn a_task_that_fails_is_counted_apart_from_one_that_does_not() {
-    let (a, b, port) = (EchoTask::start(b'a').await, EchoTask::start(b'b').await, free_port().await);
+    let a = EchoTask::start(b'a').await;
+    let b = EchoTask::start(b'b').await;
+    let port = free_port().await;
     let ingress = ingress();
     publish(&ingress, port, &[(1, HERE, a.address), (2, HERE, b.address)]).await;
     a.kill().await;
@@ -101,7 +110,9 @@ async fn a_task_that_fails_is_counted_apart_from_one_that_does_not() {
 
 #[tokio::test]
 async fn a_task_that_left_is_shown_until_its_last_connection_ends() {
-    let (a, b, port) = (EchoTask::start(b'a').await, EchoTask::start(b'b').await, free_port().await);
+    let a = EchoTask::start(b'a').await;
+    let b = EchoTask::start(b'b').await;
+    let port = free_port().await;
     let ingress = ingress();
     publish(&ingress, port, &[(1, HERE, a.address)]).await;
     let (old, _) = connect(port).await.unwrap();
@@ -140,7 +151,8 @@ fn tasks_beyond_the_bound_are_counted_together() {
     let metrics = Arc::new(IngressMetrics::default());
     let address = SocketAddr::new(LOCALHOST, 1);
     let tasks: Vec<_> = (1..=600).map(|task| (task, HERE, address)).collect();
-    let (first, second) = (metrics.port(tcp(80)), metrics.port(tcp(81)));
+    let first = metrics.port(tcp(80));
+    let second = metrics.port(tcp(81));
     for port in [&first, &second] {
         for counts in port.backends(&route(&tasks).backends).values() {
             drop(metrics::Reached::new(counts.clone()));

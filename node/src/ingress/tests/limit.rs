@@ -7,7 +7,9 @@ use super::*;
 /// At the limit of the node, and here also at that of a port, clients wait and are not refused.
 #[tokio::test]
 async fn a_port_accepts_as_many_as_its_service_allows() {
-    let (task, port, other) = (EchoTask::start(b'a').await, free_port().await, free_port().await);
+    let task = EchoTask::start(b'a').await;
+    let port = free_port().await;
+    let other = free_port().await;
     let config = config(HERE, CONNECTIONS_MAX);
     let counts = config.metrics.all.clone();
     let ingress = Ingress::spawn(config, Arc::<Nodes>::default());

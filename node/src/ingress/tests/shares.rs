@@ -7,7 +7,9 @@ const PLACES: usize = 8;
 
 #[tokio::test]
 async fn a_client_with_all_places_makes_room_for_others() {
-    let (task, greedy, other) = (EchoTask::start(b'a').await, free_port().await, free_port().await);
+    let task = EchoTask::start(b'a').await;
+    let greedy = free_port().await;
+    let other = free_port().await;
     let ingress = Ingress::spawn(config(HERE, PLACES), Arc::<Nodes>::default());
     let open = route(&[(1, HERE, task.address)]);
     ingress.apply(BTreeMap::from([(tcp(greedy), open.clone()), (tcp(other), open)]), BTreeMap::new());
@@ -40,7 +42,9 @@ async fn a_client_with_all_places_makes_room_for_others() {
 
 #[tokio::test]
 async fn a_client_with_all_tunnels_to_a_node_makes_room_for_others() {
-    let (task, greedy, other) = (EchoTask::start(b'b').await, free_port().await, free_port().await);
+    let task = EchoTask::start(b'b').await;
+    let greedy = free_port().await;
+    let other = free_port().await;
     let nodes = Arc::new(Nodes::default());
     // Four connections to the other node are allowed, of which a port's share is two.
     let near = Ingress::spawn(config(HERE, 32), nodes.clone());
@@ -66,10 +70,12 @@ async fn a_client_with_all_tunnels_to_a_node_makes_room_for_others() {
 
 #[tokio::test]
 async fn a_client_with_many_waiting_connections_leaves_room_for_another() {
-    let (task, port) = (EchoTask::start(b'a').await, free_port().await);
+    let task = EchoTask::start(b'a').await;
+    let port = free_port().await;
     let ingress = Ingress::spawn(config(HERE, PLACES), Arc::<Nodes>::default());
     publish(&ingress, port, &[(1, HERE, task.address)]).await;
-    let (count, mut held) = (permit::WAITING.each + 20, Vec::new());
+    let count = permit::WAITING.each + 20;
+    let mut held = Vec::new();
     for _ in 0..PLACES + count {
         held.extend(TcpStream::connect((LOCALHOST, port)).await);
     }

@@ -80,7 +80,9 @@ pub(super) async fn pair(port: u16, backends: &[(u128, NodeId, SocketAddr)]) -> 
 
 #[tokio::test]
 async fn clients_are_spread_and_each_keeps_its_task() {
-    let (a, b, port) = (EchoDatagrams::start(b'a').await, EchoDatagrams::start(b'b').await, udp_free_port());
+    let a = EchoDatagrams::start(b'a').await;
+    let b = EchoDatagrams::start(b'b').await;
+    let port = udp_free_port();
     let (near, far) = pair(port, &[(1, HERE, a.address), (2, THERE, b.address)]).await;
     let mut names = std::collections::BTreeSet::new();
     // The clients are kept, so that no later one gets the port of an earlier one and continues its flow.
@@ -105,7 +107,8 @@ async fn clients_are_spread_and_each_keeps_its_task() {
 #[tokio::test]
 async fn the_longest_datagram_passes_both_ways() {
     for node in [HERE, THERE] {
-        let (task, port) = (EchoDatagrams::start(b'a').await, udp_free_port());
+        let task = EchoDatagrams::start(b'a').await;
+        let port = udp_free_port();
         let _nodes = pair(port, &[(1, node, task.address)]).await;
         assert_eq!(ask(&client(port).await, &vec![7; datagrams::DATAGRAM_BYTES_MAX]).await, b'a');
     }
@@ -114,7 +117,9 @@ async fn the_longest_datagram_passes_both_ways() {
 #[tokio::test]
 async fn a_task_that_dies_is_replaced_for_its_flows() {
     for node in [HERE, THERE] {
-        let (a, b, port) = (EchoDatagrams::start(b'a').await, EchoDatagrams::start(b'b').await, udp_free_port());
+        let a = EchoDatagrams::start(b'a').await;
+        let b = EchoDatagrams::start(b'b').await;
+        let port = udp_free_port();
         let (near, far) = pair(port, &[(1, node, a.address)]).await;
         let client = client(port).await;
         assert_eq!(ask(&client, b"hello").await, b'a');
@@ -133,7 +138,9 @@ async fn a_task_that_dies_is_replaced_for_its_flows() {
 
 #[tokio::test]
 async fn a_task_that_left_the_route_gets_no_more() {
-    let (a, b, port) = (EchoDatagrams::start(b'a').await, EchoDatagrams::start(b'b').await, udp_free_port());
+    let a = EchoDatagrams::start(b'a').await;
+    let b = EchoDatagrams::start(b'b').await;
+    let port = udp_free_port();
     let ingress = ingress();
     ingress.apply(table(port, &[(1, HERE, a.address)]), BTreeMap::new());
     let client = client(port).await;
@@ -144,7 +151,8 @@ async fn a_task_that_left_the_route_gets_no_more() {
 
 #[tokio::test]
 async fn a_node_that_does_not_answer_is_passed_over() {
-    let (task, port) = (EchoDatagrams::start(b'a').await, udp_free_port());
+    let task = EchoDatagrams::start(b'a').await;
+    let port = udp_free_port();
     let ingress = ingress();
     let gone = SocketAddr::new(LOCALHOST, 1);
     ingress.apply(table(port, &[(1, NodeId(99), gone), (2, HERE, task.address)]), BTreeMap::new());
@@ -155,7 +163,8 @@ async fn a_node_that_does_not_answer_is_passed_over() {
 
 #[tokio::test]
 async fn without_a_backend_nothing_is_said_and_nothing_kept() {
-    let (port, ingress) = (udp_free_port(), ingress());
+    let port = udp_free_port();
+    let ingress = ingress();
     ingress.apply(table(port, &[]), BTreeMap::new());
     let client = client(port).await;
     wait_for("datagram counted", || async {
@@ -171,7 +180,8 @@ async fn without_a_backend_nothing_is_said_and_nothing_kept() {
 
 #[tokio::test]
 async fn the_table_of_flows_is_bounded() {
-    let (task, port) = (EchoDatagrams::start(b'a').await, udp_free_port());
+    let task = EchoDatagrams::start(b'a').await;
+    let port = udp_free_port();
     let config = IngressConfig { flows_max: 4, ..config(HERE, CONNECTIONS_MAX) };
     let ingress = Ingress::spawn(config, Arc::<Nodes>::default());
     ingress.apply(table(port, &[(1, HERE, task.address)]), BTreeMap::new());
@@ -190,8 +200,10 @@ async fn the_table_of_flows_is_bounded() {
 
 #[tokio::test]
 async fn both_transports_may_publish_one_number() {
-    let (stream, datagrams) = (EchoTask::start(b's').await, EchoDatagrams::start(b'd').await);
-    let (port, ingress) = (free_port().await, ingress());
+    let stream = EchoTask::start(b's').await;
+    let datagrams = EchoDatagrams::start(b'd').await;
+    let port = free_port().await;
+    let ingress = ingress();
     let table = BTreeMap::from([
         (tcp(port), route(&[(1, HERE, stream.address)])),
         (PublishedPort::udp(port), route(&[(2, HERE, datagrams.address)])),
@@ -218,14 +230,17 @@ async fn both_transports_may_publish_one_number() {
 
 #[tokio::test]
 async fn a_host_port_leads_to_the_local_task() {
-    let (task, port, ingress) = (EchoDatagrams::start(b'a').await, udp_free_port(), ingress());
+    let task = EchoDatagrams::start(b'a').await;
+    let port = udp_free_port();
+    let ingress = ingress();
     ingress.apply(BTreeMap::new(), BTreeMap::from([(PublishedPort::udp(port), task.address)]));
     assert_eq!(ask(&client(port).await, b"hello").await, b'a');
 }
 
 #[tokio::test]
 async fn a_taken_port_is_reported_and_a_closed_one_is_free() {
-    let (task, ingress) = (EchoDatagrams::start(b'a').await, ingress());
+    let task = EchoDatagrams::start(b'a').await;
+    let ingress = ingress();
     let squatter = UdpSocket::bind((LOCALHOST, 0)).await.unwrap();
     let port = squatter.local_addr().unwrap().port();
     ingress.apply(table(port, &[(1, HERE, task.address)]), BTreeMap::new());
@@ -243,13 +258,16 @@ async fn a_taken_port_is_reported_and_a_closed_one_is_free() {
 
 #[tokio::test]
 async fn a_client_whose_datagrams_wait_for_a_tunnel_leaves_room_for_another() {
-    let (task, port, flooded) = (EchoDatagrams::start(b'a').await, udp_free_port(), udp_free_port());
+    let task = EchoDatagrams::start(b'a').await;
+    let port = udp_free_port();
+    let flooded = udp_free_port();
     let backends = [(1, THERE, task.address)];
     let (near, _far) = pair(port, &backends).await;
     let to_silent_node = table(flooded, &[(2, NodeId(99), SocketAddr::new(LOCALHOST, 1))]);
     near.apply(table(port, &backends).into_iter().chain(to_silent_node).collect(), BTreeMap::new());
 
-    let (datagram, deadline) = (vec![0; 60_000], Instant::now() + PATIENCE);
+    let datagram = vec![0; 60_000];
+    let deadline = Instant::now() + PATIENCE;
     while near.metrics().datagrams_dropped.get() == 0 {
         assert!(Instant::now() < deadline, "the client's share does not fill up");
         let _ = client(flooded).await.send(&datagram).await; // the port may not be open yet

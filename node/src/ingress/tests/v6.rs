@@ -9,8 +9,10 @@ const LOCALHOST_V6: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 
 #[tokio::test]
 async fn connections_reach_tasks_of_both_families_here_and_there() {
-    let (a, b) = (EchoTask::start_at(LOCALHOST_V6, b'a').await, EchoTask::start_at(LOCALHOST_V6, b'b').await);
-    let (c, port) = (EchoTask::start(b'c').await, free_port().await);
+    let a = EchoTask::start_at(LOCALHOST_V6, b'a').await;
+    let b = EchoTask::start_at(LOCALHOST_V6, b'b').await;
+    let c = EchoTask::start(b'c').await;
+    let port = free_port().await;
     let (near, far) = two_nodes();
     for (backends, want) in
         [(&[(1, HERE, a.address)][..], b'a'), (&[(2, THERE, b.address)], b'b'), (&[(3, HERE, c.address)], b'c')]

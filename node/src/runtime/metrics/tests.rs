@@ -45,7 +45,8 @@ impl Everything {
 fn pings_are_counted_until_they_are_answered() {
     let all = everything();
     let mut notes = all.shells.notes();
-    let (ping, pong) = (PeerMessage::Ping { digest: 1, clock: WallTime(1) }, PeerMessage::Pong { digest: 1 });
+    let ping = PeerMessage::Ping { digest: 1, clock: WallTime(1) };
+    let pong = PeerMessage::Pong { digest: 1 };
     notes.sending(PEER, &ping);
     notes.sending(PEER, &pong);
     assert_eq!(notes.heard(PEER, &ping), None);
@@ -183,7 +184,8 @@ async fn one_of_each(all: &Everything) {
 async fn the_documentation_lists_what_is_shown() {
     let all = everything();
     one_of_each(&all).await;
-    let (shown, documented) = (families(&all.text()), documented());
+    let shown = families(&all.text());
+    let documented = documented();
     let missing: Vec<_> = shown.difference(&documented).collect();
     let untrue: Vec<_> = documented.difference(&shown).collect();
     assert!(missing.is_empty() && untrue.is_empty(), "docs/metrics.md lacks {missing:#?} and has {untrue:#?}");

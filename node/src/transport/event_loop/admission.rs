@@ -121,8 +121,9 @@ impl Service {
             }
             Dial::Probe(_, replies) => {
                 self.set_state(id, State::Closing, UNADMITTED_MAX);
-                let (stream, shared, notes) =
-                    (self.open(id, peer, vec![HELLO]), self.shared.clone(), self.notes.clone());
+                let stream = self.open(id, peer, vec![HELLO]);
+                let shared = self.shared.clone();
+                let notes = self.notes.clone();
                 tokio::spawn(async move {
                     let outcome = greet(&shared, &public_key, Purpose::Probe, stream).await;
                     attempts::answer(replies, matches!(outcome, Outcome::Admitted(_)));
@@ -158,7 +159,9 @@ impl Service {
         probes: Vec<oneshot::Sender<bool>>,
     ) {
         self.set_state(id, State::Greeting, UNADMITTED_MAX);
-        let (stream, shared, notes) = (self.open(id, peer, vec![HELLO]), self.shared.clone(), self.notes.clone());
+        let stream = self.open(id, peer, vec![HELLO]);
+        let shared = self.shared.clone();
+        let notes = self.notes.clone();
         tokio::spawn(async move {
             let outcome = greet(&shared, &public_key, Purpose::Link, stream).await;
             let is_there = matches!(outcome, Outcome::Admitted(_) | Outcome::Refused(Refusal::Duplicate, _));
@@ -170,11 +173,13 @@ impl Service {
     pub(super) fn on_stream(&mut self, inbound: Inbound) {
         let Inbound { connection: id, protocol, stream } = inbound;
         let Some(connection) = self.connections.get(&id) else { return };
-        let (public_key, remote) = (connection.public_key, connection.remote);
+        let public_key = connection.public_key;
+        let remote = connection.remote;
         match (&connection.state, protocol) {
             (State::New, protocol) if protocol == HELLO && !connection.dialled => {
                 self.set_state(id, State::Greeting, UNADMITTED_MAX);
-                let (shared, notes) = (self.shared.clone(), self.notes.clone());
+                let shared = self.shared.clone();
+                let notes = self.notes.clone();
                 let mut stream = PeerStream::new(stream);
                 tokio::spawn(async move {
                     let note = match handshake::listen(&shared, &public_key, &mut stream).await {
@@ -219,7 +224,9 @@ impl Service {
             tokio::spawn(async move { join::refuse_busy(&mut stream).await });
             return;
         };
-        let (shared, events, notes) = (self.shared.clone(), self.events.clone(), self.notes.clone());
+        let shared = self.shared.clone();
+        let events = self.events.clone();
+        let notes = self.notes.clone();
         tokio::spawn(async move {
             let served = join::serve(&shared, public_key, remote, level, &events, &mut stream).await;
             drop(place);
@@ -280,7 +287,8 @@ impl Service {
         self.refusals.remove(&address);
         let Some(peer_id) = self.connections.get(&id).map(|connection| connection.peer) else { return };
         self.set_state(id, State::Admitted(peer), UNADMITTED_MAX);
-        let (stream, notes) = (self.open(id, peer_id, names(&CONTROL).collect()), self.notes.clone());
+        let stream = self.open(id, peer_id, names(&CONTROL).collect());
+        let notes = self.notes.clone();
         tokio::spawn(async move {
             let note = match stream.await {
                 Ok(Ok((stream, protocol))) => {
@@ -302,7 +310,8 @@ impl Service {
         mut stream: PeerStream,
     ) {
         let Some(connection) = self.connections.get(&id) else { return };
-        let (node, source) = (connection.node(), connection.remote);
+        let node = connection.node();
+        let source = connection.remote;
         let (state, refusal) = match (purpose, peer) {
             (Purpose::Probe, peer) => (State::Closing, peer.err()),
             // A certificate can only be refreshed on a link, and this connection carries none.
@@ -356,7 +365,8 @@ impl Service {
         self.shared.insert_link(link.clone());
         self.dialer.linked(node);
         self.awaited.remove(&node);
-        let (shared, notes) = (self.shared.clone(), self.notes.clone());
+        let shared = self.shared.clone();
+        let notes = self.notes.clone();
         let ended = move |link: Arc<Link>, violation| async move {
             shared.remove_link(&link);
             let _ = notes.send(Note::LinkEnded { link, violation }).await;
@@ -384,9 +394,11 @@ impl Service {
     pub(super) fn refresh_links(&mut self) {
         for link in self.shared.links() {
             let Some(connection) = self.connections.get(&link.connection) else { continue };
-            let (id, public_key) = (link.connection, connection.public_key);
+            let id = link.connection;
+            let public_key = connection.public_key;
             let stream = self.open(id, link.peer_id, vec![HELLO]);
-            let (shared, notes) = (self.shared.clone(), self.notes.clone());
+            let shared = self.shared.clone();
+            let notes = self.notes.clone();
             tokio::spawn(async move {
                 let outcome = greet(&shared, &public_key, Purpose::Refresh, stream).await;
                 if matches!(outcome, Outcome::Unfit(_) | Outcome::Failed(_)) {

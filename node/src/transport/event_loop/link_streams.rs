@@ -32,19 +32,24 @@ impl Service {
             protocol if *protocol == PACKETS => self.emit(from, TransportEvent::Packets { from, stream }),
             protocol if *protocol == API => self.emit(from, TransportEvent::Api { from, stream }),
             protocol if *protocol == RENEW => {
-                let (shared, events) = (self.shared.clone(), self.events.clone());
+                let shared = self.shared.clone();
+                let events = self.events.clone();
                 tokio::spawn(async move {
                     let _ = join::serve_renewal(&shared, public_key, &events, &mut stream).await;
                 });
             }
             protocol if *protocol == HELLO => {
-                let (shared, events, link) = (self.shared.clone(), self.events.clone(), link.clone());
+                let shared = self.shared.clone();
+                let events = self.events.clone();
+                let link = link.clone();
                 tokio::spawn(async move {
                     let _ = refreshed(&shared, &link, &public_key, &events, &mut stream).await;
                 });
             }
             protocol if *protocol == SECRET => {
-                let (shared, events, room) = (self.shared.clone(), self.events.clone(), self.secrets.clone());
+                let shared = self.shared.clone();
+                let events = self.events.clone();
+                let room = self.secrets.clone();
                 tokio::spawn(async move {
                     if let Err(error) = secret::serve(&shared, from, &events, &room, &mut stream).await {
                         tracing::debug!(node = %from, %error, "failed to answer a node that asked for a secret");
@@ -73,7 +78,8 @@ async fn refreshed(
         Err(refusal) => handshake::answer(shared, Some(refusal), stream).await,
         Ok(peer) => {
             link.shows(peer.certificate);
-            let (node, granted) = (peer.certificate.node, peer.certificate.granted);
+            let node = peer.certificate.node;
+            let granted = peer.certificate.granted;
             let _ = events.send(TransportEvent::Refreshed { node, granted }).await;
             handshake::answer(shared, None, stream).await
         }

@@ -5,7 +5,8 @@ use super::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_banned_node_is_cut_off_and_told_by_whom() {
     let cluster = TestCluster::new();
-    let (mut a, mut b) = (cluster.node(Role::Manager).await, cluster.node(Role::Worker).await);
+    let mut a = cluster.node(Role::Manager).await;
+    let mut b = cluster.node(Role::Worker).await;
     link(&mut a, &mut b).await;
     b.knows(&[&a]);
     a.handle.set_banned([b.id].into());
@@ -68,8 +69,10 @@ async fn the_link_of_a_node_that_is_not_listed_ends_with_its_certificate() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_of_two_clusters_do_not_link() {
-    let (ours, theirs) = (TestCluster::new(), TestCluster::new());
-    let (mut a, b) = (ours.node(Role::Manager).await, theirs.node(Role::Manager).await);
+    let ours = TestCluster::new();
+    let theirs = TestCluster::new();
+    let mut a = ours.node(Role::Manager).await;
+    let b = theirs.node(Role::Manager).await;
     a.knows(&[&b]);
     let (reason, by) = a.expect_refused().await;
     assert!(reason.to_string().contains("another cluster"), "{reason}");
@@ -80,7 +83,8 @@ async fn nodes_of_two_clusters_do_not_link() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_leaves_its_cluster_has_no_links() {
     let cluster = TestCluster::new();
-    let (mut a, mut b) = (cluster.node(Role::Manager).await, cluster.node(Role::Worker).await);
+    let mut a = cluster.node(Role::Manager).await;
+    let mut b = cluster.node(Role::Worker).await;
     link(&mut a, &mut b).await;
     b.handle.set_membership(None).unwrap();
     b.expect_down(a.id).await;

@@ -77,7 +77,8 @@ fn streams_of(node: &TestNode) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_end_learns_that_the_other_one_has_dropped_a_stream() {
     let cluster = TestCluster::new();
-    let (mut a, mut b) = (cluster.node(Role::Manager).await, cluster.node(Role::Manager).await);
+    let mut a = cluster.node(Role::Manager).await;
+    let mut b = cluster.node(Role::Manager).await;
     link(&mut a, &mut b).await;
     for kind in kinds() {
         for (stage, opener_leaves) in STAGES.into_iter().flat_map(|stage| [(stage, true), (stage, false)]) {
@@ -95,7 +96,8 @@ async fn each_end_learns_that_the_other_node_has_ended() {
     let cluster = TestCluster::new();
     for kind in kinds() {
         for (stage, opener_leaves) in STAGES.into_iter().flat_map(|stage| [(stage, true), (stage, false)]) {
-            let (mut a, mut b) = (cluster.node(Role::Manager).await, cluster.node(Role::Manager).await);
+            let mut a = cluster.node(Role::Manager).await;
+            let mut b = cluster.node(Role::Manager).await;
             link(&mut a, &mut b).await;
             let [near, far] = open(&a, &mut b, kind.clone()).await;
             let (ends, leaving, staying) = if opener_leaves { ([near, far], &a, &b) } else { ([far, near], &b, &a) };

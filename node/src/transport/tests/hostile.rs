@@ -87,7 +87,8 @@ pub(super) fn hello(certificate: Vec<u8>) -> Hello {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raw_connections_are_dropped_and_cost_little() {
     let cluster = TestCluster::new();
-    let (mut a, mut b) = (cluster.node(Role::Manager).await, cluster.node(Role::Manager).await);
+    let mut a = cluster.node(Role::Manager).await;
+    let mut b = cluster.node(Role::Manager).await;
     let mut clients = Vec::new();
     for count in 0..200 {
         let mut client = TcpStream::connect(a.address()).await.unwrap();
@@ -229,9 +230,13 @@ async fn a_member_that_breaks_the_protocol_is_cut_off() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_manager_learns_who_asks_for_a_secret_and_its_word_arrives() {
     let cluster = TestCluster::new();
-    let (mut manager, mut worker) = (cluster.node(Role::Manager).await, cluster.node(Role::Worker).await);
+    let mut manager = cluster.node(Role::Manager).await;
+    let mut worker = cluster.node(Role::Worker).await;
     link(&mut worker, &mut manager).await;
-    let (id, asked_node, task, secret) = (worker.id, manager.id, TaskId(3), Hidden::Secret(ObjectId(4)));
+    let id = worker.id;
+    let asked_node = manager.id;
+    let task = TaskId(3);
+    let secret = Hidden::Secret(ObjectId(4));
     let large = vec![7; shoal_protocol::object::DATA_BYTES_LIMIT - 1];
     for (given, want) in [
         (Ok(Zeroizing::new(large.clone())), Ok(large)),
@@ -264,10 +269,13 @@ async fn a_manager_learns_who_asks_for_a_secret_and_its_word_arrives() {
 async fn a_node_that_asks_for_many_secrets_keeps_no_other_waiting() {
     let cluster = TestCluster::new();
     let mut manager = cluster.node(Role::Manager).await;
-    let (mut greedy, mut other) = (cluster.node(Role::Worker).await, cluster.node(Role::Worker).await);
+    let mut greedy = cluster.node(Role::Worker).await;
+    let mut other = cluster.node(Role::Worker).await;
     link(&mut greedy, &mut manager).await;
     link(&mut other, &mut manager).await;
-    let (asked, task, secret) = (manager.id, TaskId(3), Hidden::Secret(ObjectId(4)));
+    let asked = manager.id;
+    let task = TaskId(3);
+    let secret = Hidden::Secret(ObjectId(4));
     for _ in 0..30 {
         let handle = greedy.handle.clone();
         tokio::spawn(async move { handle.secret(asked, task, secret).await });
@@ -297,7 +305,8 @@ async fn a_node_that_asks_for_many_secrets_keeps_no_other_waiting() {
 async fn a_node_that_opens_all_the_streams_it_can_leaves_room_for_others() {
     let cluster = TestCluster::new();
     let mut manager = cluster.node(Role::Manager).await;
-    let (mut greedy, mut other) = (cluster.node(Role::Worker).await, cluster.node(Role::Worker).await);
+    let mut greedy = cluster.node(Role::Worker).await;
+    let mut other = cluster.node(Role::Worker).await;
     link(&mut greedy, &mut manager).await;
     link(&mut other, &mut manager).await;
     // The manager reads no events meanwhile, so the streams wait for it.

@@ -72,9 +72,11 @@ async fn a_token_makes_a_node_a_member_with_its_role() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_names_managers() {
     let cluster = TestCluster::new();
-    let (mut manager, mut worker) = (cluster.node(Role::Manager).await, cluster.node(Role::Worker).await);
+    let mut manager = cluster.node(Role::Manager).await;
+    let mut worker = cluster.node(Role::Worker).await;
     let node = stranger().await;
-    let (seeds, token) = ([worker.address().to_string()], cluster.token(Role::Worker));
+    let seeds = [worker.address().to_string()];
+    let token = cluster.token(Role::Worker);
     let error = node.handle.join(&seeds, &token, Availability::Active).await.unwrap_err();
     assert!(matches!(error, JoinError::Refused { reason: JoinRefusal::NoManager, .. }), "{error:?}");
     link(&mut worker, &mut manager).await;
@@ -98,7 +100,8 @@ async fn a_wrong_secret_is_refused_in_swarms_words() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_secret_is_not_said_to_another_cluster() {
-    let (ours, theirs) = (TestCluster::new(), TestCluster::new());
+    let ours = TestCluster::new();
+    let theirs = TestCluster::new();
     let mut manager = theirs.node(Role::Manager).await;
     let node = stranger().await;
     let error = node
@@ -139,7 +142,8 @@ async fn a_removed_node_may_not_join_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn useless_seeds_are_named() {
     let cluster = TestCluster::new();
-    let (node, other) = (stranger().await, stranger().await);
+    let node = stranger().await;
+    let other = stranger().await;
     let token = cluster.token(Role::Worker);
     assert!(matches!(node.handle.join(&[], &token, Availability::Active).await, Err(JoinError::NoSeeds)));
     let seed = "no-such-host.invalid".to_owned();
@@ -183,7 +187,8 @@ async fn guessing_tokens_is_slowed_down() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_manager_renews_a_members_certificate() {
     let cluster = TestCluster::new();
-    let (mut manager, mut worker) = (cluster.node(Role::Manager).await, cluster.node(Role::Worker).await);
+    let mut manager = cluster.node(Role::Manager).await;
+    let mut worker = cluster.node(Role::Worker).await;
     link(&mut worker, &mut manager).await;
     let (renewed, ()) = tokio::join!(worker.handle.renew(manager.id), decide(&cluster, &mut manager, 1));
     let certificate = cluster.root.verify(&renewed.unwrap().certificate, &worker.key.public_key()).unwrap();
@@ -205,7 +210,8 @@ async fn a_node_whose_certificate_ended_comes_back_with_a_token() {
     off_too_long.handle.shutdown().await;
 
     let mut node = TestNode::start(key, None, 0).await;
-    let (seeds, token) = ([manager.address().to_string()], cluster.token(Role::Worker));
+    let seeds = [manager.address().to_string()];
+    let token = cluster.token(Role::Worker);
     let (reply, ()) =
         tokio::join!(node.handle.join(&seeds, &token, Availability::Active), decide(&cluster, &mut manager, 1));
     node.handle.set_membership(Some(reply.unwrap().membership)).unwrap();
@@ -253,11 +259,14 @@ async fn relay(from: [u8; 4], to: SocketAddr) -> SocketAddr {
 async fn an_address_with_all_the_joins_it_can_have_leaves_room_for_another() {
     let cluster = TestCluster::new();
     let mut manager = cluster.node(Role::Manager).await;
-    let (seeds, token) = ([manager.address().to_string()], cluster.token(Role::Worker));
+    let seeds = [manager.address().to_string()];
+    let token = cluster.token(Role::Worker);
     // The manager does not decide about these, so they keep their places.
     let mut undecided = Vec::new();
     for _ in 0..crate::transport::event_loop::JOINS.each {
-        let (node, seeds, token) = (stranger().await, seeds.clone(), token.clone());
+        let node = stranger().await;
+        let seeds = seeds.clone();
+        let token = token.clone();
         tokio::spawn(async move { node.handle.join(&seeds, &token, Availability::Active).await.map(|_| node.id) });
         let request = |event| matches!(event, TransportEvent::Join { .. }).then_some(event);
         undecided.push(manager.expect("a request", request).await);
@@ -265,7 +274,8 @@ async fn an_address_with_all_the_joins_it_can_have_leaves_room_for_another() {
     let one_more = stranger().await.handle.join(&seeds, &token, Availability::Active).await;
     assert!(one_more.is_err(), "an address has more than its share");
 
-    let (other, seeds) = (stranger().await, [relay([127, 0, 0, 9], manager.address()).await.to_string()]);
+    let other = stranger().await;
+    let seeds = [relay([127, 0, 0, 9], manager.address()).await.to_string()];
     let (reply, ()) =
         tokio::join!(other.handle.join(&seeds, &token, Availability::Active), decide(&cluster, &mut manager, 1));
     assert_eq!(reply.unwrap().membership.role(), Role::Worker);

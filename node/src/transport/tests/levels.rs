@@ -39,7 +39,8 @@ async fn expect_incompatible(node: &mut TestNode, other: NodeId) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_of_this_version_know_that_of_each_other() {
     let cluster = TestCluster::new();
-    let (mut a, mut b) = (cluster.node(Role::Manager).await, cluster.node(Role::Manager).await);
+    let mut a = cluster.node(Role::Manager).await;
+    let mut b = cluster.node(Role::Manager).await;
     link(&mut a, &mut b).await;
     assert!(a.handle.send(b.id, &later(), Priority::Own));
     assert_eq!(b.expect_message(a.id).await, later());

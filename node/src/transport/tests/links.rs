@@ -6,7 +6,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_arrive_in_order_both_ways() {
     let cluster = TestCluster::new();
-    let (mut a, mut b) = (cluster.node(Role::Manager).await, cluster.node(Role::Worker).await);
+    let mut a = cluster.node(Role::Manager).await;
+    let mut b = cluster.node(Role::Worker).await;
     a.knows(&[&b]);
     assert_eq!(a.expect_up(b.id).await, (Role::Worker, b.address()));
     assert_eq!(b.expect_up(a.id).await, (Role::Manager, a.address()));
@@ -25,9 +26,11 @@ async fn messages_arrive_in_order_both_ways() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_link_tells_where_its_other_end_is_and_how_far() {
     let cluster = TestCluster::new();
-    let (mut a, mut b) = (cluster.node(Role::Manager).await, cluster.node(Role::Worker).await);
+    let mut a = cluster.node(Role::Manager).await;
+    let mut b = cluster.node(Role::Worker).await;
     link(&mut a, &mut b).await;
-    let (from_a, from_b) = (a.handle.peers()[0], b.handle.peers()[0]);
+    let from_a = a.handle.peers()[0];
+    let from_b = b.handle.peers()[0];
     assert_eq!((from_a.remote, from_a.round_trip), (b.address(), None));
     assert_eq!(from_b.remote.ip(), a.address().ip());
     assert_ne!(from_b.remote, a.address(), "the port from which it dialled");
@@ -38,7 +41,8 @@ async fn a_link_tells_where_its_other_end_is_and_how_far() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_peer_costs_bounded_memory_and_never_blocks() {
     let cluster = TestCluster::new();
-    let (mut a, mut b) = (cluster.node(Role::Manager).await, cluster.node(Role::Manager).await);
+    let mut a = cluster.node(Role::Manager).await;
+    let mut b = cluster.node(Role::Manager).await;
     link(&mut a, &mut b).await;
     // The test does not read b's events. So b's reader stops, then the stream's window fills, then a's queue.
     let big = PeerMessage::Gossip(vec![0; 500_000]);
@@ -53,7 +57,8 @@ async fn a_slow_peer_costs_bounded_memory_and_never_blocks() {
 async fn nodes_that_dial_each_other_at_once_end_up_with_one_link() {
     for _ in 0..10 {
         let cluster = TestCluster::new();
-        let (mut a, mut b) = (cluster.node(Role::Manager).await, cluster.node(Role::Manager).await);
+        let mut a = cluster.node(Role::Manager).await;
+        let mut b = cluster.node(Role::Manager).await;
         // Seeds are dialled without a head start for either side, so both dial at the same moment.
         a.handle.dial(b.address());
         b.handle.dial(a.address());
@@ -93,9 +98,11 @@ async fn nodes_that_dial_each_other_at_once_end_up_with_one_link() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_goes_away_is_down_at_once_and_found_again() {
     let cluster = TestCluster::new();
-    let (mut a, mut b) = (cluster.node(Role::Manager).await, cluster.node(Role::Manager).await);
+    let mut a = cluster.node(Role::Manager).await;
+    let mut b = cluster.node(Role::Manager).await;
     link(&mut a, &mut b).await;
-    let (key, port) = (b.key.clone(), b.address().port());
+    let key = b.key.clone();
+    let port = b.address().port();
     let membership = cluster.membership_at(&key, Role::Manager, NOW);
     let begun = Instant::now();
     b.handle.shutdown().await;
@@ -118,9 +125,11 @@ async fn a_node_that_goes_away_is_down_at_once_and_found_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_for_one_run_of_a_daemon_does_not_reach_the_next() {
     let incarnation = |event| if let TransportEvent::Up { incarnation, .. } = event { Some(incarnation) } else { None };
-    let (cluster, key) = (TestCluster::new(), NodeKey::generate());
+    let cluster = TestCluster::new();
+    let key = NodeKey::generate();
     let start = || TestNode::start(key.clone(), Some(cluster.membership_at(&key, Role::Worker, NOW)), 0);
-    let (mut a, b) = (cluster.node(Role::Manager).await, start().await);
+    let mut a = cluster.node(Role::Manager).await;
+    let b = start().await;
     b.knows(&[&a]);
     let first = a.expect("the first run", incarnation).await;
     drop(b);
@@ -135,7 +144,8 @@ async fn a_message_for_one_run_of_a_daemon_does_not_reach_the_next() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_peer_is_down_after_a_few_seconds() {
     let cluster = TestCluster::new();
-    let (mut a, mut b) = (cluster.node(Role::Manager).await, cluster.node(Role::Manager).await);
+    let mut a = cluster.node(Role::Manager).await;
+    let mut b = cluster.node(Role::Manager).await;
     let (proxy, cut) = Proxy::start(b.address()).await;
     a.handle.set_peers([(b.id, vec![proxy])].into());
     a.expect_up(b.id).await;
@@ -181,7 +191,8 @@ impl Proxy {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn probes_use_fresh_connections_and_disturb_nothing() {
     let cluster = TestCluster::new();
-    let (mut a, mut b) = (cluster.node(Role::Manager).await, cluster.node(Role::Worker).await);
+    let mut a = cluster.node(Role::Manager).await;
+    let mut b = cluster.node(Role::Worker).await;
     link(&mut a, &mut b).await;
     for _ in 0..20 {
         assert!(a.handle.probe(b.id, b.address(), DEADLINE).await);
@@ -204,7 +215,8 @@ async fn probes_use_fresh_connections_and_disturb_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tunnels_carry_bytes_and_half_closes() {
     let cluster = TestCluster::new();
-    let (mut a, mut b) = (cluster.node(Role::Manager).await, cluster.node(Role::Worker).await);
+    let mut a = cluster.node(Role::Manager).await;
+    let mut b = cluster.node(Role::Worker).await;
     link(&mut a, &mut b).await;
     // A burst of tunnels, opened by either side of the connection.
     let mut opened = Vec::new();
@@ -259,7 +271,8 @@ async fn a_taken_port_is_an_error_that_names_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_link_goes_on_with_a_new_certificate() {
     let cluster = TestCluster::new();
-    let (mut a, mut b) = (cluster.node(Role::Worker).await, cluster.node(Role::Manager).await);
+    let mut a = cluster.node(Role::Worker).await;
+    let mut b = cluster.node(Role::Manager).await;
     link(&mut a, &mut b).await;
     for role in [Role::Manager, Role::Worker] {
         a.handle.set_membership(Some(cluster.membership_at(&a.key, role, NOW))).unwrap();
@@ -278,8 +291,9 @@ async fn a_link_goes_on_with_a_new_certificate() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_far_member_is_dialled_for_its_first_stream() {
     let cluster = TestCluster::new();
-    let (a, mut b, gone) =
-        (cluster.node(Role::Worker).await, cluster.node(Role::Worker).await, cluster.node(Role::Worker).await);
+    let a = cluster.node(Role::Worker).await;
+    let mut b = cluster.node(Role::Worker).await;
+    let gone = cluster.node(Role::Worker).await;
     gone.handle.shutdown().await;
     a.handle.set_far([b.id, gone.id].into());
     a.knows(&[&b, &gone]);

@@ -7,7 +7,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 async fn a_tunnel_carries_bulk() {
     const BYTES: usize = 512 << 20;
     let cluster = TestCluster::new();
-    let (mut a, mut b) = (cluster.node(Role::Manager).await, cluster.node(Role::Manager).await);
+    let mut a = cluster.node(Role::Manager).await;
+    let mut b = cluster.node(Role::Manager).await;
     link(&mut a, &mut b).await;
     let mut near = a.handle.open_tunnel(b.id).await.unwrap();
     let begun = Instant::now();
@@ -42,7 +43,8 @@ async fn a_tunnel_carries_bulk() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_overtake_bulk() {
     let cluster = TestCluster::new();
-    let (mut a, mut b) = (cluster.node(Role::Manager).await, cluster.node(Role::Manager).await);
+    let mut a = cluster.node(Role::Manager).await;
+    let mut b = cluster.node(Role::Manager).await;
     link(&mut a, &mut b).await;
     let mut near = a.handle.open_tunnel(b.id).await.unwrap();
     let flood = tokio::spawn(async move {

@@ -12,7 +12,8 @@ fn program(line: &str) -> Program {
 }
 
 async fn read(end: Option<End>, ended: &CancellationToken) -> String {
-    let (mut text, mut buffer) = (Vec::new(), [0; 4096]);
+    let mut text = Vec::new();
+    let mut buffer = [0; 4096];
     while let Some(end) = &end
         && let count @ 1.. = end.read(&mut buffer, ended).await
     {
@@ -159,8 +160,11 @@ fn a_terminal_is_the_containers_and_has_a_size() {
             ..program(line)
         };
         let launched = driver.execute(plan.task, &wanted).await?;
-        let (stdin, stdout) = (launched.stdin.context("no input")?, launched.stdout.context("no output")?);
-        let (mut text, mut buffer, ended) = (String::new(), [0; 4096], CancellationToken::new());
+        let stdin = launched.stdin.context("no input")?;
+        let stdout = launched.stdout.context("no output")?;
+        let mut text = String::new();
+        let mut buffer = [0; 4096];
+        let ended = CancellationToken::new();
         while !text.contains("xterm\r\n") {
             let count = tokio::time::timeout(PATIENCE, stdout.read(&mut buffer, &ended)).await?;
             ensure!(count > 0, "{text}");

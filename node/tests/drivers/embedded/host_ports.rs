@@ -113,7 +113,8 @@ fn tasks_see_who_calls_their_ports() {
 
             let listener = socket_of(running.pid, || TcpListener::bind("0.0.0.0:80"))?;
             let call = || socket_of(neighbour.pid(), || TcpStream::connect("192.168.1.1:8080"));
-            let (mut caller, (mut called, from)) = (until("the port is open", call).await?, listener.accept()?);
+            let mut caller = until("the port is open", call).await?;
+            let (mut called, from) = listener.accept()?;
             ensure!(from.ip().to_string() == "192.168.1.2", "task {number} sees {from}");
             called.write_all(b"hello")?;
             caller.read_exact(&mut buffer[..5])?;

@@ -63,7 +63,8 @@ fn converse(mut stream: TcpStream, habit: Habit) -> Option<()> {
 }
 
 fn answer(query: &[u8], habit: Habit, is_stream: bool) -> Option<Vec<u8>> {
-    let (mut name, mut at) = (String::new(), 12);
+    let mut name = String::new();
+    let mut at = 12;
     while let label @ 1.. = usize::from(*query.get(at)?) {
         name += &format!("{}.", String::from_utf8_lossy(query.get(at + 1..=at + label)?));
         at += label + 1;

@@ -237,7 +237,8 @@ async fn compare(
         plan.attachments = condition.in_network.then(|| place(last)).into_iter().collect();
         plan
     };
-    let (embedded, docker) = (plan(&machine.node.identity), plan(&machine.docker_node));
+    let embedded = plan(&machine.node.identity);
+    let docker = plan(&machine.docker_node);
     let network = if condition.in_network { "plain" } else { "bridge" };
     let flags = ["run --rm --network", network, condition.flags].join(" ");
     let alone = [&flags.split_whitespace().collect::<Vec<_>>()[..], &[&image.reference, "sh", "-c", &script]].concat();

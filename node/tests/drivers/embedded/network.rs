@@ -120,7 +120,8 @@ async fn container_reaches(node: &Node, driver: &EmbeddedDriver, number: u128, a
 #[ignore = "needs root"]
 fn a_host_forwards_for_its_containers_alone() {
     isolated(async {
-        let (public, private) = (Neighbour::new(1)?, Neighbour::new(2)?);
+        let public = Neighbour::new(1)?;
+        let private = Neighbour::new(2)?;
         fs::write(FORWARDING, "0")?;
         let (node, driver) = Node::new().await?;
         let container = answering(&node, &driver).await?;
@@ -141,7 +142,8 @@ fn a_host_forwards_for_its_containers_alone() {
 #[ignore = "needs root"]
 fn a_router_stays_one() {
     isolated(async {
-        let (public, private) = (Neighbour::new(1)?, Neighbour::new(2)?);
+        let public = Neighbour::new(1)?;
+        let private = Neighbour::new(2)?;
         fs::write(FORWARDING, "1")?;
         let (node, driver) = Node::new().await?;
         let container = answering(&node, &driver).await?;

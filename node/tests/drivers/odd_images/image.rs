@@ -30,7 +30,9 @@ pub struct Entry {
 
 fn entry(kind: u8, name: impl AsRef<[u8]>, mode: u32) -> Entry {
     let name = name.as_ref().to_vec();
-    let (link, content, records) = (Vec::new(), Vec::new(), Vec::new());
+    let link = Vec::new();
+    let content = Vec::new();
+    let records = Vec::new();
     Entry { name, kind, mode, owner: (0, 0), link, device: (0, 0), content, records }
 }
 

@@ -84,7 +84,9 @@ fn main() -> anyhow::Result<ExitCode> {
     let mut seeds = 0;
     let mix = Mix { storm: args.storm, ..Mix::all() };
     let mut found: BTreeMap<&str, Vec<(u64, String)>> = BTreeMap::new();
-    let (mut counts, mut answers, mut simulated) = (Counts::default(), [0; 4], Duration::ZERO);
+    let mut counts = Counts::default();
+    let mut answers = [0; 4];
+    let mut simulated = Duration::ZERO;
     for seed in (args.seed..=u64::MAX).take_while(is_wanted) {
         seeds += 1;
         let violations = match args.scenario {

@@ -14,7 +14,10 @@ fn every_cluster_is_whole_soon_after_its_clocks_are_right() {
         let (first, last) = seeds.split_once('-')?;
         Some(first.parse::<u64>().ok()?..last.parse::<u64>().ok()? + 1)
     });
-    let (mut longest, mut refused, mut rotations, mut broken) = (Duration::ZERO, 0, 0, Vec::new());
+    let mut longest = Duration::ZERO;
+    let mut refused = 0;
+    let mut rotations = 0;
+    let mut broken = Vec::new();
     for seed in seeds.unwrap_or(0..SEEDS) {
         let outcome = run(seed);
         longest = longest.max(outcome.whole_after);

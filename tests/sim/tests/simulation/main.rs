@@ -71,7 +71,8 @@ fn tasks_behind_a_pulled_cable_run_elsewhere_within_two_seconds_at_any_size() {
         let web = service(&mut sim, 0, 7, nodes as u64);
         settle(&mut sim, &BTreeMap::from([(web, nodes as u64)]));
         sim.run_for(Duration::from_secs(5));
-        let (cut, cut_at) = (nodes - 1, sim.now().time);
+        let cut = nodes - 1;
+        let cut_at = sim.now().time;
         assert_eq!(sim.hosts()[cut].running().count(), 1);
         sim.cut(cut);
         let is_replaced = |sim: &Sim| sim.hosts()[..cut].iter().flat_map(|host| host.running()).count() == nodes;

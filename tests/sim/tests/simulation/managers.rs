@@ -102,7 +102,8 @@ fn keys_are_replaced_although_a_manager_is_dead() {
         let request = sim.give_role(0, 3, Role::Manager).expect("it is listed");
         assert!(sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some_and(Result::is_ok)));
         sim.run_for(Duration::from_secs(5));
-        let (dead, demoted) = (seed as usize % 4, (seed as usize + 1 + seed as usize / 4) % 4);
+        let dead = seed as usize % 4;
+        let demoted = (seed as usize + 1 + seed as usize / 4) % 4;
         let at = (0..4).find(|at| *at != dead && *at != demoted).expect("there are four");
         sim.crash(dead, true);
         sim.run_for(Duration::from_secs(4));

@@ -175,7 +175,8 @@ fn of_two_recovered_halves_the_later_one_wins() {
         let mut sim = managers(seed, 4, 6);
         ask(&mut sim, 0, create(1, 3)).expect("created");
         settle(&mut sim, &BTreeMap::from([(ServiceId(1), 3)]));
-        let (one, other) = ([0, 1, 4], [2, 3, 5]);
+        let one = [0, 1, 4];
+        let other = [2, 3, 5];
         // The clocks of those who recover first may be ahead.
         one.iter().for_each(|at| sim.set_time_of_day(*at, seed as i64 % 3));
         sim.run_for(Duration::from_secs(60));
@@ -198,7 +199,8 @@ fn of_two_recovered_halves_the_later_one_wins() {
         dead.iter().for_each(|at| sim.crash(*at, true));
         let left =
             |side: [usize; 3]| side[..2].iter().copied().find(|at| !dead.contains(at)).expect("two managers each");
-        let (first, second) = (left(one), left(other));
+        let first = left(one);
+        let second = left(other);
         sim.run_for(Duration::from_secs(10));
         sim.recover(first).expect("no majority");
         ask(&mut sim, first, create(2, 1)).expect("written by the first");
@@ -332,7 +334,8 @@ fn a_majority_that_comes_back_from_the_dead_follows_the_recovered_manager() {
 /// write is lost that the majority acknowledged, whatever the clocks say.
 #[test]
 fn no_recovery_takes_a_write_from_a_majority_that_lives() {
-    let (mut recovered, mut succeeded) = (0, 0);
+    let mut recovered = 0;
+    let mut succeeded = 0;
     for seed in seeds(50) {
         let mut random = StdRng::seed_from_u64(seed);
         let count = [3, 3, 4, 5][random.random_range(0..4)];
@@ -342,7 +345,8 @@ fn no_recovery_takes_a_write_from_a_majority_that_lives() {
         let hours = |random: &mut StdRng| if are_clocks_wrong { random.random_range(-30..30) } else { 0 };
         let replicas = u64::from(!are_clocks_wrong);
         (0..sim.len()).for_each(|at| sim.set_time_of_day(at, hours(&mut random)));
-        let (mut next, mut acknowledged) = (1, BTreeSet::new());
+        let mut next = 1;
+        let mut acknowledged = BTreeSet::new();
         for _ in 0..3 {
             // All but a minority of the managers are on the side that lives.
             let mut managers: Vec<usize> = (0..count).collect();

@@ -14,7 +14,8 @@ fn links(sim: &Sim, at: usize) -> usize {
 
 /// Returns a cluster with one task for each node.
 fn busy(options: Options) -> (Sim, BTreeMap<ServiceId, u64>) {
-    let (mut sim, replicas) = (Sim::new(options), options.nodes as u64);
+    let mut sim = Sim::new(options);
+    let replicas = options.nodes as u64;
     let wanted = BTreeMap::from([(service(&mut sim, 0, 7, replicas), replicas)]);
     settle(&mut sim, &wanted);
     sim.run_for(Duration::from_secs(5));

@@ -70,7 +70,8 @@ fn storms_part_3() {
 
 #[test]
 fn upgrades_in_any_order_restart_nothing() {
-    let (mut upgraded, mut back) = (0, 0);
+    let mut upgraded = 0;
+    let mut back = 0;
     for seed in seeds(0) {
         let outcome = upgrades::run(seed);
         assert_eq!(outcome.violations, [], "replay: scripts/sim {seed} --scenario upgrades");

@@ -352,8 +352,10 @@ fn clocks_that_jump_by_hours_change_nothing() {
             .control()
             .and_then(|control| control.store().service(ServiceId(1)))
             .map(|object| object.index);
-        let (id, version) = (ServiceId(1), version.expect("it is there"));
-        let (spec, credentials) = (spec("web", 1, 9000 + at as u16), CredentialsChange::Keep);
+        let id = ServiceId(1);
+        let version = version.expect("it is there");
+        let spec = spec("web", 1, 9000 + at as u16);
+        let credentials = CredentialsChange::Keep;
         ask(&mut sim, at % 3, Write::UpdateService { id, version, spec, rollback: false, credentials })
             .expect("updated");
     }
@@ -368,7 +370,8 @@ fn clocks_that_jump_by_hours_change_nothing() {
 fn a_restarted_node_gets_no_answer_that_was_meant_for_its_predecessor() {
     for seed in 0..10 {
         let mut sim = Sim::new(Options::new(seed, 3));
-        let (restarted, paused) = (1, 2);
+        let restarted = 1;
+        let paused = 2;
         sim.run_for(Duration::from_secs(5));
         sim.full.insert(restarted);
         ask(&mut sim, 0, create(7, "web", 0)).expect("created");

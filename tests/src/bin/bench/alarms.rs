@@ -63,7 +63,8 @@ pub(crate) fn false_alarms(printer: &Printer, args: &LabArgs, what: Disturbance,
 /// Counts alarms and replaced tasks while `disturb` runs. It has to return the number of injected faults.
 fn watch(printer: &Printer, lab: &Lab, name: &str, disturb: impl FnOnce() -> Result<u64>) -> Result<()> {
     let before = counts(lab)?;
-    let (started, load) = (Instant::now(), load_average());
+    let started = Instant::now();
+    let load = load_average();
     let faults = usize::try_from(disturb()?)?;
     std::thread::sleep(AFTERMATH);
     let after = counts(lab)?;

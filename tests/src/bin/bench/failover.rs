@@ -194,7 +194,8 @@ impl Cluster for Lab {
 
 /// Starts the service of ten replicas and waits until all of them answer.
 pub(crate) fn serve(lab: &Lab) -> Result<()> {
-    let (replicas, ports) = (REPLICAS.to_string(), format!("{PORT}:80"));
+    let replicas = REPLICAS.to_string();
+    let ports = format!("{PORT}:80");
     lab.node(1).shoal().ok(&["service", "create", "--name", "http", "--replicas", &replicas, "-p", &ports, IMAGE])?;
     wait_well(lab)
 }

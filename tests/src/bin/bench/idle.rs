@@ -55,7 +55,8 @@ impl Cost {
     /// Measures some nodes for the time `window`.
     pub(crate) fn of_each(nodes: &[Node<'_>], window: Duration) -> Result<Self> {
         let usages = || nodes.iter().map(|node| usage(*node)).collect::<Result<Vec<_>>>();
-        let (start, before) = (Instant::now(), usages()?);
+        let start = Instant::now();
+        let before = usages()?;
         let mut rss_mb = vec![Vec::new(); nodes.len()];
         while start.elapsed() < window {
             for (node, samples) in nodes.iter().zip(&mut rss_mb) {
@@ -63,7 +64,8 @@ impl Cost {
             }
             std::thread::sleep(Duration::from_secs(1));
         }
-        let (seconds, after) = (start.elapsed().as_secs_f64(), usages()?);
+        let seconds = start.elapsed().as_secs_f64();
+        let after = usages()?;
         let per_second = |part: fn(&Usage) -> f64, factor: f64| -> Vec<f64> {
             before.iter().zip(&after).map(|(before, after)| (part(after) - part(before)) / seconds * factor).collect()
         };

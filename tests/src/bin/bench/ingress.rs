@@ -27,7 +27,8 @@ pub(crate) fn ingress(printer: &Printer, args: &LabArgs) -> Result<()> {
     let lab = Guard(Lab::create(LabConfig::new(&args.dir, 2, args.driver)?)?);
     lab.form()?;
     lab.load_image()?;
-    let (node, other) = (lab.node(1), lab.node(2));
+    let node = lab.node(1);
+    let other = lab.node(2);
     let ports = format!("{PORT}:80");
     let place = ["--constraint", "node.hostname==n1", "--replicas", REPLICAS, "-p", &ports];
     node.shoal().ok(&[&["service", "create", "--name", "http"], &place[..], &[IMAGE]].concat())?;

@@ -35,7 +35,8 @@ fn lose(printer: &Printer, lab: &Lab, loss: Loss, kind: &str, victim: usize) -> 
     std::thread::sleep(BEFORE);
     let moment = loss.inflict(lab.node(victim))?;
     std::thread::sleep(AFTER);
-    let (requests, seconds) = (load.stop()?, started.elapsed().as_secs_f64());
+    let requests = load.stop()?;
+    let seconds = started.elapsed().as_secs_f64();
     let tally = Tally::of(&requests, moment);
     tally.faults().iter().take(10).for_each(|fault| eprintln!("{fault}"));
     let slowest = requests.iter().map(|request| request.ended.duration_since(request.begun)).max().unwrap_or_default();

@@ -48,7 +48,8 @@ pub(crate) fn networks(printer: &Printer, args: &LabArgs) -> Result<()> {
     let _tunnels = [Tunnel::start(1)?, Tunnel::start(2)?];
     connect_tunnels()?;
 
-    let (ours, theirs) = (|node| format!("shoal-n{node}"), |host| format!("swarm-n{host}"));
+    let ours = |node| format!("shoal-n{node}");
+    let theirs = |host| format!("swarm-n{host}");
     let host = |network: [u8; 3]| Way {
         name: "",
         namespace: SWARM.path(1),

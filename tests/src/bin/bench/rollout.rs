@@ -75,7 +75,8 @@ pub(crate) fn load_update(printer: &Printer, args: &LabArgs) -> Result<()> {
         let load = Load::start(&lab, &nodes, PORT, PER_SECOND);
         let start = Instant::now();
         let rolled = roll(&socket, force);
-        let (seconds, requests) = (start.elapsed().as_secs_f64(), load.stop()?);
+        let seconds = start.elapsed().as_secs_f64();
+        let requests = load.stop()?;
         rolled?;
         let failed = || requests.iter().filter_map(|request| request.result.as_ref().err());
         failed().take(10).for_each(|fault| eprintln!("{fault}"));

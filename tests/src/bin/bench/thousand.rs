@@ -50,7 +50,8 @@ pub(crate) fn thousand(printer: &Printer) -> Result<()> {
         let idle = [WORKER, 0].map(|at| world.meter(at));
         figure("worker-links", world.control(WORKER).nodes().connected().len() as f64, "links");
         for (at, role) in ["worker", "manager"].into_iter().enumerate() {
-            let (sent, busy) = (idle[at].sent - before[at].sent, idle[at].busy - before[at].busy);
+            let sent = idle[at].sent - before[at].sent;
+            let busy = idle[at].busy - before[at].busy;
             figure(&format!("{role}-idle-sent"), sent as f64 / WINDOW.as_secs_f64(), "messages/s");
             figure(&format!("{role}-idle-cpu"), busy.div_duration_f64(WINDOW) * 100.0, "% of a core");
         }
@@ -74,7 +75,8 @@ fn running(store: &Store, without: Option<NodeId>) -> usize {
 
 /// Has the workers report tasks in turn for one window. Returns the number of reports.
 fn report(world: &mut World, nodes: usize) -> Result<f64> {
-    let (end, mut reports) = (world.now() + WINDOW, 0.0);
+    let end = world.now() + WINDOW;
+    let mut reports = 0.0;
     for at in (WORKER + 1..nodes).cycle() {
         if world.now() >= end {
             break;

@@ -63,7 +63,9 @@ fn difference(a: &[String], b: &[String]) -> Vec<(char, String)> {
             common[i][j] = if a[i] == b[j] { common[i + 1][j + 1] + 1 } else { common[i + 1][j].max(common[i][j + 1]) };
         }
     }
-    let (mut i, mut j, mut found) = (0, 0, Vec::new());
+    let mut i = 0;
+    let mut j = 0;
+    let mut found = Vec::new();
     while i < a.len() || j < b.len() {
         if i < a.len() && j < b.len() && a[i] == b[j] {
             (i, j) = (i + 1, j + 1);

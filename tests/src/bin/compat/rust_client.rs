@@ -149,7 +149,8 @@ impl Client {
         self.step("config gone", docker.delete_config("rconfig")).await?;
         self.step("network gone", docker.remove_network("rnet")).await?;
         let until = std::time::SystemTime::now().duration_since(std::time::SystemTime::UNIX_EPOCH)?.as_secs() + 1;
-        let (since, until) = (began.to_string(), until.to_string());
+        let since = began.to_string();
+        let until = until.to_string();
         let secrets = filters("type", "secret");
         let options = EventsOptionsBuilder::new().since(&since).until(&until).filters(&secrets).build();
         let told = docker.events(Some(options)).map_ok(|event| json!([event.action, event.scope]));

@@ -322,7 +322,11 @@ fn parse_line(number: usize, line: &str) -> Result<Step> {
         "terminal" => {
             let mut quoted = rest.splitn(5, '"');
             let mut next = || quoted.next().context("expected a text and keys");
-            let (_, text, _, keys, rest) = (next()?, next()?, next()?, next()?, next()?);
+            let _ = next()?;
+            let text = next()?;
+            let _ = next()?;
+            let keys = next()?;
+            let rest = next()?;
             (Kind::Terminal(text.to_owned(), read_keys(keys)), rest.trim_start())
         }
         "let" => {
@@ -361,7 +365,9 @@ fn read_keys(text: &str) -> String {
 
 /// Splits a line into words. Quotes work as in a shell; there are no other special characters.
 fn split(line: &str) -> Result<Vec<String>> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
     for c in line.chars() {
         match (quote, c) {
             (None, ' ') => words.extend(word.take()),

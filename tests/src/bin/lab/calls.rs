@@ -107,12 +107,14 @@ pub(crate) fn run(lab: Lab, args: &Args) -> Result<bool> {
         scope.spawn(|| run.watch());
         let outcome = run.settle().and_then(|()| {
             let ways: Vec<Way> = CALLERS.iter().flat_map(|&(way, count)| (0..count).map(move |_| way)).collect();
-            let (run, every) = (&run, Duration::from_secs(ways.len() as u64) / args.rate);
+            let run = &run;
+            let every = Duration::from_secs(ways.len() as u64) / args.rate;
             for (way, seed) in ways.into_iter().zip(args.run.seed..) {
                 scope.spawn(move || run.call_on(way, seed, every));
             }
             run.wait_for_all_pairs()?;
-            let (mut random, end) = (StdRng::seed_from_u64(args.run.seed), Instant::now() + args.run.duration);
+            let mut random = StdRng::seed_from_u64(args.run.seed);
+            let end = Instant::now() + args.run.duration;
             while Instant::now() < end && run.seen().violations.len() < VIOLATIONS_MAX {
                 run.break_something(&mut random)?;
                 run.judge();
@@ -142,7 +144,8 @@ impl Run {
         let shoal = self.lab.node(1).shoal();
         shoal.ok(&["network", "create", "-d", "overlay", NETWORK])?;
         for number in 0..self.services {
-            let (name, replicas) = (Self::name(number), REPLICAS.to_string());
+            let name = Self::name(number);
+            let replicas = REPLICAS.to_string();
             let create = ["service", "create", "--detach", "--update-monitor", "1s", "--network", NETWORK];
             let service = ["--name", &name, "--replicas", &replicas, "-e", &format!("{VARIABLE}={name}"), IMAGE];
             let publish = ["--publish", &format!("{}:80", FIRST_PORT + number)];
@@ -194,7 +197,8 @@ impl Run {
 
     /// Returns the numbers of answers by one way, for each worker that called and each other worker.
     fn between_workers(&self, way: Way) -> Vec<u64> {
-        let (workers, seen) = (|| self.lab.config.managers + 1..=self.lab.config.nodes, self.seen());
+        let workers = || self.lab.config.managers + 1..=self.lab.config.nodes;
+        let seen = self.seen();
         let pairs = workers().flat_map(|from| workers().filter(move |to| *to != from).map(move |to| (way, from, to)));
         pairs.map(|pair| seen.answers.get(&pair).copied().unwrap_or(0)).collect()
     }
@@ -218,14 +222,16 @@ impl Run {
             if tasks.is_empty() {
                 continue;
             }
-            let (caller, called) = (&tasks[random.random_range(0..tasks.len())], random.random_range(0..self.services));
+            let caller = &tasks[random.random_range(0..tasks.len())];
+            let called = random.random_range(0..self.services);
             let manager = self.lab.node(random.random_range(1..=self.lab.config.managers));
             self.call(way, caller, called, manager);
         }
     }
 
     fn call(&self, way: Way, caller: &Task, called: u16, manager: Node<'_>) {
-        let (service, asked) = (Self::name(called), Instant::now());
+        let service = Self::name(called);
+        let asked = Instant::now();
         let (address, daemons) = match way {
             Way::Name => (caller.resolve(&service).map(Some), vec![]),
             Way::Port => (caller.published(&self.lab, FIRST_PORT + called).map(Some), vec![caller.node]),

@@ -108,7 +108,8 @@ impl Run {
         let shoal = self.lab.node(1).shoal();
         let services = shoal.json(&["service", "ls"])?;
         ensure!(services.is_empty(), "chaos needs a cluster without services: it counts containers");
-        let (replicas, ports) = (self.replicas.to_string(), format!("{PORT}:80"));
+        let replicas = self.replicas.to_string();
+        let ports = format!("{PORT}:80");
         shoal.ok(&["service", "create", "--name", SERVICE, "--replicas", &replicas, "-p", &ports, IMAGE])?;
         let took = self.converge("the service runs", &BTreeSet::new())?;
         self.report("none", 0, Some(took));
@@ -264,7 +265,8 @@ impl Run {
     }
 
     fn report(&self, fault: &str, node: usize, converged: Option<Duration>) {
-        let (t, converged_ms) = (self.start.elapsed().as_secs_f64(), converged.map(|took| took.as_millis()));
+        let t = self.start.elapsed().as_secs_f64();
+        let converged_ms = converged.map(|took| took.as_millis());
         match self.format {
             Format::Json => {
                 let t = (t * 1000.0).round() / 1000.0;

@@ -98,18 +98,25 @@ pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
 
 fn attack(lab: &Lab, args: &Args) -> Result<()> {
     let node = lab.node(1);
-    let (socket, daemon) = (node.socket(), node.daemon().context("no daemon")?);
+    let socket = node.socket();
+    let daemon = node.daemon().context("no daemon")?;
     let before = memory(daemon, "VmRSS")?;
-    let (tally, shared, begun) = (Mutex::new(Tally::default()), Shared::default(), Instant::now());
+    let tally = Mutex::new(Tally::default());
+    let shared = Shared::default();
+    let begun = Instant::now();
     // After the planned time, requests go on only for endpoints that have not answered yet.
     let goes_on = || {
-        let (took, tally) = (begun.elapsed(), tally.lock());
+        let took = begun.elapsed();
+        let tally = tally.lock();
         let is_over = |tally: &Tally| took >= args.duration + MISSED_WAIT || tally.missed().is_empty();
         tally.is_ok_and(|tally| tally.faults.is_empty() && (took < args.duration || !is_over(&tally)))
     };
     std::thread::scope(|scope| {
         for client in 0..CLIENTS {
-            let (socket, tally, shared, goes_on) = (&socket, &tally, &shared, &goes_on);
+            let socket = &socket;
+            let tally = &tally;
+            let shared = &shared;
+            let goes_on = &goes_on;
             scope.spawn(move || {
                 let mut random = StdRng::seed_from_u64(args.seed.wrapping_mul(CLIENTS).wrapping_add(client));
                 while goes_on() {

@@ -37,7 +37,8 @@ fn architecture(program: &[u8]) -> Result<&'static str, String> {
     let u16_at = |at: usize| program.get(at..at + 2).map(|b| u16::from_le_bytes([b[0], b[1]]));
     let u32_at = |at: usize| program.get(at..at + 4).map(|b| u32::from_le_bytes([b[0], b[1], b[2], b[3]]));
     let table = u32_at(32).unwrap_or_default() as usize;
-    let (size, count) = (u16_at(54).unwrap_or_default() as usize, u16_at(56).unwrap_or_default() as usize);
+    let size = u16_at(54).unwrap_or_default() as usize;
+    let count = u16_at(56).unwrap_or_default() as usize;
     if (0..count).any(|index| u32_at(table + index * size) == Some(INTERPRETER)) {
         return Err("the program is not static: it asks for a loader".to_owned());
     }

@@ -91,7 +91,8 @@ fn find_violations(lab: Lab, args: &Args) -> Result<Vec<String>> {
     let attempts = Mutex::new(Vec::new());
     let faults = std::thread::scope(|scope| {
         for client in 0..args.clients {
-            let (lab, attempts) = (&lab, &attempts);
+            let lab = &lab;
+            let attempts = &attempts;
             scope.spawn(move || compete(lab, args, client, end, attempts));
         }
         scope.spawn(|| strike(&lab, args, end)).join().unwrap_or_else(|_| bail!("a fault could not be ended"))
@@ -133,7 +134,8 @@ fn compete(lab: &Lab, args: &Args, client: u64, end: Instant, attempts: &Mutex<V
         if Instant::now() >= end {
             return;
         }
-        let (node, object) = (random.random_range(1..=lab.config.managers), random.random_range(0..OBJECTS));
+        let node = random.random_range(1..=lab.config.managers);
+        let object = random.random_range(0..OBJECTS);
         let tag = format!("c{client}.{count}");
         if let Some(attempt) = change(lab, args.equal, node, object, tag) {
             attempts.lock().push(attempt);
@@ -184,7 +186,8 @@ fn strike(lab: &Lab, args: &Args, end: Instant) -> Result<BTreeMap<Fault, usize>
     let mut counts = BTreeMap::new();
     while Instant::now() < end && !args.faults.is_empty() {
         let fault = args.faults[random.random_range(0..args.faults.len())];
-        let (at, other) = (random.random_range(1..=lab.config.nodes), random.random_range(1..=lab.config.nodes));
+        let at = random.random_range(1..=lab.config.nodes);
+        let other = random.random_range(1..=lab.config.nodes);
         // Most faults hit the node that orders writes.
         let at = if random.random_range(0..10) < 6 { holder(lab).unwrap_or(at) } else { at };
         let length = Duration::from_millis(random.random_range(300..7_000));
@@ -259,7 +262,9 @@ fn compare(log: &str, attempts: &[&Attempt]) -> Vec<String> {
 /// any.
 fn count(log: &str, attempts: &[&Attempt]) -> Vec<String> {
     let of = |said: &[Said]| attempts.iter().filter(|attempt| said.contains(&attempt.said)).count();
-    let (counted, done, unsure) = (log.parse().unwrap_or(0), of(&[Said::Done]), of(&[Said::Unsure]));
+    let counted = log.parse().unwrap_or(0);
+    let done = of(&[Said::Done]);
+    let unsure = of(&[Said::Unsure]);
     match (done..=done + unsure).contains(&counted) {
         true => Vec::new(),
         false => vec![format!("the counter is {counted}; {done} changes were acknowledged, {unsure} are unsure")],
@@ -272,7 +277,9 @@ mod tests {
 
     fn attempt(tag: &str, said: Said, asked: u64) -> Attempt {
         let at = |seconds| Instant::now() + Duration::from_secs(1000 + seconds);
-        let (object, node, text) = (0, 1, String::new());
+        let object = 0;
+        let node = 1;
+        let text = String::new();
         Attempt { object, tag: tag.to_owned(), node, asked: at(asked), answered: at(asked + 1), said, text }
     }
 

@@ -190,7 +190,8 @@ impl Registry {
         let mut files = BTreeMap::new();
         for entry in archive.entries()? {
             let mut entry = entry?;
-            let (name, mut bytes) = (entry.path()?.to_string_lossy().into_owned(), Vec::new());
+            let name = entry.path()?.to_string_lossy().into_owned();
+            let mut bytes = Vec::new();
             entry.read_to_end(&mut bytes)?;
             files.insert(name, bytes);
         }
@@ -237,7 +238,8 @@ impl Registry {
             stream.set_read_timeout(Some(COMMAND_WAIT))?;
             stream.set_write_timeout(Some(COMMAND_WAIT))?;
             let auth = STANDARD.encode(format!("{USER}:{MARKER}"));
-            let (address, length) = (self.address, body.len());
+            let address = self.address;
+            let length = body.len();
             write!(
                 stream,
                 "{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\nAuthorization: Basic {auth}\r\n\

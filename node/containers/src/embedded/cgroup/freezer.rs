@@ -28,7 +28,8 @@ pub fn is_frozen(group: &str) -> bool {
 
 /// Pauses a group, and blocks until all its processes stand still. After an error they run.
 pub fn freeze(group: &str) -> io::Result<()> {
-    let ((path, on, _), deadline) = (switch(group), Instant::now() + FREEZE_MAX);
+    let (path, on, _) = switch(group);
+    let deadline = Instant::now() + FREEZE_MAX;
     let (report, done) =
         if is_unified() { (path.with_file_name("cgroup.events"), "frozen 1") } else { (path.clone(), on) };
     while Instant::now() < deadline {

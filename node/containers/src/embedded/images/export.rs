@@ -58,7 +58,8 @@ impl ImageStore {
 
     /// Returns the identifiers of the images that a name means, each with the tag that leads to it.
     fn meant(&self, name: &str) -> Result<Vec<(String, Option<String>)>, ImageError> {
-        let (index, reference) = (self.index(), Reference::parse(name));
+        let index = self.index();
+        let reference = Reference::parse(name);
         let tagged = reference.as_ref().and_then(Reference::tagged);
         let is_bare = reference.is_some_and(|reference| reference.clone().with_default_tag() != reference);
         let repository = |tag: &str| tag.rsplit_once(':').map(|(repository, _)| repository.to_owned());
@@ -76,7 +77,9 @@ impl ImageStore {
 
     /// Writes images as `docker save` does.
     pub fn write_archive(&self, images: &[Exported], mut out: impl Write) -> io::Result<()> {
-        let (mut documents, mut listed, mut indexed) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let mut documents = BTreeMap::new();
+        let mut listed = Vec::new();
+        let mut indexed = Vec::new();
         for Exported { details: ImageDetails { info, config, layers }, tags, .. } in images {
             let layer =
                 |(digest, size): &(String, u64)| descriptor("application/vnd.oci.image.layer.v1.tar", digest, *size);

@@ -121,7 +121,8 @@ fn saved(reference: &str, config: &str, layer: &str, compress: fn(&[u8]) -> Vec<
     {
         let mut header = tar::Header::new_gnu();
         header.set_size(bytes.len() as u64);
-        let (field, name) = (&mut header.as_old_mut().name, name.as_bytes());
+        let field = &mut header.as_old_mut().name;
+        let name = name.as_bytes();
         field[..name.len()].copy_from_slice(name);
         header.set_cksum();
         builder.append(&header, bytes).unwrap();

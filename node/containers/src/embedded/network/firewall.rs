@@ -25,7 +25,8 @@ pub(super) async fn obstacle() -> Option<String> {
 /// Returns family and name of the tables that forward only what a rule allows. `chains` is the output of `list chains`.
 /// The table of iptables is not among them, as the node adds its rules there.
 fn strict_tables(chains: &str) -> Vec<String> {
-    let (mut table, mut found) = ("", Vec::new());
+    let mut table = "";
+    let mut found = Vec::new();
     for line in chains.lines().map(str::trim) {
         if let Some((name, _)) = line.strip_prefix("table ").and_then(|rest| rest.split_once(" {")) {
             table = name;

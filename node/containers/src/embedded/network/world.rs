@@ -98,9 +98,11 @@ impl Network {
     /// loading the machine's firewall. Ends with the network.
     pub(crate) fn keep_rules(network: &Arc<Self>) {
         let network = Arc::downgrade(network);
-        let (mut rules, mut routing) = (RuleChanges::of_packet_rules(), RuleChanges::of_routing());
+        let mut rules = RuleChanges::of_packet_rules();
+        let mut routing = RuleChanges::of_routing();
         tokio::spawn(async move {
-            let (mut due, mut is_well) = (Instant::now() + LOOK_EVERY, true);
+            let mut due = Instant::now() + LOOK_EVERY;
+            let mut is_well = true;
             loop {
                 // An attempt that fails half way is a change too, and must not cause the next one at once.
                 let needs_look = tokio::select! {
@@ -200,7 +202,8 @@ impl Network {
     /// Sets the packet rules, and only then turns on forwarding.
     async fn forward(&self, machine: Machine) -> io::Result<Forwarding> {
         let rules = |answers: &str| {
-            let (table, bridge) = (table_name(self.node), bridge_name(self.node));
+            let table = table_name(self.node);
+            let bridge = bridge_name(self.node);
             own_rules(&table, &bridge, self.subnet, answers, &machine.engine_bridges) + &machine.shared_rules
         };
         let returned = async {
@@ -296,7 +299,8 @@ fn is_of_engine(bridge: &str) -> bool {
 
 /// Returns the commands that replace the node's own rules. `answers` is a further chain.
 fn own_rules(table: &str, bridge: &str, subnet: Subnet, answers: &str, engine_bridges: &[String]) -> String {
-    let (before, family) = (without_table(table), family());
+    let before = without_table(table);
+    let family = family();
     // The engine leads what comes for a published port to its container.
     let to_engine: String = engine_bridges
         .iter()
@@ -407,8 +411,10 @@ mod tests {
         };
         let docker = "iifname \"docker0\" counter packets 0 bytes 0 accept";
         let ours = ["iifname \"shl-*\" accept", "oifname \"shl-*\" accept"];
-        let (drop, reject) = ("drop", "counter packets 7 bytes 9 reject with icmp type host-prohibited");
-        let (last, before_3) = (Some("add rule ip filter FORWARD"), Some("insert rule ip filter FORWARD position 3"));
+        let drop = "drop";
+        let reject = "counter packets 7 bytes 9 reject with icmp type host-prohibited";
+        let last = Some("add rule ip filter FORWARD");
+        let before_3 = Some("insert rule ip filter FORWARD position 3");
         use Forwarding::{Anyone, ContainersOnly};
         for (name, chain, is_forwarding, forwarding, drops, accepts) in [
             ("nobody forwards", String::new(), false, ContainersOnly, true, last),

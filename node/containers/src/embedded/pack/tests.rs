@@ -68,7 +68,9 @@ fn describe(directory: &Path) -> BTreeMap<PathBuf, String> {
             _ => status.rdev().to_string(),
         };
         let links = if status.is_dir() { 0 } else { status.nlink() };
-        let (mode, owner, time) = (status.mode(), (status.uid(), status.gid()), (status.mtime(), status.mtime_nsec()));
+        let mode = status.mode();
+        let owner = (status.uid(), status.gid());
+        let time = (status.mtime(), status.mtime_nsec());
         let time = if status.is_file() || status.is_dir() { time } else { (0, 0) };
         let text = format!(
             "{mode:o} {owner:?} {links} {time:?} {} {content}",

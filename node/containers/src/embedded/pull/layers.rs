@@ -192,7 +192,8 @@ async fn receive(
 ) -> Result<(), PullError> {
     let mut download = repository.layer(expected.blob, received);
     while let Some(piece) = download.next().await? {
-        let (target, end) = (Arc::clone(file), piece.at + piece.bytes.len() as u64);
+        let target = Arc::clone(file);
+        let end = piece.at + piece.bytes.len() as u64;
         // Each piece is written before the next one is asked for, as that counts it as received.
         let write = tokio::task::spawn_blocking(move || target.file.write_all_at(&piece.bytes, piece.at));
         write.await.map_err(|error| failed(error.into()))?.map_err(failed)?;

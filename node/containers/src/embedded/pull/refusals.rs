@@ -43,7 +43,8 @@ mod tests {
 
     #[test]
     fn an_image_is_remembered_for_a_while() {
-        let (refusals, start) = (Refusals::default(), Instant::now());
+        let refusals = Refusals::default();
+        let start = Instant::now();
         refusals.remember("a", &Arc::new(ImageError::Invalid("odd".to_owned())), start);
         let at = |manifest, after| refusals.get(manifest, start + after).map(|error| error.to_string());
         assert_eq!(at("a", REMEMBERED_MAX / 2), Some("odd".to_owned()));

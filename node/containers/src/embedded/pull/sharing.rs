@@ -104,10 +104,13 @@ impl Expected<'_> {
         let mut pieces = timeout(PATIENCE, asked).await?.ok_or(io::ErrorKind::NotFound)?;
         // A layer that was compressed in a hurry is larger than the registry's.
         let bytes_max = self.blob.size.saturating_mul(3).saturating_add(PIECE_BYTES).min(images.free_bytes());
-        let (file, mut bytes) = (Arc::new(images.incoming().map_err(io::Error::other)?), 0);
-        let (mut goal, mut deadline) = (PROGRESS_BYTES, Instant::now() + PATIENCE);
+        let file = Arc::new(images.incoming().map_err(io::Error::other)?);
+        let mut bytes = 0;
+        let mut goal = PROGRESS_BYTES;
+        let mut deadline = Instant::now() + PATIENCE;
         while let Some(piece) = timeout_at(deadline, pieces.next()).await?.transpose()? {
-            let (target, at) = (file.clone(), bytes);
+            let target = file.clone();
+            let at = bytes;
             bytes += piece.len() as u64;
             if bytes > bytes_max {
                 return Err(io::ErrorKind::FileTooLarge.into());
@@ -120,7 +123,8 @@ impl Expected<'_> {
         }
         // Nodes that get it from here check it at the same time.
         self.is_in(&file)?;
-        let (checked, digests) = (file.clone(), (self.blob.digest.clone(), self.diff_id.to_owned()));
+        let checked = file.clone();
+        let digests = (self.blob.digest.clone(), self.diff_id.to_owned());
         spawn_blocking(move || check(&checked, &digests)).await??;
         Ok(file)
     }
@@ -163,7 +167,8 @@ impl Sharing {
     /// Returns a layer for another node; `None` if this one neither has it nor is about to, or shares nothing.
     pub async fn send(&self, diff_id: &str, to: NodeId) -> Option<Files> {
         self.neighbours.get().filter(|_| is_digest(diff_id))?;
-        let (mut arrivals, place) = (self.arrivals.subscribe(), self.sent.try_take(to)?);
+        let mut arrivals = self.arrivals.subscribe();
+        let place = self.sent.try_take(to)?;
         let find = async {
             loop {
                 let arriving = arrivals.borrow_and_update().get(diff_id).map(watch::Sender::subscribe);
@@ -186,9 +191,12 @@ impl Sharing {
     }
 
     fn stored(&self, diff_id: &str) -> Option<Files> {
-        let (held, images, diff_id) = (self.images.hold_with_recipe(diff_id)?, self.images.clone(), diff_id.to_owned());
+        let held = self.images.hold_with_recipe(diff_id)?;
+        let images = self.images.clone();
+        let diff_id = diff_id.to_owned();
         Some(in_pieces(move |out| {
-            let (_held, mut compressed) = (held, zstd::Encoder::new(out, 1)?);
+            let _held = held;
+            let mut compressed = zstd::Encoder::new(out, 1)?;
             images.write_layer(&diff_id, &mut compressed)?;
             compressed.finish().map(drop)
         }))
@@ -205,7 +213,8 @@ fn follow(arrival: watch::Receiver<Arrival>) -> Files {
         if bytes <= at {
             return Ok(None);
         }
-        let (source, mut piece) = (file.clone(), vec![0; (bytes - at).min(PIECE_BYTES) as usize]);
+        let source = file.clone();
+        let mut piece = vec![0; (bytes - at).min(PIECE_BYTES) as usize];
         let piece = spawn_blocking(move || source.file.read_exact_at(&mut piece, at).map(|()| piece)).await??;
         let at = at + piece.len() as u64;
         Ok(Some((Bytes::from(piece), (arrival, Some(file), at))))

@@ -90,7 +90,8 @@ fn count(fake: &Fake, what: &str) -> usize {
 #[ignore = "needs root"]
 async fn pulls_of_one_image_are_one_pull() {
     let layer = layer("one");
-    let (first, second) = (image(&[&layer], "V=1"), image(&[&layer], "V=2"));
+    let first = image(&[&layer], "V=1");
+    let second = image(&[&layer], "V=2");
     let fake = serve(&[("1", &first), ("2", &second)], Vec::new()).await;
     let fixture = Fixture::new();
     let name = fake.image();
@@ -139,7 +140,8 @@ async fn an_index_leads_to_the_image_for_this_machine_and_names_it() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_failed_pull_leaves_no_image() {
-    let (one, two) = (layer("one"), layer("two"));
+    let one = layer("one");
+    let two = layer("two");
     let good = image(&[&one, &two], "V=1");
     let lying = with_diff_ids(&[&one, &two], "V=1", &[digest(&one), digest(b"x")]);
     let fewer = with_diff_ids(&[&one, &two], "V=1", &[digest(&one)]);
@@ -165,7 +167,8 @@ async fn a_failed_pull_leaves_no_image() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_layer_that_has_arrived_is_not_received_again() {
-    let (one, two) = (layer("one"), layer(&"two".repeat(1000)));
+    let one = layer("one");
+    let two = layer(&"two".repeat(1000));
     let image = image(&[&one, &two], "V=1");
     let path = |layer: &[u8]| format!("/v2/a/b/blobs/{}", digest(layer));
     // The first pull fails in the middle of the second layer, as the registry then says that it has no such thing.
@@ -204,8 +207,11 @@ async fn an_image_that_cannot_be_unpacked_is_received_once() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn pulls_of_images_that_share_a_layer_receive_it_once() {
-    let (shared, one, two) = (layer("shared"), layer("one"), layer("two"));
-    let (first, second) = (image(&[&shared, &one], "V=1"), image(&[&shared, &two], "V=2"));
+    let shared = layer("shared");
+    let one = layer("one");
+    let two = layer("two");
+    let first = image(&[&shared, &one], "V=1");
+    let second = image(&[&shared, &two], "V=2");
     let fake = serve(&[("1", &first), ("2", &second)], Vec::new()).await;
     let fixture = Fixture::new();
     let names = ["1", "2"].map(|tag| format!("{}/a/b:{tag}", fake.host));
@@ -259,7 +265,8 @@ async fn a_pull_ends_with_its_last_caller() {
     };
     // Two callers wait for one pull. It goes on while one of them is left.
     let first = tokio::spawn({
-        let (puller, far) = (fixture.puller.clone(), far.clone());
+        let puller = fixture.puller.clone();
+        let far = far.clone();
         async move { puller.pull(&far, None).await }
     });
     let mut second = Box::pin(fixture.puller.pull(&far, None));
@@ -298,7 +305,8 @@ impl Neighbours for Senders {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn the_registry_sends_a_layer_only_if_no_node_sends_the_right_one() {
-    let (right, wrong) = (layer("one"), layer("two"));
+    let right = layer("one");
+    let wrong = layer("two");
     let compressed = zstd::encode_all(&*right, 1).unwrap();
     for (sent, want) in [
         ([right.clone(), Vec::new()], 0),
@@ -306,7 +314,8 @@ async fn the_registry_sends_a_layer_only_if_no_node_sends_the_right_one() {
         ([Vec::new(), right[..600].to_vec()], 1),
         ([vec![0; 1 << 20], wrong], 1),
     ] {
-        let (fake, fixture) = (serve(&[("1", &image(&[&right], "V=1"))], Vec::new()).await, Fixture::new());
+        let fake = serve(&[("1", &image(&[&right], "V=1"))], Vec::new()).await;
+        let fixture = Fixture::new();
         fixture.puller.sharing().use_neighbours(Arc::new(Senders(sent)));
         fixture.puller.pull(&fake.image(), None).await.unwrap();
         assert_eq!(count(&fake, &format!("GET /v2/a/b/blobs/{}", digest(&right))), want);
@@ -318,7 +327,8 @@ async fn the_registry_sends_a_layer_only_if_no_node_sends_the_right_one() {
 
 #[tokio::test]
 async fn a_node_that_takes_many_layers_leaves_room_for_another() {
-    let (fixture, wanted) = (Fixture::new(), digest(b"a layer that is about to arrive"));
+    let fixture = Fixture::new();
+    let wanted = digest(b"a layer that is about to arrive");
     let sharing = fixture.puller.sharing();
     sharing.use_neighbours(Arc::new(Senders(Default::default())));
     // A request that has a place waits for the layer, and one without is answered at once.
@@ -335,9 +345,11 @@ async fn a_node_that_takes_many_layers_leaves_room_for_another() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_layer_of_version_0_1_gets_its_recipe_when_its_image_is_pulled_again() {
-    let (base, top) = (layer("base"), layer("top"));
+    let base = layer("base");
+    let top = layer("top");
     let fake = serve(&[("1", &image(&[&base], "V=1")), ("2", &image(&[&base, &top], "V=2"))], Vec::new()).await;
-    let (fixture, received) = (Fixture::new(), || count(&fake, &format!("GET /v2/a/b/blobs/{}", digest(&base))));
+    let fixture = Fixture::new();
+    let received = || count(&fake, &format!("GET /v2/a/b/blobs/{}", digest(&base)));
     fixture.puller.pull(&fake.image(), None).await.unwrap();
     fs::remove_file(fixture.directory.path().join("images/recipes").join(&digest(&base)[7..])).unwrap();
     let second = format!("{}/a/b:2", fake.host);

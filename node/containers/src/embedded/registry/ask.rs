@@ -84,7 +84,8 @@ impl Repository<'_> {
 
     /// Returns the error for an answer that is none.
     pub(super) async fn refused(&self, path: &str, answer: Answer) -> RegistryError {
-        let (status, registry) = (answer.status, self.registry.clone());
+        let status = answer.status;
+        let registry = self.registry.clone();
         let pause = answer.header(RETRY_AFTER).and_then(|text| retries::retry_after(&text, wall_now()));
         let reason = refusal(answer).await;
         match status {
@@ -201,7 +202,8 @@ impl Repository<'_> {
                 (Some(tls), self.registries.proxies.get(place).map_err(unreachable)?)
             }
         };
-        let (authority, began) = (place.authority(), Instant::now());
+        let authority = place.authority();
+        let began = Instant::now();
         self.registries.silences.check(&authority, began).map_err(unreachable)?;
         let stream = connection::connect(place, tls, proxy).await.map_err(|error| {
             let error = tls::explained(error, &self.place.to_string());

@@ -44,7 +44,8 @@ fn parse(header: &str) -> Vec<Challenge> {
     let mut rest = if header.len() > CHALLENGE_CHARS_MAX { "" } else { header.trim_start_matches(is_between) };
     while !rest.is_empty() {
         let end = rest.find(|char| char == '=' || is_between(char)).unwrap_or(rest.len());
-        let (name, after) = (rest[..end].to_ascii_lowercase(), rest[end..].trim_start());
+        let name = rest[..end].to_ascii_lowercase();
+        let after = rest[end..].trim_start();
         // A name without a value begins the next challenge.
         rest = match after.strip_prefix('=') {
             Some(after) => {

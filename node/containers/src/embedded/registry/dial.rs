@@ -24,7 +24,8 @@ fn alternating(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let is_preferred = addresses.first().is_some_and(SocketAddr::is_ipv6);
     let (preferred, others): (Vec<_>, Vec<_>) =
         addresses.into_iter().partition(|address| address.is_ipv6() == is_preferred);
-    let (mut preferred, mut others) = (preferred.into_iter(), others.into_iter());
+    let mut preferred = preferred.into_iter();
+    let mut others = others.into_iter();
     let pairs = std::iter::from_fn(|| {
         let pair = [preferred.next(), others.next()];
         pair.iter().any(Option::is_some).then_some(pair)
@@ -58,7 +59,10 @@ mod tests {
     #[test]
     fn families_take_turns() {
         let addresses = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect::<Vec<SocketAddr>>();
-        let (a6, b6, c6, a4) = ("[::1]:1", "[::2]:1", "[::3]:1", "127.0.0.1:1");
+        let a6 = "[::1]:1";
+        let b6 = "[::2]:1";
+        let c6 = "[::3]:1";
+        let a4 = "127.0.0.1:1";
         for (given, want) in
             [(&[a6, b6, c6, a4][..], &[a6, a4, b6, c6][..]), (&[a4, a6, b6], &[a4, a6, b6]), (&[a4], &[a4]), (&[], &[])]
         {

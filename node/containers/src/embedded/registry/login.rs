@@ -27,7 +27,8 @@ impl Registries {
             }
             Ok(Err(error)) => Err(error),
             Err(_) => {
-                let (registry, source) = (registry.to_owned(), io::ErrorKind::TimedOut.into());
+                let registry = registry.to_owned();
+                let source = io::ErrorKind::TimedOut.into();
                 Err(RegistryError::Unreachable { registry, source })
             }
         }

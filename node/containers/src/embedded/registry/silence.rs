@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn a_registry_that_timed_out_is_left_alone_for_a_while() {
-        let (silences, start) = (Silences::default(), Instant::now());
+        let silences = Silences::default();
+        let start = Instant::now();
         let failed = io::Error::new(io::ErrorKind::TimedOut, "nobody knows that name");
         silences.remember("quick.example", &failed, start, start + SLOW / 2);
         silences.remember("slow.example", &failed, start, start + SLOW);

@@ -23,7 +23,8 @@ impl Registries {
     pub async fn tags(&self, name: &Reference, auth: Option<&RegistryAuth>) -> Result<Vec<Reference>, RegistryError> {
         let mut repository = self.repository(name, auth);
         let tags = tokio::time::timeout(RESOLVE_MAX, repository.tags()).await.unwrap_or_else(|_| {
-            let (registry, source) = (name.registry().to_owned(), io::ErrorKind::TimedOut.into());
+            let registry = name.registry().to_owned();
+            let source = io::ErrorKind::TimedOut.into();
             Err(RegistryError::Unreachable { registry, source })
         })?;
         if tags.is_empty() {
@@ -38,7 +39,9 @@ impl Registries {
 
 impl Repository<'_> {
     async fn tags(&mut self) -> Result<Vec<String>, RegistryError> {
-        let (path, mut query, mut tags) = (format!("/v2/{}/tags/list", self.name), String::new(), Vec::new());
+        let path = format!("/v2/{}/tags/list", self.name);
+        let mut query = String::new();
+        let mut tags = Vec::new();
         loop {
             let answer = self.fetch(&format!("{path}{query}"), "application/json", 0, self.registries.document).await?;
             let next = answer.header(LINK).and_then(|link| next_query(&link));

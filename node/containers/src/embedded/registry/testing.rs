@@ -44,10 +44,13 @@ impl Fake {
         let replies: BTreeMap<String, Reply> =
             replies.into_iter().map(|(path, reply)| (path.to_owned(), reply)).collect();
         let asked = Arc::new(Mutex::new(Vec::new()));
-        let (own, heard) = (host.clone(), asked.clone());
+        let own = host.clone();
+        let heard = asked.clone();
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
-                let (replies, own, heard) = (replies.clone(), own.clone(), heard.clone());
+                let replies = replies.clone();
+                let own = own.clone();
+                let heard = heard.clone();
                 tokio::spawn(async move {
                     let Some(request) = read_request(&mut stream).await else { return };
                     let path = request.split(' ').nth(1).unwrap().split('?').next().unwrap().to_owned();

@@ -21,7 +21,8 @@ fn user() -> RegistryAuth {
 
 #[tokio::test]
 async fn a_reference_is_resolved() {
-    let (manifest, path) = (manifest(CONFIG, CONFIG.len()), config_path());
+    let manifest = manifest(CONFIG, CONFIG.len());
+    let path = config_path();
     let fake = Fake::start([(MANIFEST_PATH, ok(&manifest)), (&*path, ok(CONFIG))]).await;
     let resolved = fake.resolve(None).await.unwrap();
     assert_eq!((resolved.descriptor.digest, resolved.descriptor.size), (digest(&manifest), manifest.len() as u64));
@@ -34,7 +35,8 @@ async fn a_reference_is_resolved() {
 async fn malformed_answers_of_a_registry_are_refused() {
     let good = manifest(CONFIG, CONFIG.len());
     let large = manifest(CONFIG, DOCUMENT_BYTES_MAX as usize + 1);
-    let (short, long) = (manifest(CONFIG, CONFIG.len() - 1), manifest(CONFIG, CONFIG.len() + 1));
+    let short = manifest(CONFIG, CONFIG.len() - 1);
+    let long = manifest(CONFIG, CONFIG.len() + 1);
     let to = |place: &str| Reply::Plain(307, format!("location: {place}\r\n"), Vec::new());
     let refused = |status, body: &str| Reply::Plain(status, String::new(), body.as_bytes().to_vec());
     for (name, first, blob, want) in [
@@ -79,7 +81,8 @@ async fn layer(registries: &Registries, reply: Reply, whole: &[u8]) -> (Result<V
     let descriptor = descriptor(whole);
     let fake = Fake::start([(&*format!("/v2/a/b/blobs/{}", descriptor.digest), reply)]).await;
     let mut repository = registries.repository(&Reference::parse(&fake.image()).unwrap(), None);
-    let (mut bytes, mut received) = (Vec::new(), Received::default());
+    let mut bytes = Vec::new();
+    let mut received = Received::default();
     let mut download = repository.layer(&descriptor, &mut received);
     let ended = loop {
         match download.next().await {
@@ -198,7 +201,8 @@ async fn a_token_is_fetched_where_the_registry_says() {
 /// Guards against CVE-2020-15157: a login is sent to another host.
 #[tokio::test]
 async fn another_host_is_not_told_who_asks() {
-    let (manifest, path) = (manifest(CONFIG, CONFIG.len()), config_path());
+    let manifest = manifest(CONFIG, CONFIG.len());
+    let path = config_path();
     let elsewhere = Fake::start([("/blob", ok(CONFIG))]).await;
     let to = Reply::Plain(307, format!("location: http://{}/blob\r\n", elsewhere.host), Vec::new());
     let fake = Fake::start([(MANIFEST_PATH, ok(&manifest)), (&*path, to)]).await;
@@ -230,7 +234,8 @@ async fn another_host_does_not_learn_who_asks_by_asking() {
 
 #[tokio::test]
 async fn a_push_goes_on_after_a_busy_registry() {
-    let (blob, busy) = (descriptor(b""), Reply::Plain(503, String::new(), Vec::new()));
+    let blob = descriptor(b"");
+    let busy = Reply::Plain(503, String::new(), Vec::new());
     let begun = Reply::Each(vec![busy.clone(), Reply::Plain(202, "location: /up\r\n".to_owned(), Vec::new())]);
     let stored = || Reply::Each(vec![busy.clone(), Reply::Plain(201, String::new(), Vec::new())]);
     let fake = Fake::start([("/v2/a/b/blobs/uploads/", begun), ("/up", stored()), (MANIFEST_PATH, stored())]).await;

@@ -54,7 +54,8 @@ pub(super) fn place(
     let name = &before.name;
     let gone = || DriverError::Invalid(format!("network {name} not found: create it, or disconnect the container"));
     let network = network.ok_or_else(gone)?;
-    let (mut used, mut promised) = (BTreeSet::from([network.block.gateway]), BTreeSet::new());
+    let mut used = BTreeSet::from([network.block.gateway]);
+    let mut promised = BTreeSet::new();
     for (other, is_running) in others {
         for (place, endpoint) in endpoints(other).filter(|(place, _)| place.network == network.id) {
             used.extend(is_running.then_some(place.address));

@@ -41,7 +41,8 @@ impl Bridges {
     }
 
     async fn replace(&self, networks: Vec<LocalNetwork>) -> Result<(), DriverError> {
-        let (file, stored) = (self.file.clone(), networks.clone());
+        let file = self.file.clone();
+        let stored = networks.clone();
         let written = blocking("failed to store this node's networks", move || write_durably(&file, &stored)).await;
         written.map(|()| *locked(&self.networks) = networks).map_err(|error| error.or_full(&self.file))
     }
@@ -80,7 +81,8 @@ impl EmbeddedDriver {
         let mut users = self.kept.running();
         users.retain(|bundle| endpoints(bundle).any(|(place, _)| place.network == id));
         if let Some(user) = users.first() {
-            let (name, user) = (&network.request.name, &user.plan.name);
+            let name = &network.request.name;
+            let user = &user.plan.name;
             return Err(DriverError::Refused(format!(
                 "network {name} has active endpoints: stop the container {user}"
             )));
@@ -95,7 +97,8 @@ impl EmbeddedDriver {
 fn choose(wanted: Option<Block>, taken: &[Subnet], of_machine: &[Subnet]) -> Result<Block, String> {
     let overlapping = |subnet: Subnet| taken.iter().find(|other| other.overlaps(subnet));
     let Some(block) = wanted else {
-        let (pool, both) = (Subnet::new(POOL.0, POOL.1), [taken, of_machine].concat());
+        let pool = Subnet::new(POOL.0, POOL.1);
+        let both = [taken, of_machine].concat();
         let found = subnet::choose(pool, None, FIRST_BLOCK, &both).filter(|found| overlapping(*found).is_none());
         return found.map(Block::new).ok_or_else(|| format!("no subnet of {pool} is free: name one with --subnet"));
     };

@@ -38,7 +38,8 @@ impl EmbeddedDriver {
             return Err(DriverError::Refused(text));
         }
         self.check_name(&new.name)?;
-        let (id, (mut plan, mut standing)) = (new.id.clone(), self.plan_of(new)?);
+        let id = new.id.clone();
+        let (mut plan, mut standing) = self.plan_of(new)?;
         give_socket(surroundings.socket.as_deref(), &mut plan.spec.mounts);
         let choosing = self.storage.choosing.lock().await;
         let mut bundle = Bundle { container_id: id, ..self.resolve(&plan, standing.settings.is_privileged)? };
@@ -47,7 +48,8 @@ impl EmbeddedDriver {
         bundle.volumes = volumes::resolve(&bundle.plan.spec.mounts, &self.config.data_dir, &directory.0);
         arrange(&mut bundle, &standing);
         bundle.standing = Some(standing);
-        let (containers, stored) = (self.storage.containers.clone(), bundle.clone());
+        let containers = self.storage.containers.clone();
+        let stored = bundle.clone();
         let store = move || provide_volumes(&stored).and_then(|()| bundle::store(&containers, &stored));
         blocking("failed to create container", store).await.map_err(|error| error.or_full(&self.config.data_dir))?;
         drop(choosing);

@@ -76,7 +76,8 @@ impl Keeper for EmbeddedDriver {
     }
 
     async fn kill(&self, task: TaskId, signal: &str) -> Result<(), DriverError> {
-        let (own, number) = (self.kept.own(task)?, number_of(signal)?);
+        let own = self.kept.own(task)?;
+        let number = number_of(signal)?;
         if [libc::SIGKILL, own.bundle().stop_signal].contains(&number) {
             self.mark_stopped(&own).await?;
         }
@@ -90,7 +91,8 @@ impl Keeper for EmbeddedDriver {
     async fn remove(&self, task: TaskId, force: bool, volumes: bool) -> Result<(), DriverError> {
         let own = self.kept.own(task)?;
         let mut turn = own.turn().await?;
-        let (bundle, standing) = (own.bundle(), own.standing());
+        let bundle = own.bundle();
+        let standing = own.standing();
         let state = match self.settle(&own).await? {
             Life::Running(_) if !force => Some("running"),
             Life::Ended(record) if !force && standing.restarts_after(record.code) => Some("restarting"),
@@ -122,14 +124,18 @@ impl Keeper for EmbeddedDriver {
     async fn update(&self, task: TaskId, change: Update) -> Result<(), DriverError> {
         let own = self.kept.own(task)?;
         let _turn = own.turn().await?;
-        let (life, before, mut standing) = (self.settle(&own).await?, own.bundle(), own.standing());
+        let life = self.settle(&own).await?;
+        let before = own.bundle();
+        let mut standing = own.standing();
         // A new policy holds from the next end on.
         standing.is_stopped |= matches!(&life, Life::Ended(record) if !standing.restarts_after(record.code));
         let mut limits = before.plan.limits.clone();
         change(&mut limits, &mut standing.settings).map_err(DriverError::Invalid)?;
-        let (old, new) = (before.bounds(), Bounds::new(&limits, before.processes));
+        let old = before.bounds();
+        let new = Bounds::new(&limits, before.processes);
         let set = async |to: Bounds, from: Bounds| {
-            let (group, runs) = (before.cgroup.clone(), matches!(life, Life::Running(_)));
+            let group = before.cgroup.clone();
+            let runs = matches!(life, Life::Running(_));
             blocking("failed to change the limits", move || if runs { to.set(&from, &group) } else { Ok(()) }).await
         };
         let changed = async {

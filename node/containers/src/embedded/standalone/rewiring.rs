@@ -57,7 +57,8 @@ impl EmbeddedDriver {
         (mut place, mut endpoint): (Attachment, Endpoint),
         pid: Option<u32>,
     ) -> Result<(), DriverError> {
-        let (before, network) = (own.bundle(), place.network);
+        let before = own.bundle();
+        let network = place.network;
         if endpoints(&before).any(|(known, _)| known.network == network) {
             let text = format!("endpoint with name {} already exists in network {}", before.plan.name, place.name);
             return Err(DriverError::Refused(text));
@@ -111,7 +112,8 @@ impl EmbeddedDriver {
     /// Gives a running container the interfaces, routes and names that its bundle says.
     async fn rewire_running(&self, own: &Own, pid: Option<u32>, left: Option<Attachment>) -> Result<(), DriverError> {
         let (Some(pid), bundle) = (pid, own.bundle()) else { return Ok(()) };
-        let (places, way) = (bundle.interfaces(), self.network.way_of(&bundle));
+        let places = bundle.interfaces();
+        let way = self.network.way_of(&bundle);
         let rewired = self.config.overlay.rewire(bundle.plan.task, pid, places, left, way).await;
         rewired
             .and_then(|()| write_names(&own.directory.0, &bundle))

@@ -66,7 +66,8 @@ impl EmbeddedDriver {
         }
         let before = own.bundle();
         let places = endpoints(&before).map(|endpoint| self.place(own, endpoint)).collect::<Result<_, _>>()?;
-        let (address, subnet) = (self.take_address()?, self.network.subnet());
+        let address = self.take_address()?;
+        let subnet = self.network.subnet();
         let change = |bundle: &mut Bundle, standing: &mut Standing| {
             bundle.plan.attachments = places;
             (bundle.address, bundle.prefix) = (address, subnet.prefix());
@@ -129,7 +130,9 @@ impl EmbeddedDriver {
 
     /// Takes ports and addresses from a container that has ended, and tells those who wait for that.
     async fn release(&self, own: &Own, exit: Exit) {
-        let (bundle, standing, was_running) = (own.bundle(), own.standing(), own.is_running());
+        let bundle = own.bundle();
+        let standing = own.standing();
+        let was_running = own.is_running();
         let task = bundle.plan.task;
         if was_running {
             if let Ok(surroundings) = self.kept.surroundings() {
@@ -158,7 +161,8 @@ async fn open_port(
         0 => (0..ATTEMPTS).filter_map(|_| free_port(transport).ok()).collect(),
         _ => numbers.collect(),
     };
-    let (mut last, mut reason) = (0, "no port is free".to_owned());
+    let mut last = 0;
+    let mut reason = "no port is free".to_owned();
     for number in candidates {
         let port = PublishedPort { transport, number };
         (last, reason) = (number, "port is already allocated".to_owned());

@@ -50,7 +50,8 @@ impl EmbeddedDriver {
             }
         }
         *locked(&self.kept.surroundings) = Some(Arc::new(surroundings));
-        let (found, watching) = (self.kept.all(), Watching(self));
+        let found = self.kept.all();
+        let watching = Watching(self);
         async move {
             let Watching(driver) = &watching;
             driver.kept.closed.run_until_cancelled(driver.watch_each(found)).await;
@@ -66,7 +67,8 @@ impl EmbeddedDriver {
             }
         }
         drop(found);
-        let (mut watchers, mut watched) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut watchers = FuturesUnordered::new();
+        let mut watched = BTreeSet::new();
         let mut changed = self.kept.changed.subscribe();
         loop {
             for own in self.kept.all() {
@@ -141,7 +143,8 @@ impl EmbeddedDriver {
 
     async fn look_after(&self, own: &Own) -> Result<Next, DriverError> {
         let mut turn = own.turn().await?;
-        let (life, standing) = (self.settle(own).await?, own.standing());
+        let life = self.settle(own).await?;
+        let standing = own.standing();
         let is_restarting = own.fate.borrow().restarting > 0;
         match life {
             Life::Running(state) => Ok(Next::End(state)),

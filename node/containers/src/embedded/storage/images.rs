@@ -68,7 +68,9 @@ impl Images for Storage {
         auth: Option<RegistryAuth>,
     ) -> Result<BoxStream<'static, Result<PushStep, DriverError>>, DriverError> {
         let exported = self.images.export(&[image.to_owned()]).map_err(|error| self.image_error(error))?;
-        let ((steps, mut taken), puller, images) = (mpsc::channel(STEPS_MAX), self.puller.clone(), self.images.clone());
+        let (steps, mut taken) = mpsc::channel(STEPS_MAX);
+        let puller = self.puller.clone();
+        let images = self.images.clone();
         tokio::spawn(async move {
             let push = Push { registries: puller.registries(), images, auth, steps: steps.clone() };
             let all = async {
@@ -87,8 +89,8 @@ impl Images for Storage {
     }
 
     async fn save(&self, images: Vec<String>) -> Result<Files, DriverError> {
-        let (exported, store) =
-            (self.images.export(&images).map_err(|error| self.image_error(error))?, self.images.clone());
+        let exported = self.images.export(&images).map_err(|error| self.image_error(error))?;
+        let store = self.images.clone();
         Ok(in_pieces(move |out| store.write_archive(&exported, out)))
     }
 
@@ -109,7 +111,9 @@ impl Images for Storage {
 
     async fn tag(&self, image: &str, name: &str) -> Result<(), DriverError> {
         let changing = self.images.changing().await;
-        let (images, image, name) = (Arc::clone(&self.images), image.to_owned(), name.to_owned());
+        let images = Arc::clone(&self.images);
+        let image = image.to_owned();
+        let name = name.to_owned();
         let tagged = tokio::task::spawn_blocking(move || images.tag(&image, &name, &changing)).await;
         tagged.map_err(failed("failed to tag the image"))?.map_err(|error| self.image_error(error))
     }
@@ -128,7 +132,8 @@ impl Storage {
             let changing = self.images.changing().await;
             let choosing = self.choosing.lock().await;
             let uses = self.uses().map_err(failed("failed to list containers"))?;
-            let (images, wanted) = (Arc::clone(&self.images), Arc::clone(&wanted));
+            let images = Arc::clone(&self.images);
+            let wanted = Arc::clone(&wanted);
             let remove = move || images.remove_idle(&wanted, &uses, &rules, wall_now(), &changing);
             let removed = tokio::task::spawn_blocking(remove).await.map_err(failed(what))?;
             drop(choosing);

@@ -89,7 +89,8 @@ mod tests {
     #[test]
     fn a_slow_client_loses_nothing_and_one_that_has_gone_holds_nothing_up() {
         let mut audience = Audience::default();
-        let (mut slow, gone) = (File::from(audience.add(b"$ ").unwrap()), audience.add(b"").unwrap());
+        let mut slow = File::from(audience.add(b"$ ").unwrap());
+        let gone = audience.add(b"").unwrap();
         let much = vec![b'x'; 200_000];
         audience.broadcast(&much);
         assert_eq!(audience.full().count(), 2);

@@ -54,7 +54,8 @@ fn bounding_set() -> u64 {
 
 fn combine(settings: &ContainerSpec, default: &[&'static str]) -> Vec<&'static str> {
     let read = |names: &[String]| names.iter().filter_map(|name| capability(name)).collect::<Vec<_>>();
-    let (add, drop) = (read(&settings.capability_add), read(&settings.capability_drop));
+    let add = read(&settings.capability_add);
+    let drop = read(&settings.capability_drop);
     let has = |name: &str| {
         if add.contains(&CAPABILITY_ALL) {
             !drop.contains(&name)

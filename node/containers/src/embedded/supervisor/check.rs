@@ -70,7 +70,8 @@ fn begin(directory: &BundleDir, bundle: &Bundle, policy: &Policy) -> Result<(Pid
 fn watch(pid: Pid, mut output: File, deadline: Instant, limit: Duration) -> io::Result<(bool, Vec<u8>)> {
     let ended = pidfd_open(pid, PidfdFlags::empty())?;
     rustix::io::ioctl_fionbio(&output, true)?;
-    let (mut kept, mut is_open) = (Vec::new(), true);
+    let mut kept = Vec::new();
+    let mut is_open = true;
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {

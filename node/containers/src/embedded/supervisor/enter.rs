@@ -102,7 +102,8 @@ fn confine(groups: &[File], process: &Process, filters: &Filters) -> io::Result<
     if process.no_new_privileges() == Some(true) {
         set_no_new_privs(true)?;
     }
-    let (uid, gid) = (Uid::from_raw(process.user().uid()), Gid::from_raw(process.user().gid()));
+    let uid = Uid::from_raw(process.user().uid());
+    let gid = Gid::from_raw(process.user().gid());
     let further: Vec<Gid> = process.user().additional_gids().iter().flatten().map(|gid| Gid::from_raw(*gid)).collect();
     set_thread_groups(&further)?;
     set_keep_capabilities(true)?; // across the change of user

@@ -50,8 +50,11 @@ impl Monitor {
     /// Starts the checks of a container that was just started.
     pub fn new(directory: &BundleDir, cgroup: &str, policy: &Policy) -> Self {
         let checks = Checks::new(policy, Time(0));
-        let (directory, cgroup, policy) = (directory.clone(), cgroup.to_owned(), policy.clone());
-        let (origin, record) = (Instant::now(), HealthRecord::starting());
+        let directory = directory.clone();
+        let cgroup = cgroup.to_owned();
+        let policy = policy.clone();
+        let origin = Instant::now();
+        let record = HealthRecord::starting();
         Self { directory, cgroup, put_off: Time(0), policy, checks, origin, running: None, record }
     }
 

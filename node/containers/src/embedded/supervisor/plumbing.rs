@@ -36,7 +36,8 @@ pub(super) fn open(bundle: &Bundle, uid: u32) -> io::Result<(Inside, Outside)> {
         true => pipe_for(uid).map(|(reader, writer)| (reader, Some(writer)))?,
         false => (File::open("/dev/null")?.into(), None),
     };
-    let ((stdout, output), (stderr, errors)) = (pipe_for(uid)?, pipe_for(uid)?);
+    let (stdout, output) = pipe_for(uid)?;
+    let (stderr, errors) = pipe_for(uid)?;
     Ok((Inside { streams: [input, output, errors], terminal: None }, Outside::Pipes { stdin, stdout, stderr }))
 }
 

@@ -12,7 +12,8 @@ use rustix::fs::{major, minor};
 const OWN: [&str; 6] = ["console", "fd", "mqueue", "ptmx", "pts", "shm"];
 
 pub(super) fn devices() -> Result<Vec<LinuxDevice>, OciSpecError> {
-    let (mut devices, mut directories) = (Vec::new(), vec![PathBuf::from("/dev")]);
+    let mut devices = Vec::new();
+    let mut directories = vec![PathBuf::from("/dev")];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let path = entry.path();

@@ -66,7 +66,8 @@ pub fn mount_layers(directory: &Path, layers: &[impl AsRef<Path>]) -> io::Result
     if lower.is_empty() {
         lower.push(open(&directory.join("lower"))?);
     }
-    let (upper, work) = (open(&directory.join("upper"))?, open(&directory.join("work"))?);
+    let upper = open(&directory.join("upper"))?;
+    let work = open(&directory.join("work"))?;
     let lower_names: Vec<String> = lower.iter().map(name).collect();
     let options = format!("lowerdir={},upperdir={},workdir={}", lower_names.join(":"), name(&upper), name(&work));
     let options = CString::new(options)?;
@@ -148,7 +149,9 @@ impl Root {
                 .collect()
         };
         let mut trail = vec![self.resolve("/", OFlags::PATH | OFlags::DIRECTORY)?];
-        let (mut left, mut links, mut is_new) = (parts(path.as_bytes()), 0, false);
+        let mut left = parts(path.as_bytes());
+        let mut links = 0;
+        let mut is_new = false;
         while let Some(name) = left.pop() {
             if name == b".." {
                 trail.truncate(trail.len().saturating_sub(1).max(1));
@@ -257,7 +260,8 @@ mod tests {
             fs::write(layer.join("file"), content).unwrap();
             layer
         };
-        let (one, two) = (layer("one", "1"), layer("two", "2"));
+        let one = layer("one", "1");
+        let two = layer("two", "2");
         mount_layers(directory.path(), &[&one, &two, &one, &one]).unwrap();
         let content = fs::read_to_string(directory.path().join("rootfs/file"));
         rustix::mount::unmount(directory.path().join("rootfs"), rustix::mount::UnmountFlags::DETACH).unwrap();

@@ -76,7 +76,8 @@ impl Map {
     }
 
     fn new(pieces: VecDeque<Piece>, size: u64, stored: u64) -> io::Result<Self> {
-        let (mut end, mut bytes) = (0, 0u64);
+        let mut end = 0;
+        let mut bytes = 0u64;
         for (offset, length) in &pieces {
             let fits = offset.checked_add(*length).filter(|end| *end <= size);
             let Some(next) = fits.filter(|_| *offset >= end) else {
@@ -135,7 +136,8 @@ fn recorded_pieces(records: &Records) -> io::Result<VecDeque<Piece>> {
 /// Reads the map before the data: the number of pieces, and offset and length of each, one a line and filled up to
 /// whole blocks.
 fn read_pieces(source: &mut Source<impl Read>, stored: &mut u64) -> io::Result<VecDeque<Piece>> {
-    let (mut numbers, mut digits) = (Vec::new(), Vec::new());
+    let mut numbers = Vec::new();
+    let mut digits = Vec::new();
     loop {
         let mut block = [0; BLOCK_BYTES as usize];
         *stored =

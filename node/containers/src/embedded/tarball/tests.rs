@@ -11,7 +11,8 @@ fn header(kind: EntryType, size: u64) -> Header {
 
 /// Returns the sizes of the entries, and how many bytes of the archive were read.
 fn read(archive: impl Read) -> (Result<Vec<u64>, String>, u64) {
-    let (mut stream, mut sizes) = (Stream::new(archive), Vec::new());
+    let mut stream = Stream::new(archive);
+    let mut sizes = Vec::new();
     let result = read_entries(
         &mut stream,
         |error| error.to_string(),
@@ -31,7 +32,9 @@ fn contents(archive: &[u8]) -> Result<Vec<(String, String, Vec<u8>)>, String> {
         |error| error.to_string(),
         |entry| {
             let shown = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-            let (path, link, mut content) = (shown(entry.path()), shown(entry.link()), Vec::new());
+            let path = shown(entry.path());
+            let link = shown(entry.link());
+            let mut content = Vec::new();
             entry.read_to_end(&mut content).map_err(|error| error.to_string())?;
             found.push((path, link, content));
             Ok(())
@@ -45,7 +48,8 @@ fn headers_are_limited_and_content_is_not() {
     let end = [0; 1024];
     for kind in [EntryType::GNULongName, EntryType::GNULongLink, EntryType::XHeader] {
         for (bytes, fits) in [(HEADER_BYTES_MAX, true), (64 * HEADER_BYTES_MAX, false)] {
-            let (long, file) = (header(kind, bytes), header(EntryType::Regular, 0));
+            let long = header(kind, bytes);
+            let file = header(EntryType::Regular, 0);
             let text = format!("{bytes} a=").into_bytes();
             let filler = io::repeat(b'a').take(bytes - text.len() as u64 - 1);
             let text = text.chain(filler).chain(&b"\n"[..]);

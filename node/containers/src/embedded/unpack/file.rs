@@ -46,7 +46,8 @@ impl Unpacker {
     ) -> Result<(), ImageError> {
         let mut head = [0; 9];
         entry.read_exact(&mut head).map_err(ImageError::archive)?;
-        let (size, is_new) = (head[..8].iter().rev().fold(0, |size, byte| size << 8 | u64::from(*byte)), head[8] != 0);
+        let size = head[..8].iter().rev().fold(0, |size, byte| size << 8 | u64::from(*byte));
+        let is_new = head[8] != 0;
         let mut flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         if is_new {
             self.make_room(parent, name).map_err(|error| ImageError::entry(shown, error))?;

@@ -14,7 +14,8 @@ use crate::embedded::tarball::Entry;
 /// In volumes, there is no reason for such paths. Names are any bytes that a container can choose.
 pub(super) fn components(path: &[u8], content: Content) -> Result<Vec<Vec<u8>>, ImageError> {
     let refused = |what: &str| {
-        let (noun, shown) = (content.noun(), path.escape_ascii());
+        let noun = content.noun();
+        let shown = path.escape_ascii();
         Err(ImageError::Invalid(format!("{noun} holds {what}: {shown}")))
     };
     if path.contains(&0) {

@@ -112,7 +112,8 @@ impl Unpacker {
 /// Returns the number of a device. Headers from before there were devices have none.
 fn device<R>(entry: &Entry<'_, R>) -> Result<u64, ImageError> {
     let header = entry.header();
-    let (major, minor) = (329..337, 337..345);
+    let major = 329..337;
+    let minor = 337..345;
     let half = |field: Range<usize>, value: io::Result<Option<u32>>| {
         number(&header.as_bytes()[field], value.map(Option::unwrap_or_default))
     };

@@ -72,7 +72,9 @@ impl Unpacker {
         let mut left: Vec<Vec<u8>> = path.rsplit(|byte| *byte == b'/').map(<[u8]>::to_owned).collect();
         // The way so far, without links.
         let mut way: Vec<Vec<u8>> = Vec::new();
-        let (mut place, mut links, mut made) = (self.open(b"")?, 0, 0);
+        let mut place = self.open(b"")?;
+        let mut links = 0;
+        let mut made = 0;
         while let Some(name) = left.pop() {
             match &*name {
                 b"" | b"." => continue,

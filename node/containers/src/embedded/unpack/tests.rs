@@ -32,7 +32,9 @@ struct Item {
 impl Item {
     fn new(kind: EntryType, path: impl AsRef<[u8]>, mode: u32) -> Self {
         let path = path.as_ref().to_vec();
-        let (link, content, records) = (Vec::new(), Vec::new(), Vec::new());
+        let link = Vec::new();
+        let content = Vec::new();
+        let records = Vec::new();
         Self { kind, path, link, content, mode, owner: (0, 0), mtime: 0, device: (0, 0), records }
     }
 
@@ -124,7 +126,8 @@ fn list(root: &Path, directory: &Path, lines: &mut Vec<String>) {
     for found in fs::read_dir(directory).unwrap() {
         let path = found.unwrap().path();
         let status = fs::symlink_metadata(&path).unwrap();
-        let (kind, device) = (status.file_type(), (major(status.rdev()), minor(status.rdev())));
+        let kind = status.file_type();
+        let device = (major(status.rdev()), minor(status.rdev()));
         let what = if kind.is_dir() {
             list(root, &path, lines);
             let mut value = [0; 8];
@@ -229,7 +232,9 @@ fn the_digest_covers_what_follows_the_last_entry() {
 #[ignore = "needs root"]
 fn a_recipe_and_the_files_give_the_same_archive_or_an_error() {
     let again = |bytes: &[u8], change: fn(&Path)| {
-        let (target, mut recipe, mut out) = (tempfile::tempdir().unwrap(), Vec::new(), Vec::new());
+        let target = tempfile::tempdir().unwrap();
+        let mut recipe = Vec::new();
+        let mut out = Vec::new();
         let diff_id = format!("sha256:{}", unpack(bytes, target.path(), &mut recipe, BYTES_MAX).unwrap().diff_id);
         change(target.path());
         assemble(&*recipe, target.path(), &diff_id, &mut out).map(|()| (out, recipe.len())).ok()

@@ -202,7 +202,8 @@ impl State {
     fn propose(&mut self, epoch: usize, purpose: Purpose, found: Option<Proposal>) {
         let holder = &mut self.holders[epoch];
         holder.seq += 1;
-        let (ballot, after) = (Ballot { epoch: epoch as u64 + 1, seq: holder.seq }, holder.applied);
+        let ballot = Ballot { epoch: epoch as u64 + 1, seq: holder.seq };
+        let after = holder.applied;
         let stamp = Stamp { lineage: holder.set as u64, epoch: ballot.epoch, seq: ballot.seq };
         let at = Position { stamp, index: after.index + 1 };
         let proposal = match found {
@@ -362,7 +363,8 @@ impl Catalog {
 
     /// A node compares its state with another node's, and takes over what is newer, or everything of a later lineage.
     fn repair(state: &mut State, from: usize, to: usize) {
-        let (theirs, applied) = (state.follows[from], state.voters[from].1.applied());
+        let theirs = state.follows[from];
+        let applied = state.voters[from].1.applied();
         let (_, history) = &mut state.voters[to];
         if theirs > state.follows[to] {
             history.restart();

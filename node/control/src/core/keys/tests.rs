@@ -15,7 +15,8 @@ const SECRET: ObjectId = ObjectId(5);
 
 /// Returns a manager that holds its leases, and its disk.
 fn holder() -> (Control, Disk) {
-    let (mut control, mut disk) = (alone(NodeStatus::default()), Disk::default());
+    let mut control = alone(NodeStatus::default());
+    let mut disk = Disk::default();
     run(&mut control, &mut disk, 0, 4_000);
     (control, disk)
 }
@@ -217,7 +218,8 @@ fn a_grant_of_a_former_root_counts_no_more_than_the_record() {
     let (mut control, mut disk) = holder();
     write(&mut control, &mut disk, admit(Role::Worker), 4_000);
     let forged = RoleGrant { role: Role::Manager, index: u64::MAX, key_generation: 1 };
-    let (listed, stranger) = (OTHER, NodeId(9));
+    let listed = OTHER;
+    let stranger = NodeId(9);
     assert!(
         control.roles().is_manager_by(listed, forged) && control.roles().is_manager_by(stranger, forged),
         "the root can say so"

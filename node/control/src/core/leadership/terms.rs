@@ -147,7 +147,8 @@ mod tests {
 
     #[test]
     fn the_holder_of_the_catalog_catches_up_with_new_voters() {
-        let (mut terms, three) = (Terms::default(), |_| vec![ME, NodeId(2), NodeId(3)]);
+        let mut terms = Terms::default();
+        let three = |_| vec![ME, NodeId(2), NodeId(3)];
         terms.begin(LeaseId::CATALOG, 1, 1);
         terms.catalog_ready();
         assert!(terms.waiting_for(ME, 1, |_| vec![ME]).is_empty());

@@ -27,7 +27,8 @@ impl Replica {
 
     /// Returns whether a service that has slots is gone for good.
     pub(in crate::core) fn is_service_gone(&self, service: ServiceId) -> bool {
-        let (key, applied) = (Key::Service(service), self.applied());
+        let key = Key::Service(service);
+        let applied = self.applied();
         let is_known = |(_, slot): (SlotName, &Slot)| slot.tasks.iter().all(|task| task.index <= applied.index);
         self.store.is_removed(&key)
             || self.store.stamp(&key).is_none()

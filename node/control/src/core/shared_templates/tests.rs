@@ -95,7 +95,8 @@ fn a_task_takes_few_bytes_whatever_its_template_is() {
 fn templates_are_shared_once_all_nodes_know_them() {
     let mut earlier = boot(status());
     earlier.records.retain(|record| record.key != Key::LEVEL);
-    let (mut control, mut disk) = (Control::new(earlier, at(0)), Disk::default());
+    let mut control = Control::new(earlier, at(0));
+    let mut disk = Disk::default();
     run(&mut control, &mut disk, 0, 4_000);
     create(&mut control, &mut disk, spec("a", 2, false), 4_000);
     assert_eq!(forms(&control), (0, 0, 2));
@@ -109,7 +110,8 @@ fn templates_are_shared_once_all_nodes_know_them() {
 
 #[test]
 fn a_template_goes_after_the_last_task_that_had_it() {
-    let (mut control, mut disk) = (alone(status()), Disk::default());
+    let mut control = alone(status());
+    let mut disk = Disk::default();
     run(&mut control, &mut disk, 0, 4_000);
     create(&mut control, &mut disk, spec("a", 2, true), 4_000);
     update(&mut control, &mut disk, spec("b", 2, true), 5_000);
@@ -127,10 +129,12 @@ fn a_template_goes_after_the_last_task_that_had_it() {
 /// The holder of a later epoch wrote the slot, and this node has not heard of it yet.
 #[test]
 fn a_template_is_not_written_for_a_slot_that_is_refused() {
-    let (mut control, mut disk) = (alone(status()), Disk::default());
+    let mut control = alone(status());
+    let mut disk = Disk::default();
     run(&mut control, &mut disk, 0, 4_000);
     create(&mut control, &mut disk, spec("a", 1, true), 4_000);
-    let (key, stamp) = (Key::Slot(ID, SlotName::Replica(1)), Stamp { lineage: 0, epoch: 99, seq: 1 });
+    let key = Key::Slot(ID, SlotName::Replica(1));
+    let stamp = Stamp { lineage: 0, epoch: 99, seq: 1 };
     let slot = control.store().slot(ID, SlotName::Replica(1)).cloned().map(Value::Slot);
     control.replica.store_mut().merge(&Store::seal(key, stamp, ME, slot.as_ref()).unwrap());
     control.take_news();
@@ -143,7 +147,8 @@ fn a_template_is_not_written_for_a_slot_that_is_refused() {
 /// The earlier holder's disk is gone, and no other node got the template.
 #[test]
 fn a_new_holder_writes_a_lost_template_again() {
-    let (mut control, mut disk) = (alone(status()), Disk::default());
+    let mut control = alone(status());
+    let mut disk = Disk::default();
     run(&mut control, &mut disk, 0, 4_000);
     create(&mut control, &mut disk, spec("a", 1, true), 4_000);
     let mut next = next_holder(&control, |key| key.template_of().is_none());

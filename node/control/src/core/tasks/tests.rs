@@ -42,7 +42,9 @@ fn service_object(index: u64) -> ServiceObject {
 fn a_running_container_keeps_its_address_from_one_that_was_only_created() {
     let address = BTreeMap::from([(ObjectId(5), Ipv4Addr::new(10, 0, 1, 2))]);
     let found = |task, state| {
-        let (task, service, slot) = (TaskId(task), ServiceId(7), SlotName::Replica(1));
+        let task = TaskId(task);
+        let service = ServiceId(7);
+        let slot = SlotName::Replica(1);
         Found { task, service, slot, state, networks: address.clone() }
     };
     let running = Running {
@@ -62,9 +64,12 @@ fn a_running_container_keeps_its_address_from_one_that_was_only_created() {
 
 #[test]
 fn a_task_that_failed_to_start_keeps_its_address_until_it_has_surely_ended() {
-    let (mut control, mut disk) = (alone(NodeStatus::default()), Disk::default());
+    let mut control = alone(NodeStatus::default());
+    let mut disk = Disk::default();
     let networks = BTreeMap::from([(ObjectId(5), Ipv4Addr::new(10, 0, 1, 2))]);
-    let (task, service, slot) = (TaskId(1), ServiceId(7), SlotName::Replica(1));
+    let task = TaskId(1);
+    let service = ServiceId(7);
+    let slot = SlotName::Replica(1);
     let found = Found { task, service, slot, state: FoundState::Created, networks };
     control.handle_event(Event::Found(vec![found]), at(0));
     let template = r#"{"ContainerSpec":{"Image":"x"}}"#.to_owned().into();
@@ -92,13 +97,16 @@ fn a_task_that_failed_to_start_keeps_its_address_until_it_has_surely_ended() {
 
 #[test]
 fn a_task_is_prepared_once_the_record_of_its_service_is_here() {
-    let (mut control, mut disk) = (alone(NodeStatus::default()), Disk::default());
+    let mut control = alone(NodeStatus::default());
+    let mut disk = Disk::default();
     control.handle_event(Event::Found(Vec::new()), at(0));
     watch(&mut control, &mut disk, 0, 4_000);
-    let (service, created) = (ServiceId(7), WallTime(0));
+    let service = ServiceId(7);
+    let created = WallTime(0);
     let spec = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"x"}}}"#.to_owned();
     let template = r#"{"ContainerSpec":{"Image":"x"}}"#.to_owned().into();
-    let (id, desired) = (TaskId(1), TaskState::Running);
+    let id = TaskId(1);
+    let desired = TaskState::Running;
     let task = SlotTask { id, node: Some(ME), desired, created, index: 2, template, ..SlotTask::default() };
     let object = |index| ServiceObject { spec: spec.clone(), ..service_object(index) };
     let learn = |control: &mut Control, seq, key, value| {
@@ -120,7 +128,9 @@ fn records() -> [(Key, Value); 3] {
     // This node also plans the service, and must not create tasks of its own.
     let spec = format!(r#"{{"Name":"web","TaskTemplate":{json},"Mode":{{"Replicated":{{"Replicas":0}}}}}}"#);
     let hash = TemplateRef::hash_of(&json);
-    let (id, desired, template) = (TaskId(1), TaskState::Running, TemplateRef::Named(hash));
+    let id = TaskId(1);
+    let desired = TaskState::Running;
+    let template = TemplateRef::Named(hash);
     let task = SlotTask { id, node: Some(ME), desired, index: 2, template, ..SlotTask::default() };
     [
         (Key::Slot(service, SlotName::Replica(1)), Value::Slot(Slot { tasks: vec![task] })),
@@ -132,7 +142,8 @@ fn records() -> [(Key, Value); 3] {
 /// Has a node that has just started learn of [`records`], of which each comes some seconds after the one before.
 /// Returns the containers that it prepares in between.
 fn prepared_with(order: [usize; 3], seconds: [u64; 3]) -> Vec<Vec<String>> {
-    let (mut control, mut disk) = (alone(NodeStatus::default()), Disk::default());
+    let mut control = alone(NodeStatus::default());
+    let mut disk = Disk::default();
     control.handle_event(Event::Found(Vec::new()), at(0));
     watch(&mut control, &mut disk, 0, 4_000);
     let mut time = 4_000;
@@ -157,7 +168,8 @@ fn records_in_any_order_end_in_the_same_container() {
 
 #[test]
 fn a_nodes_own_status_is_on_disk() {
-    let (mut control, mut disk) = (alone(NodeStatus::default()), Disk::default());
+    let mut control = alone(NodeStatus::default());
+    let mut disk = Disk::default();
     watch(&mut control, &mut disk, 0, 4_000);
     assert!(disk.keys.contains(&Key::NodeStatus(ME)), "after an outage it tells which node is missing");
 }
@@ -165,7 +177,8 @@ fn a_nodes_own_status_is_on_disk() {
 #[test]
 fn a_task_takes_its_time_to_end_while_others_serve() {
     let mut control = alone(NodeStatus::default());
-    let (service, stamp) = (ServiceId(7), |seq| Stamp { lineage: 0, epoch: 99, seq });
+    let service = ServiceId(7);
+    let stamp = |seq| Stamp { lineage: 0, epoch: 99, seq };
     let task = |id, desired| SlotTask { id: TaskId(id), node: Some(ME), desired, ..SlotTask::default() };
     let slot = Slot { tasks: vec![task(2, TaskState::Running), task(1, TaskState::Shutdown)] };
     let key = Key::Slot(service, SlotName::Replica(1));

@@ -50,7 +50,8 @@ mod tests {
     const RAISE: Write = Write::RaiseLevel { to: Level(3) };
 
     fn report(store: &mut Store, node: u128, version: &str) {
-        let (id, hostname) = (NodeId(node), format!("n{node}"));
+        let id = NodeId(node);
+        let hostname = format!("n{node}");
         let status = NodeStatus { hostname, version: version.to_owned(), ..NodeStatus::default() };
         let seq = store.stamp(&Key::NodeStatus(id)).map_or(1, |stamp| stamp.seq + 1);
         let stamp = Stamp { seq, ..Stamp::default() };

@@ -133,7 +133,8 @@ impl Cluster {
     }
 
     fn start(&mut self, index: usize, restarted: bool) {
-        let (real, faults) = (self.real, self.faults);
+        let real = self.real;
+        let faults = self.faults;
         let node = &mut self.nodes[index];
         let leases = Leases::with_faults(node.id, node.disk.clone(), restarted, faults, node.now(real));
         node.leases = Some(leases);

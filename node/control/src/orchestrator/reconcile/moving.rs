@@ -54,7 +54,8 @@ impl Reconciler<'_, '_> {
         if ends_first && !slot.current().any(|task| self.goes_on(task)) {
             for task in slot.tasks.iter_mut().filter(|task| should_run(task)) {
                 if !self.is_given_up(task) {
-                    let (state, leaves) = (self.state(task), self.must_leave(task));
+                    let state = self.state(task);
+                    let leaves = self.must_leave(task);
                     self.shut_down(task, state, leaves.unwrap_or_default());
                 }
             }

@@ -116,7 +116,8 @@ impl Reconciler<'_, '_> {
         let placed = self.choose(name, slot, ends_first)?;
         // The next task is held until that one has ended, so the two count as one, as the next plan will count them.
         if let Some(ending) = self.ending_on(placed.node, slot).filter(|_| ends_first && self.prepares) {
-            let (reservations, ports) = (&self.request.reservations, self.request.ports);
+            let reservations = &self.request.reservations;
+            let ports = self.request.ports;
             let next = TaskResources { reservations, ports, generic: &placed.generic };
             self.cluster.vacate(placed.node, self.input.service, ending.resources());
             self.cluster.occupy_beyond(placed.node, ending.resources(), next);
@@ -143,7 +144,8 @@ impl Reconciler<'_, '_> {
         if self.placer.is_none() {
             (self.request.staying, self.request.leaving) = replicas::staying_and_leaving(self, slot);
         }
-        let (request, cluster) = (&self.request, &mut *self.cluster);
+        let request = &self.request;
+        let cluster = &mut *self.cluster;
         let placer = self.placer.get_or_insert_with(|| Placer::new(request, cluster));
         match same {
             // Its image is there, or at least a part of it.
@@ -176,7 +178,8 @@ impl Reconciler<'_, '_> {
         };
         self.cluster.vacate(node, self.input.service, leaver.resources());
         let placed = scheduler::assign(&self.request, node, self.cluster);
-        let (reservations, ports) = (&self.request.reservations, self.request.ports);
+        let reservations = &self.request.reservations;
+        let ports = self.request.ports;
         let next = TaskResources { reservations, ports, generic: &placed.generic };
         self.cluster.occupy_beyond(node, leaver.resources(), next);
         // The two count as one task, which stays.

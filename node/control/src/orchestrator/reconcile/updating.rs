@@ -77,7 +77,8 @@ impl Reconciler<'_, '_> {
             return Phase::Settled; // it is updated once its node takes tasks again
         }
         if !self.desired.matches(task) {
-            let (running, was_refused) = (state == Some(TaskState::Running), self.refused(slot).is_some());
+            let running = state == Some(TaskState::Running);
+            let was_refused = self.refused(slot).is_some();
             return Phase::Dirty { running, has_place: true, was_refused };
         }
         let is_first = slot.tasks.iter().filter(|task| task.desired != TaskState::Remove).count() == 1;

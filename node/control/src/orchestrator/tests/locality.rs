@@ -22,7 +22,8 @@ impl World {
 
 #[test]
 fn a_task_begins_where_its_volume_is() {
-    let (of_slot, log_of_slot) = ("db-{{.Task.Slot}}", "log-{{.Task.Slot}}");
+    let of_slot = "db-{{.Task.Slot}}";
+    let log_of_slot = "log-{{.Task.Slot}}";
     for (name, sources, volumes, want) in [
         ("one has it", &["db"][..], &[(3, &["db", "x"][..])][..], vec![3]),
         ("nobody has it", &["db"], &[(3, &["other"])], vec![1]),

@@ -55,7 +55,8 @@ fn a_service_says_how_long_it_waits_for_its_nodes() {
         let mut world = World::new(2, &with_label(1, "a", label, value));
         world.keeps_data = keeps_data;
         world.settle();
-        let (here, began) = (world.nodes_used()[0], world.now.time);
+        let here = world.nodes_used()[0];
+        let began = world.now.time;
         world.set_failed(here, true);
         world.settle_and_wait(2);
         let waited = (world.nodes_used() != [here]).then(|| world.now.time.since(began).as_secs());

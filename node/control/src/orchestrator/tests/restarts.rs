@@ -157,7 +157,8 @@ fn a_slot_of_a_large_spec_fits_into_a_record() {
         let (name, slot) = world.slots.first_key_value().unwrap();
         assert!(slot.current().next().unwrap().template.json().unwrap().contains(&format!("a{update}")));
         let stamp = shoal_protocol::Stamp { lineage: 0, epoch: 1, seq: 1 };
-        let (key, value) = (Key::Slot(SERVICE, *name), Value::Slot(slot.clone()));
+        let key = Key::Slot(SERVICE, *name);
+        let value = Value::Slot(slot.clone());
         crate::store::Store::seal(key, stamp, NodeId(1), Some(&value)).unwrap();
     }
 }

@@ -61,7 +61,9 @@ proptest! {
 
     #[test]
     fn the_store_obeys_the_laws([a, b, c] in histories()) {
-        let (a, b, c) = (Store::of(&a), Store::of(&b), Store::of(&c));
+        let a = Store::of(&a);
+        let b = Store::of(&b);
+        let c = Store::of(&c);
         prop_assert_eq!(broken_law(&a, &b, &c), None);
     }
 
@@ -70,7 +72,8 @@ proptest! {
         (there, elsewhere) in proptest::collection::vec(records(), 0..24)
             .prop_flat_map(|records| (Just(records.clone()), Just(records).prop_shuffle()))
     ) {
-        let (there, elsewhere) = (Store::of(&there), Store::of(&elsewhere));
+        let there = Store::of(&there);
+        let elsewhere = Store::of(&elsewhere);
         prop_assert_eq!(bytes(&there), bytes(&elsewhere));
         prop_assert_eq!(there.digest(), elsewhere.digest());
         prop_assert_eq!(there.buckets(), elsewhere.buckets());

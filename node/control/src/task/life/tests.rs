@@ -312,7 +312,8 @@ fn life_steps() {
         ),
     ];
     for (name, before, goal, report, want) in cases {
-        let (outstanding, was_over) = (before.call, before.status.state.is_terminal());
+        let outstanding = before.call;
+        let was_over = before.status.state.is_terminal();
         let (after, call) = step(before, goal, report, NOW);
         let ends_meanwhile = !was_over && after.status.state.is_terminal() && after.call == Some(Call::Prepare);
         assert_eq!(call == Some(Call::GiveUp), ends_meanwhile, "{name}");
@@ -413,7 +414,8 @@ fn a_task_that_lacks_something_is_prepared_again_until_it_is_unwanted() {
     assert_eq!((waiting.status.state, call), (TaskState::Preparing, None));
     assert_eq!(waiting.status.error, "no manager answers");
     let mut now = NOW;
-    let (mut again, mut pauses) = (waiting.clone(), Vec::new());
+    let mut again = waiting.clone();
+    let mut pauses = Vec::new();
     for _ in 0..10 {
         pauses.push(again.retry.since(now.time));
         now.time = again.retry;

@@ -98,7 +98,8 @@ impl Network {
     /// Returns the delay of a packet in milliseconds if every loss costs a retransmission, each after twice the time of
     /// the one before.
     fn packet(&mut self, first_timeout: u64) -> u64 {
-        let (mut delay, mut timeout) = (self.random.random_range(1..5), first_timeout);
+        let mut delay = self.random.random_range(1..5);
+        let mut timeout = first_timeout;
         while self.random.random_range(0..100) < self.loss_percent {
             delay += timeout;
             timeout *= 2;

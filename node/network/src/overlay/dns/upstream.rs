@@ -85,7 +85,8 @@ mod tests {
 
     /// Starts servers at addresses of their own. Each answers with its response code and its number; `None` is silent.
     async fn servers(codes: &[Option<u8>]) -> (u16, Vec<NameServer>) {
-        let (mut port, mut servers) = (0, Vec::new());
+        let mut port = 0;
+        let mut servers = Vec::new();
         for (number, code) in (1..).zip(codes.iter().copied()) {
             let address = Ipv4Addr::new(127, 0, 53, number);
             let socket = UdpSocket::bind((address, port)).await.unwrap();

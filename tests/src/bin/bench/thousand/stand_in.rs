@@ -38,7 +38,8 @@ impl StandIn {
     pub(super) fn new(me: NodeId, wiring: Wiring, managers: Vec<NodeId>, listeners: Vec<NodeId>, now: Time) -> Self {
         let mut view = View::new(me, now);
         view.handle_event(view::Event::Members(wiring), now);
-        let (probes, tasks) = (BTreeMap::new(), BTreeMap::new());
+        let probes = BTreeMap::new();
+        let tasks = BTreeMap::new();
         Self { me, view, managers, listeners, home: None, probes, tasks, serial: 0, actions: Vec::new() }
     }
 
@@ -128,7 +129,8 @@ impl StandIn {
         if self.tasks.get(&task.id).is_some_and(|report| report.state == state) {
             return Ok(());
         }
-        let (container_id, address) = (format!("{:064x}", task.id.0), Some(Ipv4Addr::LOCALHOST.into()));
+        let container_id = format!("{:064x}", task.id.0);
+        let address = Some(Ipv4Addr::LOCALHOST.into());
         let report = TaskReport { state, container_id, address, ..Life::assigned(service, slot, now).status };
         self.tasks.insert(task.id, report.clone());
         self.write(Key::TaskStatus(self.me, task.id), &Value::TaskReport(report))

@@ -60,8 +60,10 @@ pub(super) struct World {
 }
 
 fn status(at: usize) -> NodeStatus {
-    let (hostname, version) = (format!("n{at}"), format!("{}.0", Level::OWN));
-    let (os, architecture) = ("linux".to_owned(), "x86_64".to_owned());
+    let hostname = format!("n{at}");
+    let version = format!("{}.0", Level::OWN);
+    let os = "linux".to_owned();
+    let architecture = "x86_64".to_owned();
     NodeStatus { hostname, version, os, architecture, ..NodeStatus::default() }
 }
 
@@ -76,7 +78,8 @@ fn moment(time: Time) -> Now {
 impl World {
     /// Starts a cluster, and waits until it has three voters.
     pub(super) fn new(size: usize) -> Result<Self> {
-        let (mut random, now) = (StdRng::seed_from_u64(7), moment(Time(1_000)));
+        let mut random = StdRng::seed_from_u64(7);
+        let now = moment(Time(1_000));
         let ids: Vec<NodeId> = (0..size).map(|_| NodeId(random.random())).collect();
         let (records, leases) = founding::records(ids[0], ids[WORKER..].iter().copied(), now.wall);
         let managers = &ids[..MANAGERS];
@@ -116,8 +119,8 @@ impl World {
             is_dead: false,
             meter: Meter::default(),
         };
-        let (machines, places) =
-            (ids.iter().enumerate().map(machine).collect(), ids.iter().copied().zip(0..).collect());
+        let machines = ids.iter().enumerate().map(machine).collect();
+        let places = ids.iter().copied().zip(0..).collect();
         let mut world = Self { now: now.time, machines, places, queue: BTreeMap::new(), serial: 0, unanswered: 0 };
         for at in 0..size {
             world.push(0, at, Event::Found(Vec::new()));
@@ -140,7 +143,8 @@ impl World {
             self.with_stand_in(at, |stand_in| stand_in.report_status(status(at)))?;
         }
         let drain = |at: usize| {
-            let (id, store) = (self.machines[at].id, self.control(0).store());
+            let id = self.machines[at].id;
+            let store = self.control(0).store();
             let mut spec = store.node_spec(id).context("a node is not listed")?.clone();
             spec.availability = Availability::Drain;
             let version = store.node(id).context("a node is not listed")?.index;
@@ -183,7 +187,8 @@ impl World {
     /// Has a stand-in do something.
     pub(super) fn with_stand_in<T>(&mut self, at: usize, act: impl FnOnce(&mut StandIn) -> Result<T>) -> Result<T> {
         let Mind::StandIn(stand_in) = &mut self.machines[at].mind else { bail!("node {at} is real") };
-        let (result, actions) = (act(stand_in)?, std::mem::take(&mut stand_in.actions));
+        let result = act(stand_in)?;
+        let actions = std::mem::take(&mut stand_in.actions);
         actions.into_iter().try_for_each(|action| self.perform(at, action))?;
         Ok(result)
     }
@@ -225,7 +230,8 @@ impl World {
     }
 
     fn handle(&mut self, at: usize, event: Event) -> Result<()> {
-        let (now, digest) = (moment(self.now), self.control(WORKER).store().digest());
+        let now = moment(self.now);
+        let digest = self.control(WORKER).store().digest();
         let machine = &mut self.machines[at];
         if machine.is_dead || event == Event::Tick && machine.wake_at != now.time {
             return Ok(());

@@ -158,7 +158,8 @@ mod tests {
             ("just after another's start", vec![1], 5_500, None),
             ("too late", vec![2], 6_100, None),
         ] {
-            let (service, began) = ("web".to_owned(), at(began));
+            let service = "web".to_owned();
+            let began = at(began);
             let call = Call { from: 1, daemons, inside: None, service, began, ended: began };
             assert_eq!(ledger.excuse(&call), want.map(Duration::from_millis), "{name}");
         }

@@ -97,7 +97,8 @@ pub fn send(socket: &Path, request: &Request, cut_at: u64) -> Result<Outcome> {
 /// Waits for `wanted` answers on one connection.
 fn several(stream: &mut UnixStream, wanted: usize) -> Result<Outcome> {
     const STATUS: &[u8] = b"HTTP/1.1 ";
-    let (begun, mut bytes) = (Instant::now(), Vec::new());
+    let begun = Instant::now();
+    let mut bytes = Vec::new();
     let count = |bytes: &[u8]| bytes.windows(STATUS.len()).filter(|window| *window == STATUS).count();
     while count(&bytes) < wanted {
         let left = ANSWER_WAIT.saturating_sub(begun.elapsed());
@@ -118,7 +119,8 @@ fn is_readable(stream: &UnixStream, limit: Duration) -> Result<bool> {
 
 /// Sends an incomplete request head and returns the time until the daemon closes the connection. Fails after `limit`.
 pub fn half_a_head(socket: &Path, limit: Duration) -> Result<Duration> {
-    let (mut stream, begun) = (UnixStream::connect(socket)?, Instant::now());
+    let mut stream = UnixStream::connect(socket)?;
+    let begun = Instant::now();
     stream.write_all(b"GET /info HTTP/1.1\r\nHost:")?;
     stream.set_read_timeout(Some(limit))?;
     let ended = stream.read(&mut [0]);

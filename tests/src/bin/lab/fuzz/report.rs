@@ -46,7 +46,8 @@ impl Tally {
         let statuses: Vec<String> = statuses.iter().map(|(status, count)| format!("{status}: {count}")).collect();
         println!("  {:<6} {:<30} {}", "all", "", statuses.join(", "));
         if let (Some(least), Some(most)) = (self.half_heads.iter().min(), self.half_heads.iter().max()) {
-            let (least, most) = (least.as_secs_f64(), most.as_secs_f64());
+            let least = least.as_secs_f64();
+            let most = most.as_secs_f64();
             println!(
                 "the daemon closed connections with an incomplete head after {least:.1} to {most:.1} s, on {} connections",
                 self.half_heads.len()

@@ -78,7 +78,9 @@ fn container(random: &mut StdRng) -> Value {
         let template = TEMPLATES.choose(random).copied().unwrap_or_default();
         if random.random_ratio(1, 4) { template } else { "{{.Task.Slot}}" }
     };
-    let (env, host, source) = (template(random), template(random), template(random));
+    let env = template(random);
+    let host = template(random);
+    let source = template(random);
     let image = if random.random() { IMAGE } else { "nosuch:1" };
     let mut container = json!({"Image": image, "Command": [], "Args": ["x"],
         "Env": ["A=1", format!("B={env}")], "Hostname": if random.random() { "h" } else { host },

@@ -56,7 +56,8 @@ fn registries_give_this_node_what_they_give_docker() {
 /// Pulls an image with this node, and with the engine if there is one. Returns what is not as it should be.
 async fn compare(row: Row, engine: Option<&str>) -> Vec<String> {
     let start = async || Fake::start(row.replies.iter().map(|(path, reply)| (path.as_str(), reply.clone()))).await;
-    let (fake, fixture) = (start().await, Fixture::new());
+    let fake = start().await;
+    let fixture = Fixture::new();
     let own = fixture.puller.pull(&fake.image(), None).await.map_err(|error| error.to_string());
     let mut differences = Vec::new();
     let mut judge = |who: &str, got: &Result<(), String>, part: Option<&str>| {
@@ -152,7 +153,8 @@ impl Sample {
     /// Returns the answers of a registry that has the image below indexes.
     fn below(&self, indexes: usize, platform: &str) -> Vec<(String, Reply)> {
         let mut replies = self.replies(Vec::new());
-        let (mut kind, mut bytes) = (self.manifest_type, self.manifest.to_string().into_bytes());
+        let mut kind = self.manifest_type;
+        let mut bytes = self.manifest.to_string().into_bytes();
         for _ in 0..indexes {
             let entry = json!({"mediaType": kind, "digest": digest(&bytes), "size": bytes.len(),
                 "platform": {"os": "linux", "architecture": platform}});
@@ -213,7 +215,8 @@ fn layers() -> Vec<Row> {
             Reply::Each(vec![broken(layer.clone(), false), ok(&layer)])
         }),
         alone("a layer in chunks", &|layer| {
-            let (bytes, text) = (layer.len(), String::from_utf8(layer).unwrap());
+            let bytes = layer.len();
+            let text = String::from_utf8(layer).unwrap();
             let head = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nConnection: close\r\n\r\n";
             Reply::Raw(format!("{head}{bytes:x}\r\n{text}\r\n0\r\n\r\n"))
         }),
@@ -272,7 +275,8 @@ fn refusals() -> Vec<Row> {
     let chart = Sample::new("chart").of_docker("application/vnd.cncf.helm.config.v1+json").replies(Vec::new());
     let old = json!({"schemaVersion": 1, "name": "a/b", "tag": "1", "fsLayers": [], "history": []}).to_string();
     let old = typed("application/vnd.docker.distribution.manifest.v1+json", old.as_bytes());
-    let (unknown, none) = ("manifest unknown", "no matching manifest for linux/");
+    let unknown = "manifest unknown";
+    let none = "no matching manifest for linux/";
     let limit = "toomanyrequests: You have reached your limit.";
     let full = plain(429, "retry-after: 3600\r\n", &said("TOOMANYREQUESTS", "You have reached your limit."));
     let other = |mut layer: Vec<u8>| {

@@ -92,8 +92,10 @@ mod tests {
     /// Guards against CVE-2026-41579: an image with `/dev` as a link writes on the host.
     #[test]
     fn links_at_the_system_directories_of_an_image_are_replaced() {
-        let (outside, root) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (at, outside) = (|name: &str| root.path().join(name), outside.path());
+        let outside = tempfile::tempdir().unwrap();
+        let root = tempfile::tempdir().unwrap();
+        let at = |name: &str| root.path().join(name);
+        let outside = outside.path();
         fs::write(outside.join("hosts"), "of the machine").unwrap();
         symlink(outside, at("etc")).unwrap();
         symlink("loop", at("dev")).unwrap();

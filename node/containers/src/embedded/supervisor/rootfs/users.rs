@@ -38,7 +38,8 @@ struct Group<'a> {
 /// number.
 pub fn find(wanted: &str, further: &[String], passwd: &str, group: &str) -> Result<User, SuperviseError> {
     let mut parts = wanted.split(':');
-    let (wanted_user, wanted_group) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let wanted_user = parts.next().unwrap_or_default();
+    let wanted_group = parts.next().unwrap_or_default();
     let number = if wanted_user.is_empty() { Some(0) } else { number(wanted_user)? };
     let entry = accounts(passwd).find(|account| match number {
         Some(uid) => account.uid == uid,

@@ -75,10 +75,12 @@ fn run(program: &BpfProgram, call: u32, argument: u32) -> u32 {
         16 => argument,
         _ => 0,
     };
-    let (mut at, mut accumulator) = (0, 0);
+    let mut at = 0;
+    let mut accumulator = 0;
     loop {
         let step = &program[at];
-        let (yes, no) = (at + 1 + usize::from(step.jt), at + 1 + usize::from(step.jf));
+        let yes = at + 1 + usize::from(step.jt);
+        let no = at + 1 + usize::from(step.jf);
         at = match step.code {
             0x20 => {
                 accumulator = word(step.k);
@@ -127,7 +129,8 @@ fn error_of(filters: &Filters, call: u32, argument: u32) -> Option<i32> {
 /// Returns each call of the table: number, name, and the capabilities of which one is needed; `None` if it is always
 /// refused.
 fn table() -> Vec<(u32, &'static str, Option<Vec<String>>)> {
-    let (mut next, mut calls) = (0, Vec::new());
+    let mut next = 0;
+    let mut calls = Vec::new();
     for word in CALLS.split_whitespace() {
         if let Some(number) = word.strip_suffix(':') {
             next = number.parse().unwrap();

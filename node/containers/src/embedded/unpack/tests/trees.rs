@@ -259,7 +259,8 @@ fn attributes_arrive_unless_they_steer_this_machine() {
 #[test]
 fn sparse_files_are_whole() {
     let directory = tempfile::tempdir().unwrap();
-    let (from, to) = (directory.path().join("from"), directory.path().join("to"));
+    let from = directory.path().join("from");
+    let to = directory.path().join("to");
     fs::create_dir_all(from.join("var")).unwrap();
     let mut content = vec![0; 900_000];
     // More pieces than the header has room for.

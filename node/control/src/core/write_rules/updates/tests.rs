@@ -28,7 +28,8 @@ fn carry_out(store: &mut Store, write: &Write) {
 
 fn update(store: &mut Store, image: &str, replicas: u64, rollback: bool) {
     let version = store.service(WEB).unwrap().index;
-    let (spec, credentials) = (spec(image, replicas), CredentialsChange::Keep);
+    let spec = spec(image, replicas);
+    let credentials = CredentialsChange::Keep;
     carry_out(store, &Write::UpdateService { id: WEB, version, spec, rollback, credentials });
 }
 

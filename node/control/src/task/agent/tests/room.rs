@@ -55,7 +55,8 @@ fn a_successor_learns_which_ports_have_to_be_free() {
     };
     let with = |desired, ports: &[u16]| Wanted { ports: ports.iter().copied().map(port).collect(), ..wanted(desired) };
     let mut agent = listed_agent();
-    let (first, ended) = ((1, with(TaskState::Running, &[81])), (3, with(TaskState::Shutdown, &[82])));
+    let first = (1, with(TaskState::Running, &[81]));
+    let ended = (3, with(TaskState::Shutdown, &[82]));
     set(&mut agent, &[first.clone(), (3, with(TaskState::Running, &[82]))], at(1));
     oblige(&mut agent, at(1));
     set(&mut agent, &[first.clone(), ended.clone()], at(2));

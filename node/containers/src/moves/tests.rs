@@ -51,7 +51,7 @@ impl Volumes for Shelf {
     }
 
     async fn remove_volume(&self, name: &str) -> Result<VolumeRemoval, DriverError> {
-        if self.users.lock().unwrap().iter().any(|user| user.volumes.contains(name)) {
+        if self.users.lock().iter().any(|user| user.volumes.contains(name)) {
             return Ok(VolumeRemoval::InUse(vec!["c1".to_owned()]));
         }
         remove_tree(&self.directory.path().join(name)).unwrap();
@@ -59,7 +59,7 @@ impl Volumes for Shelf {
     }
 
     async fn volume_users(&self) -> Result<Vec<VolumeUser>, DriverError> {
-        Ok(self.users.lock().unwrap().clone())
+        Ok(self.users.lock().clone())
     }
 }
 
@@ -121,24 +121,24 @@ impl Pair {
             Arc::new(Link(self.clone(), [A, B][number])),
         )
         .unwrap();
-        self.moves.lock().unwrap()[number] = Some(moves);
+        self.moves.lock()[number] = Some(moves);
     }
 
     fn kill(&self, number: usize) {
-        if let Some(moves) = self.moves.lock().unwrap()[number].take() {
+        if let Some(moves) = self.moves.lock()[number].take() {
             moves.close();
-            self.killed.lock().unwrap().push(Arc::downgrade(&moves));
+            self.killed.lock().push(Arc::downgrade(&moves));
         }
     }
 
     fn on(&self, node: NodeId) -> Option<Arc<Moves>> {
-        self.moves.lock().unwrap()[usize::from(node == B)].clone()
+        self.moves.lock()[usize::from(node == B)].clone()
     }
 
     /// Counts a message, which is a request or its answer, and kills a node if its crash is due.
     fn tick(&self) {
         let count = self.asked.fetch_add(1, Ordering::SeqCst);
-        let dies = self.dies.lock().unwrap().take_if(|(after, _)| count >= *after);
+        let dies = self.dies.lock().take_if(|(after, _)| count >= *after);
         if let Some((_, number)) = dies {
             self.kill(number);
         }
@@ -153,7 +153,7 @@ impl Pair {
 
     fn answered<T>(&self, answer: T) -> Result<T, MoveError> {
         self.tick();
-        let is_there = self.moves.lock().unwrap().iter().all(Option::is_some);
+        let is_there = self.moves.lock().iter().all(Option::is_some);
         if is_there { Ok(answer) } else { Err(MoveError::Unreachable("it has died".to_owned())) }
     }
 
@@ -215,7 +215,7 @@ async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
 
 /// Adds a container that uses the volume of the first node. `task` is `None` if a user runs it outside of the cluster.
 fn use_volume(pair: &Pair, task: Option<TaskId>) {
-    pair.shelves[0].users.lock().unwrap().push(VolumeUser {
+    pair.shelves[0].users.lock().push(VolumeUser {
         container: "c1".to_owned(),
         task,
         name: "db.1".to_owned(),
@@ -252,7 +252,7 @@ async fn a_volume_moves_once_its_containers_have_ended() {
     assert!(futures::poll!(&mut waiting).is_pending(), "a task waits for its volume");
     until("everybody is told where it goes", async || told.borrow().get("db") == Some(&Some(B))).await;
     write(&pair, "one and two");
-    pair.shelves[0].users.lock().unwrap()[0].has_ended = true;
+    pair.shelves[0].users.lock()[0].has_ended = true;
     assert!(waiting.await.is_ok());
     progress.wait_for(MoveProgress::is_over).await.unwrap();
     assert_eq!((pair.has(A).await, pair.has(B).await, read(&pair, B)), (false, true, "one and two".to_owned()));
@@ -323,8 +323,8 @@ async fn a_refused_task_leaves_no_empty_volume() {
     write(&pair, "one");
     // The volume was on the second node before, where a container that has ended still refers to it.
     use_volume(&pair, Some(TaskId(1)));
-    let ended = VolumeUser { has_ended: true, ..pair.shelves[0].users.lock().unwrap()[0].clone() };
-    pair.shelves[1].users.lock().unwrap().push(ended);
+    let ended = VolumeUser { has_ended: true, ..pair.shelves[0].users.lock()[0].clone() };
+    pair.shelves[1].users.lock().push(ended);
     let ticket = pair.on(A).unwrap().offer("db", B).await.unwrap();
     let mut progress = pair.on(B).unwrap().receive_volume("db", A, alone(&ticket)).await.unwrap();
     progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
@@ -407,14 +407,14 @@ async fn a_volume_is_whole_on_exactly_one_node() {
         let case = format!("node {number} crashed after {after} messages; a node was removed: {is_gone}");
         let pair = Pair::running();
         write(&pair, "one");
-        *pair.dies.lock().unwrap() = Some((after, number));
+        *pair.dies.lock() = Some((after, number));
         let ticket = pair.on(A).unwrap().offer("db", B).await.unwrap();
         let to = pair.on(B).unwrap();
         let mut progress = to.receive_volume("db", A, alone(&ticket)).await.unwrap();
         let _ = to.finish(&ticket);
         // A node that crashed reports no end of the move, so this does not wait for long.
         let _ = tokio::time::timeout(Duration::from_millis(50), progress.wait_for(MoveProgress::is_over)).await;
-        pair.dies.lock().unwrap().take();
+        pair.dies.lock().take();
         for node in 0..2 {
             pair.kill(node);
             pair.start(node);
@@ -459,10 +459,10 @@ async fn move_both(pair: &Pair, from: NodeId, to: NodeId) {
 
 /// Starts both nodes again. Returns the one that has the volumes, as soon as the nodes agree on that.
 async fn settled(pair: &Arc<Pair>, case: &str) -> NodeId {
-    pair.dies.lock().unwrap().take();
+    pair.dies.lock().take();
     (0..2).for_each(|node| pair.kill(node));
     let is_gone = |killed: &Weak<Moves>| killed.strong_count() == 0;
-    until("nothing of the dead daemons goes on", async || pair.killed.lock().unwrap().iter().all(is_gone)).await;
+    until("nothing of the dead daemons goes on", async || pair.killed.lock().iter().all(is_gone)).await;
     for node in 0..2 {
         pair.start(node);
         drop(Moves::watch(pair.on([A, B][node]).as_ref(), Reported::new()));
@@ -488,7 +488,7 @@ async fn volumes_of_the_same_tasks_arrive_together_or_not_at_all() {
             fs::create_dir_all(pair.path(A, volume)).unwrap();
             fs::write(pair.path(A, volume).join("rows"), volume).unwrap();
         }
-        *pair.dies.lock().unwrap() = Some((after, number));
+        *pair.dies.lock() = Some((after, number));
         move_both(&pair, A, B).await;
         let holder = settled(&pair, &case).await;
         *(if holder == A { &mut stayed } else { &mut moved }) += 1;
@@ -522,7 +522,7 @@ async fn a_task_finds_all_that_the_one_before_it_wrote() {
             }
             written = format!("{written}{step}");
             // The ended container goes on to refer to the volumes, so they remain when they have moved.
-            *pair.shelves[usize::from(holder == B)].users.lock().unwrap() = vec![VolumeUser {
+            *pair.shelves[usize::from(holder == B)].users.lock() = vec![VolumeUser {
                 container: "c1".to_owned(),
                 task: Some(TaskId(1)),
                 name: "db.1".to_owned(),
@@ -531,7 +531,7 @@ async fn a_task_finds_all_that_the_one_before_it_wrote() {
             }];
             drop((admitted, moves));
             let crash = pair.asked.load(Ordering::SeqCst) + random.random_range(0..24);
-            *pair.dies.lock().unwrap() = Some((crash, random.random_range(0..2)));
+            *pair.dies.lock() = Some((crash, random.random_range(0..2)));
             move_both(&pair, holder, if holder == A { B } else { A }).await;
             holder = settled(&pair, &case).await;
         }
@@ -543,7 +543,7 @@ async fn a_late_cleaner_leaves_the_files_of_a_task_alone() {
     let pair = Pair::running();
     write(&pair, "one");
     use_volume(&pair, Some(TaskId(1)));
-    pair.shelves[0].users.lock().unwrap()[0].has_ended = true;
+    pair.shelves[0].users.lock()[0].has_ended = true;
     let from = pair.on(A).unwrap();
     let to = pair.on(B).unwrap();
     let _told = Moves::watch(Some(&from), Reported::new());
@@ -605,7 +605,7 @@ async fn a_backup_stops_the_volumes_tasks_for_the_last_changes_only() {
     tokio::pin!(next);
     assert!(futures::poll!(&mut next).is_pending(), "a new task would change the files");
     write(&pair, "one and two");
-    pair.shelves[0].users.lock().unwrap()[0].has_ended = true;
+    pair.shelves[0].users.lock()[0].has_ended = true;
     let copy = progress.wait_for(MoveProgress::is_over).await.unwrap().copy.clone();
     assert!(next.await.is_ok(), "tasks begin before the archive is read");
     until("the managers are told that they may", async || told.borrow().get("db") == Some(&None)).await;
@@ -635,7 +635,7 @@ async fn no_copy_outlives_its_backup() {
                 told = Moves::watch(pair.on(A).as_ref(), Reported::new());
             }
             _ => {
-                pair.shelves[0].users.lock().unwrap().clear();
+                pair.shelves[0].users.lock().clear();
                 let copy = progress.wait_for(MoveProgress::is_over).await.unwrap().copy.clone();
                 moves.archive(&copy).await.unwrap().next().await.unwrap().unwrap();
             }

@@ -109,7 +109,7 @@ fn attack(lab: &Lab, args: &Args) -> Result<()> {
         let took = begun.elapsed();
         let tally = tally.lock();
         let is_over = |tally: &Tally| took >= args.duration + MISSED_WAIT || tally.missed().is_empty();
-        tally.is_ok_and(|tally| tally.faults.is_empty() && (took < args.duration || !is_over(&tally)))
+        tally.faults.is_empty() && (took < args.duration || !is_over(&tally))
     };
     std::thread::scope(|scope| {
         for client in 0..CLIENTS {
@@ -122,7 +122,7 @@ fn attack(lab: &Lab, args: &Args) -> Result<()> {
                 while goes_on() {
                     let missed = match begun.elapsed() < args.duration {
                         true => None,
-                        false => tally.lock().ok().and_then(|tally| tally.missed().choose(&mut random).copied()),
+                        false => tally.lock().missed().choose(&mut random).copied(),
                     };
                     let known = shared.get();
                     let request = match missed {
@@ -147,10 +147,8 @@ fn attack(lab: &Lab, args: &Args) -> Result<()> {
         if args.duration > HALF_HEAD_WAIT {
             for _ in 0..HALF_HEADS {
                 scope.spawn(|| match exchange::half_a_head(&socket, HALF_HEAD_WAIT) {
-                    Ok(took) => tally.lock().map(|mut tally| tally.half_heads.push(took)).unwrap_or_default(),
-                    Err(error) => {
-                        tally.lock().map(|mut tally| tally.faults.push(format!("{error:#}"))).unwrap_or_default()
-                    }
+                    Ok(took) => tally.lock().half_heads.push(took),
+                    Err(error) => tally.lock().faults.push(format!("{error:#}")),
                 });
             }
         }
@@ -173,7 +171,7 @@ fn attack(lab: &Lab, args: &Args) -> Result<()> {
 fn one(socket: &Path, request: &Request, random: &mut StdRng, tally: &Mutex<Tally>) {
     let begun = Instant::now();
     let outcome = exchange::send(socket, request, random.random());
-    let Ok(mut tally) = tally.lock() else { return };
+    let mut tally = tally.lock();
     tally.slowest = tally.slowest.max(begun.elapsed());
     let told = match outcome {
         Ok(Outcome::Status(status)) => {

@@ -160,7 +160,7 @@ async fn a_failed_pull_leaves_no_image() {
         assert!(error.contains(want), "{name}: {error}");
         assert!(fixture.is_empty(), "{name}");
         // The failure is not remembered.
-        assert!(fixture.puller.running.lock().unwrap().values().all(|(_, pull)| pull.upgrade().is_none()), "{name}");
+        assert!(fixture.puller.running.lock().values().all(|(_, pull)| pull.upgrade().is_none()), "{name}");
     }
 }
 

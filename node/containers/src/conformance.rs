@@ -13,18 +13,16 @@ use futures::StreamExt;
 use shoal_control::task::admission::Capacity;
 use shoal_control::task::plan::container_plan;
 use shoal_control::task::{ContainerPlan, Found, FoundState, NodeIdentity, Running, ServiceAnnotations, Wanted};
+pub use shoal_images::testing::TestImage;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::{ContainerSpec, Limits, TaskTemplate};
 use shoal_protocol::{ClusterId, NodeId, ServiceId, TaskId, TaskState, WallTime};
 
 use crate::driver::{Driver, DriverError, LogLine, LogQuery, LogStream};
 
-pub use image::TestImage;
-
 mod files;
 mod further;
 mod health;
-mod image;
 mod mounts;
 mod network;
 mod programs;

@@ -7,7 +7,6 @@ use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -16,6 +15,8 @@ use serde::Serialize;
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::life::shorten;
 use shoal_control::task::{ContainerPlan, Found, Running};
+use shoal_images::ImageError;
+pub use shoal_images::{ImageInfo, PULL_TIMEOUT, RemovedImage};
 use shoal_protocol::docker_api::ContainerStats;
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::spec::mount::{Mount, MountKind};
@@ -36,9 +37,6 @@ pub mod lookup;
 pub mod measured;
 pub mod standalone;
 pub mod volumes;
-
-/// Time limit for pulling an image. When it passes, the task is rejected and tried on another node.
-pub const PULL_MAX: Duration = Duration::from_secs(30 * 60);
 
 /// Upper bound on the text of an error, in bytes. Errors quote images, registries and engines, whose texts can be of
 /// any length.
@@ -94,6 +92,16 @@ pub fn shortened(text: &str) -> String {
 }
 
 impl DriverError {
+    /// Converts an error of the image store. `node` is the host name of this node.
+    pub(crate) fn from_image(error: ImageError, node: &str) -> Self {
+        match error {
+            ImageError::Invalid(text) => Self::Invalid(text),
+            ImageError::Missing(image) => Self::NoSuchImage { image, node: node.to_owned() },
+            ImageError::InUse(text) => Self::Refused(text),
+            ImageError::Io { what, source } => Self::Failed { what, source: source.into() },
+        }
+    }
+
     /// Returns [`DriverError::Full`] for `path` if a full disk caused this error, else the error itself.
     #[must_use]
     pub fn or_full(self, path: &Path) -> Self {
@@ -170,31 +178,6 @@ impl Capacity {
             memory_bytes: memory.totalram * u64::from(memory.mem_unit),
         })
     }
-}
-
-/// An image on this node. Source: Docker Engine API v1.50, `ImageSummary`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ImageInfo {
-    /// `sha256:` and the 64 hexadecimal digits of its configuration's digest.
-    pub id: String,
-    /// References, such as `shoal/whoami:latest`.
-    pub tags: Vec<String>,
-    /// References by digest, such as `shoal/whoami@sha256:…`, by which registries know it. Empty if it came from an
-    /// archive.
-    pub digests: Vec<String>,
-    /// Size of its layers in bytes.
-    pub size: u64,
-    /// Creation time as its configuration states it.
-    pub created: WallTime,
-}
-
-/// What went with the removal of an image. Source: Docker Engine API v1.50, `ImageDeleteResponseItem`.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RemovedImage {
-    /// References that no longer lead to it.
-    pub untagged: Vec<String>,
-    /// Its identifier; `None` if other references keep it.
-    pub deleted: Option<String>,
 }
 
 /// Takes the bytes of a pull that have arrived, and those that it is known to need.

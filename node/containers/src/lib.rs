@@ -10,5 +10,5 @@ pub mod fake;
 #[cfg(any(test, feature = "testing"))]
 pub mod logged;
 pub mod moves;
-pub mod pieces;
-pub mod trees;
+
+pub use shoal_images::{archive as pieces, fs as trees};

@@ -27,6 +27,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
+pub use shoal_images::archive::Files;
 use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::MoveProgress;
 use shoal_protocol::value::VOLUMES_MAX;
@@ -36,7 +37,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::driver::DriverError;
 use crate::driver::volumes::{LABEL_ANONYMOUS, VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
-pub use crate::pieces::Files;
 
 use self::destination::{Coming, Taking};
 use self::source::Offer;

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use shoal_images::fs::discard;
 use shoal_protocol::WallTime;
 use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::mount::{BindOptions, MountKind, Propagation, TmpfsOptions, VolumeDriver, VolumeOptions};
@@ -12,7 +13,6 @@ use shoal_protocol::spec::mount::{BindOptions, MountKind, Propagation, TmpfsOpti
 use super::{Suite, fresh_id, text, within};
 use crate::driver::volumes::{VolumeRemoval, VolumeSettings};
 use crate::driver::{DriverError, LogQuery, LogStream};
-use crate::trees::discard;
 
 /// A directory of the host that is removed when this is dropped.
 struct HostDirectory(PathBuf);

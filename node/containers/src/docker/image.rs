@@ -11,6 +11,7 @@ use bollard::query_parameters::{
 };
 use bytes::{Bytes, BytesMut};
 use futures::stream::{self, StreamExt, TryStreamExt};
+use shoal_images::sum_progress;
 use shoal_protocol::WallTime;
 use shoal_protocol::image::Reference;
 use shoal_protocol::registry_auth::RegistryAuth;
@@ -18,8 +19,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::mpsc;
 
 use super::{create, failed, message, status};
-use crate::driver::images::sum;
-use crate::driver::{Arrived, DriverError, ImageInfo, PULL_MAX, RemovedImage};
+use crate::driver::{Arrived, DriverError, ImageInfo, PULL_TIMEOUT, RemovedImage};
 
 /// Size in bytes of the pieces in which an archive is read, and upper bound on the pieces that wait for the engine.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -66,14 +66,14 @@ pub(super) async fn pull(
             (Some("Download complete"), Some(id), _) => drop(layers.entry(id).and_modify(|layer| layer.0 = layer.1)),
             _ => {}
         }
-        arrived.send_replace(sum(layers.values().copied()));
+        arrived.send_replace(sum_progress(layers.values().copied()));
         std::future::ready(Ok(()))
     });
-    match tokio::time::timeout(PULL_MAX, pull).await {
+    match tokio::time::timeout(PULL_TIMEOUT, pull).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(Error::DockerStreamError { error })) => Err(missing(error)),
         Ok(Err(error)) => Err(missing(message(error))),
-        Err(_) => Err(missing(format!("the engine did not pull it within {} minutes", PULL_MAX.as_secs() / 60))),
+        Err(_) => Err(missing(format!("the engine did not pull it within {} minutes", PULL_TIMEOUT.as_secs() / 60))),
     }
 }
 

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
+use shoal_images::archive::Files;
+pub use shoal_images::archive::{Change, ChangeKind};
 use shoal_protocol::{TaskId, WallTime};
 
 use super::exec::End;
 use super::{DriverError, Exit};
-use crate::pieces::Files;
 
 /// A file of a container, or a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,22 +26,6 @@ pub struct PathStatus {
     pub modified: WallTime,
     /// The path to which a symbolic link leads in the end; empty for everything else.
     pub link_target: String,
-}
-
-/// A file in which a container differs from its image.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
-    /// From the root on, without a `/` at its beginning.
-    pub path: Vec<u8>,
-    pub kind: ChangeKind,
-}
-
-/// What has happened to a file, with Docker's number for it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ChangeKind {
-    Modified = 0,
-    Added = 1,
-    Deleted = 2,
 }
 
 /// How files are put into a container.

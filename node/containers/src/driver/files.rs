@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use rustix::fs::statfs;
 use shoal_control::core::Withheld;
 use shoal_control::task::{ContainerPlan, PlannedFile};
+use shoal_images::fs::{discard, remove_tree};
 use shoal_network::kernel::{RUNTIME_DIR, create_runtime_dir};
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::spec::Mount;
@@ -28,7 +29,6 @@ use tokio::sync::Semaphore;
 use zeroize::Zeroizing;
 
 use super::DriverError;
-use crate::trees::{discard, remove_tree};
 
 /// Directories where a file system in memory is expected, in the order of preference. A Docker Engine has to see the
 /// same one.

@@ -6,67 +6,16 @@ use std::collections::BTreeSet;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use serde_json::Value;
 use shoal_control::images::Rules;
+pub use shoal_images::archive::Files;
+pub use shoal_images::registry::{Descriptor, Insecure, PlatformName, RegistryError, Resolved};
+pub use shoal_images::{LayerStage, LayerState, Neighbours, NewImage, PullState, PushStep, platform_architecture};
 use shoal_protocol::image::Reference;
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::{NodeId, TaskId};
 use tokio::sync::watch;
 
 use super::DriverError;
-use crate::embedded::registry::RegistryError;
-use crate::pieces::Files;
-
-/// What a pull has done so far.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PullState {
-    /// Digest that the registry has given for the reference; `None` before it has answered.
-    pub digest: Option<String>,
-    /// The layers of the image, lowest first.
-    pub layers: Vec<LayerState>,
-}
-
-impl PullState {
-    /// Returns the bytes that have arrived, and those of all layers that the node lacked.
-    pub fn arrived(&self) -> (u64, u64) {
-        sum(self.layers.iter().map(|layer| match layer.stage {
-            LayerStage::Present => (0, 0),
-            LayerStage::Waiting => (0, layer.bytes),
-            LayerStage::Receiving(bytes) => (bytes, layer.bytes),
-            LayerStage::Received | LayerStage::Stored => (layer.bytes, layer.bytes),
-        }))
-    }
-}
-
-/// Adds up the bytes that have arrived of layers, and their sizes, which a registry may have made up.
-pub(crate) fn sum(layers: impl Iterator<Item = (u64, u64)>) -> (u64, u64) {
-    layers.fold((0, 0), |all, layer| (all.0.saturating_add(layer.0), all.1.saturating_add(layer.1)))
-}
-
-/// What a pull has done with a layer.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LayerState {
-    /// Digest of the layer as the registry sends it.
-    pub digest: String,
-    /// Its size in bytes.
-    pub bytes: u64,
-    pub stage: LayerStage,
-}
-
-/// How far a layer is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LayerStage {
-    /// Other layers come first, or another pull receives it.
-    Waiting,
-    /// So many bytes have arrived.
-    Receiving(u64),
-    /// All of it has arrived.
-    Received,
-    /// The node had it before.
-    Present,
-    /// It is unpacked.
-    Stored,
-}
 
 /// A pull in progress. It ends early if everybody drops this who waits for it.
 pub struct Pull {
@@ -74,45 +23,6 @@ pub struct Pull {
     pub state: watch::Receiver<PullState>,
     /// Its result. The image is there then, or nothing of it.
     pub end: BoxFuture<'static, Result<(), DriverError>>,
-}
-
-/// What a push has done. Layers are named by the digest of their content.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PushStep {
-    Preparing(String),
-    Sending {
-        layer: String,
-        bytes: u64,
-        total: u64,
-    },
-    Sent(String),
-    /// The registry had the layer before.
-    Present(String),
-    /// The registry has the image under a tag, with a manifest of this digest and size.
-    Tagged {
-        tag: String,
-        digest: String,
-        bytes: usize,
-    },
-}
-
-/// An image that a user makes of files.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NewImage {
-    /// `NAME[:TAG]`; `None` if only its identifier finds it.
-    pub name: Option<String>,
-    /// Its configuration without `rootfs`. Source: OCI image specification 1.1, "Image Configuration".
-    pub config: serde_json::Map<String, Value>,
-}
-
-/// The other nodes of the cluster, from which a pull takes layers before it asks the registry.
-#[async_trait]
-pub trait Neighbours: Send + Sync {
-    /// Returns the nodes to ask for the layers of an image, the best one first.
-    async fn to_ask(&self, image: &str) -> Vec<NodeId>;
-
-    /// Asks a node for [`Images::layer`]; `None` if it does not send it.
-    async fn layer(&self, node: NodeId, diff_id: &str) -> Option<Files>;
 }
 
 /// Keeps the images of a node in order, and knows its registries.

@@ -9,15 +9,16 @@ use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::health::HealthStatus;
+pub use shoal_images::ImageDetails;
+use shoal_images::registry::{RegistryError, Resolved};
 use shoal_protocol::WallTime;
 use shoal_protocol::registry_auth::RegistryAuth;
 
+use super::DriverError;
 use super::by_hand::ByHand;
 use super::images::Images;
 use super::keeper::Standing;
 use super::volumes::Volumes;
-use super::{DriverError, ImageInfo};
-use crate::embedded::registry::{RegistryError, Resolved};
 
 /// Access to the containers and images of a node.
 #[async_trait]
@@ -131,22 +132,4 @@ pub enum ContainerState {
         started: Option<WallTime>,
         ended: WallTime,
     },
-}
-
-/// An image with its configuration and layers.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ImageDetails {
-    /// The part that a list of images shows.
-    pub info: ImageInfo,
-    /// Its configuration, JSON as it was stored. Source: OCI image specification 1.1, "Image Configuration".
-    pub config: String,
-    /// Digest of the unpacked content and size in bytes of each layer, lowest first.
-    pub layers: Vec<(String, u64)>,
-}
-
-impl ImageDetails {
-    pub fn labels(&self) -> BTreeMap<String, String> {
-        let config: serde_json::Value = serde_json::from_str(&self.config).unwrap_or_default();
-        serde_json::from_value(config["config"]["Labels"].clone()).unwrap_or_default()
-    }
 }

@@ -13,9 +13,8 @@
 //! name is incomplete or half removed.
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -26,6 +25,7 @@ use serde_json::{Map, Value};
 use shoal_control::overlay::Attachment;
 use shoal_control::task::health::{HealthStatus, Policy};
 use shoal_control::task::{ContainerPlan, Running};
+use shoal_images::fs::{is_corrupt, read_json, remove_tree, write_json, write_json_durably};
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::{ClusterId, TaskId, WallTime};
 
@@ -36,10 +36,6 @@ use super::volumes::VolumeDir;
 use crate::driver::data::keeps_data;
 use crate::driver::inventory::CheckTotals;
 use crate::driver::keeper::Standing;
-use crate::trees::remove_tree;
-
-/// Number of times that a file is read before an error of the disk counts as its damage.
-const READS_MAX: usize = 3;
 
 /// A container to run: its plan, and everything that the image decides.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,7 +105,7 @@ pub fn store(containers: &Path, bundle: &Bundle) -> io::Result<()> {
     fs::create_dir(&partial)?;
     // Nobody would make a standalone container again after a power loss.
     let is_durable = bundle.standing.is_some();
-    let write = if is_durable { write_durably } else { write_json };
+    let write = if is_durable { write_json_durably } else { write_json };
     write(&partial.join("bundle.json"), bundle)?;
     fs::rename(&partial, containers.join(bundle.plan.task.to_string()))?;
     if is_durable { File::open(containers)?.sync_all() } else { Ok(()) }
@@ -242,7 +238,7 @@ impl BundleDir {
     /// Reads the results of the health checks. Before the first check has ended, the status is `Starting`.
     pub fn health(&self) -> io::Result<HealthRecord> {
         match self.of_run("health.json") {
-            Err(error) if is_damage(&error) => Ok(HealthRecord::starting()), // the next check replaces it
+            Err(error) if is_corrupt(&error) => Ok(HealthRecord::starting()), // the next check replaces it
             record => Ok(record?.unwrap_or_else(HealthRecord::starting)),
         }
     }
@@ -393,7 +389,7 @@ fn list_with(containers: &Path, on_damage: fn(io::Error) -> io::Result<()>) -> i
             Ok(bundle) => found.push((directory, bundle)),
             // The container was removed since it was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) if is_damage(&error) => on_damage(error)?,
+            Err(error) if is_corrupt(&error) => on_damage(error)?,
             Err(error) => return Err(error),
         }
     }
@@ -401,55 +397,10 @@ fn list_with(containers: &Path, on_damage: fn(io::Error) -> io::Result<()>) -> i
     Ok(found)
 }
 
-/// Returns true for an error of [`read_json`] that is about the file, and not about the state of the daemon, such as a
-/// lack of descriptors.
-pub fn is_damage(error: &io::Error) -> bool {
-    error.kind() == io::ErrorKind::InvalidData
-}
-
 /// Returns the current time.
 pub fn wall_now() -> WallTime {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
     WallTime(u64::try_from(since.as_nanos()).unwrap_or(u64::MAX))
-}
-
-/// Reads a JSON file; `None` if it does not exist. See [`is_damage`] for its errors.
-pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    let damaged =
-        |error: &dyn Display| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display()));
-    let is_of_disk =
-        |error: &io::Error| matches!(error.raw_os_error(), Some(libc::EIO | libc::EUCLEAN | libc::EBADMSG));
-    let mut read = fs::read(path);
-    for _ in 1..READS_MAX {
-        if read.as_ref().is_err_and(is_of_disk) {
-            read = fs::read(path);
-        }
-    }
-    match read {
-        Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| damaged(&error)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) if is_of_disk(&error) => Err(damaged(&error)),
-        Err(error) => Err(error),
-    }
-}
-
-/// Replaces a JSON file as a whole. This survives a crash of the process. A power loss may undo it, but that ends the
-/// containers anyway.
-pub fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
-    let partial = path.with_extension("partial");
-    let mut file = File::create(&partial)?;
-    file.write_all(&serde_json::to_vec(value)?)?;
-    fs::rename(partial, path)
-}
-
-/// Replaces a JSON file as a whole, so that not even a power loss undoes it.
-pub fn write_durably<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
-    let partial = path.with_extension("partial");
-    let mut file = File::create(&partial)?;
-    file.write_all(&serde_json::to_vec(value)?)?;
-    file.sync_all()?;
-    fs::rename(partial, path)?;
-    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
 #[cfg(test)]

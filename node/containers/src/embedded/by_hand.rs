@@ -4,6 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use shoal_images::archive::{Files, blocking_reader, stream_from_writer};
 use shoal_protocol::TaskId;
 
 use super::bundle::{Bundle, BundleDir, State};
@@ -16,7 +17,6 @@ use crate::driver::by_hand::{Attached, ByHand, Change, PathStatus, Placing, Wish
 use crate::driver::keeper::Standing;
 use crate::driver::volumes::Volumes;
 use crate::driver::{DriverError, Exit};
-use crate::pieces::{Files, in_pieces, reader};
 
 /// Time between two looks at a container that has yet to start, or to be removed.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -34,7 +34,7 @@ impl ByHand for Storage {
     async fn copy_out(&self, task: TaskId, path: &str) -> Result<Files, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
         let path = path.to_owned();
-        Ok(in_pieces(move |out| {
+        Ok(stream_from_writer(move |out| {
             with_root(&directory, &bundle, |root| copy::write(root, &path, out)).map_err(io::Error::other)?
         }))
     }
@@ -42,7 +42,7 @@ impl ByHand for Storage {
     async fn copy_in(&self, task: TaskId, directory: &str, archive: Files, how: Placing) -> Result<(), DriverError> {
         let container = self.bundle(task)?;
         let path = directory.to_owned();
-        let archive = reader(archive);
+        let archive = blocking_reader(archive);
         // A task's container starts once, so nothing would read the files of one that does not run.
         if container.1.standing.is_none() {
             running(&container)?;
@@ -57,7 +57,7 @@ impl ByHand for Storage {
 
     async fn export(&self, task: TaskId) -> Result<Files, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
-        Ok(in_pieces(move |out| diff::write_all(&directory, &bundle, out)))
+        Ok(stream_from_writer(move |out| diff::write_all(&directory, &bundle, out)))
     }
 
     async fn attach(&self, task: TaskId, wish: Wish) -> Result<Attached, DriverError> {

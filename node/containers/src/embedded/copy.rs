@@ -11,16 +11,14 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FileType, Gid, OFlags, StatVfsMountFlags, Uid, fstat, fstatvfs, readlinkat};
 use rustix::io::Errno;
+use shoal_images::ImageError;
+use shoal_images::archive::{Destination, decompress, pack_directory, pack_entry, unpack_copy};
 use shoal_protocol::WallTime;
 
 use super::bundle::Bundle;
-use super::compression::decompress;
 use super::failed;
-use super::images::ImageError;
-use super::pack::{pack_directory, pack_entry};
 use super::plan::cleaned;
 use super::supervisor::access::Root;
-use super::unpack::{Destination, unpack_copy};
 use crate::driver::DriverError;
 use crate::driver::by_hand::{PathStatus, Placing};
 
@@ -115,7 +113,7 @@ pub(super) fn read(
     let root = root.resolve("/", DIRECTORY).map_err(failed("failed to open the root file system"))?;
     let unpacked = decompress(archive).map_err(ImageError::archive);
     let unpacked = unpacked.and_then(|(_, archive)| unpack_copy(archive, root, destination));
-    unpacked.map_err(|error| error.into_driver_error("").or_full(Path::new(path)))
+    unpacked.map_err(|error| DriverError::from_image(error, "").or_full(Path::new(path)))
 }
 
 /// Follows all symbolic links of a path. The file to which they lead need not exist.

@@ -10,8 +10,9 @@ use std::os::fd::OwnedFd;
 
 use rustix::fs::{AtFlags, Dir, FileType, Stat, statat};
 
+use shoal_images::archive::{is_gone, open_beneath, pack_directory, pack_layer};
+
 use super::bundle::{Bundle, BundleDir};
-use super::pack::{is_gone, open_below, pack_directory, pack_layer};
 use super::supervisor::access::{first_files, is_place, own_files};
 use crate::driver::by_hand::{Change, ChangeKind};
 
@@ -104,7 +105,7 @@ fn change(path: &[u8], before: Option<&Marks>, after: Option<&Marks>) -> Option<
 /// Returns the entries of a directory by name; none if something else has this path, or nothing.
 fn entries(root: &OwnedFd, path: &[u8]) -> io::Result<BTreeMap<Vec<u8>, Marks>> {
     let mut entries = BTreeMap::new();
-    let directory = match open_below(root, path) {
+    let directory = match open_beneath(root, path) {
         Err(error) if is_gone(&error) => return Ok(entries),
         opened => opened?,
     };

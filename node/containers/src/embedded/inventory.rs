@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use async_trait::async_trait;
+use shoal_images::registry::{RegistryError, Resolved};
 use shoal_protocol::WallTime;
 use shoal_protocol::registry_auth::RegistryAuth;
 
 use super::bundle::{self, Bundle, BundleDir, CheckRecord, HealthRecord};
 use super::life::{Life, read_state};
-use super::registry::{RegistryError, Resolved};
 use super::{Storage, cgroup, failed};
 use crate::driver::DriverError;
 use crate::driver::inventory::{
@@ -55,7 +55,7 @@ impl Inventory for Storage {
     }
 
     async fn resolve(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Resolved, RegistryError> {
-        self.puller.resolve(image, auth).await
+        self.puller.registries().resolve(image, auth).await
     }
 }
 

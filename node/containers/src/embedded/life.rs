@@ -9,11 +9,12 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinError;
 
+use shoal_images::fs::{discard, is_corrupt};
+
 use super::bundle::{self, Bundle, BundleDir, ExitRecord, State, wall_now};
 use super::network::Network;
 use super::{cgroup, failed, process};
 use crate::driver::DriverError;
-use crate::trees::discard;
 
 /// Time limit for the kernel to end killed processes.
 const KILL_MAX: Duration = Duration::from_secs(10);
@@ -34,7 +35,7 @@ pub enum Life {
 /// records its end. Its files stay.
 pub fn read_state(directory: &BundleDir) -> io::Result<Life> {
     match read_records(directory) {
-        Err(error) if bundle::is_damage(&error) => {
+        Err(error) if is_corrupt(&error) => {
             tracing::error!(%error, "a record of a container is damaged; the container is ended");
             end_unsupervised(directory, &format!("a record of the container was damaged: {error}"))
         }

@@ -23,6 +23,7 @@ use rtnetlink::{Handle, LinkBridge, LinkBridgePort, LinkUnspec, LinkVeth, RouteM
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use sha2::{Digest, Sha256};
+use shoal_images::fs::{read_json, write_json};
 use shoal_network::interfaces::disable_ipv6;
 use shoal_network::kernel::{
     EEXIST, ENODEV, RUNTIME_DIR, create_runtime_dir, delete_link, link_index, name_of_link, unless,
@@ -34,7 +35,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::bundle::{Bundle, read_json, write_json};
+use super::bundle::Bundle;
 use super::subnet::{Addresses, NODE_PREFIX, choose};
 use super::supervisor::INTERFACE;
 

@@ -7,14 +7,13 @@ use std::path::{Component, Path, PathBuf};
 use sha2::{Digest, Sha256};
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::health::Policy;
+use shoal_images::{Image, platform_architecture};
 use shoal_protocol::spec::mount::MountKind;
 use shoal_protocol::spec::{Healthcheck, Mount, NodeNetwork};
 use shoal_protocol::subnet::Subnet;
 
 use super::EmbeddedConfig;
 use super::bundle::{Bundle, wall_now};
-use super::images::Image;
-use super::manifest::platform_architecture;
 use super::process::parse_signal;
 use super::subnet::Addresses;
 use super::{settings, volumes};

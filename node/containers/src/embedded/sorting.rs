@@ -8,9 +8,10 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::{fs, io};
 
+use shoal_images::fs::is_corrupt;
 use shoal_protocol::TaskId;
 
-use super::bundle::{BundleDir, is_damage};
+use super::bundle::BundleDir;
 use super::life::{Remains, clear};
 use super::network::Network;
 use super::{EmbeddedConfig, cgroup, failed, node_group};
@@ -34,7 +35,7 @@ pub(super) async fn sort(
             Some((_, Ok(bundle))) if bundle.standing.is_some() || config.has_made(&bundle) => continue,
             // It is incomplete, half removed, or a task of a former cluster.
             Some((_, Ok(_))) | None => clear(&directory, network, remains).await.map(drop),
-            Some((task, Err(error))) if is_damage(&error) || error.kind() == io::ErrorKind::NotFound => {
+            Some((task, Err(error))) if is_corrupt(&error) || error.kind() == io::ErrorKind::NotFound => {
                 match end(task, config, network).await {
                     Ok(()) if is_blank(&directory) => clear(&directory, network, remains).await.map(drop),
                     Ok(()) => set_aside(&directory, task, &config.data_dir, &error),

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
+use shoal_images::fs::write_json_durably;
 use shoal_network::overlay::Overlay;
 use shoal_protocol::TaskId;
 use shoal_protocol::spec::Mount;
@@ -23,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::bridges::Bridges;
 use super::attaching::Early;
-use super::bundle::{self, Bundle, BundleDir, write_durably};
+use super::bundle::{self, Bundle, BundleDir};
 use super::inventory::blocking;
 use super::life::{self, Life, read_state};
 use super::{EmbeddedConfig, failed, node_group};
@@ -128,7 +129,7 @@ impl Own {
         if bundle != before {
             let path = self.directory.path("bundle.json");
             let stored = bundle.clone();
-            let written = blocking("failed to store the container", move || write_durably(&path, &*stored)).await;
+            let written = blocking("failed to store the container", move || write_json_durably(&path, &*stored)).await;
             written.map_err(|error| error.or_full(&self.directory.0))?;
             *locked(&self.bundle) = bundle.clone();
         }

@@ -12,16 +12,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use shoal_images::registry::Insecure;
+use shoal_images::{ARCHIVE_BYTES_MAX, ContainerUsage, ImageError, ImageStore, PullError, Puller};
 use shoal_protocol::TaskId;
 use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{OnceCell, watch};
 
 use super::bundle::{Bundle, BundleDir};
-use super::images::{ARCHIVE_BYTES_MAX, ImageError, ImageStore, Uses};
 use super::life::{Life, read_state};
-use super::pull::{PullError, Puller};
-use super::registry::Insecure;
 use super::{bundle, failed, volumes};
 use crate::driver::images::Neighbours;
 use crate::driver::{Arrived, DriverError, ImageInfo, RemovedImage};
@@ -78,7 +77,7 @@ impl StorageOnDemand {
     pub async fn get(&self) -> Result<Arc<Storage>, DriverError> {
         let open = async || {
             let storage = Storage::open(&self.data_dir, &self.hostname, self.insecure.clone())?;
-            self.neighbours.iter().for_each(|neighbours| storage.puller.sharing().use_neighbours(neighbours.clone()));
+            self.neighbours.iter().for_each(|neighbours| storage.puller.sharing().set_peers(neighbours.clone()));
             Ok(Arc::new(storage))
         };
         self.opened.get_or_try_init(open).await.cloned()
@@ -106,7 +105,7 @@ impl Storage {
         let containers = data_dir.join("containers");
         let bundles = bundle::list(&containers).map_err(failed("failed to list containers"))?;
         let used = bundles.into_iter().flat_map(|(_, bundle)| bundle.layers).collect();
-        let images = ImageStore::open(&data_dir, &used).map_err(|error| error.into_driver_error(hostname))?;
+        let images = ImageStore::open(&data_dir, &used).map_err(|error| DriverError::from_image(error, hostname))?;
         let images = Arc::new(images);
         let puller = Puller::new(images.clone(), insecure);
         Ok(Self {
@@ -139,7 +138,7 @@ impl Storage {
     /// was.
     pub async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {
         // In this order: while an image is unpacked, which may take minutes, containers of others can be created.
-        let changing = self.images.changing().await;
+        let changing = self.images.lock_changes().await;
         let choosing = self.choosing.lock().await;
         let uses = self.uses().map_err(failed("failed to list containers"))?;
         let images = Arc::clone(&self.images);
@@ -148,13 +147,13 @@ impl Storage {
         let removed = removed.await.map_err(failed("failed to remove the image"))?;
         let (removed, aside) = removed.map_err(|error| self.image_error(error))?;
         drop(choosing);
-        tokio::task::spawn_blocking(|| aside.empty()).await.map_err(failed("failed to remove the image's layers"))?;
+        tokio::task::spawn_blocking(|| aside.delete()).await.map_err(failed("failed to remove the image's layers"))?;
         Ok(removed)
     }
 
     /// Returns what the containers of this node use.
-    fn uses(&self) -> io::Result<Uses> {
-        let mut uses = Uses::default();
+    fn uses(&self) -> io::Result<ContainerUsage> {
+        let mut uses = ContainerUsage::default();
         for (directory, bundle) in bundle::list_all(&self.containers)? {
             // One whose state cannot be read may run.
             let runs = !matches!(read_state(&directory), Ok(Life::Created | Life::Ended(_)));
@@ -170,7 +169,7 @@ impl Storage {
     }
 
     async fn take_archive(&self, archive: &mut (dyn AsyncRead + Send + Unpin)) -> Result<Vec<String>, DriverError> {
-        let incoming = self.images.incoming().map_err(|error| self.image_error(error))?;
+        let incoming = self.images.temp_file().map_err(|error| self.image_error(error))?;
         let what = "failed to store the archive";
         let mut file = tokio::fs::File::from_std(incoming.file.try_clone().map_err(failed(what))?);
         let bytes = tokio::io::copy(&mut archive.take(ARCHIVE_BYTES_MAX + 1), &mut file).await.map_err(failed(what))?;
@@ -196,7 +195,7 @@ impl Storage {
         arrived: &Arrived,
     ) -> Result<(), DriverError> {
         let pull = async || {
-            let (mut state, mut end) = self.puller.begin(image, auth).map_err(self.pull_errors(image))?;
+            let (mut state, mut end) = self.puller.start(image, auth).map_err(self.pull_errors(image))?;
             loop {
                 tokio::select! {
                     ended = &mut end => return ended.map_err(self.pull_errors(image)),
@@ -224,7 +223,7 @@ impl Storage {
         let node = self.hostname.clone();
         let data_dir = self.data_dir.clone();
         move |error| match error {
-            PullError::Registry(_) | PullError::TooLong => {
+            PullError::Registry(_) | PullError::TimedOut => {
                 DriverError::NotPulled { image: image.clone(), node: node.clone(), reason: error.to_string() }
             }
             PullError::Store(error) => match &*error {
@@ -239,6 +238,6 @@ impl Storage {
 
     /// Converts an error for callers of the driver.
     pub(super) fn image_error(&self, error: ImageError) -> DriverError {
-        error.into_driver_error(&self.hostname)
+        DriverError::from_image(error, &self.hostname)
     }
 }

@@ -27,15 +27,15 @@ use libcontainer::syscall::syscall::SyscallType;
 use rustix::fs::{FlockOperation, Mode, flock};
 use rustix::process::{Pid, PidfdFlags, WaitOptions, pidfd_open, setsid, umask, waitpid};
 use rustix::thread::{UnshareFlags, set_name, set_thread_groups, unshare_unsafe};
+use shoal_images::fs::{remove_tree, write_json};
 use shoal_protocol::spec::NodeNetwork;
 
 use self::termination::Termination;
 use super::bundle::{
-    Bundle, BundleDir, CONNECTED, FOREIGN_CALL, FOREIGN_CALL_CODE, OUT_OF_MEMORY, Progress, State, wall_now, write_json,
+    Bundle, BundleDir, CONNECTED, FOREIGN_CALL, FOREIGN_CALL_CODE, OUT_OF_MEMORY, Progress, State, wall_now,
 };
 use super::program::{self, SealedProgram};
 use super::{cgroup, process};
-use crate::trees::remove_tree;
 
 pub mod access;
 mod audience;

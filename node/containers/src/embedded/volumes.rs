@@ -14,18 +14,18 @@ use async_trait::async_trait;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use shoal_control::task::ContainerPlan;
+use shoal_images::fs::{discard, is_corrupt, read_json, write_json_durably};
 use shoal_protocol::WallTime;
 use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::mount::{MountKind, Propagation, validate_volume_name};
 
 use super::Storage;
-use super::bundle::{self, Bundle, wall_now, write_durably};
+use super::bundle::{self, Bundle, wall_now};
 use super::device::Device;
 use super::inventory::blocking;
 use super::life::{Life, read_state};
 use crate::driver::volumes::{VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
 use crate::driver::{DriverError, make_sources};
-use crate::trees::discard;
 
 /// Name of the directory of all named volumes, below the node's data directory.
 pub const DIRECTORY: &str = "volumes";
@@ -89,12 +89,12 @@ impl VolumeDir {
             Ok(Some(record)) => return Ok((record, lock)),
             Ok(None) => {}
             // The volume may be on other storage, for which an empty directory must not stand in.
-            Err(error) if bundle::is_damage(&error) && !options.is_empty() => {}
+            Err(error) if is_corrupt(&error) && !options.is_empty() => {}
             Err(error) => return Err(io::Error::other(format!("{error}; remove the volume and create it again"))),
         }
         fs::create_dir_all(self.data())?;
         let record = VolumeRecord { labels: labels.clone(), created: wall_now(), options: options.clone() };
-        write_durably(&self.0.join(RECORD), &record)?;
+        write_json_durably(&self.0.join(RECORD), &record)?;
         Ok((record, lock))
     }
 
@@ -108,15 +108,15 @@ impl VolumeDir {
             return Err(io::Error::other(text));
         }
         let record = VolumeRecord { options: options.clone(), ..record };
-        write_durably(&self.0.join(RECORD), &record).map(|()| record)
+        write_json_durably(&self.0.join(RECORD), &record).map(|()| record)
     }
 
     /// Reads the settings; `None` for a volume that is incomplete, and that no container uses yet. One with files is a
     /// directory of this node, whatever has become of its record.
     fn record(&self) -> io::Result<Option<VolumeRecord>> {
-        match bundle::read_json(&self.0.join(RECORD)) {
+        match read_json(&self.0.join(RECORD)) {
             Ok(None) if self.has_files()? => Ok(Some(VolumeRecord::default())),
-            Err(error) if bundle::is_damage(&error) && self.has_files()? => Ok(Some(VolumeRecord::default())),
+            Err(error) if is_corrupt(&error) && self.has_files()? => Ok(Some(VolumeRecord::default())),
             record => record,
         }
     }
@@ -226,7 +226,7 @@ fn list_volumes(directory: &Path, sizes: bool) -> io::Result<Vec<VolumeInfo>> {
         let entry = entry?;
         let Ok(name) = entry.file_name().into_string() else { continue };
         let volume = VolumeDir(entry.path());
-        let record = volume.record().or_else(|error| match bundle::is_damage(&error) {
+        let record = volume.record().or_else(|error| match is_corrupt(&error) {
             true => Ok(Some(VolumeRecord::default())), // so that it can be removed
             false => Err(error),
         });
@@ -356,7 +356,7 @@ mod tests {
         fs::create_dir(&containers).unwrap();
         fs::create_dir_all(volumes.join("a/_data/b")).unwrap();
         let record = VolumeRecord { labels: BTreeMap::new(), created: WallTime(7), options: BTreeMap::new() };
-        bundle::write_json(&volumes.join("a").join(RECORD), &record).unwrap();
+        shoal_images::fs::write_json(&volumes.join("a").join(RECORD), &record).unwrap();
         for name in ["../volumes/a", "..", "b"] {
             assert_eq!(take_volume(&volumes, &containers, name).unwrap(), Err(VolumeRemoval::Missing), "{name}");
         }
@@ -377,7 +377,7 @@ mod tests {
             options: BTreeMap::new(),
         };
         for name in ["b", "a"] {
-            bundle::write_json(&directory.path().join(name).join(RECORD), &record).unwrap();
+            shoal_images::fs::write_json(&directory.path().join(name).join(RECORD), &record).unwrap();
         }
         let found = list_volumes(directory.path(), true).unwrap();
         let names: Vec<_> = found.iter().map(|volume| (volume.name.as_str(), volume.created, volume.bytes)).collect();

@@ -9,6 +9,7 @@ use std::fs;
 use std::future;
 use std::time::{Duration, Instant};
 
+use shoal_images::fs::remove_tree;
 use shoal_protocol::units::bytes_size;
 
 use super::bundle::{Bundle, BundleDir, State};
@@ -16,7 +17,6 @@ use super::inventory::blocking;
 use super::life::{KILLED_CODE, kill};
 use crate::driver::DriverError;
 use crate::driver::volumes::tree_bytes;
-use crate::trees::remove_tree;
 
 /// Shortest pause between two measurements.
 const PAUSE_MIN: Duration = Duration::from_secs(1);

@@ -5,10 +5,10 @@ use std::io::{self, Read};
 
 use flate2::read::GzDecoder;
 use serde::Deserialize;
+use shoal_images::archive::{Stream, read_entries};
 use shoal_protocol::WallTime;
 
 use crate::driver::ImageInfo;
-use crate::embedded::tarball::{Stream, read_entries};
 
 /// Upper bound on the archive's manifest in bytes; what exceeds it is not read.
 const JSON_BYTES_MAX: u64 = 4 * 1024 * 1024;

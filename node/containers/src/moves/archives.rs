@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
+use shoal_images::archive::{pack, stream_from_writer};
 use shoal_protocol::docker_api::MoveProgress;
 use shoal_protocol::units::human_size;
 use tokio::sync::watch;
@@ -19,8 +20,6 @@ use super::copying::{Copying, unpack};
 use super::destination::sync;
 use super::{Files, MoveError, Moves, NOBODY, Record, Stage, Ticket, progress};
 use crate::driver::volumes::{VolumeSettings, Volumes, tree_bytes};
-use crate::embedded::pack::pack;
-use crate::pieces::in_pieces;
 
 /// Beginning of the names of copies. The ticket of the offer follows.
 const COPY_PREFIX: &str = "backup-";
@@ -113,10 +112,10 @@ impl Moves {
         let copy = name.strip_prefix(COPY_PREFIX).and_then(|ticket| self.lock().copies.remove_entry(ticket));
         let Some((ticket, path)) = copy else {
             let volume = self.find(name).await?;
-            return Ok(in_pieces(move |out| pack(&volume.path, out)));
+            return Ok(stream_from_writer(move |out| pack(&volume.path, out)));
         };
         let moves = self.clone();
-        Ok(in_pieces(move |out| {
+        Ok(stream_from_writer(move |out| {
             let packed = pack(&path, out);
             moves.discard(&ticket);
             packed

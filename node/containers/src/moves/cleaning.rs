@@ -8,9 +8,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 
+use shoal_images::fs::remove_tree;
+
 use super::{MoveError, Moves, Record, Stage, State, Ticket};
 use crate::driver::volumes::VolumeRemoval;
-use crate::trees::remove_tree;
 
 impl Moves {
     /// Makes the empty volumes that remained here after a move usable again, except one that is being removed at this

@@ -7,13 +7,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
+use shoal_images::archive::{blocking_reader, unpack_volume};
 use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::MoveProgress;
 use tokio::sync::watch;
 
 use super::{Files, MoveError, Moves, Ticket};
-use crate::embedded::unpack::unpack_volume;
-use crate::pieces::reader;
 
 /// The volume is copied repeatedly while its containers run, until one copy took less than `COPY_SHORT` or there were
 /// `COPIES_MAX`. More copies would not shorten the last one, for which the containers have to stop.
@@ -94,7 +93,7 @@ impl Copying {
 
 /// Unpacks files as they arrive.
 pub(super) async fn unpack(files: Files, to: PathBuf, durably: bool) -> Result<(), MoveError> {
-    let files = reader(files);
+    let files = blocking_reader(files);
     let unpack = move || unpack_volume(files, &to, durably);
     let unpacked = tokio::task::spawn_blocking(unpack).await.map_err(io::Error::other)?;
     unpacked.map_err(|error| MoveError::Failed(describe(&error)))

@@ -4,12 +4,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use shoal_images::archive::{Sent, pack_changes, stream_from_writer};
 use shoal_protocol::NodeId;
 
 use super::{Files, MoveError, Moves, Record, Stage, Ticket};
 use crate::driver::volumes::{VolumeInfo, Volumes};
-use crate::embedded::pack::{Sent, pack_changes};
-use crate::pieces::in_pieces;
 
 /// Upper bound on the volumes that a node offers at a time. A new offer beyond it takes the place of one that nobody
 /// asks for any more.
@@ -148,7 +147,7 @@ impl Moves {
         })?;
         let moves = self.clone();
         let ticket = ticket.to_owned();
-        let files = in_pieces(move |out| {
+        let files = stream_from_writer(move |out| {
             let packed = pack_changes(&volume.path, &sent, out);
             let (sent, result) = packed.map_or_else(|error| (None, Err(error)), |sent| (Some(sent), Ok(())));
             // If the offer has ended or a newer copy has begun, the result of this copy is ignored.

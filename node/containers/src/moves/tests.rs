@@ -8,11 +8,11 @@ use futures::{StreamExt, stream};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal_control::core::Withheld;
+use shoal_images::fs::remove_tree;
 use shoal_protocol::TaskId;
 use tempfile::TempDir;
 
 use super::*;
-use crate::trees::remove_tree;
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);

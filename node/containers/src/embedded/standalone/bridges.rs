@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
+use shoal_images::fs::{read_json, write_json_durably};
 use shoal_protocol::ObjectId;
 use shoal_protocol::object::network::{Block, NetworkRequest, NetworkSpec};
 use shoal_protocol::subnet::Subnet;
@@ -13,7 +14,7 @@ use super::addressing::endpoints;
 use super::locked;
 use crate::driver::DriverError;
 use crate::driver::keeper::{LocalEvent, LocalNetwork};
-use crate::embedded::bundle::{read_json, wall_now, write_durably};
+use crate::embedded::bundle::wall_now;
 use crate::embedded::inventory::blocking;
 use crate::embedded::{EmbeddedDriver, failed, subnet};
 
@@ -43,7 +44,8 @@ impl Bridges {
     async fn replace(&self, networks: Vec<LocalNetwork>) -> Result<(), DriverError> {
         let file = self.file.clone();
         let stored = networks.clone();
-        let written = blocking("failed to store this node's networks", move || write_durably(&file, &stored)).await;
+        let written =
+            blocking("failed to store this node's networks", move || write_json_durably(&file, &stored)).await;
         written.map(|()| *locked(&self.networks) = networks).map_err(|error| error.or_full(&self.file))
     }
 }

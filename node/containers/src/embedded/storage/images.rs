@@ -8,25 +8,20 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures::FutureExt;
-use futures::stream::{self, BoxStream, StreamExt};
+use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use shoal_control::images::{Reason, Rules};
+use shoal_images::archive::{Files, blocking_reader, decompress, stream_from_writer};
+use shoal_images::registry::RegistryError;
+use shoal_images::{PushError, push};
 use shoal_protocol::TaskId;
 use shoal_protocol::image::Reference;
 use shoal_protocol::registry_auth::RegistryAuth;
-use tokio::sync::mpsc;
 
 use super::Storage;
 use crate::driver::DriverError;
 use crate::driver::images::{Images, NewImage, Pull, PushStep};
 use crate::embedded::bundle::wall_now;
-use crate::embedded::compression::decompress;
-use crate::embedded::push::Push;
-use crate::embedded::registry::RegistryError;
 use crate::embedded::{diff, failed};
-use crate::pieces::{Files, in_pieces, reader};
-
-/// Upper bound on the steps of a push that wait for its client.
-const STEPS_MAX: usize = 16;
 
 /// Upper bound on the images that are remembered as asked for between two cleanings. Further ones are only protected by
 /// their services.
@@ -46,7 +41,7 @@ impl Images for Storage {
     async fn short_of_room(&self, rules: Rules) {
         let mut needs_room = self.needs_room.subscribe();
         while !*needs_room.borrow_and_update() {
-            if needs_room.changed().await.is_err() || rules.is_short(self.images.room()) {
+            if needs_room.changed().await.is_err() || rules.is_short(self.images.disk_space()) {
                 return;
             }
         }
@@ -54,7 +49,7 @@ impl Images for Storage {
 
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError> {
         let explain = self.pull_errors(image);
-        let (state, end) = self.puller.begin(image, auth).map_err(&explain)?;
+        let (state, end) = self.puller.start(image, auth).map_err(&explain)?;
         Ok(Pull { state, end: end.map(move |ended| ended.map_err(explain)).boxed() })
     }
 
@@ -67,31 +62,20 @@ impl Images for Storage {
         image: &str,
         auth: Option<RegistryAuth>,
     ) -> Result<BoxStream<'static, Result<PushStep, DriverError>>, DriverError> {
-        let exported = self.images.export(&[image.to_owned()]).map_err(|error| self.image_error(error))?;
-        let (steps, mut taken) = mpsc::channel(STEPS_MAX);
-        let puller = self.puller.clone();
-        let images = self.images.clone();
-        tokio::spawn(async move {
-            let push = Push { registries: puller.registries(), images, auth, steps: steps.clone() };
-            let all = async {
-                for image in &exported {
-                    if let Err(error) = push.image(image).await {
-                        return drop(steps.send(Err(error)).await);
-                    }
-                }
-            };
-            tokio::select! {
-                () = all => {}
-                () = steps.closed() => {}
-            }
-        });
-        Ok(stream::poll_fn(move |context| taken.poll_recv(context)).boxed())
+        let steps = push(self.images.clone(), self.puller.registries().clone(), image, auth);
+        let node = self.hostname.clone();
+        let convert = move |error| match error {
+            PushError::Untagged => DriverError::Invalid(error.to_string()),
+            PushError::Registry(error) => DriverError::Refused(error.to_string()),
+            PushError::Store(error) => DriverError::from_image(error, &node),
+        };
+        Ok(steps.map_err(|error| self.image_error(error))?.map_err(convert).boxed())
     }
 
     async fn save(&self, images: Vec<String>) -> Result<Files, DriverError> {
         let exported = self.images.export(&images).map_err(|error| self.image_error(error))?;
         let store = self.images.clone();
-        Ok(in_pieces(move |out| store.write_archive(&exported, out)))
+        Ok(stream_from_writer(move |out| store.write_archive(&exported, out)))
     }
 
     async fn layer(&self, diff_id: &str, to: shoal_protocol::NodeId) -> Option<Files> {
@@ -105,12 +89,12 @@ impl Images for Storage {
     }
 
     async fn import(&self, files: Files, image: NewImage) -> Result<String, DriverError> {
-        let files = reader(files);
+        let files = blocking_reader(files);
         self.make_image(image, Vec::new(), |out| io::copy(&mut decompress(files)?.1, out).map(drop)).await
     }
 
     async fn tag(&self, image: &str, name: &str) -> Result<(), DriverError> {
-        let changing = self.images.changing().await;
+        let changing = self.images.lock_changes().await;
         let images = Arc::clone(&self.images);
         let image = image.to_owned();
         let name = name.to_owned();
@@ -119,7 +103,7 @@ impl Images for Storage {
     }
 
     async fn log_in(&self, auth: &RegistryAuth) -> Result<(), RegistryError> {
-        self.puller.log_in(auth).await
+        self.puller.registries().log_in(auth).await
     }
 }
 
@@ -129,7 +113,7 @@ impl Storage {
         let asked = std::mem::take(&mut *self.asked.lock());
         let wanted = Arc::new(wanted.into_iter().chain(asked).collect::<BTreeSet<_>>());
         loop {
-            let changing = self.images.changing().await;
+            let changing = self.images.lock_changes().await;
             let choosing = self.choosing.lock().await;
             let uses = self.uses().map_err(failed("failed to list containers"))?;
             let images = Arc::clone(&self.images);
@@ -138,7 +122,7 @@ impl Storage {
             let removed = tokio::task::spawn_blocking(remove).await.map_err(failed(what))?;
             drop(choosing);
             let Some(removed) = removed.map_err(|error| self.image_error(error))? else { return Ok(()) };
-            tokio::task::spawn_blocking(|| removed.layers.empty()).await.map_err(failed(what))?;
+            tokio::task::spawn_blocking(|| removed.layers.delete()).await.map_err(failed(what))?;
             let image = removed.name;
             match removed.reason {
                 Reason::Unused(time) => {
@@ -166,7 +150,7 @@ impl Storage {
         write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
     ) -> Result<String, DriverError> {
         let images = Arc::clone(&self.images);
-        let made = tokio::task::spawn_blocking(move || images.make(image, &below, write)).await;
+        let made = tokio::task::spawn_blocking(move || images.commit(image, &below, write)).await;
         made.map_err(failed("failed to make the image"))?
             .map_err(|error| self.image_error(error).or_full(&self.data_dir))
     }

@@ -10,10 +10,11 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use shoal_control::task::health::{Checks, OUTPUT_BYTES_MAX, Policy};
+use shoal_images::fs::write_json;
 use shoal_protocol::{Time, WallTime};
 
 use super::check;
-use crate::embedded::bundle::{BundleDir, CHECKS_KEPT, CheckRecord, HealthRecord, wall_now, write_json};
+use crate::embedded::bundle::{BundleDir, CHECKS_KEPT, CheckRecord, HealthRecord, wall_now};
 use crate::embedded::cgroup;
 use crate::embedded::program::{self, SealedProgram};
 

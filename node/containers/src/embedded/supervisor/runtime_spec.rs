@@ -12,12 +12,13 @@ use libcontainer::oci_spec::runtime::{
     LinuxResources, LinuxResourcesBuilder, Mount, MountBuilder, PosixRlimit, PosixRlimitBuilder, PosixRlimitType,
     Process, ProcessBuilder, RootBuilder, Spec, SpecBuilder, UserBuilder,
 };
+use shoal_images::fs::read_json;
 use shoal_protocol::spec::container::Ulimit;
 
 use super::mounts::Mounted;
 use super::rootfs::User;
 use super::{SuperviseError, capabilities, network, privileged};
-use crate::embedded::bundle::{Bundle, BundleDir, read_json};
+use crate::embedded::bundle::{Bundle, BundleDir};
 use crate::embedded::cgroup;
 
 type Result<T> = std::result::Result<T, OciSpecError>;

@@ -10,8 +10,9 @@ use std::path::Path;
 
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
+use shoal_images::fs::remove_tree;
+
 use super::{mounts, rootfs};
-use crate::trees::remove_tree;
 
 /// Name of the directory in which it is tried.
 const DIRECTORY: &str = "trial";

@@ -1,0 +1,16 @@
+//! Reads, writes and streams tar archives: image layers, volumes, and files copied into or out of containers.
+
+pub use self::compression::decompress;
+pub use self::pack::{
+    Change, ChangeKind, Sent, is_gone, open_beneath, pack, pack_changes, pack_directory, pack_entry, pack_layer,
+};
+pub use self::reader::{Stream, read_entries};
+pub use self::stream::{Files, blocking_reader, stream_from_writer};
+pub use self::unpack::{Destination, unpack_copy, unpack_volume};
+
+pub(crate) mod compression;
+mod pack;
+pub(crate) mod reader;
+pub(crate) mod stream;
+pub(crate) mod tar_split;
+pub(crate) mod unpack;

@@ -1,0 +1,424 @@
+//! Writes the files of a volume as a tar archive: all files, for users, or the changes since an earlier archive, for
+//! [`super::unpack`]. Files of containers are written in the same way.
+//!
+//! Containers may write at the same time. Every path is opened strictly below the volume and through no symbolic link,
+//! so no other file of the node is ever read. A file that changes while it is read has a later change time, and is sent
+//! again with the next archive. Sources: POSIX, `pax`; GNU tar, "Dumpdir"; for copying data in use, C. Clark et al.,
+//! "Live Migration of Virtual Machines", NSDI 2005, section 3.2.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::hash::{DefaultHasher, Hasher};
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use rustix::fs::{
+    AtFlags, CWD, Dir, FileType, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, Stat, fdatasync, fgetxattr, flistxattr,
+    fstat, fstatfs, major, minor, openat, openat2, readlinkat, statat,
+};
+use rustix::io::Errno;
+use tar::{EntryType, Header};
+
+use self::writer::Entries;
+
+mod writer;
+
+/// Type of an entry for a directory whose content is the names in it, separated by zero bytes. The receiver removes all
+/// others.
+pub const LISTING: u8 = b'D';
+
+/// Type of an entry that changes a file. Its content is the file's length in 8 bytes, a byte that is 1 if the file is
+/// new, and pieces as [`read_piece`] reads them. Numbers are little-endian.
+pub const PATCH: u8 = b'P';
+
+/// Size in bytes of the blocks by which files are compared.
+const BLOCK_BYTES: usize = 128 * 1024;
+
+/// Upper bound on one [`PATCH`] in bytes, not counting its last piece.
+const PATCH_BYTES: usize = 4 << 20;
+
+/// Upper bound on the bytes of a file that are read before something is sent. A receiver gives up if nothing arrives
+/// for long, and a large file may have few changes.
+const SILENT_BYTES: u64 = 64 << 20;
+
+/// Time during which a changed file may change again without a later change time: kernels count in steps of up to
+/// 10 ms.
+const TIME_STEP: Duration = Duration::from_millis(50);
+
+/// A file in which a container differs from its image.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Change {
+    /// From the root on, without a `/` at its beginning.
+    pub path: Vec<u8>,
+    pub kind: ChangeKind,
+}
+
+/// What has happened to a file, with Docker's number for it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChangeKind {
+    Modified = 0,
+    Added = 1,
+    Deleted = 2,
+}
+
+/// The files of a volume that a receiver has after the archives that were sent to it.
+#[derive(Default)]
+pub struct Sent(HashMap<Vec<u8>, Version>);
+
+/// A file as it was last sent.
+#[derive(Clone)]
+struct Version {
+    inode: u64,
+    /// Change time in seconds and nanoseconds; `None` if it was too recent to tell later changes by it.
+    changed: Option<(i64, u64)>,
+    /// Hashes of its blocks.
+    blocks: std::sync::Arc<[u64]>,
+}
+
+/// Writes all files of a volume as an archive that any tar program can read.
+pub fn pack(volume: &Path, out: impl Write) -> io::Result<()> {
+    pack_directory(open(volume)?, Vec::new(), out)
+}
+
+/// Writes all files of a directory, each with `prefix` before its name.
+pub fn pack_directory(directory: OwnedFd, prefix: Vec<u8>, out: impl Write) -> io::Result<()> {
+    Packer::new(directory, None, Entries::new(out, prefix)).run().map(drop)
+}
+
+/// Writes one entry of a directory, unless it is a directory itself.
+pub fn pack_entry(directory: OwnedFd, name: &[u8], out: impl Write) -> io::Result<()> {
+    let mut packer = Packer::new(directory.try_clone()?, None, Entries::new(out, Vec::new()));
+    packer.entry(&directory, name, name.to_owned(), &mut Vec::new())?;
+    packer.out.finish()
+}
+
+/// Writes the changes since the archives after which a receiver has `sent`. Returns what the receiver has after this
+/// one.
+pub fn pack_changes(volume: &Path, sent: &Sent, out: impl Write) -> io::Result<Sent> {
+    Packer::new(open(volume)?, Some(sent), Entries::new(out, Vec::new())).run()
+}
+
+/// Writes changed files of a container as a layer. Source: OCI image specification 1.1, "Whiteouts".
+pub fn pack_layer(root: OwnedFd, changes: &[Change], out: impl Write) -> io::Result<()> {
+    let mut packer = Packer::new(root, None, Entries::new(out, Vec::new()));
+    for change in changes {
+        match packer.change(change) {
+            Err(error) if is_gone(&error) => {}
+            other => other?,
+        }
+    }
+    packer.out.finish()
+}
+
+/// Opens a directory below another one, through no symbolic link. An empty path means that one itself.
+pub fn open_beneath(root: &OwnedFd, path: &[u8]) -> io::Result<OwnedFd> {
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    Ok(openat2(root, if path.is_empty() { b"." } else { path }, flags, Mode::empty(), resolve)?)
+}
+
+fn open(volume: &Path) -> io::Result<OwnedFd> {
+    Ok(openat(CWD, volume, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
+}
+
+/// Reads a piece of a [`PATCH`]: its offset in the file and its bytes. Returns `None` at the end.
+pub fn read_piece(from: &mut impl Read) -> io::Result<Option<(u64, Vec<u8>)>> {
+    let mut head = [0; 12];
+    if from.read(&mut head[..1])? == 0 {
+        return Ok(None);
+    }
+    from.read_exact(&mut head[1..])?;
+    let (offset, length) = head.split_at(8);
+    let offset = offset.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte));
+    let length = length.iter().rev().fold(0, |number, byte| number << 8 | usize::from(*byte));
+    if length > BLOCK_BYTES {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "a piece of a file is too long"));
+    }
+    let mut bytes = vec![0; length];
+    from.read_exact(&mut bytes)?;
+    Ok(Some((offset, bytes)))
+}
+
+struct Packer<'a, W: Write> {
+    root: OwnedFd,
+    out: Entries<W>,
+    /// The files that the receiver has; `None` for archives for users.
+    earlier: Option<&'a Sent>,
+    sent: Sent,
+    /// The first name of each file that has several, by device and inode.
+    links: HashMap<(u64, u64), Vec<u8>>,
+}
+
+impl<'a, W: Write> Packer<'a, W> {
+    fn new(root: OwnedFd, earlier: Option<&'a Sent>, out: Entries<W>) -> Self {
+        Self { root, out, earlier, sent: Sent::default(), links: HashMap::new() }
+    }
+
+    fn run(mut self) -> io::Result<Sent> {
+        let mut left = vec![Vec::new()];
+        while let Some(path) = left.pop() {
+            match self.directory(&path, &mut left) {
+                // The directory was removed or replaced since it was listed. The volume itself has to exist.
+                Err(error) if !path.is_empty() && is_gone(&error) => {}
+                other => other?,
+            }
+        }
+        self.out.finish()?;
+        Ok(self.sent)
+    }
+
+    fn directory(&mut self, path: &[u8], left: &mut Vec<Vec<u8>>) -> io::Result<()> {
+        let directory = open_beneath(&self.root, path)?;
+        let mut names = Vec::new();
+        // Those of the kernel are no files, and reading some has effects.
+        let is_kernels = matches!(fstatfs(&directory)?.f_type, PROC_SUPER_MAGIC | libc::SYSFS_MAGIC);
+        for entry in Dir::read_from(&directory)?.take_while(|_| !is_kernels) {
+            let name = entry?.file_name().to_bytes().to_vec();
+            if !matches!(&*name, b"." | b"..") {
+                names.push(name);
+            }
+        }
+        names.sort();
+        let status = fstat(&directory)?;
+        let listing = names.join(&0);
+        let (kind, content) = match self.earlier {
+            Some(_) => (EntryType::new(LISTING), &*listing),
+            None => (EntryType::Directory, &[][..]),
+        };
+        self.attributes(&status, Some(&directory))?;
+        self.out.directory(header(&status, kind, content.len() as u64), path, content)?;
+        for name in names {
+            let inner = if path.is_empty() { name.clone() } else { [path, &name].join(&b'/') };
+            match self.entry(&directory, &name, inner, left) {
+                Err(error) if is_gone(&error) => {}
+                other => other?,
+            }
+        }
+        Ok(())
+    }
+
+    fn change(&mut self, Change { path, kind }: &Change) -> io::Result<()> {
+        let (parent, name) = path.split_at(path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1));
+        let directory = open_beneath(&self.root, parent)?;
+        if *kind == ChangeKind::Deleted {
+            let whiteout = header(&fstat(&directory)?, EntryType::Regular, 0);
+            return self.out.file(whiteout, &[parent, b".wh.", name].concat(), io::empty());
+        }
+        let mut directories = Vec::new();
+        self.entry(&directory, name, path.clone(), &mut directories)?;
+        // What has changed in a directory has entries of its own.
+        for path in directories {
+            let directory = open_beneath(&self.root, &path)?;
+            let status = fstat(&directory)?;
+            self.attributes(&status, Some(&directory))?;
+            self.out.directory(header(&status, EntryType::Directory, 0), &path, &[])?;
+        }
+        Ok(())
+    }
+
+    fn entry(&mut self, directory: &OwnedFd, name: &[u8], path: Vec<u8>, left: &mut Vec<Vec<u8>>) -> io::Result<()> {
+        let status = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        let kind = match FileType::from_raw_mode(status.st_mode) {
+            FileType::Directory => {
+                left.push(path);
+                return Ok(());
+            }
+            FileType::RegularFile => return self.file(directory, name, path),
+            FileType::Symlink => {
+                let target = readlinkat(directory, name, Vec::new())?;
+                return self.out.link(header(&status, EntryType::Symlink, 0), &path, target.to_bytes());
+            }
+            FileType::Fifo => EntryType::Fifo,
+            FileType::CharacterDevice => EntryType::Char,
+            FileType::BlockDevice => EntryType::Block,
+            // The programs that listen on sockets create them again.
+            FileType::Socket | FileType::Unknown => return Ok(()),
+        };
+        let mut header = header(&status, kind, 0);
+        header.set_device_major(major(status.st_rdev))?;
+        header.set_device_minor(minor(status.st_rdev))?;
+        self.out.file(header, &path, io::empty())
+    }
+
+    fn file(&mut self, directory: &OwnedFd, name: &[u8], path: Vec<u8>) -> io::Result<()> {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = openat(directory, name, flags, Mode::empty())?;
+        if self.earlier.is_some() {
+            // A program that writes through a memory mapping changes the file's time only at its first write after a
+            // flush. So flush the file now.
+            fdatasync(&file)?;
+        }
+        let status = fstat(&file)?;
+        if FileType::from_raw_mode(status.st_mode) != FileType::RegularFile {
+            return Ok(()); // replaced since it was listed
+        }
+        let has_links = status.st_nlink > 1;
+        if has_links {
+            if let Some(first) = self.links.get(&(status.st_dev, status.st_ino)) {
+                return self.out.link(header(&status, EntryType::Link, 0), &path, first);
+            }
+            self.links.insert((status.st_dev, status.st_ino), path.clone());
+        }
+        let Some(earlier) = self.earlier else {
+            self.attributes(&status, Some(&file))?;
+            let size = status.st_size.cast_unsigned();
+            let content = Whole { file: File::from(file), offset: 0, size };
+            return self.out.file(header(&status, EntryType::Regular, size), &path, content);
+        };
+        // A file with several names is sent whole: it may have changed by another name, or this name may belong to
+        // another file now.
+        let earlier = earlier.0.get(&path).filter(|_| !has_links);
+        let changed = Some((status.st_ctime, status.st_ctime_nsec));
+        let version = match earlier {
+            Some(version) if version.inode == status.st_ino && version.changed == changed => version.clone(),
+            _ => Version {
+                inode: status.st_ino,
+                changed: changed.filter(|_| is_settled(&status)),
+                blocks: self.patch(&status, file, &path, earlier)?.into(),
+            },
+        };
+        self.sent.0.insert(path, version);
+        Ok(())
+    }
+
+    /// Sends the blocks of a file that differ from the receiver's. Blocks that the receiver lacks are zero there.
+    /// Returns the hashes of all blocks.
+    fn patch(&mut self, status: &Stat, file: OwnedFd, path: &[u8], earlier: Option<&Version>) -> io::Result<Vec<u64>> {
+        let size = status.st_size.cast_unsigned();
+        let head = |is_new: bool| [&size.to_le_bytes()[..], &[u8::from(is_new)]].concat();
+        let mut reader = Whole { file: File::from(file), offset: 0, size };
+        let mut patch = head(earlier.is_none());
+        let mut hashes = Vec::new();
+        let mut block = vec![0; BLOCK_BYTES];
+        let mut reported = 0;
+        loop {
+            let offset = reader.offset;
+            let length = reader.read(&mut block)?;
+            if length == 0 {
+                break;
+            }
+            let block = &block[..length];
+            let known = earlier.and_then(|version| version.blocks.get(hashes.len()).copied());
+            let hash = hash(block);
+            hashes.push(hash);
+            if !known.map_or_else(|| block.iter().all(|byte| *byte == 0), |known| known == hash) {
+                let length = u32::try_from(length).map_err(io::Error::other)?;
+                patch.extend([&offset.to_le_bytes()[..], &length.to_le_bytes(), block].concat());
+            }
+            if patch.len() > PATCH_BYTES || reader.offset - reported >= SILENT_BYTES {
+                self.send_patch(status, &reader.file, path, &patch)?;
+                self.out.flush()?;
+                (patch, reported) = (head(false), reader.offset);
+            }
+        }
+        self.send_patch(status, &reader.file, path, &patch)?;
+        Ok(hashes)
+    }
+
+    fn send_patch(&mut self, status: &Stat, file: &File, path: &[u8], patch: &[u8]) -> io::Result<()> {
+        self.attributes(status, Some(file))?;
+        self.out.file(header(status, EntryType::new(PATCH), patch.len() as u64), path, patch)
+    }
+
+    /// Writes what a header has no room for: fractions of a second, and extended attributes, which include access
+    /// control lists.
+    fn attributes(&mut self, status: &Stat, file: Option<&impl AsFd>) -> io::Result<()> {
+        let time = format!("{}.{:09}", status.st_mtime, status.st_mtime_nsec);
+        let mut extensions = vec![("mtime".to_owned(), time.into_bytes())];
+        if let Some(file) = file {
+            for name in attribute_names(file)? {
+                let mut value = vec![0; VALUE_BYTES_MAX];
+                match fgetxattr(file, name.as_str(), &mut value[..]) {
+                    Ok(length) => value.truncate(length),
+                    Err(Errno::NODATA) => continue, // removed since it was listed
+                    Err(error) => return Err(error.into()),
+                }
+                extensions.push((format!("SCHILY.xattr.{name}"), value));
+            }
+        }
+        self.out.extensions(&extensions)
+    }
+}
+
+/// Upper bound in bytes on one extended attribute, and on the names of all that a file has. Source: Linux,
+/// `XATTR_SIZE_MAX` and `XATTR_LIST_MAX`.
+const VALUE_BYTES_MAX: usize = 64 * 1024;
+
+/// Lists a file's extended attributes, except the SELinux label, which each node sets by its own rules.
+fn attribute_names(file: impl AsFd) -> io::Result<Vec<String>> {
+    let mut names = vec![0; VALUE_BYTES_MAX];
+    let length = match flistxattr(file, &mut names[..]) {
+        Ok(length) => length,
+        Err(Errno::NOTSUP) => 0,
+        Err(error) => return Err(error.into()),
+    };
+    let names = names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty());
+    let names = names.map(|name| String::from_utf8_lossy(name).into_owned());
+    Ok(names.filter(|name| name != "security.selinux").collect())
+}
+
+fn header(status: &Stat, kind: EntryType, size: u64) -> Header {
+    let mut header = Header::new_gnu();
+    header.set_entry_type(kind);
+    header.set_mode(status.st_mode & 0o7777);
+    header.set_uid(status.st_uid.into());
+    header.set_gid(status.st_gid.into());
+    header.set_mtime(u64::try_from(status.st_mtime).unwrap_or(0));
+    header.set_size(size);
+    header
+}
+
+fn hash(block: &[u8]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(block);
+    hasher.finish()
+}
+
+/// Returns true if any later change of a file will change its change time.
+fn is_settled(status: &Stat) -> bool {
+    let changed =
+        Duration::new(u64::try_from(status.st_ctime).unwrap_or(0), u32::try_from(status.st_ctime_nsec).unwrap_or(0));
+    UNIX_EPOCH.elapsed().is_ok_and(|now| changed + TIME_STEP < now)
+}
+
+/// Returns true if an error means that a name no longer exists, or names something else now.
+pub fn is_gone(error: &io::Error) -> bool {
+    let gone = [Errno::NOENT, Errno::NOTDIR, Errno::LOOP, Errno::NXIO];
+    error.raw_os_error().is_some_and(|code| gone.iter().any(|gone| gone.raw_os_error() == code))
+}
+
+/// A file of the size that was announced. If the file shrinks meanwhile, zeros fill the rest.
+struct Whole {
+    file: File,
+    offset: u64,
+    size: u64,
+}
+
+impl Read for Whole {
+    /// Fills the buffer unless the end is reached.
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let left = usize::try_from(self.size - self.offset).unwrap_or(usize::MAX);
+        let wanted = buffer.len().min(left);
+        let mut filled = 0;
+        while filled < wanted {
+            match self.file.read_at(&mut buffer[filled..wanted], self.offset + filled as u64) {
+                Ok(0) => buffer[filled..wanted].fill(0),
+                Ok(count) => {
+                    filled += count;
+                    continue;
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) => return Err(error),
+            }
+            filled = wanted;
+        }
+        self.offset += wanted as u64;
+        Ok(wanted)
+    }
+}
+
+#[cfg(test)]
+mod tests;

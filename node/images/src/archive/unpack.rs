@@ -1,0 +1,340 @@
+//! Unpacks layers of images, the files of volumes, and files for a container. Archives are untrusted: whatever they
+//! contain, nothing outside of the target is touched.
+//!
+//! A layer becomes the tree that Docker's engines make of it, oddities included, because images are tested with those.
+//! Its whiteouts become those of overlayfs. Archives of volumes have the format of [`super::pack`]. Sources:
+//! OCI image specification 1.1, "Image Layer Filesystem Changeset"; moby, `go-archive`, `Unpack`; containerd,
+//! `pkg/archive`, `applyNaive`; kernel documentation of overlayfs.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::io::{self, Read, Write};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use rustix::fs::{
+    AtFlags, CWD, Dir, Gid, Mode, OFlags, Timespec, Uid, XattrFlags, fchmod, fchown, fsetxattr, fsync, openat,
+    utimensat,
+};
+use rustix::io::Errno;
+use sha2::{Digest, Sha256};
+use tar::EntryType;
+
+use super::pack::{LISTING, PATCH};
+use super::reader::{Entry, Stream, read_entries};
+use super::tar_split::Noting;
+use crate::error::ImageError;
+
+mod file;
+mod header;
+mod parents;
+mod special;
+mod whiteout;
+
+use file::COPIED_AT_ONCE;
+use header::{attributes, components, mode, mtime, owner, times};
+use parents::{DIRECTORY, check_kind, remove};
+
+/// Upper bound on the entries of one layer, with the directories that it has no entries for; archives with more are
+/// refused.
+pub const ENTRIES_MAX: usize = 1_000_000;
+/// Upper bound on the size of one unpacked layer in bytes; larger archives are refused.
+pub const LAYER_BYTES_MAX: u64 = 32 << 30;
+/// Upper bound on the paths of an archive's directories in bytes, which are kept until all is unpacked; archives with
+/// more are refused.
+const PATHS_BYTES_MAX: usize = 64 << 20;
+/// Upper bound on the names in one directory of a volume, in bytes.
+const LISTING_BYTES_MAX: u64 = 1 << 30;
+
+/// The result of unpacking a layer.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Unpacked {
+    /// Hexadecimal SHA-256 of the archive, its "diff ID".
+    pub diff_id: String,
+    /// Size of the archive in bytes.
+    pub bytes: u64,
+}
+
+/// The kind of an archive.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Content {
+    /// A layer of an image from any source.
+    Layer,
+    /// The files of a volume, which may be anything that a container can create.
+    Volume,
+    /// Files that a user copies into a container. They are read as a layer without whiteouts.
+    Copy,
+}
+
+/// Where in the target an archive is unpacked, and how.
+#[derive(Debug, Default)]
+pub struct Destination {
+    /// The directory that gets the entries.
+    pub below: Vec<u8>,
+    /// The owner of all entries; `None` leaves that to the archive.
+    pub owner: Option<(Uid, Gid)>,
+    /// True to refuse a directory in the place of something else, and the other way round.
+    pub keeps_kinds: bool,
+}
+
+impl Content {
+    fn noun(self) -> &'static str {
+        match self {
+            Self::Layer => "layer",
+            Self::Volume => "volume",
+            Self::Copy => "archive",
+        }
+    }
+
+    /// Returns true if an archive of this kind may set an extended attribute. Those of images must not control
+    /// overlayfs, nor what this machine's security modules think of a file.
+    fn is_allowed(self, attribute: &[u8]) -> bool {
+        let is_harmless =
+            matches!(attribute, b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default");
+        self == Self::Volume || is_harmless || attribute.starts_with(b"user.")
+    }
+}
+
+/// Unpacks the files of a volume into a directory, which may have those of an earlier archive of the same volume: files
+/// that changed are replaced, files that are gone are removed. After an error, the directory has some of the files.
+/// With `durably`, all changes are on the disk when this returns.
+pub fn unpack_volume(archive: impl Read, target: &Path, durably: bool) -> Result<(), ImageError> {
+    let mut unpacker = Unpacker::new(Content::Volume, open(target)?, u64::MAX);
+    unpacker.durably = durably;
+    let mut archive = io::BufReader::with_capacity(COPIED_AT_ONCE, archive);
+    read_entries(Stream::new(&mut archive), ImageError::archive, |entry| unpacker.unpack(entry))?;
+    unpacker.set_directory_times().map_err(|error| ImageError::io("failed to unpack volume", error))?;
+    // Read to the end: otherwise a sender that waits until everything was read would wait forever.
+    io::copy(&mut archive, &mut io::sink()).map(drop).map_err(ImageError::archive)
+}
+
+/// Unpacks an uncompressed layer into an empty directory, and writes its recipe. After an error, the directory has some
+/// of the files.
+pub fn unpack(archive: impl Read, target: &Path, recipe: impl Write, bytes_max: u64) -> Result<Unpacked, ImageError> {
+    let recipe = RefCell::new(Noting::new(recipe));
+    let not_noted = |error| ImageError::io("failed to store the layer's recipe", error);
+    let mut reader = Measured { inner: archive, hash: Sha256::new(), bytes: 0, bytes_max, recipe: &recipe };
+    let mut unpacker = Unpacker::new(Content::Layer, open(target)?, bytes_max);
+    read_entries(Stream::new(&mut reader), ImageError::archive, |entry| {
+        if let Some(path) = stored_as(entry)? {
+            recipe.borrow_mut().file(&path, entry.size()).map_err(not_noted)?;
+        }
+        unpacker.unpack(entry)
+    })?;
+    unpacker.set_directory_times().map_err(|error| ImageError::io("failed to unpack layer", error))?;
+    // The digest covers the padding after the last entry too.
+    io::copy(&mut reader, &mut io::sink()).map_err(ImageError::archive)?;
+    let unpacked = Unpacked { diff_id: hex::encode(reader.hash.finalize()), bytes: reader.bytes };
+    recipe.into_inner().finish().map(|()| unpacked).map_err(not_noted)
+}
+
+/// Returns the path of the file that gets the content of a layer's entry as the archive has it; `None` if none does.
+fn stored_as<R>(entry: &Entry<'_, R>) -> Result<Option<Vec<u8>>, ImageError> {
+    if !matches!(entry.kind(), EntryType::Regular | EntryType::Continuous) || entry.position().is_none() {
+        return Ok(None);
+    }
+    let names = components(entry.path(), Content::Layer)?;
+    let is_file = names.last().is_some_and(|name| !name.starts_with(whiteout::PREFIX));
+    Ok((is_file && entry.size() > 0).then(|| names.join(&b'/')))
+}
+
+/// Unpacks files below the root of a container, which may run. After an error, it has some of the files.
+pub fn unpack_copy(archive: impl Read, root: OwnedFd, destination: Destination) -> Result<(), ImageError> {
+    let mut unpacker = Unpacker { destination, ..Unpacker::new(Content::Copy, root, LAYER_BYTES_MAX) };
+    let mut archive = io::BufReader::with_capacity(COPIED_AT_ONCE, archive.take(LAYER_BYTES_MAX));
+    read_entries(Stream::new(&mut archive), ImageError::archive, |entry| unpacker.unpack(entry))?;
+    unpacker.set_directory_times().map_err(|error| ImageError::io("failed to unpack archive", error))?;
+    io::copy(&mut archive, &mut io::sink()).map(drop).map_err(ImageError::archive)
+}
+
+fn open(target: &Path) -> Result<OwnedFd, ImageError> {
+    let opened = openat(CWD, target, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+    opened.map_err(|error| ImageError::io(&format!("failed to open {}", target.display()), error))
+}
+
+/// Counts, hashes and notes what it reads, and fails after `bytes_max` bytes, which ends an endless stream.
+struct Measured<'a, R, W: Write> {
+    inner: R,
+    recipe: &'a RefCell<Noting<W>>,
+    hash: Sha256,
+    bytes: u64,
+    bytes_max: u64,
+}
+
+impl<R: Read, W: Write> Read for Measured<'_, R, W> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.inner.read(buffer)?;
+        self.bytes += count as u64;
+        if self.bytes > self.bytes_max {
+            return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("layer exceeds {} bytes", self.bytes_max)));
+        }
+        self.hash.update(&buffer[..count]);
+        self.recipe.borrow_mut().bytes(&buffer[..count])?;
+        Ok(count)
+    }
+}
+
+struct Unpacker {
+    content: Content,
+    root: OwnedFd,
+    destination: Destination,
+    /// The directory of the last entry, kept open because archives list the entries of a directory one after another.
+    parent: Option<(Vec<u8>, OwnedFd)>,
+    directory_times: Vec<(Vec<u8>, Timespec)>,
+    /// Total length of the paths in `directory_times` in bytes.
+    path_bytes: usize,
+    entries: usize,
+    /// Total size of the unpacked files in bytes. With sparse files it can exceed the size of the archive.
+    written: u64,
+    bytes_max: u64,
+    /// True if each file is flushed to the disk.
+    durably: bool,
+}
+
+impl Unpacker {
+    fn new(content: Content, root: OwnedFd, bytes_max: u64) -> Self {
+        Self {
+            content,
+            root,
+            destination: Destination::default(),
+            parent: None,
+            directory_times: Vec::new(),
+            path_bytes: 0,
+            entries: 0,
+            written: 0,
+            bytes_max,
+            durably: false,
+        }
+    }
+
+    /// Returns the names on the way from the target to an entry; none if the entry is the archive's top.
+    fn way_to(&self, path: &[u8]) -> Result<Vec<Vec<u8>>, ImageError> {
+        let names = components(path, self.content)?;
+        if names.is_empty() {
+            return Ok(names);
+        }
+        Ok([components(&self.destination.below, self.content)?, names].concat())
+    }
+
+    fn owner<R>(&self, entry: &Entry<'_, R>) -> Result<(Uid, Gid), ImageError> {
+        self.destination.owner.map_or_else(|| owner(entry), Ok)
+    }
+
+    fn unpack<R: Read>(&mut self, entry: &mut Entry<'_, R>) -> Result<(), ImageError> {
+        self.count_entry()?;
+        let kind = entry.kind();
+        let is_directory =
+            kind == EntryType::Directory || (self.content == Content::Volume && kind.as_byte() == LISTING);
+        let path = self.way_to(entry.path())?;
+        let Some((name, parents)) = path.split_last() else {
+            // This is the target itself. A volume decides on its attributes; the root of an image always has the same
+            // ones.
+            return if is_directory && self.content == Content::Volume { self.finish_root(entry) } else { Ok(()) };
+        };
+        let shown = String::from_utf8_lossy(&path.join(&b'/')).into_owned();
+        let failed = |error: Errno| ImageError::entry(&shown, error);
+        let parent = self.parent(&parents.join(&b'/'))?;
+        if self.content == Content::Layer && whiteout::unpack(&parent, name).map_err(failed)? {
+            return Ok(());
+        }
+        if self.destination.keeps_kinds {
+            check_kind(&parent, name, is_directory, &shown)?;
+        }
+        if is_directory {
+            self.make_directory(&parent, name).map_err(failed)?;
+            self.remember_time(path.join(&b'/'), mtime(entry, self.content))?;
+            let directory = openat(&parent, name, DIRECTORY, Mode::empty()).map_err(failed)?;
+            return self.finish_directory(entry, &directory, &shown);
+        }
+        match kind {
+            EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
+                self.make_room(&parent, name).map_err(failed)?;
+                self.write_file(entry, &parent, name, &shown)
+            }
+            other if self.content == Content::Volume && other.as_byte() == PATCH => {
+                self.patch_file(entry, &parent, name, &shown)
+            }
+            _ => self.make_node(entry, &parent, name, &shown),
+        }
+    }
+
+    /// Counts an entry of a layer, or a directory that is made without one.
+    fn count_entry(&mut self) -> Result<(), ImageError> {
+        self.entries += 1;
+        if self.content != Content::Volume && self.entries > ENTRIES_MAX {
+            return Err(ImageError::Invalid(format!("{} has more than {ENTRIES_MAX} entries", self.content.noun())));
+        }
+        Ok(())
+    }
+
+    fn finish_root<R: Read>(&mut self, entry: &mut Entry<'_, R>) -> Result<(), ImageError> {
+        let root = openat(&self.root, ".", DIRECTORY, Mode::empty()).map_err(|error| ImageError::entry("/", error))?;
+        self.remember_time(Vec::new(), mtime(entry, self.content))?;
+        self.finish_directory(entry, &root, "/")
+    }
+
+    /// Sets the attributes of a directory. If the entry lists the names in it, removes all others.
+    fn finish_directory<R: Read>(
+        &self,
+        entry: &mut Entry<'_, R>,
+        directory: &OwnedFd,
+        shown: &str,
+    ) -> Result<(), ImageError> {
+        if entry.kind().as_byte() == LISTING {
+            let mut listed = Vec::new();
+            entry.take(LISTING_BYTES_MAX).read_to_end(&mut listed).map_err(ImageError::archive)?;
+            let listed: BTreeSet<&[u8]> = listed.split(|byte| *byte == 0).collect();
+            let failed = |error: Errno| ImageError::entry(shown, error);
+            for found in Dir::read_from(directory).map_err(failed)? {
+                let found = found.map_err(failed)?;
+                let name = found.file_name().to_bytes();
+                if !matches!(name, b"." | b"..") && !listed.contains(name) {
+                    remove(directory, name).map_err(failed)?;
+                }
+            }
+        }
+        self.finish(entry, directory, shown)
+    }
+
+    /// Sets owner, attributes, mode and time, in Docker's order: changing the owner clears mode bits and capabilities,
+    /// and the mode has the last word on what an ACL allows.
+    fn finish<R: Read>(&self, entry: &Entry<'_, R>, file: &OwnedFd, shown: &str) -> Result<(), ImageError> {
+        let failed = |error: Errno| ImageError::entry(shown, error);
+        let (uid, gid) = self.owner(entry)?;
+        fchown(file, Some(uid), Some(gid)).map_err(failed)?;
+        for (name, value) in attributes(entry, self.content) {
+            fsetxattr(file, name, value, XattrFlags::empty()).map_err(failed)?;
+        }
+        fchmod(file, Mode::from_raw_mode(mode(entry)?)).map_err(failed)?;
+        rustix::fs::futimens(file, &times(mtime(entry, self.content))).map_err(failed)?;
+        if self.durably { fsync(file).map_err(failed) } else { Ok(()) }
+    }
+
+    fn remember_time(&mut self, path: Vec<u8>, time: Timespec) -> Result<(), ImageError> {
+        self.path_bytes += path.len();
+        if self.path_bytes > PATHS_BYTES_MAX {
+            let noun = self.content.noun();
+            let limit = format!("the paths of the {noun}'s directories exceed {PATHS_BYTES_MAX} bytes");
+            return Err(ImageError::Invalid(limit));
+        }
+        self.directory_times.push((path, time));
+        Ok(())
+    }
+
+    /// Sets the times of directories. This comes last, because creating entries changes them. Skips directories that
+    /// were replaced meanwhile.
+    fn set_directory_times(&self) -> rustix::io::Result<()> {
+        for (path, time) in &self.directory_times {
+            if let Ok(directory) = self.open(path) {
+                let _ = utimensat(&directory, ".", &times(*time), AtFlags::SYMLINK_NOFOLLOW);
+                if self.durably {
+                    fsync(openat(&directory, ".", DIRECTORY, Mode::empty())?)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

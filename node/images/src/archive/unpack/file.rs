@@ -1,0 +1,89 @@
+//! Writes the content of files: all of it, or the parts that changed since an earlier archive.
+
+use std::fs::File;
+use std::io::Read;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
+
+use rustix::fs::{Mode, OFlags, openat};
+
+use super::Unpacker;
+use crate::archive::pack::read_piece;
+use crate::archive::reader::Entry;
+use crate::error::ImageError;
+
+/// Number of bytes that are copied at once. If all are zero, the file gets a hole, because databases have large ones.
+pub(super) const COPIED_AT_ONCE: usize = 128 * 1024;
+
+impl Unpacker {
+    pub(super) fn write_file<R: Read>(
+        &mut self,
+        entry: &mut Entry<'_, R>,
+        parent: &OwnedFd,
+        name: &[u8],
+        shown: &str,
+    ) -> Result<(), ImageError> {
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file =
+            openat(parent, name, flags, Mode::from_raw_mode(0o600)).map_err(|error| ImageError::entry(shown, error))?;
+        let file = File::from(file);
+        let room = self.bytes_max - self.written;
+        let copied = copy_with_holes(&mut entry.by_ref().take(room.saturating_add(1)), &file, shown)?;
+        if copied > room {
+            return Err(ImageError::Invalid(format!("{} exceeds {} bytes", self.content.noun(), self.bytes_max)));
+        }
+        self.written += copied;
+        self.finish(entry, &file.into(), shown)
+    }
+
+    /// Changes parts of a file from an earlier archive, or creates a file from its parts.
+    pub(super) fn patch_file<R: Read>(
+        &mut self,
+        entry: &mut Entry<'_, R>,
+        parent: &OwnedFd,
+        name: &[u8],
+        shown: &str,
+    ) -> Result<(), ImageError> {
+        let mut head = [0; 9];
+        entry.read_exact(&mut head).map_err(ImageError::archive)?;
+        let size = head[..8].iter().rev().fold(0, |size, byte| size << 8 | u64::from(*byte));
+        let is_new = head[8] != 0;
+        let mut flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        if is_new {
+            self.make_room(parent, name).map_err(|error| ImageError::entry(shown, error))?;
+            flags |= OFlags::CREATE | OFlags::EXCL;
+        }
+        let file = openat(parent, name, flags, Mode::from_raw_mode(0o600));
+        let file = File::from(file.map_err(|error| ImageError::entry(shown, error))?);
+        let failed = |error| ImageError::io(&format!("failed to unpack {shown}"), error);
+        file.set_len(size).map_err(failed)?;
+        while let Some((offset, bytes)) = read_piece(entry).map_err(ImageError::archive)? {
+            file.write_all_at(&bytes, offset).map_err(failed)?;
+        }
+        self.finish(entry, &file.into(), shown)
+    }
+}
+
+/// Copies a file, with holes where it is all zeros. Returns its length in bytes.
+fn copy_with_holes(from: &mut impl Read, to: &File, shown: &str) -> Result<u64, ImageError> {
+    let failed = |error| ImageError::io(&format!("failed to unpack {shown}"), error);
+    let mut buffer = vec![0; COPIED_AT_ONCE];
+    let mut length = 0;
+    loop {
+        let mut filled = 0;
+        while filled < buffer.len() {
+            match from.read(&mut buffer[filled..]).map_err(ImageError::archive)? {
+                0 => break,
+                count => filled += count,
+            }
+        }
+        if filled == 0 {
+            to.set_len(length).map_err(failed)?;
+            return Ok(length);
+        }
+        if buffer[..filled].iter().any(|byte| *byte != 0) {
+            to.write_all_at(&buffer[..filled], length).map_err(failed)?;
+        }
+        length += filled as u64;
+    }
+}

@@ -1,0 +1,97 @@
+//! Reads the headers of an archive's entry: path, mode, owner, attributes and time.
+
+use std::io;
+
+use rustix::fs::{Gid, Timespec, Timestamps, Uid};
+
+use super::Content;
+use crate::archive::reader::Entry;
+use crate::error::ImageError;
+
+/// Splits a path of the archive into its names; the target itself has none.
+///
+/// A path in a layer is one in a container, as with Docker: it may begin with a slash, and nothing is above the root.
+/// In volumes, there is no reason for such paths. Names are any bytes that a container can choose.
+pub(super) fn components(path: &[u8], content: Content) -> Result<Vec<Vec<u8>>, ImageError> {
+    let refused = |what: &str| {
+        let noun = content.noun();
+        let shown = path.escape_ascii();
+        Err(ImageError::Invalid(format!("{noun} holds {what}: {shown}")))
+    };
+    if path.contains(&0) {
+        return refused("a path with a zero byte");
+    }
+    if content == Content::Volume && path.starts_with(b"/") {
+        return refused("an absolute path");
+    }
+    let mut names: Vec<Vec<u8>> = Vec::new();
+    for name in path.split(|byte| *byte == b'/') {
+        match name {
+            b"" | b"." => {}
+            b".." if content == Content::Volume => return refused("a path that leads out of it"),
+            b".." => drop(names.pop()),
+            name => names.push(name.to_owned()),
+        }
+    }
+    Ok(names)
+}
+
+/// Returns a number of a header. An empty field counts as zero, as with all tools.
+pub(super) fn number<T: Default>(field: &[u8], value: io::Result<T>) -> Result<T, ImageError> {
+    if field.iter().all(|byte| matches!(byte, 0 | b' ')) {
+        return Ok(T::default());
+    }
+    value.map_err(ImageError::archive)
+}
+
+pub(super) fn mode<R>(entry: &Entry<'_, R>) -> Result<u32, ImageError> {
+    let header = entry.header();
+    Ok(number(&header.as_old().mode, header.mode())? & 0o7777)
+}
+
+pub(super) fn owner<R>(entry: &Entry<'_, R>) -> Result<(Uid, Gid), ImageError> {
+    let header = entry.header();
+    let id = |key: &[u8], field: &[u8], value: io::Result<u64>| {
+        let recorded = entry.records().number(key).map_err(ImageError::archive)?;
+        let id = recorded.map_or_else(|| number(field, value), Ok)?;
+        u32::try_from(id)
+            .ok()
+            .filter(|id| *id != u32::MAX)
+            .ok_or_else(|| ImageError::Invalid("layer holds an owner beyond 32 bits".to_owned()))
+    };
+    let uid = id(b"uid", &header.as_old().uid, header.uid())?;
+    let gid = id(b"gid", &header.as_old().gid, header.gid())?;
+    Ok((Uid::from_raw(uid), Gid::from_raw(gid)))
+}
+
+/// Returns the extended attributes that an archive of this kind may set.
+pub(super) fn attributes<'a, R>(
+    entry: &'a Entry<'_, R>,
+    content: Content,
+) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+    let named = entry.records().iter().filter_map(|(key, value)| Some((key.strip_prefix(b"SCHILY.xattr.")?, value)));
+    named.filter(move |(name, _)| content.is_allowed(name))
+}
+
+/// Returns the modification time of a file, with fractions of a second if the archive has them.
+pub(super) fn mtime<R>(entry: &Entry<'_, R>, content: Content) -> Timespec {
+    let exact = entry.records().get(b"mtime").and_then(|text| parse_time(std::str::from_utf8(text).ok()?));
+    let time = exact.unwrap_or_else(|| {
+        let seconds = entry.header().mtime().ok().and_then(|seconds| i64::try_from(seconds).ok()).unwrap_or(0);
+        Timespec { tv_sec: seconds, tv_nsec: 0 }
+    });
+    // Docker counts in nanoseconds from 1970 on, and replaces what does not fit.
+    let fits = (0..=i64::MAX / 1_000_000_000).contains(&time.tv_sec);
+    if content != Content::Volume && !fits { Timespec { tv_sec: 0, tv_nsec: 0 } } else { time }
+}
+
+/// Parses seconds with a fraction. Source: POSIX, `pax`, "Extended header file times".
+fn parse_time(text: &str) -> Option<Timespec> {
+    let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let nanos: String = fraction.chars().chain("000000000".chars()).take(9).collect();
+    Some(Timespec { tv_sec: seconds.parse().ok()?, tv_nsec: nanos.parse::<u32>().ok()?.into() })
+}
+
+pub(super) fn times(time: Timespec) -> Timestamps {
+    Timestamps { last_access: time, last_modification: time }
+}

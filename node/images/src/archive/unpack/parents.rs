@@ -1,0 +1,164 @@
+//! Finds the place of an entry below the target, and makes it free.
+//!
+//! The kernel looks paths up with the target as root. Those of volumes lead through no symbolic link. Those of layers
+//! may, because builders write files through links of the same layer; a link to above the root leads to the root, as in
+//! a container. The last name of a path is created, never followed.
+
+use std::ffi::OsStr;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use rustix::fs::{
+    AtFlags, FileType, Mode, OFlags, ResolveFlags, fchmod, mkdirat, openat, openat2, readlinkat, statat, unlinkat,
+};
+use rustix::io::Errno;
+
+use super::{Content, Unpacker};
+use crate::error::ImageError;
+use crate::fs::remove_tree;
+
+/// Flags that open a directory to change it.
+pub(super) const DIRECTORY: OFlags =
+    OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+/// Flags that open a directory to find entries in it.
+const PLACE: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+/// Upper bound on the symbolic links on the way to an entry, which is the kernel's own; an entry behind more is
+/// refused.
+const LINKS_MAX: usize = 40;
+
+impl Unpacker {
+    /// Opens a directory of the target.
+    pub(super) fn open(&self, path: &[u8]) -> rustix::io::Result<OwnedFd> {
+        let within = match self.content {
+            Content::Layer | Content::Copy => ResolveFlags::IN_ROOT,
+            Content::Volume => ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS,
+        };
+        let place = if path.is_empty() { b"." } else { path };
+        openat2(&self.root, place, PLACE, Mode::empty(), within | ResolveFlags::NO_MAGICLINKS)
+    }
+
+    /// Opens the parent directory of an entry. Creates it if the archive has no entry for it.
+    pub(super) fn parent(&mut self, path: &[u8]) -> Result<OwnedFd, ImageError> {
+        let noun = self.content.noun();
+        let shown = String::from_utf8_lossy(path);
+        let failed = |error: Errno| match error {
+            Errno::LOOP | Errno::NOTDIR | Errno::XDEV => {
+                ImageError::Invalid(format!("{noun} holds an entry below {shown}, which is no directory of it"))
+            }
+            error => ImageError::entry(&shown, error),
+        };
+        if let Some((known, directory)) = &self.parent
+            && known == path
+        {
+            return directory.try_clone().map_err(|error| ImageError::io("failed to unpack", error));
+        }
+        let directory = match self.open(path) {
+            Err(Errno::NOENT) => {
+                let (directory, made) = self.make_way(path).map_err(failed)?;
+                (0..made).try_for_each(|_| self.count_entry())?;
+                directory
+            }
+            other => other.map_err(failed)?,
+        };
+        let copy = directory.try_clone().map_err(|error| ImageError::io("failed to unpack", error))?;
+        self.parent = Some((path.to_owned(), copy));
+        Ok(directory)
+    }
+
+    /// Opens a directory after creating what is missing on the way to it, also where a link leads. Returns how many
+    /// directories were created.
+    fn make_way(&self, path: &[u8]) -> rustix::io::Result<(OwnedFd, usize)> {
+        let mut left: Vec<Vec<u8>> = path.rsplit(|byte| *byte == b'/').map(<[u8]>::to_owned).collect();
+        // The way so far, without links.
+        let mut way: Vec<Vec<u8>> = Vec::new();
+        let mut place = self.open(b"")?;
+        let mut links = 0;
+        let mut made = 0;
+        while let Some(name) = left.pop() {
+            match &*name {
+                b"" | b"." => continue,
+                b".." => {
+                    way.pop();
+                    place = self.open(&way.join(&b'/'))?;
+                    continue;
+                }
+                _ => {}
+            }
+            let next = match openat(&place, &*name, PLACE | OFlags::NOFOLLOW, Mode::empty()) {
+                Err(Errno::NOENT) => {
+                    self.make_new_directory(&place, &name)?;
+                    made += 1;
+                    openat(&place, &*name, PLACE | OFlags::NOFOLLOW, Mode::empty())?
+                }
+                Err(Errno::NOTDIR) if self.content != Content::Volume => {
+                    let target = readlinkat(&place, &*name, Vec::new()).map_err(|_| Errno::NOTDIR)?;
+                    links += 1;
+                    if links > LINKS_MAX {
+                        return Err(Errno::LOOP);
+                    }
+                    if target.as_bytes().starts_with(b"/") {
+                        way.clear();
+                        place = self.open(b"")?;
+                    }
+                    left.extend(target.as_bytes().rsplit(|byte| *byte == b'/').map(<[u8]>::to_owned));
+                    continue;
+                }
+                other => other?,
+            };
+            place = next;
+            way.push(name);
+        }
+        Ok((place, made))
+    }
+
+    /// Makes a directory, unless there is one. Anything else of that name is replaced.
+    pub(super) fn make_directory(&mut self, parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<()> {
+        match self.make_new_directory(parent, name) {
+            Err(Errno::EXIST) if openat(parent, name, DIRECTORY, Mode::empty()).is_err() => {
+                self.make_room(parent, name)?;
+                self.make_new_directory(parent, name)
+            }
+            Err(Errno::EXIST) => Ok(()),
+            other => other,
+        }
+    }
+
+    /// Makes a directory with the mode of those that have no entry of their own, whatever the daemon's umask is.
+    fn make_new_directory(&self, parent: impl AsFd, name: &[u8]) -> rustix::io::Result<()> {
+        let mode = Mode::from_raw_mode(if self.content == Content::Volume { 0o700 } else { 0o755 });
+        mkdirat(&parent, name, mode)?;
+        // Not by name: a running container may have put a link there by now.
+        fchmod(openat(&parent, name, DIRECTORY, Mode::empty())?, mode)
+    }
+
+    /// Removes what a later entry replaces.
+    pub(super) fn make_room(&mut self, parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<()> {
+        let removed = match unlinkat(parent, name, AtFlags::empty()) {
+            Err(Errno::NOENT) => return Ok(()),
+            Err(Errno::ISDIR) => remove(parent, name),
+            other => other,
+        };
+        // The way to the last entry may have led through it.
+        self.parent = None;
+        removed
+    }
+}
+
+/// Refuses to put a directory in the place of something else, and the other way round.
+pub(super) fn check_kind(parent: &OwnedFd, name: &[u8], is_directory: bool, shown: &str) -> Result<(), ImageError> {
+    let Ok(status) = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) else { return Ok(()) };
+    let (old, new) = match (FileType::from_raw_mode(status.st_mode) == FileType::Directory, is_directory) {
+        (true, false) => ("directory", "non-directory"),
+        (false, true) => ("non-directory", "directory"),
+        (true, true) | (false, false) => return Ok(()),
+    };
+    Err(ImageError::Invalid(format!("cannot overwrite {old} \"/{shown}\" with a {new}")))
+}
+
+/// Removes an entry of a directory with everything in it.
+pub(super) fn remove(parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<()> {
+    let parent = Path::new("/proc/self/fd").join(parent.as_raw_fd().to_string());
+    let removed = remove_tree(&parent.join(OsStr::from_bytes(name)));
+    removed.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
+}

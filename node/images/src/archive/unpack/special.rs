@@ -1,0 +1,121 @@
+//! Creates entries that have no content of their own: links, FIFOs and devices.
+
+use std::io::{self, Read};
+use std::ops::Range;
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use rustix::fs::{
+    AtFlags, FileType, Mode, OFlags, XattrFlags, chmod, chownat, linkat, makedev, mknodat, openat, setxattr, statat,
+    symlinkat, utimensat,
+};
+use rustix::io::Errno;
+use tar::EntryType;
+
+use super::header::{attributes, mode, mtime, number, times};
+use super::{Content, Unpacker};
+use crate::archive::reader::Entry;
+use crate::error::ImageError;
+
+impl Unpacker {
+    pub(super) fn make_node<R: Read>(
+        &mut self,
+        entry: &Entry<'_, R>,
+        parent: &OwnedFd,
+        name: &[u8],
+        shown: &str,
+    ) -> Result<(), ImageError> {
+        let failed = |error: Errno| ImageError::entry(shown, error);
+        let (kind, device) = match entry.kind() {
+            EntryType::Link => return self.make_hard_link(entry, parent, name, shown),
+            EntryType::Symlink => {
+                if entry.link().is_empty() || entry.link().contains(&0) {
+                    return Err(ImageError::Invalid(format!(
+                        "{} holds a link to nothing: {shown}",
+                        self.content.noun()
+                    )));
+                }
+                self.make_room(parent, name).map_err(failed)?;
+                symlinkat(entry.link(), parent, name).map_err(failed)?;
+                return self.finish_node(entry, parent, name, shown);
+            }
+            EntryType::Fifo => (FileType::Fifo, 0),
+            EntryType::Char => (FileType::CharacterDevice, device(entry)?),
+            EntryType::Block => (FileType::BlockDevice, device(entry)?),
+            other => {
+                let text = format!("{} holds {shown} of unknown type {other:?}", self.content.noun());
+                return Err(ImageError::Invalid(text));
+            }
+        };
+        self.make_room(parent, name).map_err(failed)?;
+        mknodat(parent, name, kind, Mode::empty(), device).map_err(failed)?;
+        self.finish_node(entry, parent, name, shown)
+    }
+
+    fn make_hard_link<R: Read>(
+        &mut self,
+        entry: &Entry<'_, R>,
+        parent: &OwnedFd,
+        name: &[u8],
+        shown: &str,
+    ) -> Result<(), ImageError> {
+        let noun = self.content.noun();
+        let refused = |what: &str| {
+            let target = String::from_utf8_lossy(entry.link());
+            ImageError::Invalid(format!("{noun} holds a hard link, {shown}, to {target}, {what}"))
+        };
+        let target = self.way_to(entry.link())?;
+        let (target_name, target_parents) = target.split_last().ok_or_else(|| refused("which is the root"))?;
+        let failed = |error: Errno| match error {
+            Errno::NOENT | Errno::NOTDIR | Errno::LOOP => refused("which is not in it before the link"),
+            Errno::PERM => refused("which is a directory"),
+            error => ImageError::entry(shown, error),
+        };
+        let target_parent = self.open(&target_parents.join(&b'/')).map_err(failed)?;
+        self.make_room(parent, name).map_err(failed)?;
+        linkat(&target_parent, target_name, parent, name, AtFlags::empty()).map_err(failed)?;
+        // With Docker, the last entry of a file decides on its attributes. Volumes have them with the first one.
+        if self.content != Content::Volume { self.finish_node(entry, parent, name, shown) } else { Ok(()) }
+    }
+
+    /// Sets what [`Unpacker::finish`] sets, without opening the entry: opening a device may do something.
+    fn finish_node<R: Read>(
+        &self,
+        entry: &Entry<'_, R>,
+        parent: &OwnedFd,
+        name: &[u8],
+        shown: &str,
+    ) -> Result<(), ImageError> {
+        let failed = |error: Errno| ImageError::entry(shown, error);
+        let (uid, gid) = self.owner(entry)?;
+        chownat(parent, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW).map_err(failed)?;
+        let status = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).map_err(failed)?;
+        if FileType::from_raw_mode(status.st_mode) != FileType::Symlink {
+            let handle = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let handle = openat(parent, name, handle, Mode::empty()).map_err(failed)?;
+            let node = format!("/proc/self/fd/{}", handle.as_raw_fd());
+            for (attribute, value) in attributes(entry, self.content) {
+                match setxattr(&*node, attribute, value, XattrFlags::empty()) {
+                    // Only files and directories have attributes of users.
+                    Err(Errno::PERM) if attribute.starts_with(b"user.") => {}
+                    other => other.map_err(failed)?,
+                }
+            }
+            chmod(&*node, Mode::from_raw_mode(mode(entry)?)).map_err(failed)?;
+        } else if entry.kind() == EntryType::Link {
+            return Ok(());
+        }
+        let times = times(mtime(entry, self.content));
+        utimensat(parent, name, &times, AtFlags::SYMLINK_NOFOLLOW).map_err(failed)
+    }
+}
+
+/// Returns the number of a device. Headers from before there were devices have none.
+fn device<R>(entry: &Entry<'_, R>) -> Result<u64, ImageError> {
+    let header = entry.header();
+    let major = 329..337;
+    let minor = 337..345;
+    let half = |field: Range<usize>, value: io::Result<Option<u32>>| {
+        number(&header.as_bytes()[field], value.map(Option::unwrap_or_default))
+    };
+    Ok(makedev(half(major, header.device_major())?, half(minor, header.device_minor())?))
+}

@@ -1,0 +1,257 @@
+//! Manifests and indexes of images, as registries and archives have them. Sources: OCI image specification 1.1; Docker,
+//! "Image Manifest Version 2, Schema 2". Pure.
+
+use serde::{Deserialize, Serialize};
+use shoal_protocol::image::is_digest;
+
+/// Media types of the manifests and indexes that this client reads.
+pub(crate) const ACCEPTED: &str = "application/vnd.oci.image.index.v1+json, \
+     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.oci.image.manifest.v1+json, \
+     application/vnd.docker.distribution.manifest.v2+json";
+
+pub(crate) const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
+pub(crate) const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
+
+/// Types of configurations that old versions of Docker and of registries wrote. Source: Moby, `defaultImageTypes`.
+const OLD_CONFIG_TYPES: [&str; 4] = ["", "application/octet-stream", "application/json", "text/html"];
+
+/// Upper bound on the layers or images in a manifest or index; those with more are refused.
+const ENTRIES_MAX: usize = 1000;
+
+/// A reference to a blob or a manifest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Descriptor {
+    /// Media type; empty if it is not stated.
+    #[serde(default)]
+    pub media_type: String,
+    /// `sha256:` and 64 hexadecimal digits.
+    pub digest: String,
+    /// Size in bytes. Archives may leave it out.
+    #[serde(default)]
+    pub size: u64,
+    /// Platform of an image, in an index.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub platform: Option<PlatformName>,
+}
+
+/// An operating system and processor architecture.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlatformName {
+    /// Architecture in Docker's words, such as `amd64`.
+    #[serde(default)]
+    pub architecture: String,
+    /// Operating system, such as `linux`.
+    #[serde(default)]
+    pub os: String,
+    /// Variant of the architecture, such as `v7`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub variant: Option<String>,
+}
+
+/// A document that a tag or digest can name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Document {
+    /// Images for several platforms.
+    Index(Index),
+    /// The manifest of one image.
+    Manifest(Manifest),
+}
+
+/// An index of images for several platforms.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct Index {
+    /// Manifests of the images.
+    pub manifests: Vec<Descriptor>,
+}
+
+/// The manifest of one image.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct Manifest {
+    pub config: Descriptor,
+    /// Its layers, lowest first.
+    pub layers: Vec<Descriptor>,
+}
+
+/// Returns this machine's architecture in the words of images, such as `amd64`.
+pub fn platform_architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}
+
+impl Descriptor {
+    /// Returns true if the image is for this machine's platform.
+    pub(crate) fn is_for_this_machine(&self) -> bool {
+        let fits = |platform: &PlatformName| platform.os == "linux" && platform.architecture == platform_architecture();
+        self.platform.as_ref().is_some_and(fits)
+    }
+}
+
+impl Index {
+    /// Returns the image for this machine's platform, or else one for which no platform is stated. Of several variants
+    /// of a platform it is the lowest, as that runs on every machine of the platform.
+    pub fn for_this_machine(&self) -> Option<&Descriptor> {
+        let named = self.manifests.iter().filter(|entry| entry.is_for_this_machine());
+        let variant = |entry: &&Descriptor| entry.platform.as_ref().and_then(|platform| platform.variant.clone());
+        named.min_by_key(variant).or_else(|| self.manifests.iter().find(|entry| entry.platform.is_none()))
+    }
+}
+
+/// Parses the document behind a tag or digest. Also returns its media type. Fails with the reason if it is invalid.
+pub(crate) fn read(bytes: &[u8], media_type: &str) -> Result<(Document, String), String> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Any {
+        schema_version: Option<u64>,
+        media_type: Option<String>,
+        manifests: Option<Vec<Descriptor>>,
+        config: Option<Descriptor>,
+        layers: Option<Vec<Descriptor>>,
+    }
+    if bytes.trim_ascii_start().starts_with(b"<") {
+        return Err(
+            "it answers with a web page in place of a manifest: a proxy or a login may be in between".to_owned()
+        );
+    }
+    let any: Any = serde_json::from_slice(bytes).map_err(|error| format!("cannot read the manifest: {error}"))?;
+    if any.schema_version == Some(1) {
+        return Err("the image has a manifest of Docker's schema 1, which is no longer supported: pull it with Docker 27 or older, \
+                    and push it again"
+            .to_owned());
+    }
+    let stated = any.media_type.unwrap_or_else(|| media_type.split(';').next().unwrap_or_default().trim().to_owned());
+    // Files on plain web servers have any type. What is inside decides.
+    let typed = |words: [&str; 2], otherwise: &str| {
+        if words.iter().any(|word| stated.contains(word)) { stated.clone() } else { otherwise.to_owned() }
+    };
+    let (document, media_type) = match (any.manifests, any.config, any.layers) {
+        (Some(manifests), None, None) => {
+            (Document::Index(Index { manifests }), typed(["image.index", "manifest.list"], INDEX_TYPE))
+        }
+        (None, Some(config), Some(layers)) => {
+            (Document::Manifest(Manifest { config, layers }), typed(["image.manifest", "manifest.v2"], MANIFEST_TYPE))
+        }
+        _ => return Err("it is neither an image nor an index of images".to_owned()),
+    };
+    let named: Vec<&Descriptor> = match &document {
+        Document::Index(index) => index.manifests.iter().collect(),
+        Document::Manifest(manifest) => manifest.layers.iter().chain([&manifest.config]).collect(),
+    };
+    if named.len() > ENTRIES_MAX {
+        return Err(format!("the manifest has more than {ENTRIES_MAX} entries"));
+    }
+    match named.iter().find(|entry| !is_digest(&entry.digest)) {
+        Some(entry) => Err(format!("the manifest has a digest that is no SHA-256: '{}'", entry.digest)),
+        None => Ok((document, media_type)),
+    }
+}
+
+impl Manifest {
+    /// Checks that this node can unpack the image. Fails with the reason if it cannot.
+    pub fn check(&self) -> Result<(), String> {
+        let config = &self.config.media_type;
+        let is_image = config.contains("image.config") || config.contains("container.image");
+        if !is_image && !OLD_CONFIG_TYPES.contains(&config.as_str()) {
+            return Err(format!("it is no image: its configuration is of the type {config}"));
+        }
+        let is_tar = |name: &str| {
+            let endings = ["tar", "gzip", "tar.gz", "zstd", "tar.zst", "octet-stream"];
+            name.is_empty() || endings.iter().any(|ending| name.ends_with(ending))
+        };
+        match self.layers.iter().find(|layer| !is_tar(&layer.media_type)) {
+            Some(layer) => Err(format!("layers of the type {} are not supported", layer.media_type)),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn descriptor(digit: char, more: &str) -> String {
+        format!(r#"{{"mediaType":"m","size":1,"digest":"sha256:{}"{more}}}"#, digit.to_string().repeat(64))
+    }
+
+    /// Guards against CVE-2021-21285, CVE-2021-41190, CVE-2026-95839: manifests that are malformed, or are two things.
+    #[test]
+    fn manifests_and_indexes_are_recognised_and_nonsense_is_refused() {
+        let one = descriptor('1', "");
+        let two = descriptor('2', "");
+        let many = vec![one.as_str(); ENTRIES_MAX + 1].join(",");
+        for (text, want) in [
+            (format!(r#"{{"schemaVersion":2,"config":{one},"layers":[{two}]}}"#), Ok(false)),
+            (format!(r#"{{"schemaVersion":2,"mediaType":"x","manifests":[{one}]}}"#), Ok(true)),
+            (format!(r#"{{"schemaVersion":2,"manifests":[{one}],"config":{one},"layers":[]}}"#), Err("neither")),
+            (format!(r#"{{"schemaVersion":2,"manifests":[{many}]}}"#), Err("more than 1000")),
+            (format!(r#"{{"config":{one},"layers":[{two}]}}"#), Ok(false)),
+            (r#"{"schemaVersion":1,"fsLayers":[]}"#.to_owned(), Err("schema 1")),
+            (" <!DOCTYPE html>".to_owned(), Err("a web page")),
+            (r#"{"schemaVersion":2}"#.to_owned(), Err("neither")),
+            (r#"{"schemaVersion":2,"manifests":[{"digest":"sha256:../../x","size":1}]}"#.to_owned(), Err("no SHA-256")),
+            (r#"{"schemaVersion":2,"manifests":[{"digest":"x","size":-1}]}"#.to_owned(), Err("cannot read")),
+            ("[".to_owned(), Err("cannot read")),
+        ] {
+            match (read(text.as_bytes(), "type; charset=x"), want) {
+                (Ok((document, media_type)), Ok(index)) => {
+                    assert_eq!(matches!(document, Document::Index(_)), index, "{text}");
+                    assert_eq!(media_type, if index { INDEX_TYPE } else { MANIFEST_TYPE }, "{text}");
+                }
+                (Err(reason), Err(want)) => assert!(reason.contains(want), "{reason}"),
+                (got, want) => panic!("{got:?} {want:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn the_image_for_this_machine_is_chosen() {
+        let platform =
+            |os: &str, architecture: &str| format!(r#","platform":{{"os":"{os}","architecture":"{architecture}"}}"#);
+        let own = descriptor('3', &platform("linux", platform_architecture()));
+        let others = [descriptor('1', &platform("unknown", "unknown")), descriptor('2', &platform("linux", "s390x"))];
+        let index = |entries: &[&str]| {
+            let text = format!(r#"{{"schemaVersion":2,"manifests":[{}]}}"#, entries.join(","));
+            let Ok((Document::Index(index), _)) = read(text.as_bytes(), "") else { panic!("{text}") };
+            index.for_this_machine().map(|entry| entry.digest.clone())
+        };
+        assert_eq!(index(&[&others[0], &others[1], &own]), Some(format!("sha256:{}", "3".repeat(64))));
+        let variant = |digit, variant: &str| {
+            let platform =
+                platform("linux", platform_architecture()).replace('}', &format!(r#","variant":"{variant}"}}"#));
+            descriptor(digit, &platform)
+        };
+        assert_eq!(index(&[&variant('5', "v3"), &variant('6', "v2")]), Some(format!("sha256:{}", "6".repeat(64))));
+        assert_eq!(index(&[&variant('5', "v3"), &own]), Some(format!("sha256:{}", "3".repeat(64))));
+        assert_eq!(index(&[&others[0], &others[1]]), None);
+        assert_eq!(index(&[&others[0], &descriptor('4', "")]), Some(format!("sha256:{}", "4".repeat(64))));
+    }
+
+    #[test]
+    fn unknown_kinds_of_layers_are_refused_by_name() {
+        let manifest = |config: &str, layer: &str| {
+            let one = |media_type: &str| Descriptor {
+                media_type: media_type.to_owned(),
+                digest: String::new(),
+                size: 1,
+                platform: None,
+            };
+            Manifest { config: one(config), layers: vec![one(layer)] }.check()
+        };
+        let oci = "application/vnd.oci.image.config.v1+json";
+        assert_eq!(manifest(oci, "application/vnd.oci.image.layer.v1.tar+gzip"), Ok(()));
+        let docker = "application/vnd.docker.container.image.v1+json";
+        assert_eq!(manifest(docker, "application/vnd.docker.image.rootfs.diff.tar.gzip"), Ok(()));
+        assert_eq!(manifest("text/html", "application/vnd.oci.image.layer.v1.tar+zstd"), Ok(()));
+        assert_eq!(
+            manifest("application/octet-stream", "application/vnd.docker.image.rootfs.foreign.diff.tar.gzip"),
+            Ok(())
+        );
+        assert!(
+            manifest(oci, "application/vnd.oci.image.layer.v1.tar+gzip+encrypted").unwrap_err().contains("encrypted")
+        );
+        assert!(manifest("application/vnd.cncf.helm.config.v1+json", "").unwrap_err().contains("no image"));
+    }
+}

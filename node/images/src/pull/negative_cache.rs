@@ -1,0 +1,58 @@
+//! Remembers images that were received and could not be unpacked, so that the next attempts fail at once.
+//!
+//! An image is known by the digest of its manifest, which stands for all of its content. A single layer is no key: an
+//! image that describes it wrongly would spoil it for others.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::error::ImageError;
+
+/// Time for which an image is remembered.
+const REMEMBERED_MAX: Duration = Duration::from_secs(10 * 60);
+/// Upper bound on remembered images; beyond it, all are forgotten.
+const IMAGES_MAX: usize = 256;
+
+#[derive(Default)]
+pub(super) struct Refusals(Mutex<BTreeMap<String, (Instant, Arc<ImageError>)>>);
+
+impl Refusals {
+    /// Returns the error of the last attempt to store an image if that was recent.
+    pub(super) fn get(&self, manifest: &str, now: Instant) -> Option<Arc<ImageError>> {
+        let refusals = self.0.lock();
+        let (since, error) = refusals.get(manifest)?;
+        (now.duration_since(*since) < REMEMBERED_MAX).then(|| Arc::clone(error))
+    }
+
+    /// Remembers why an image cannot be stored.
+    pub(super) fn remember(&self, manifest: &str, error: &Arc<ImageError>, now: Instant) {
+        let mut refusals = self.0.lock();
+        if refusals.len() >= IMAGES_MAX {
+            refusals.clear();
+        }
+        refusals.insert(manifest.to_owned(), (now, Arc::clone(error)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_is_remembered_for_a_while() {
+        let refusals = Refusals::default();
+        let start = Instant::now();
+        refusals.remember("a", &Arc::new(ImageError::Invalid("odd".to_owned())), start);
+        let at = |manifest, after| refusals.get(manifest, start + after).map(|error| error.to_string());
+        assert_eq!(at("a", REMEMBERED_MAX / 2), Some("odd".to_owned()));
+        assert_eq!(at("a", REMEMBERED_MAX), None);
+        assert_eq!(at("b", Duration::ZERO), None);
+        for number in 0..1000 {
+            refusals.remember(&number.to_string(), &Arc::new(ImageError::Invalid(String::new())), start);
+        }
+        assert!(refusals.0.lock().len() <= IMAGES_MAX);
+    }
+}

@@ -1,0 +1,95 @@
+//! Tells those who wait for a pull how far it is.
+
+use tokio::sync::watch;
+
+use crate::registry::Descriptor;
+
+/// What a pull has done so far.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PullState {
+    /// Digest that the registry has given for the reference; `None` before it has answered.
+    pub digest: Option<String>,
+    /// The layers of the image, lowest first.
+    pub layers: Vec<LayerState>,
+}
+
+impl PullState {
+    /// Returns the bytes that have arrived, and those of all layers that the node lacked.
+    pub fn arrived(&self) -> (u64, u64) {
+        sum_progress(self.layers.iter().map(|layer| match layer.stage {
+            LayerStage::Present => (0, 0),
+            LayerStage::Waiting => (0, layer.bytes),
+            LayerStage::Receiving(bytes) => (bytes, layer.bytes),
+            LayerStage::Received | LayerStage::Stored => (layer.bytes, layer.bytes),
+        }))
+    }
+}
+
+/// Adds up the bytes that have arrived of layers, and their sizes, which a registry may have made up.
+pub fn sum_progress(layers: impl Iterator<Item = (u64, u64)>) -> (u64, u64) {
+    layers.fold((0, 0), |all, layer| (all.0.saturating_add(layer.0), all.1.saturating_add(layer.1)))
+}
+
+/// What a pull has done with a layer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LayerState {
+    /// Digest of the layer as the registry sends it.
+    pub digest: String,
+    /// Its size in bytes.
+    pub bytes: u64,
+    pub stage: LayerStage,
+}
+
+/// How far a layer is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LayerStage {
+    /// Other layers come first, or another pull receives it.
+    Waiting,
+    /// So many bytes have arrived.
+    Receiving(u64),
+    /// All of it has arrived.
+    Received,
+    /// The node had it before.
+    Present,
+    /// It is unpacked.
+    Stored,
+}
+
+/// Publishes the progress of one pull.
+#[derive(Default)]
+pub(super) struct Stages(watch::Sender<PullState>);
+
+impl Stages {
+    pub(super) fn watch(&self) -> watch::Receiver<PullState> {
+        self.0.subscribe()
+    }
+
+    /// Notes what the registry has said of the image.
+    pub(super) fn begin(&self, digest: &str, layers: &[Descriptor]) {
+        let waiting = |layer: &Descriptor| LayerState {
+            digest: layer.digest.clone(),
+            bytes: layer.size,
+            stage: LayerStage::Waiting,
+        };
+        let layers = layers.iter().map(waiting).collect();
+        self.0.send_replace(PullState { digest: Some(digest.to_owned()), layers });
+    }
+
+    /// Notes how far a layer is. An image may have one several times.
+    pub(super) fn set(&self, digest: &str, stage: LayerStage) {
+        self.0.send_modify(|state| {
+            state.layers.iter_mut().filter(|layer| layer.digest == digest).for_each(|layer| layer.stage = stage);
+        });
+    }
+
+    /// Notes that the image is stored.
+    pub(super) fn end(&self) {
+        self.0.send_modify(|state| {
+            for layer in &mut state.layers {
+                if layer.stage != LayerStage::Present {
+                    layer.stage = LayerStage::Stored;
+                }
+            }
+        });
+    }
+}

@@ -1,0 +1,240 @@
+//! A client for image registries, by the OCI distribution specification 1.1, and as Docker does where that is silent.
+//!
+//! Registries are untrusted: every answer has a limit of size and time, and manifests and blobs have to match their
+//! digests. A user's credentials are sent only to the registry itself and to the token server that it names.
+//!
+//! The client follows no redirect from TLS to plain HTTP.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use sha2::{Digest, Sha256};
+use shoal_protocol::image::{HUB, Reference};
+use shoal_protocol::registry_auth::RegistryAuth;
+use tokio::sync::OnceCell;
+
+use self::circuit_breaker::Silences;
+use self::connection::Answer;
+pub use self::download::{Download, Received};
+pub use self::endpoint::Insecure;
+use self::endpoint::Place;
+use self::proxy::Proxies;
+use self::retry::{DOCUMENT, LAYER, Patience, Retries};
+use self::tls::Trust;
+use crate::manifest;
+pub use crate::manifest::{Descriptor, Document, Manifest, PlatformName};
+
+mod auth;
+mod challenge;
+mod circuit_breaker;
+mod connection;
+mod dial;
+mod download;
+mod endpoint;
+mod login;
+mod proxy;
+mod request;
+mod retry;
+mod tags;
+mod tls;
+mod upload;
+
+/// Upper bound on a manifest, an index or a configuration in bytes; larger ones are refused.
+pub const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
+/// Time limit for resolving a reference, from the first request to the last answer.
+pub const RESOLVE_MAX: Duration = Duration::from_secs(30);
+/// Host name of Docker Hub's registry.
+const HUB_HOST: &str = "registry-1.docker.io";
+
+/// The reason why a registry did not deliver.
+#[derive(Debug, thiserror::Error)]
+pub enum RegistryError {
+    /// The name is not a valid reference.
+    #[error("invalid reference format: {0}")]
+    Name(String),
+    /// The registry denies access to this user.
+    #[error("{0}")]
+    Denied(String),
+    /// The registry does not have it.
+    #[error("{0}")]
+    Missing(String),
+    /// The registry's answer is invalid or exceeds a limit.
+    #[error("{registry}: {reason}")]
+    Invalid { registry: String, reason: String },
+    /// The registry has no time for this request. It may say when to repeat it.
+    #[error("{registry}: {reason}")]
+    Busy { registry: String, reason: String, pause: Option<Duration> },
+    /// The connection ended in the middle of an answer.
+    #[error("{registry}: {reason}")]
+    Interrupted { registry: String, reason: String },
+    /// The registry does not answer.
+    #[error("failed to reach registry {registry}: {source}")]
+    Unreachable { registry: String, source: io::Error },
+}
+
+/// Access to all registries.
+pub struct Registries {
+    insecure: Vec<Insecure>,
+    /// Directory with a directory of certificates for each registry that has its own.
+    certificates: PathBuf,
+    proxies: Proxies,
+    silences: Silences,
+    /// Patience with manifests, configurations and tokens.
+    document: Patience,
+    /// Patience with layers.
+    layer: Patience,
+}
+
+/// The manifest or index behind a reference.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Resolved {
+    /// Its digest, size and media type.
+    pub descriptor: Descriptor,
+    /// Platforms for which there are images.
+    pub platforms: Vec<PlatformName>,
+}
+
+impl Registries {
+    /// Creates the access to registries. Those in `insecure` need neither a valid certificate nor TLS.
+    pub fn new(insecure: Vec<Insecure>) -> Self {
+        let certificates = tls::DOCKER_CERTIFICATES.into();
+        let silences = Silences::default();
+        Self {
+            insecure,
+            certificates,
+            proxies: Proxies::from_environment(),
+            silences,
+            document: DOCUMENT,
+            layer: LAYER,
+        }
+    }
+
+    /// Opens the repository of a reference, with the user's credentials if there are any. Sends no request yet.
+    pub fn repository(&self, reference: &Reference, auth: Option<&RegistryAuth>) -> Repository<'_> {
+        self.open(reference.registry(), reference.repository(), auth)
+    }
+
+    fn open(&self, registry: &str, name: String, auth: Option<&RegistryAuth>) -> Repository<'_> {
+        let host = if registry == HUB { HUB_HOST } else { registry };
+        Repository {
+            registries: self,
+            registry: registry.to_owned(),
+            name,
+            place: Place::of_registry(host, &self.insecure),
+            auth: auth.filter(|auth| !auth.is_empty() && auth.is_for(registry)).cloned(),
+            authorization: None,
+            writes: false,
+            trust: OnceCell::new(),
+        }
+    }
+
+    /// Finds the manifest or index behind a reference, and the platforms for which there are images.
+    pub async fn resolve(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Resolved, RegistryError> {
+        let reference = Reference::parse(image).ok_or_else(|| RegistryError::Name(image.to_owned()))?;
+        let mut repository = self.repository(&reference, auth);
+        let resolve = async {
+            let (descriptor, document, _) = repository.manifest(reference.version()).await?;
+            let platforms = match document {
+                Document::Index(index) => index.manifests.into_iter().filter_map(|entry| entry.platform).collect(),
+                Document::Manifest(manifest) => {
+                    let config = repository.document(&manifest.config).await?;
+                    serde_json::from_slice::<PlatformName>(&config).ok().into_iter().collect()
+                }
+            };
+            let known = |platform: &PlatformName| platform.os != "unknown" && !platform.os.is_empty();
+            Ok(Resolved { descriptor, platforms: Vec::into_iter(platforms).filter(known).collect() })
+        };
+        tokio::time::timeout(RESOLVE_MAX, resolve).await.unwrap_or_else(|_| {
+            let registry = reference.registry().to_owned();
+            let source = io::ErrorKind::TimedOut.into();
+            Err(RegistryError::Unreachable { registry, source })
+        })
+    }
+}
+
+/// A repository of a registry, accessed by one user.
+pub struct Repository<'a> {
+    registries: &'a Registries,
+    /// Name of the registry, as in references.
+    registry: String,
+    /// Empty for the registry as a whole.
+    name: String,
+    place: Place,
+    auth: Option<RegistryAuth>,
+    /// The header that answers the registry's last challenge.
+    authorization: Option<HeaderValue>,
+    /// True if the user wants to push.
+    writes: bool,
+    /// Whom this machine trusts. It is read for each access, so that a certificate that is added works at once.
+    trust: OnceCell<Trust>,
+}
+
+impl<'a> Repository<'a> {
+    /// Returns the name of the registry, as in references.
+    pub fn registry(&self) -> &str {
+        &self.registry
+    }
+
+    /// Fetches the manifest or index that a tag or digest names. Also returns its bytes.
+    pub async fn manifest(&mut self, version: &str) -> Result<(Descriptor, Document, Bytes), RegistryError> {
+        let mut retries = Retries::new(self.registries.document);
+        loop {
+            match self.ask_for_manifest(version).await {
+                Err(error) => retries.pause(error).await?,
+                found => return found,
+            }
+        }
+    }
+
+    async fn ask_for_manifest(&mut self, version: &str) -> Result<(Descriptor, Document, Bytes), RegistryError> {
+        let path = format!("/v2/{}/manifests/{version}", self.name);
+        let answer = self.fetch(&path, manifest::ACCEPTED, 0, self.registries.document).await?;
+        let media_type = answer.header(CONTENT_TYPE).unwrap_or_default();
+        let bytes = answer.whole(DOCUMENT_BYTES_MAX).await.map_err(|error| self.broken(error))?;
+        let digest = format!("sha256:{}", hex::encode(Sha256::digest(&bytes)));
+        if version.contains(':') && !version.eq_ignore_ascii_case(&digest) {
+            return Err(self.invalid(format!("the manifest of {version} does not match that digest")));
+        }
+        let (document, media_type) =
+            manifest::read(&bytes, &media_type).map_err(|reason| self.invalid(format!("{version}: {reason}")))?;
+        let descriptor = Descriptor { media_type, digest, size: bytes.len() as u64, platform: None };
+        Ok((descriptor, document, bytes))
+    }
+
+    /// Fetches a small blob as a whole.
+    pub async fn document(&mut self, descriptor: &Descriptor) -> Result<Bytes, RegistryError> {
+        if descriptor.size > DOCUMENT_BYTES_MAX {
+            let digest = &descriptor.digest;
+            let bytes = descriptor.size;
+            return Err(self.invalid(format!("{digest} of {bytes} bytes exceeds {DOCUMENT_BYTES_MAX} bytes")));
+        }
+        let mut bytes = Vec::new();
+        let mut received = Received::default();
+        let patience = self.registries.document;
+        let mut download = Download::new(self, descriptor, &mut received, patience);
+        while let Some(piece) = download.next().await? {
+            bytes.truncate(usize::try_from(piece.at).unwrap_or_default());
+            bytes.extend_from_slice(&piece.bytes);
+        }
+        Ok(bytes.into())
+    }
+
+    /// Begins or continues to receive a layer. `received` is where it stands, and is kept up to date.
+    pub fn layer<'b>(&'b mut self, descriptor: &'b Descriptor, received: &'b mut Received) -> Download<'b, 'a> {
+        let patience = self.registries.layer;
+        Download::new(self, descriptor, received, patience)
+    }
+
+    async fn ask_for_blob(&mut self, digest: &str, from: u64, patience: Patience) -> Result<Answer, RegistryError> {
+        let path = format!("/v2/{}/blobs/{digest}", self.name);
+        self.fetch(&path, "*/*", from, patience).await
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod testing;
+#[cfg(test)]
+mod tests;

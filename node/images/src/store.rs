@@ -1,0 +1,420 @@
+//! The images of this node: configurations and references in `images/`, unpacked layers in `layers/`.
+//!
+//! A layer is stored under the digest of its content and unpacked once, however many images share it. While it is being
+//! unpacked, it has a name that no finished layer has. The index is replaced as a whole, after everything that it names
+//! is in place. So a crash can leave too much on the disk, but never too little, and opening the store removes the
+//! rest. `images/recipes/` has the [recipe](crate::archive::tar_split) of each layer, unless version 0.1 has stored that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Read, Seek};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use shoal_control::images::Usage;
+use shoal_protocol::WallTime;
+use shoal_protocol::image::{Reference, is_digest};
+
+use crate::archive::compression::{Form, decompress};
+use crate::archive::unpack::{LAYER_BYTES_MAX, unpack};
+use crate::error::ImageError;
+use crate::fs::{discard, read_json, remove_tree, write_json, write_json_durably};
+use crate::image_archive::{Archive, ArchivedImage};
+use crate::info::{ImageDetails, ImageInfo};
+use crate::temp_file::Incoming;
+
+mod commit;
+mod config;
+mod export;
+mod gc;
+mod remove;
+mod tag;
+
+pub use self::config::Config;
+pub use self::remove::{Aside, Changing, ContainerUsage, Hold};
+pub use export::Exported;
+
+/// Upper bound on a decompressed archive in bytes; larger ones are refused.
+pub const ARCHIVE_BYTES_MAX: u64 = 64 << 30;
+/// Upper bound on the layers of an image; the kernel mounts no more.
+const LAYERS_MAX: usize = 127;
+
+/// An image in the index. Its configuration is in a file of its own.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Record {
+    references: BTreeSet<String>,
+    /// Digests of the manifests and indexes that it was loaded with.
+    manifests: BTreeSet<String>,
+    layers: Vec<String>,
+    bytes: u64,
+    created: WallTime,
+    /// Its names at the registries that delivered it, as `NAME@DIGEST`; empty if it came from an archive.
+    #[serde(default)] // as are the fields that earlier versions did not write
+    sources: BTreeSet<String>,
+    #[serde(default)]
+    usage: Usage,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Index {
+    /// Images by identifier, which is `sha256:` and the digest of the configuration.
+    images: BTreeMap<String, Record>,
+}
+
+/// An image that a container can be made from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Image {
+    /// Identifier: `sha256:` and 64 hexadecimal digits.
+    pub id: String,
+    /// The part of its configuration that containers use.
+    pub config: Config,
+    /// Directories of its layers, lowest first.
+    pub layers: Vec<PathBuf>,
+}
+
+/// The images of a node. Calls block, and changes are made one at a time.
+pub struct ImageStore {
+    images: PathBuf,
+    layers: PathBuf,
+    index: Mutex<Index>,
+    /// Locked while layers are added or removed, so that loading the same image twice at once unpacks it once.
+    changing: Arc<tokio::sync::Mutex<()>>,
+    /// The layers that pulls count on, with the number of those pulls.
+    held: remove::Held,
+    counter: AtomicU64,
+}
+
+impl ImageStore {
+    /// Opens the images below a data directory and removes what a crash left. `used` are the layers of existing
+    /// containers, which stay.
+    pub fn open(data_dir: &Path, used: &BTreeSet<PathBuf>) -> Result<Self, ImageError> {
+        let images = data_dir.join("images");
+        let layers = data_dir.join("layers");
+        discard(&images.join("tmp"));
+        for directory in [&images.join("blobs/sha256"), &images.join("recipes"), &images.join("tmp"), &layers] {
+            fs::create_dir_all(directory)
+                .map_err(|error| ImageError::io(&format!("failed to create {}", directory.display()), error))?;
+        }
+        let index = read_json(&images.join("index.json"))
+            .map_err(|error| ImageError::io("failed to read the index of images", error))?
+            .unwrap_or_default();
+        let store = Self {
+            images,
+            layers,
+            index: Mutex::new(index),
+            changing: Arc::default(),
+            held: Arc::default(),
+            counter: AtomicU64::new(0),
+        };
+        store.sweep(used).map_err(|error| ImageError::io("failed to clean up images", error))?;
+        Ok(store)
+    }
+
+    /// Returns the number of bytes that are free on the disk; all if that is unknown.
+    pub fn free_bytes(&self) -> u64 {
+        rustix::fs::statvfs(&self.layers).map_or(u64::MAX, |space| space.f_bavail.saturating_mul(space.f_frsize))
+    }
+
+    /// Returns true if there is a layer whose content has this digest. An archive need not include it then.
+    pub fn has_layer(&self, diff_id: &str) -> bool {
+        let digits = diff_id.strip_prefix("sha256:").filter(|_| is_digest(diff_id));
+        digits.is_some_and(|digits| {
+            self.layers.join(digits).exists() && self.layers.join(format!("{digits}.size")).exists()
+        })
+    }
+
+    /// Creates a file for an archive that is being received. Dropping the result removes the file.
+    pub fn temp_file(&self) -> Result<Incoming, ImageError> {
+        let name = format!("incoming-{}", self.counter.fetch_add(1, Ordering::Relaxed));
+        Incoming::create(self.images.join("tmp").join(name))
+    }
+
+    /// Stores the images of an archive. Returns their references, or identifiers for images without any.
+    pub fn load(&self, incoming: Incoming) -> Result<Vec<String>, ImageError> {
+        self.load_with_blobs(incoming, &BTreeMap::new(), None)
+    }
+
+    /// Like [`Self::load`], for an archive whose `blobs` are in separate files, keyed by their path in the archive.
+    /// `source` is the image's name at the registry that it was pulled from, as `NAME@DIGEST`.
+    pub(crate) fn load_with_blobs(
+        &self,
+        incoming: Incoming,
+        blobs: &BTreeMap<String, Arc<Incoming>>,
+        source: Option<&str>,
+    ) -> Result<Vec<String>, ImageError> {
+        let _changing = self.changing.blocking_lock();
+        let mut unpacked = None;
+        let rewind = |mut file: &File| file.rewind().map_err(ImageError::archive);
+        rewind(&incoming.file)?;
+        let (form, decoder) = decompress(&incoming.file).map_err(ImageError::archive)?;
+        if form != Form::Plain {
+            let plain = self.temp_file()?;
+            let bytes = io::copy(&mut decoder.take(ARCHIVE_BYTES_MAX + 1), &mut &plain.file);
+            if bytes.map_err(ImageError::archive)? > ARCHIVE_BYTES_MAX {
+                return Err(ImageError::Invalid(format!("archive exceeds {ARCHIVE_BYTES_MAX} bytes")));
+            }
+            unpacked = Some(plain);
+        }
+        let plain = unpacked.as_ref().unwrap_or(&incoming);
+        rewind(&plain.file)?;
+        let file = plain.file.try_clone().map_err(ImageError::archive)?;
+        let archive = Archive::open(file)?.with_members(blobs);
+        self.store_or_discard(&archive, &archive.images()?, source)
+    }
+
+    /// Stores images whose layers are in an archive or here, all or none. The caller has the lock for changes.
+    fn store_or_discard(
+        &self,
+        archive: &Archive,
+        images: &[ArchivedImage],
+        source: Option<&str>,
+    ) -> Result<Vec<String>, ImageError> {
+        let mut fresh = Vec::new();
+        let stored = self.store_all(archive, images, source, &mut fresh);
+        if stored.is_err() {
+            // No image names these layers, and none can begin to while the caller has the lock.
+            for layer in fresh {
+                self.discard_layer(&layer);
+            }
+        }
+        stored
+    }
+
+    /// Stores images. Adds the layers that did not exist before to `fresh`.
+    fn store_all(
+        &self,
+        archive: &Archive,
+        images: &[ArchivedImage],
+        source: Option<&str>,
+        fresh: &mut Vec<String>,
+    ) -> Result<Vec<String>, ImageError> {
+        let mut index = self.index().clone();
+        let mut references = Vec::new();
+        for image in images {
+            references.extend(self.store(archive, image, source, &mut index, fresh)?);
+        }
+        // One flush is enough for all layers. The index must not name layers that a power loss can still remove.
+        File::open(&self.layers)
+            .and_then(|directory| Ok(rustix::fs::syncfs(directory)?))
+            .map_err(|error| ImageError::io("failed to write the image to disk", error))?;
+        self.replace_index(index)?;
+        Ok(references)
+    }
+
+    fn store(
+        &self,
+        archive: &Archive,
+        image: &ArchivedImage,
+        source: Option<&str>,
+        index: &mut Index,
+        fresh: &mut Vec<String>,
+    ) -> Result<Vec<String>, ImageError> {
+        let config: Config = serde_json::from_slice(&image.config)
+            .map_err(|error| ImageError::Invalid(format!("cannot read the configuration of the image: {error}")))?;
+        let diff_ids: Vec<&str> = config
+            .diff_ids()
+            .iter()
+            .map(|id| {
+                id.strip_prefix("sha256:").filter(|digits| {
+                    digits.len() == 64 && digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
+                })
+            })
+            .collect::<Option<_>>()
+            .ok_or_else(|| ImageError::Invalid("the image names a layer by something else than SHA-256".to_owned()))?;
+        if diff_ids.len() != image.layers.len() || diff_ids.len() > LAYERS_MAX {
+            let named = diff_ids.len();
+            let present = image.layers.len();
+            return Err(ImageError::Invalid(format!(
+                "the image names {named} layers, the archive has {present} (at most {LAYERS_MAX})"
+            )));
+        }
+        let parsed: Vec<Reference> =
+            image.references.iter().map(|text| Reference::parse(text)).collect::<Option<_>>().ok_or_else(|| {
+                ImageError::Invalid(format!("the archive has an invalid reference: {:?}", image.references))
+            })?;
+        let mut bytes = 0;
+        for (diff_id, member) in diff_ids.iter().zip(&image.layers) {
+            bytes += self.store_layer(archive, member, diff_id, fresh)?;
+        }
+        let digest = hex::encode(Sha256::digest(&image.config));
+        write_blob(&self.images.join("blobs/sha256").join(&digest), &image.config)
+            .map_err(|error| ImageError::io("failed to store the configuration of the image", error))?;
+
+        let id = format!("sha256:{digest}");
+        let names: Vec<String> = parsed.iter().filter_map(Reference::tagged).collect();
+        for record in index.images.values_mut() {
+            record.references.retain(|reference| !names.contains(reference));
+        }
+        let record = index.images.entry(id.clone()).or_insert_with(|| Record {
+            references: BTreeSet::new(),
+            manifests: BTreeSet::new(),
+            layers: diff_ids.iter().map(|id| (*id).to_owned()).collect(),
+            bytes,
+            created: config.created.as_deref().and_then(WallTime::parse).unwrap_or_default(),
+            sources: BTreeSet::new(),
+            usage: Usage::default(),
+        });
+        record.came_from(source);
+        record.references.extend(names.iter().cloned());
+        record.manifests.extend(image.digests.iter().cloned());
+        Ok(if names.is_empty() { vec![id] } else { names })
+    }
+
+    /// Unpacks a layer if it or its recipe does not exist yet. Returns the size of its archive in bytes.
+    fn store_layer(
+        &self,
+        archive: &Archive,
+        member: &str,
+        diff_id: &str,
+        fresh: &mut Vec<String>,
+    ) -> Result<u64, ImageError> {
+        let place = self.layers.join(diff_id);
+        let size = self.layers.join(format!("{diff_id}.size"));
+        let known = read_json(&size).map_err(|error| ImageError::io("failed to read a layer", error))?;
+        let known: Option<u64> = known.filter(|_| place.exists());
+        if let Some(bytes) = known.filter(|_| self.recipe(diff_id).exists() || archive.layer(member).is_err()) {
+            return Ok(bytes);
+        }
+        let partial = self.layers.join(format!("partial-{}", self.counter.fetch_add(1, Ordering::Relaxed)));
+        let recipe = self.temp_file()?;
+        let failed = |error: io::Error| ImageError::io("failed to store a layer", error);
+        fs::create_dir(&partial).map_err(failed)?;
+        let result = unpack(archive.layer(member)?, &partial, &recipe.file, LAYER_BYTES_MAX).and_then(|unpacked| {
+            if unpacked.diff_id != diff_id {
+                return Err(ImageError::Invalid(format!("layer {member} does not match its digest {diff_id}")));
+            }
+            // The index may name this layer already.
+            known.map_or(Ok(()), |_| recipe.file.sync_all()).map_err(failed)?;
+            fs::rename(&recipe.path, self.recipe(diff_id)).map_err(failed)?;
+            // Containers may use a layer that lacked only its recipe.
+            if known.is_none() {
+                write_json(&size, &unpacked.bytes).map_err(failed)?;
+                remove_tree(&place).map_err(failed)?;
+                fresh.push(diff_id.to_owned());
+                fs::rename(&partial, &place).map_err(failed)?;
+            }
+            Ok(unpacked.bytes)
+        });
+        discard(&partial);
+        // A layer works without its recipe.
+        result.or_else(|error| known.ok_or(error))
+    }
+
+    /// Returns true if [`ImageStore::find`] finds an image.
+    pub fn has(&self, image: &str) -> bool {
+        self.index().find(image).is_some()
+    }
+
+    /// Finds an image by reference, identifier or the beginning of an identifier.
+    pub fn find(&self, image: &str) -> Result<Image, ImageError> {
+        let (id, layers) = {
+            let index = self.index();
+            let id = index.find(image).ok_or_else(|| ImageError::Missing(image.to_owned()))?;
+            (id.clone(), index.images[&id].layers.clone())
+        };
+        let digest = id.trim_start_matches("sha256:");
+        let config = read_json(&self.images.join("blobs/sha256").join(digest))
+            .map_err(|error| ImageError::io("failed to read the configuration of the image", error))?
+            .ok_or_else(|| ImageError::Missing(image.to_owned()))?;
+        Ok(Image { id, config, layers: layers.iter().map(|layer| self.layers.join(layer)).collect() })
+    }
+
+    pub fn list(&self) -> Vec<ImageInfo> {
+        self.index().images.iter().map(|(id, record)| record.info(id)).collect()
+    }
+
+    /// Returns all details of an image, which is found as by [`ImageStore::find`].
+    pub fn details(&self, image: &str) -> Result<ImageDetails, ImageError> {
+        let (info, layers) = {
+            let index = self.index();
+            let id = index.find(image).ok_or_else(|| ImageError::Missing(image.to_owned()))?;
+            (index.images[&id].info(&id), index.images[&id].layers.clone())
+        };
+        let failed = |error| ImageError::io("failed to read the image", error);
+        let config = self.images.join("blobs/sha256").join(info.id.trim_start_matches("sha256:"));
+        let config = fs::read_to_string(config).map_err(failed)?;
+        let sized = |layer: String| {
+            let bytes = read_json(&self.layers.join(format!("{layer}.size")))?.unwrap_or_default();
+            Ok::<_, io::Error>((format!("sha256:{layer}"), bytes))
+        };
+        let layers = layers.into_iter().map(sized).collect::<Result<_, _>>().map_err(failed)?;
+        Ok(ImageDetails { info, config, layers })
+    }
+
+    fn recipe(&self, layer: &str) -> PathBuf {
+        self.images.join("recipes").join(layer)
+    }
+
+    fn index(&self) -> MutexGuard<'_, Index> {
+        self.index.lock()
+    }
+
+    fn replace_index(&self, index: Index) -> Result<(), ImageError> {
+        write_json_durably(&self.images.join("index.json"), &index)
+            .map_err(|error| ImageError::io("failed to write the index of images", error))?;
+        *self.index() = index;
+        Ok(())
+    }
+}
+
+impl Record {
+    /// Notes which registry has delivered the image; `None` if it came from an archive. Who loads one may know that the
+    /// registry is gone.
+    fn came_from(&mut self, source: Option<&str>) {
+        match source {
+            Some(source) => {
+                self.sources.insert(source.to_owned());
+                self.usage.is_pulled = true;
+            }
+            None => (self.sources, self.usage) = Default::default(),
+        }
+    }
+
+    fn info(&self, id: &str) -> ImageInfo {
+        ImageInfo {
+            id: id.to_owned(),
+            tags: self.references.iter().cloned().collect(),
+            digests: self.sources.iter().cloned().collect(),
+            size: self.bytes,
+            created: self.created,
+        }
+    }
+}
+
+impl Index {
+    fn find(&self, image: &str) -> Option<String> {
+        /// Minimum length of the beginning of an identifier. Docker accepts fewer digits, but those could also be the
+        /// name of an image.
+        const PREFIX_DIGITS_MIN: usize = 12;
+        if let Some(reference) = Reference::parse(image) {
+            let name = reference.tagged();
+            let by_name = self.images.iter().find(|(_, record)| match (&reference.digest, &name) {
+                (Some(digest), _) => record.manifests.contains(digest),
+                (None, Some(name)) => record.references.contains(name),
+                (None, None) => false,
+            });
+            if let Some((id, _)) = by_name {
+                return Some(id.clone());
+            }
+        }
+        let digits = image.strip_prefix("sha256:").unwrap_or(image);
+        if digits.len() < PREFIX_DIGITS_MIN || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return None;
+        }
+        let mut matching = self.images.keys().filter(|id| id.trim_start_matches("sha256:").starts_with(digits));
+        matching.next().filter(|_| matching.next().is_none()).cloned()
+    }
+}
+
+fn write_blob(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let partial = path.with_extension("partial");
+    fs::write(&partial, bytes)?;
+    fs::rename(partial, path)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,166 @@
+//! Gives images and layers back as the archives that they came in. Sources: OCI image specification 1.1, "Image
+//! Layout"; Docker image specification 1.3, which adds `manifest.json`.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Write};
+
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+use shoal_protocol::image::Reference;
+
+use super::{Changing, Hold, ImageStore};
+use crate::archive::tar_split::assemble;
+use crate::error::ImageError;
+use crate::info::ImageDetails;
+use crate::manifest::{INDEX_TYPE, MANIFEST_TYPE};
+
+/// Size of a block of an archive in bytes.
+const BLOCK_BYTES: usize = 512;
+
+/// An image whose layers stay until this is dropped.
+pub struct Exported {
+    pub details: ImageDetails,
+    /// The names by which it was asked for.
+    pub tags: Vec<String>,
+    _layers: Vec<Hold>,
+}
+
+impl ImageStore {
+    /// Keeps a layer whose archive can be written; `None` if there is none.
+    pub fn hold_with_recipe(&self, diff_id: &str) -> Option<Hold> {
+        self.hold(diff_id).filter(|_| self.recipe(diff_id.trim_start_matches("sha256:")).exists())
+    }
+
+    /// Writes the archive of a layer that the caller holds.
+    pub fn write_layer(&self, diff_id: &str, out: impl Write) -> io::Result<()> {
+        let layer = diff_id.trim_start_matches("sha256:");
+        assemble(File::open(self.recipe(layer))?, &self.layers.join(layer), diff_id, out)
+    }
+
+    /// Finds the images that names mean. As with Docker, a name without a tag means all tags of its repository.
+    pub fn export(&self, names: &[String]) -> Result<Vec<Exported>, ImageError> {
+        let mut wanted: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for name in names {
+            for (id, tag) in self.meant(name)? {
+                let tags = wanted.entry(id).or_default();
+                tags.extend(tag.filter(|tag| !tags.contains(tag)));
+            }
+        }
+        let export = |(id, tags): (String, Vec<String>)| {
+            let details = self.details(&id)?;
+            let held = details.layers.iter().map(|(layer, _)| self.hold_with_recipe(layer)).collect::<Option<_>>();
+            let name = tags.first().unwrap_or(&id);
+            let text = format!("an earlier version of shoal has stored the image {name}: pull or load it again first");
+            Ok(Exported { _layers: held.ok_or(ImageError::InUse(text))?, details, tags })
+        };
+        wanted.into_iter().map(export).collect()
+    }
+
+    /// Returns the identifiers of the images that a name means, each with the tag that leads to it.
+    fn meant(&self, name: &str) -> Result<Vec<(String, Option<String>)>, ImageError> {
+        let index = self.index();
+        let reference = Reference::parse(name);
+        let tagged = reference.as_ref().and_then(Reference::tagged);
+        let is_bare = reference.is_some_and(|reference| reference.clone().with_default_tag() != reference);
+        let repository = |tag: &str| tag.rsplit_once(':').map(|(repository, _)| repository.to_owned());
+        let is_meant = |tag: &str| {
+            tagged.as_deref().is_some_and(|own| own == tag || is_bare && repository(own) == repository(tag))
+        };
+        let tags = index.images.iter().flat_map(|(id, record)| record.references.iter().map(move |tag| (id, tag)));
+        let found: Vec<_> =
+            tags.filter(|(_, tag)| is_meant(tag)).map(|(id, tag)| (id.clone(), Some(tag.clone()))).collect();
+        if found.is_empty() || name.contains('@') {
+            return Ok(vec![(index.find(name).ok_or_else(|| ImageError::Missing(name.to_owned()))?, None)]);
+        }
+        Ok(found)
+    }
+
+    /// Writes images as `docker save` does.
+    pub fn write_archive(&self, images: &[Exported], mut out: impl Write) -> io::Result<()> {
+        let mut documents = BTreeMap::new();
+        let mut listed = Vec::new();
+        let mut indexed = Vec::new();
+        for Exported { details: ImageDetails { info, config, layers }, tags, .. } in images {
+            let layer =
+                |(digest, size): &(String, u64)| descriptor("application/vnd.oci.image.layer.v1.tar", digest, *size);
+            let manifest = json!({
+                "schemaVersion": 2,
+                "mediaType": MANIFEST_TYPE,
+                "config": descriptor("application/vnd.oci.image.config.v1+json", &info.id, config.len() as u64),
+                "layers": layers.iter().map(layer).collect::<Vec<_>>(),
+            })
+            .to_string();
+            let digest = format!("sha256:{}", hex::encode(Sha256::digest(&manifest)));
+            let entry = descriptor(MANIFEST_TYPE, &digest, manifest.len() as u64);
+            indexed.extend(tags.is_empty().then(|| entry.clone()));
+            indexed.extend(tags.iter().filter_map(|tag| named(entry.clone(), tag)));
+            let paths: Vec<String> = layers.iter().map(|(digest, _)| blob(digest)).collect();
+            let tags = Some(tags).filter(|tags| !tags.is_empty());
+            listed.push(json!({"Config": blob(&info.id), "RepoTags": tags, "Layers": paths}));
+            documents.extend([(blob(&info.id), config.clone()), (blob(&digest), manifest)]);
+        }
+        let index = json!({"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": indexed});
+        let top = [
+            ("index.json", index),
+            ("manifest.json", listed.into()),
+            ("oci-layout", json!({"imageLayoutVersion": "1.0.0"})),
+        ];
+        documents.extend(top.map(|(path, document)| (path.to_owned(), document.to_string())));
+        let layers: BTreeMap<_, _> = images.iter().flat_map(|image| image.details.layers.iter().cloned()).collect();
+        for (digest, bytes) in layers {
+            member(&mut out, &blob(&digest), bytes, |out| self.write_layer(&digest, out))?;
+        }
+        // These come last, so that an archive that breaks off has no image.
+        for (path, text) in documents {
+            member(&mut out, &path, text.len() as u64, |out| out.write_all(text.as_bytes()))?;
+        }
+        out.write_all(&[0; 2 * BLOCK_BYTES])
+    }
+
+    /// Notes the name under which a registry has an image now, as `NAME@DIGEST`.
+    pub fn note_pushed(&self, id: &str, source: &str, _: &Changing) -> Result<(), ImageError> {
+        let mut index = self.index().clone();
+        let Some(record) = index.images.get_mut(id) else { return Ok(()) };
+        record.manifests.extend(source.split_once('@').map(|(_, digest)| digest.to_owned()));
+        record.sources.insert(source.to_owned());
+        self.replace_index(index)
+    }
+}
+
+fn descriptor(media_type: &str, digest: &str, size: u64) -> Value {
+    json!({"mediaType": media_type, "digest": digest, "size": size})
+}
+
+/// Gives an entry of an index a name, for containerd and for tools of the OCI.
+fn named(mut entry: Value, tag: &str) -> Option<Value> {
+    let reference = Reference::parse(tag)?;
+    let full = format!("{}/{}:{}", reference.registry(), reference.repository(), reference.version());
+    entry["annotations"] =
+        json!({"io.containerd.image.name": full, "org.opencontainers.image.ref.name": reference.version()});
+    Some(entry)
+}
+
+fn blob(digest: &str) -> String {
+    format!("blobs/{}", digest.replacen(':', "/", 1))
+}
+
+/// Writes a file of an archive, whose content `write` writes.
+fn member<W: Write>(
+    out: &mut W,
+    path: &str,
+    bytes: u64,
+    write: impl FnOnce(&mut W) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut header = tar::Header::new_gnu();
+    header.set_path(path)?;
+    header.set_size(bytes);
+    header.set_mode(0o644);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_cksum();
+    out.write_all(header.as_bytes())?;
+    write(out)?;
+    let padding = bytes.next_multiple_of(BLOCK_BYTES as u64) - bytes;
+    out.write_all(&[0; BLOCK_BYTES][..padding as usize])
+}

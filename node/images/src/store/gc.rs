@@ -1,0 +1,69 @@
+//! Removes images that nothing needs, one at a time. [`shoal_control::images`] decides which.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_control::images::{Reason, Room, Rules, Usage, mark_needed, superfluous};
+use shoal_protocol::WallTime;
+
+use super::{Aside, Changing, ContainerUsage, ImageStore};
+use crate::error::ImageError;
+
+/// An image that is gone.
+pub struct Removed {
+    /// Its names, or its identifier if it had none.
+    pub name: String,
+    pub reason: Reason,
+    pub layers: Aside,
+}
+
+impl ImageStore {
+    /// Notes which images are needed, and removes the next one that is not; `None` if all stay. `wanted` are references
+    /// of images that are needed besides those of the containers.
+    pub fn remove_idle(
+        &self,
+        wanted: &BTreeSet<String>,
+        uses: &ContainerUsage,
+        rules: &Rules,
+        now: WallTime,
+        changing: &Changing,
+    ) -> Result<Option<Removed>, ImageError> {
+        let mut index = self.index().clone();
+        let wanted = wanted.iter().filter_map(|reference| index.find(reference));
+        let needed: BTreeSet<String> = uses.images.keys().cloned().chain(wanted).collect();
+        let usage = |(id, record): (&String, &super::Record)| (id.clone(), record.usage.clone());
+        let mut images: BTreeMap<String, Usage> = index.images.iter().map(usage).collect();
+        mark_needed(&mut images, &needed, now);
+        let next = superfluous(&images, self.disk_space(), rules, now);
+        let mut is_changed = false;
+        for (id, record) in &mut index.images {
+            let noted = images.remove(id).unwrap_or_default();
+            is_changed |= record.usage != noted;
+            record.usage = noted;
+        }
+        if is_changed {
+            self.replace_index(index)?;
+        }
+        let Some((id, reason)) = next else { return Ok(None) };
+        let name = self.name(&id);
+        let (_, layers) = self.remove(&id, uses, false, changing)?;
+        Ok(Some(Removed { name, reason, layers }))
+    }
+
+    /// Returns the names of an image, or its identifier if it has none.
+    fn name(&self, id: &str) -> String {
+        let index = self.index();
+        let record = index.images.get(id);
+        let names: Vec<&str> = record
+            .iter()
+            .flat_map(|record| record.references.iter().chain(&record.sources))
+            .map(String::as_str)
+            .collect();
+        if names.is_empty() { id.to_owned() } else { names.join(", ") }
+    }
+
+    /// Returns the room on the disk. If that is unknown, there is enough.
+    pub fn disk_space(&self) -> Room {
+        let total = rustix::fs::statvfs(&self.layers).map_or(0, |space| space.f_blocks.saturating_mul(space.f_frsize));
+        Room { free: self.free_bytes(), total }
+    }
+}

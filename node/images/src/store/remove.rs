@@ -1,0 +1,195 @@
+//! Removes images, and the layers that no other image and no container needs.
+//!
+//! Containers need layers alone. So an image whose containers have all stopped can go, and they keep their files.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use parking_lot::Mutex;
+use shoal_protocol::image::Reference;
+
+use super::ImageStore;
+use crate::error::ImageError;
+use crate::fs::discard;
+use crate::info::RemovedImage;
+
+/// Permission to change images, which one caller has at a time.
+pub type Changing = tokio::sync::OwnedMutexGuard<()>;
+
+/// Beginning of the names of layers that are about to be removed. No layer is called so.
+const ASIDE: &str = "removed-";
+
+/// What the containers of this node use.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ContainerUsage {
+    /// Identifiers of the images of containers, with true if one of those containers runs.
+    pub images: BTreeMap<String, bool>,
+    /// Directories of their layers.
+    pub layers: BTreeSet<PathBuf>,
+}
+
+/// The layers that pulls count on, with the number of those pulls.
+pub(super) type Held = Arc<Mutex<BTreeMap<String, usize>>>;
+
+/// Keeps a layer until this is dropped, although perhaps no image has it any more.
+#[derive(Debug)]
+pub struct Hold {
+    layer: String,
+    held: Held,
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        let mut held = self.held.lock();
+        if let Entry::Occupied(mut pulls) = held.entry(self.layer.clone()) {
+            *pulls.get_mut() -= 1;
+            if *pulls.get() == 0 {
+                pulls.remove();
+            }
+        }
+    }
+}
+
+/// Layers that nothing needs any more. They still take their room.
+#[must_use = "they are only removed when they are emptied"]
+#[derive(Debug, Default)]
+pub struct Aside(Vec<PathBuf>);
+
+impl Aside {
+    /// Removes the layers. This may take long, and needs no lock.
+    pub fn delete(self) {
+        for layer in self.0 {
+            discard(&layer);
+        }
+    }
+}
+
+impl ContainerUsage {
+    /// Fails if a running container keeps the image, or, unless `force` is set, one that has stopped.
+    fn check(&self, image: &str, id: &str, force: bool) -> Result<(), ImageError> {
+        match self.images.get(id) {
+            Some(true) => Err(ImageError::InUse(format!(
+                "image {image} is used by a running container: first remove its service, or update that to another image"
+            ))),
+            Some(false) if !force => Err(ImageError::InUse(format!(
+                "image {image} is used by a container that has stopped: remove it with --force"
+            ))),
+            Some(false) | None => Ok(()),
+        }
+    }
+}
+
+impl ImageStore {
+    /// Waits until no image is stored or removed, and keeps it so.
+    pub async fn lock_changes(&self) -> Changing {
+        Arc::clone(&self.changing).lock_owned().await
+    }
+
+    /// Removes a reference, and the image with its last one. Fails if containers use the image; `force` removes it if
+    /// they have all stopped.
+    pub fn remove(
+        &self,
+        image: &str,
+        uses: &ContainerUsage,
+        force: bool,
+        _: &Changing,
+    ) -> Result<(RemovedImage, Aside), ImageError> {
+        let mut index = self.index().clone();
+        let id = index.find(image).ok_or_else(|| ImageError::Missing(image.to_owned()))?;
+        let Some(record) = index.images.get_mut(&id) else { return Err(ImageError::Missing(image.to_owned())) };
+        let name = Reference::parse(image).and_then(|reference| reference.tagged());
+        let name = name.filter(|name| record.references.remove(name));
+        let mut removed = RemovedImage { untagged: name.into_iter().collect(), deleted: None };
+        if removed.untagged.is_empty() || record.references.is_empty() {
+            uses.check(image, &id, force)?;
+            removed.untagged.extend(index.images.remove(&id).into_iter().flat_map(|record| record.references));
+            removed.deleted = Some(id);
+        }
+        self.replace_index(index)?;
+        let aside = self.set_aside(&uses.layers).map_err(|error| ImageError::io("failed to clean up images", error))?;
+        Ok((removed, aside))
+    }
+
+    /// Keeps a layer whose content has this digest, so that an archive need not include it; `None` if there is none.
+    pub fn hold(&self, diff_id: &str) -> Option<Hold> {
+        let layer = diff_id.strip_prefix("sha256:")?.to_owned();
+        // The lock keeps the layer from being removed between both steps.
+        let mut held = self.held.lock();
+        if !self.has_layer(diff_id) {
+            return None;
+        }
+        *held.entry(layer.clone()).or_default() += 1;
+        Some(Hold { layer, held: Arc::clone(&self.held) })
+    }
+
+    /// Removes a layer that is not in use.
+    pub(super) fn discard_layer(&self, layer: &str) {
+        self.forget_layer(layer);
+        discard(&self.layers.join(layer));
+    }
+
+    /// Removes the size and the recipe of a layer: without the size, the rest does not count as a layer.
+    fn forget_layer(&self, layer: &str) {
+        discard(&self.layers.join(format!("{layer}.size")));
+        discard(&self.recipe(layer));
+    }
+
+    /// Removes what neither the index nor a container names, and also what an earlier process left half done.
+    pub(super) fn sweep(&self, used: &BTreeSet<PathBuf>) -> io::Result<()> {
+        self.set_aside(used)?.delete();
+        for entry in fs::read_dir(&self.layers)? {
+            let entry = entry?;
+            if entry.file_name().to_string_lossy().starts_with(ASIDE) {
+                discard(&entry.path());
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes away the names of layers that neither the index nor a container names, and removes configurations that the
+    /// index does not name.
+    fn set_aside(&self, used: &BTreeSet<PathBuf>) -> io::Result<Aside> {
+        let index = self.index().clone();
+        let layers: BTreeSet<&String> = index.images.values().flat_map(|record| &record.layers).collect();
+        let held = self.held.lock();
+        let mut superfluous = BTreeSet::new();
+        for entry in fs::read_dir(&self.layers)? {
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            let layer = name.trim_end_matches(".size").to_owned();
+            let is_needed =
+                layers.contains(&layer) || used.contains(&self.layers.join(&layer)) || held.contains_key(&layer);
+            if !is_needed && !layer.starts_with(ASIDE) {
+                superfluous.insert(layer);
+            }
+        }
+        let aside = superfluous.iter().filter_map(|layer| self.set_layer_aside(layer)).collect();
+        drop(held);
+        for entry in fs::read_dir(self.images.join("blobs/sha256"))? {
+            let entry = entry?;
+            if !index.images.contains_key(&format!("sha256:{}", entry.file_name().to_string_lossy())) {
+                discard(&entry.path());
+            }
+        }
+        Ok(Aside(aside))
+    }
+
+    /// Returns the new place of a layer; `None` if it had to be removed where it was, or is gone.
+    fn set_layer_aside(&self, layer: &str) -> Option<PathBuf> {
+        self.forget_layer(layer);
+        let place: &Path = &self.layers.join(layer);
+        let aside = self.layers.join(format!("{ASIDE}{}", self.counter.fetch_add(1, Ordering::Relaxed)));
+        match fs::rename(place, &aside) {
+            Ok(()) => Some(aside),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(_) => {
+                discard(place);
+                None
+            }
+        }
+    }
+}

@@ -52,14 +52,21 @@ pub(super) async fn sort(
     Ok(())
 }
 
-/// Returns a warning for each container that was set aside.
+/// Returns a warning for each container that was set aside, or one that says that they cannot be listed.
 pub(super) fn damaged(data_dir: &Path) -> Vec<String> {
-    let entries = fs::read_dir(data_dir.join(DAMAGED)).into_iter().flatten().flatten();
+    let directory = data_dir.join(DAMAGED);
     let tell = |entry: fs::DirEntry| {
         let path = entry.path().display().to_string();
         format!("a container of this node was damaged; what it wrote is in {path}/upper: save that, then remove {path}")
     };
-    entries.map(tell).collect()
+    match fs::read_dir(&directory).and_then(|entries| entries.map(|entry| entry.map(tell)).collect()) {
+        Ok(warnings) => warnings,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        Err(error) => {
+            let path = directory.display();
+            vec![format!("failed to list the damaged containers of this node: {error}; check {path} for files to save")]
+        }
+    }
 }
 
 /// Kills the processes of a container without its bundle. Its control group is below that of the node and has the
@@ -87,4 +94,24 @@ fn set_aside(directory: &BundleDir, task: TaskId, data_dir: &Path, error: &io::E
     tracing::error!(%error, place = %place.display(), "a container is damaged: it was ended, and is set aside with its files");
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir.join(DAMAGED));
     made.and_then(|()| fs::rename(&directory.0, place)).map_err(failed("failed to set a damaged container aside"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_directory_of_damaged_containers_is_reported() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let directory = data_dir.path().join(DAMAGED);
+        assert!(damaged(data_dir.path()).is_empty());
+
+        // Unlike missing permissions, this stops root too.
+        fs::write(&directory, "").unwrap();
+        assert!(matches!(&damaged(data_dir.path())[..], [warning] if warning.starts_with("failed to list")));
+
+        fs::remove_file(&directory).unwrap();
+        fs::create_dir_all(directory.join("task")).unwrap();
+        assert!(matches!(&damaged(data_dir.path())[..], [warning] if warning.contains("damaged/task/upper")));
+    }
 }

@@ -10,7 +10,6 @@
 //! Differences from Docker Engine: 32-bit programs do not run, and an image's volumes are directories of the container.
 
 use std::net::Ipv4Addr;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -19,26 +18,29 @@ use parking_lot::Mutex;
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::{ContainerPlan, Found, FoundState, Running};
 pub use shoal_images::{platform_architecture, registry};
-use shoal_network::overlay::Overlay;
+use shoal_protocol::TaskId;
 use shoal_protocol::docker_api::ContainerStats;
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::spec::Mount;
 use shoal_protocol::subnet::Subnet;
-use shoal_protocol::{ClusterId, NodeId, TaskId};
 use tokio::io::AsyncRead;
 use tokio::sync::OnceCell;
 
 use self::bundle::{Bundle, BundleDir, State};
-use self::confinement::Confinement;
-use self::life::{Life, Remains, clear, read_state};
-use self::network::{Network, loopback};
-use self::program::SealedProgram;
-use self::registry::Insecure;
+pub use self::config::EmbeddedConfig;
+use self::container::lifecycle::{self, Life, Remains, clear, read_state};
+use self::container::{health, logs, write_limit};
+use self::error::failed;
+use self::network::{Network, dns};
+use self::prepare::confinement::Confinement;
+use self::prepare::{resolve, settings};
+use self::process::sealed_exe::SealedProgram;
 use self::standalone::Kept;
 pub use self::storage::{Storage, StorageOnDemand};
 use self::subnet::Addresses;
-use self::supervisor::rehearsal::rehearse;
-use self::supervisor::{SuperviseError, trial};
+use self::supervisor::error::SuperviseError;
+use self::supervisor::host_check;
+use self::supervisor::preflight::rehearse;
 use crate::driver::exec::{Launched, Program};
 use crate::driver::inventory::Inventory;
 use crate::driver::keeper::Keeper;
@@ -49,71 +51,25 @@ use crate::driver::{
     remove_all,
 };
 
-mod attaching;
 pub mod bundle;
-mod by_hand;
 pub mod cgroup;
-mod confinement;
-mod copy;
-mod counters;
-mod descriptors;
-pub mod device;
-mod diff;
-mod exec;
-mod health;
-mod inventory;
-mod launch;
-mod life;
-mod logs;
+mod clock;
+mod config;
+mod container;
+mod error;
 pub(crate) mod network;
-mod plan;
+mod prepare;
 pub mod process;
-mod processes;
-pub mod program;
-pub mod settings;
+mod recovery;
 pub mod shutdown;
-mod sorting;
 mod standalone;
-mod stats;
 mod storage;
 pub mod subnet;
 pub mod supervisor;
 pub mod volumes;
-mod write_limit;
 
 /// Error text for a container whose health cannot be read.
 const HEALTH_FAILED: &str = "failed to read the container's health";
-
-/// The configuration of a node's embedded driver.
-#[derive(Debug, Clone)]
-pub struct EmbeddedConfig {
-    /// Directory for images, volumes and containers.
-    pub data_dir: PathBuf,
-    pub node: NodeId,
-    /// The node's cluster. Containers of another cluster that are in the data directory are removed.
-    pub cluster: ClusterId,
-    /// Host name of the node, for messages.
-    pub hostname: String,
-    /// The range of the containers' addresses; the node takes one /24 of it.
-    pub container_pool: Subnet,
-    /// Registries that need neither a valid certificate nor TLS.
-    pub insecure_registries: Vec<Insecure>,
-    /// The node's part of the cluster's networks.
-    pub overlay: Overlay,
-    /// The program with the subcommand `supervise`: `shoald` itself. Supervisors run from a copy of it.
-    pub supervisor_exe: PathBuf,
-    /// Limit on the processes of a container whose service sets none; 0 means half of what the machine can have.
-    pub processes: u64,
-    /// Limit on what a container writes outside of its volumes; 0 means none.
-    pub write_limit_bytes: u64,
-}
-
-impl EmbeddedConfig {
-    /// Returns true if a container was made by this node in its present cluster.
-    fn has_made(&self, bundle: &Bundle) -> bool {
-        bundle.plan.node == self.node && bundle.cluster == self.cluster
-    }
-}
 
 /// The driver without an engine. See the module's documentation.
 pub struct EmbeddedDriver {
@@ -148,7 +104,7 @@ impl EmbeddedDriver {
         let network = Arc::new(network);
         Network::keep_rules(&network);
         let remains = Remains::default();
-        sorting::sort(&containers, &config, &network, &remains).await?;
+        recovery::sort(&containers, &config, &network, &remains).await?;
         let kept = Kept::open(&config, &containers).await?;
         let mut bundles = bundle::list(&containers).map_err(failed("failed to list containers"))?;
         // A standalone container has an address only while it runs.
@@ -158,14 +114,14 @@ impl EmbeddedDriver {
             let task = bundle.plan.task;
             if !bundle.plan.attachments.is_empty() {
                 network.adopt(&config.overlay, bundle, state.container.pid).await;
-            } else if let Err(error) = loopback::answer(directory, bundle, state.supervisor.pid).await {
+            } else if let Err(error) = dns::answer(directory, bundle, state.supervisor.pid).await {
                 tracing::warn!(%task, %error, "failed to start the DNS server of a container");
             }
         }
         let addresses = bundles.iter().map(|(_, bundle)| bundle.address).collect();
         let addresses = Mutex::new(Addresses::new(network.subnet(), addresses));
         let data_dir = config.data_dir.clone();
-        let obstacle = tokio::task::spawn_blocking(move || trial::obstacle(&data_dir));
+        let obstacle = tokio::task::spawn_blocking(move || host_check::obstacle(&data_dir));
         let obstacle = obstacle.await.map_err(failed("failed to try what containers need"))?;
         if let Some(obstacle) = &obstacle {
             tracing::error!("no container can start on this node: {obstacle}");
@@ -196,7 +152,7 @@ impl EmbeddedDriver {
         volumes::check(plan)?;
         settings::check(plan, is_privileged)?;
         let image = self.storage.images.find(&plan.spec.image).map_err(|error| self.storage.image_error(error))?;
-        plan::resolve(plan, &image, &self.config, self.network.subnet()).map(|bundle| self.confinement.apply(bundle))
+        resolve::resolve(plan, &image, &self.config, self.network.subnet()).map(|bundle| self.confinement.apply(bundle))
     }
 
     /// Returns the program from which processes enter containers.
@@ -205,7 +161,7 @@ impl EmbeddedDriver {
         let copy = || async {
             let program = self.config.supervisor_exe.clone();
             let containers = self.storage.containers.clone();
-            let copy = move || SealedProgram::copy_of(&program, life::supervisors(&containers)?);
+            let copy = move || SealedProgram::copy_of(&program, lifecycle::supervisors(&containers)?);
             tokio::task::spawn_blocking(copy).await.map_err(failed(what))?.map_err(failed(what))
         };
         self.program.get_or_try_init(copy).await
@@ -247,7 +203,7 @@ impl Driver for EmbeddedDriver {
     }
 
     fn damages(&self) -> Vec<String> {
-        sorting::damaged(&self.config.data_dir)
+        recovery::damaged(&self.config.data_dir)
     }
 
     fn limitation(&self) -> Option<String> {
@@ -259,7 +215,7 @@ impl Driver for EmbeddedDriver {
         let removed = self.kept.close().await.and(remove_all(self).await);
         let network = self.network.remove().await.map_err(failed("failed to remove the containers' network"));
         let closed = self.config.overlay.close().await.map_err(failed("failed to remove the cluster's networks"));
-        let groups = cgroup::remove_empty_parents(&node_group(self.config.node));
+        let groups = cgroup::remove_empty_parents(&cgroup::node_group(self.config.node));
         removed.and(network).and(closed).and(groups.map_err(failed("failed to remove control groups")))
     }
 
@@ -353,7 +309,7 @@ impl Driver for EmbeddedDriver {
         let Life::Running(state) = read_state(&directory).map_err(failed("failed to look at container"))? else {
             return Ok(());
         };
-        life::stop(&bundle, &state).await
+        lifecycle::stop(&bundle, &state).await
     }
 
     async fn remove(&self, task: TaskId) -> Result<(), DriverError> {
@@ -430,13 +386,4 @@ impl Driver for EmbeddedDriver {
 
 fn running(directory: &BundleDir, bundle: &Bundle, state: &State) -> Result<Running, DriverError> {
     bundle.running(directory, state).map_err(failed(HEALTH_FAILED))
-}
-
-fn node_group(node: NodeId) -> String {
-    format!("shoal/{node}")
-}
-
-fn failed<E: Into<Box<dyn std::error::Error + Send + Sync>>>(what: &str) -> impl FnOnce(E) -> DriverError {
-    let what = what.to_owned();
-    move |error| DriverError::Failed { what, source: error.into() }
 }

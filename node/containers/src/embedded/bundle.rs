@@ -17,7 +17,6 @@ use std::fs::{self, File};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -30,8 +29,9 @@ use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::{ClusterId, TaskId, WallTime};
 
 use super::cgroup::Bounds;
+use super::clock::wall_now;
+use super::prepare::settings::LogLimits;
 use super::process;
-use super::settings::LogLimits;
 use super::volumes::VolumeDir;
 use crate::driver::data::keeps_data;
 use crate::driver::inventory::CheckTotals;
@@ -395,12 +395,6 @@ fn list_with(containers: &Path, on_damage: fn(io::Error) -> io::Result<()>) -> i
     }
     found.sort_by_key(|(_, bundle)| bundle.plan.task);
     Ok(found)
-}
-
-/// Returns the current time.
-pub fn wall_now() -> WallTime {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
-    WallTime(u64::try_from(since.as_nanos()).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]

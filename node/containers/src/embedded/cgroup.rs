@@ -11,7 +11,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
+use shoal_protocol::NodeId;
 
+pub(super) mod counters;
 mod freezer;
 mod limits;
 
@@ -20,6 +22,11 @@ pub use limits::{Bounds, CPU_PERIOD_MICROS};
 
 /// Time limit for the kernel to empty a group whose processes were killed.
 const EMPTY_MAX: Duration = Duration::from_secs(5);
+
+/// Returns the path of the cgroup that contains those of a node's containers.
+pub fn node_group(node: NodeId) -> String {
+    format!("shoal/{node}")
+}
 
 /// Returns the mount points of all hierarchies. Source: proc_pid_mountinfo(5).
 fn hierarchies() -> io::Result<Vec<PathBuf>> {

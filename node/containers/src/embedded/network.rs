@@ -1,5 +1,5 @@
 //! The node's side of its containers' network: a bridge, a pair of virtual interfaces for each container, and the
-//! connection to other networks (see [`world`]).
+//! connection to other networks (see [`nat`]).
 //!
 //! From outside of this host only answers reach containers: published ports are served by the daemon's ingress. Several
 //! nodes may share a host, so every name includes the node's identifier.
@@ -37,11 +37,11 @@ use tokio::time::{Instant, sleep};
 
 use super::bundle::Bundle;
 use super::subnet::{Addresses, NODE_PREFIX, choose};
-use super::supervisor::INTERFACE;
+use super::supervisor::network::INTERFACE;
 
+pub mod dns;
 mod firewall;
-pub mod loopback;
-mod world;
+mod nat;
 
 /// Time limit for other nodes of this host to choose their blocks of addresses.
 const CHOICE_MAX: Duration = Duration::from_secs(10);
@@ -59,7 +59,7 @@ pub struct Network {
     /// The reason why containers cannot reach other networks; `None` if they can.
     cut_off: parking_lot::Mutex<Option<String>>,
     /// Whose packets the machine forwards; `None` if the node has no packet rules. Locked while they are changed.
-    forwarding: Mutex<Option<world::Forwarding>>,
+    forwarding: Mutex<Option<nat::Forwarding>>,
     /// True if the ingress opens the ports in host mode.
     has_host_ports: bool,
     /// True if what containers answer to any address returns to this machine.
@@ -123,7 +123,7 @@ impl Network {
         self.subnet
     }
 
-    /// Returns the addresses of containers if their answers to any other address return to this machine: see [`world`].
+    /// Returns the addresses of containers if their answers to any other address return to this machine: see [`nat`].
     pub fn returns_answers(&self) -> Option<Subnet> {
         self.returns_answers.load(Ordering::Relaxed).then_some(self.subnet)
     }

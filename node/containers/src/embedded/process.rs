@@ -12,6 +12,9 @@ use serde::{Deserialize, Serialize};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{Interest, Ready};
 
+pub(super) mod fd_passing;
+pub mod sealed_exe;
+
 /// A process, identified so that no other one is ever taken for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {

@@ -8,8 +8,9 @@ use std::path::Path;
 use futures::future::join_all;
 
 use super::bundle::{self, Bundle, BundleDir, State};
-use super::life::{Life, read_state, stop};
-use super::{DriverError, failed};
+use super::container::lifecycle::{Life, read_state, stop};
+use super::error::failed;
+use crate::driver::DriverError;
 
 /// Asks all containers in a data directory to end, each with its own stop signal, and kills those whose grace is over.
 /// Returns how many there were. After the boot, their tasks begin again as after a failure.

@@ -22,22 +22,23 @@ use shoal_protocol::spec::container::STDIN_ONCE;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::bridges::Bridges;
-use super::attaching::Early;
+use self::networks::Bridges;
 use super::bundle::{self, Bundle, BundleDir};
-use super::inventory::blocking;
-use super::life::{self, Life, read_state};
-use super::{EmbeddedConfig, failed, node_group};
+use super::cgroup::node_group;
+use super::config::EmbeddedConfig;
+use super::container::attach::Early;
+use super::container::lifecycle::{self, Life, read_state};
+use super::error::{blocking, failed};
 use crate::driver::keeper::{LocalEvent, Standing, Surroundings};
 use crate::driver::{DriverError, Exit};
 
-mod addressing;
-mod bridges;
-mod making;
-mod orders;
-mod rewiring;
-mod runs;
-mod watching;
+mod commands;
+mod connect;
+mod create;
+mod endpoints;
+mod networks;
+mod start;
+mod watcher;
 
 /// Upper bound on the grace of a container whose node leaves its cluster.
 const CLOSE_GRACE_MAX: Duration = Duration::from_secs(30);
@@ -147,13 +148,13 @@ impl Kept {
             let task = bundle.plan.task;
             let is_foreign = !config.has_made(&bundle);
             if let (Life::Running(state), true) = (look()?, is_foreign) {
-                life::stop(&bundle, &state).await?;
+                lifecycle::stop(&bundle, &state).await?;
             }
             let own = Own::new(directory.clone(), bundle, &look()?);
             let adopt = |bundle: &mut Bundle, standing: &mut Standing| {
                 (bundle.cluster, bundle.plan.node) = (config.cluster, config.node);
                 bundle.cgroup = format!("{}/{task}", node_group(config.node));
-                addressing::retain(bundle, standing, |_, endpoint| endpoint.is_local);
+                endpoints::retain(bundle, standing, |_, endpoint| endpoint.is_local);
             };
             if is_foreign {
                 own.change(adopt).await?;
@@ -181,7 +182,7 @@ impl Kept {
             let Life::Running(state) = own.life()? else { return Ok(()) };
             let mut bundle = Bundle::clone(&own.bundle());
             bundle.plan.stop_grace = bundle.plan.stop_grace.min(CLOSE_GRACE_MAX);
-            life::stop(&bundle, &state).await
+            lifecycle::stop(&bundle, &state).await
         };
         join_all(self.all().into_iter().map(stop)).await.into_iter().collect()
     }
@@ -218,7 +219,7 @@ impl Kept {
     /// Tells the router and the cluster which containers have which names and addresses.
     fn publish(&self) {
         // Under the lock of the channel, so that no older plan overtakes a newer one.
-        self.changed.send_modify(|()| self.overlay.apply_local(addressing::local_plan(&self.running())));
+        self.changed.send_modify(|()| self.overlay.apply_local(endpoints::local_plan(&self.running())));
     }
 
     fn emit(&self, event: LocalEvent) {

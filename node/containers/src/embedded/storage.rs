@@ -19,13 +19,15 @@ use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{OnceCell, watch};
 
-use super::bundle::{Bundle, BundleDir};
-use super::life::{Life, read_state};
-use super::{bundle, failed, volumes};
+use super::bundle::{self, Bundle, BundleDir};
+use super::container::lifecycle::{Life, read_state};
+use super::error::failed;
 use crate::driver::images::Neighbours;
 use crate::driver::{Arrived, DriverError, ImageInfo, RemovedImage};
 
 mod images;
+mod inventory;
+mod volumes;
 
 /// Time that a pull waits for room. Nobody may be there to make any.
 const CLEANING_MAX: Duration = Duration::from_secs(20);
@@ -96,7 +98,7 @@ impl Storage {
         }
         // Images contain set-user-ID programs, and output may contain secrets. So other users of this machine have no
         // access.
-        for private in ["containers", "images", "layers", volumes::DIRECTORY].map(|name| data_dir.join(name)) {
+        for private in ["containers", "images", "layers", super::volumes::DIRECTORY].map(|name| data_dir.join(name)) {
             fs::create_dir_all(&private)
                 .and_then(|()| fs::set_permissions(&private, fs::Permissions::from_mode(0o700)))
                 .map_err(failed(&format!("failed to create {}", private.display())))?;

@@ -30,39 +30,30 @@ use rustix::thread::{UnshareFlags, set_name, set_thread_groups, unshare_unsafe};
 use shoal_images::fs::{remove_tree, write_json};
 use shoal_protocol::spec::NodeNetwork;
 
+use self::error::SuperviseError;
+use self::rootfs::mounts;
+use self::security::{capabilities, seccomp};
+use self::stdio::{output, setup};
 use self::termination::Termination;
-use super::bundle::{
-    Bundle, BundleDir, CONNECTED, FOREIGN_CALL, FOREIGN_CALL_CODE, OUT_OF_MEMORY, Progress, State, wall_now,
-};
-use super::program::{self, SealedProgram};
+use super::bundle::{Bundle, BundleDir, CONNECTED, FOREIGN_CALL, FOREIGN_CALL_CODE, OUT_OF_MEMORY, Progress, State};
+use super::clock::wall_now;
+use super::process::sealed_exe::{self, SealedProgram};
 use super::{cgroup, process};
 
-pub mod access;
-mod audience;
-pub mod capabilities;
 pub mod check;
-pub mod console;
-mod enter;
+pub mod error;
 pub mod exec;
 mod executor;
 mod health;
-mod mounts;
-mod network;
-mod plumbing;
-mod privileged;
-mod pty;
-pub mod rehearsal;
-mod resolver;
-mod rootfs;
+pub mod host_check;
+pub mod network;
+mod nsenter;
+pub mod preflight;
+pub(super) mod rootfs;
 mod runtime_spec;
-mod seccomp;
-pub mod streams;
+pub mod security;
+pub mod stdio;
 mod termination;
-pub mod trial;
-mod volume;
-
-pub use network::INTERFACE;
-pub use resolver::{asks_daemon, write as write_names};
 
 /// The hidden subcommand of `shoald`.
 pub const SUBCOMMAND: &str = "supervise";
@@ -71,9 +62,6 @@ pub const SUBCOMMAND: &str = "supervise";
 /// directory.
 const CONTAINER_NAME: &str = "container";
 
-/// Files in a container's directory that are mounted over those of the same name in its `/etc`.
-pub const NETWORK_FILES: [&str; 3] = ["hosts", "hostname", "resolv.conf"];
-
 /// Setting that decides how soon the kernel kills this process when memory runs out.
 const OOM_SCORE: &str = "/proc/self/oom_score_adj";
 
@@ -81,26 +69,6 @@ const OOM_SCORE: &str = "/proc/self/oom_score_adj";
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Upper bound on a reported error in bytes.
 const ERROR_BYTES_MAX: u64 = 4096;
-
-/// The reason why a container does not run.
-#[derive(Debug, thiserror::Error)]
-pub enum SuperviseError {
-    /// The task's settings cannot work on any node.
-    #[error("{0}")]
-    Invalid(String),
-    /// The kernel or the runtime failed.
-    #[error("{0}")]
-    Failed(String),
-    /// Another supervisor has started the container, so nothing is wrong.
-    #[error("another supervisor has started the container")]
-    AlreadyStarted,
-}
-
-impl SuperviseError {
-    fn io(what: &str, error: impl Into<io::Error>) -> Self {
-        Self::Failed(format!("{what}: {}", error.into()))
-    }
-}
 
 /// Runs the subcommand. Must be called before any other thread is started.
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
@@ -163,7 +131,7 @@ fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
 fn stand_alone() -> Result<(), SuperviseError> {
     // A container could change a program that is not a sealed copy.
     SealedProgram::current().map_err(|error| SuperviseError::io("refused to enter a container", error))?;
-    let _ = set_name(program::COMMAND);
+    let _ = set_name(sealed_exe::COMMAND);
     // This only fails if the process leads a session already, and then it is not needed.
     let _ = setsid();
     umask(Mode::from_raw_mode(0o022));
@@ -191,7 +159,7 @@ fn lock(directory: &BundleDir, is_too_late: impl Fn() -> io::Result<bool>) -> Re
     }
 }
 
-fn start(directory: &BundleDir, bundle: &Bundle) -> Result<(Pid, streams::Streams), SuperviseError> {
+fn start(directory: &BundleDir, bundle: &Bundle) -> Result<(Pid, output::Streams), SuperviseError> {
     let apart = match bundle.plan.network {
         NodeNetwork::Host => UnshareFlags::NEWNS,
         NodeNetwork::Bridge | NodeNetwork::None => UnshareFlags::NEWNS | UnshareFlags::NEWNET,
@@ -285,7 +253,7 @@ fn limits_devices() -> bool {
 struct Created {
     container: Container,
     pid: Pid,
-    streams: streams::Streams,
+    streams: output::Streams,
     report: PipeReader,
 }
 
@@ -295,7 +263,7 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
         .map_err(|error| SuperviseError::Failed(format!("failed to compile the system call filter: {error}")))?;
     let (report, report_of_container) = pipe().map_err(failed)?;
     let bundle = prepared.bundle;
-    let (inside, outside) = plumbing::open(&bundle, prepared.uid).map_err(failed)?;
+    let (inside, outside) = setup::open(&bundle, prepared.uid).map_err(failed)?;
     let [stdin, stdout, stderr] = inside.streams;
     let (spec, capabilities) = runtime_spec::without_capabilities(prepared.spec)
         .ok_or_else(|| SuperviseError::Failed("the specification has no capabilities".to_owned()))?;
@@ -375,7 +343,7 @@ fn close_conversation() {
 
 fn wait(
     pid: Pid,
-    streams: streams::Streams,
+    streams: output::Streams,
     termination: &mut Termination,
     health: Option<health::Monitor>,
 ) -> io::Result<i32> {

@@ -4,7 +4,7 @@ use super::image::Image;
 
 mod defaults;
 mod layers;
-mod places;
+mod mount_points;
 
 /// How the container of a row ends.
 #[derive(Debug, Clone, Copy)]
@@ -45,5 +45,6 @@ const fn row(builder: &'static str, name: &'static str, make: fn(&mut Image), sh
 }
 
 pub fn all() -> Vec<Row> {
-    [layers::ROWS, places::ROWS, defaults::PROGRAMS, defaults::USERS, defaults::SURROUNDINGS, defaults::ENDS].concat()
+    [layers::ROWS, mount_points::ROWS, defaults::PROGRAMS, defaults::USERS, defaults::SURROUNDINGS, defaults::ENDS]
+        .concat()
 }

@@ -20,8 +20,9 @@ use shoal_protocol::registry_auth::RegistryAuth;
 use super::Storage;
 use crate::driver::DriverError;
 use crate::driver::images::{Images, NewImage, Pull, PushStep};
-use crate::embedded::bundle::wall_now;
-use crate::embedded::{diff, failed};
+use crate::embedded::clock::wall_now;
+use crate::embedded::container::diff;
+use crate::embedded::error::failed;
 
 /// Upper bound on the images that are remembered as asked for between two cleanings. Further ones are only protected by
 /// their services.
@@ -156,7 +157,7 @@ impl Storage {
     }
 
     /// Returns true if an image is there for a task, and keeps it until the next but one cleaning.
-    pub(in crate::embedded) fn has_for_task(&self, image: &str) -> bool {
+    pub(crate) fn has_for_task(&self, image: &str) -> bool {
         self.note_asked(image);
         self.images.has(image)
     }

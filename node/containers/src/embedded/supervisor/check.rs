@@ -16,12 +16,12 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};
 use shoal_control::task::health::{OUTPUT_BYTES_MAX, Policy};
 
-use super::enter::{Entry, enter};
+use super::nsenter::{Entry, enter};
 use super::rootfs::Root;
-use super::streams::pipe_for;
+use super::stdio::pipe_for;
 use super::{reap, runtime_spec};
 use crate::embedded::bundle::{Bundle, BundleDir};
-use crate::embedded::program::SealedProgram;
+use crate::embedded::process::sealed_exe::SealedProgram;
 
 /// The hidden subcommand of `shoald`.
 pub const SUBCOMMAND: &str = "check";

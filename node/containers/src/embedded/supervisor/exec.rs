@@ -17,13 +17,14 @@ use rustix::fs::{fchown, makedev};
 use rustix::process::{Pid, Uid};
 use shoal_control::task::life::shorten;
 
-use super::enter::{Entry, enter};
+use super::error::SuperviseError;
+use super::nsenter::{Entry, enter};
 use super::rootfs::{Root, User};
-use super::streams::pipe_for;
-use super::{ERROR_BYTES_MAX, SuperviseError, pty, reap, runtime_spec, stand_alone};
+use super::stdio::{pipe_for, pty};
+use super::{ERROR_BYTES_MAX, reap, runtime_spec, stand_alone};
 use crate::driver::exec::{Answer, Program};
 use crate::embedded::bundle::{Bundle, BundleDir};
-use crate::embedded::descriptors;
+use crate::embedded::process::fd_passing;
 
 /// The hidden subcommand of `shoald`.
 pub const SUBCOMMAND: &str = "exec";
@@ -50,7 +51,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 }
 
 fn answer(answer: &Answer, ends: &[OwnedFd]) -> io::Result<()> {
-    descriptors::send(io::stdin(), &serde_json::to_vec(answer)?, ends)
+    fd_passing::send(io::stdin(), &serde_json::to_vec(answer)?, ends)
 }
 
 /// Starts the program. Returns its process ID and the daemon's ends of its streams.

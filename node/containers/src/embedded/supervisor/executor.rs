@@ -11,9 +11,9 @@ use std::sync::Arc;
 use libcontainer::oci_spec::runtime::{LinuxCapabilities, Spec};
 use libcontainer::workload::{Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError};
 
-use super::enter::{give_up_rights, reset_signals};
-use super::pty::take_terminal;
-use super::seccomp::Filters;
+use super::nsenter::{give_up_rights, reset_signals};
+use super::security::seccomp::Filters;
+use super::stdio::pty::take_terminal;
 
 /// The runtime's last steps: gives up rights, and executes the program when the container is started. Errors in that
 /// are written to `report`, which is closed when the program is executed. So an end without any data means success.

@@ -14,9 +14,10 @@ use shoal_images::fs::write_json;
 use shoal_protocol::{Time, WallTime};
 
 use super::check;
-use crate::embedded::bundle::{BundleDir, CHECKS_KEPT, CheckRecord, HealthRecord, wall_now};
+use crate::embedded::bundle::{BundleDir, CHECKS_KEPT, CheckRecord, HealthRecord};
 use crate::embedded::cgroup;
-use crate::embedded::program::{self, SealedProgram};
+use crate::embedded::clock::wall_now;
+use crate::embedded::process::sealed_exe::{self, SealedProgram};
 
 /// Time after a check's own timeout at which its process is killed. Normally the process enforces the timeout itself.
 const EXTRA: Duration = Duration::from_secs(5);
@@ -136,7 +137,7 @@ impl Monitor {
 impl Running {
     fn begin(directory: &BundleDir, began: Time) -> io::Result<Self> {
         let mut child = Command::new(SealedProgram::current()?.path())
-            .arg0(program::NAME)
+            .arg0(sealed_exe::NAME)
             .arg(check::SUBCOMMAND)
             .arg(&directory.0)
             .env_clear()

@@ -6,8 +6,10 @@ use rtnetlink::{Handle, LinkUnspec};
 use shoal_network::interfaces::{bring_up_attachment, bring_up_interface, disable_ipv6, lead_out, set_ipv6_of, talk};
 use shoal_protocol::spec::NodeNetwork;
 
-use super::SuperviseError;
+use super::error::SuperviseError;
 use crate::embedded::bundle::Bundle;
+
+pub mod etc_files;
 
 /// The first interface of a container, as Docker names it: in its first network, or on the bridge of its node if it has
 /// none.

@@ -16,12 +16,15 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
-pub use self::places::is_place;
+pub use self::init_layer::is_place;
 pub use self::users::User;
-use super::SuperviseError;
+use super::error::SuperviseError;
 use crate::driver::lookup;
 
-mod places;
+pub mod access;
+mod copy_up;
+mod init_layer;
+pub(super) mod mounts;
 mod users;
 
 /// Upper bound on the symbolic links on the way to a file. Source: Linux.
@@ -75,7 +78,7 @@ pub fn mount_layers(directory: &Path, layers: &[impl AsRef<Path>]) -> io::Result
     // opened, none can, except those in the container's `/dev`, which is mounted over this.
     let flags = if super::limits_devices() { MountFlags::empty() } else { MountFlags::NODEV };
     mount("overlay", directory.join("rootfs"), "overlay", flags, options.as_c_str())?;
-    Ok(places::make(Root::open(directory)?.0)?)
+    Ok(init_layer::make(Root::open(directory)?.0)?)
 }
 
 /// Returns the layers from the top down, each once. Builders write equal layers for instructions that change nothing,

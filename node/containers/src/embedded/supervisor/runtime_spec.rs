@@ -15,9 +15,11 @@ use libcontainer::oci_spec::runtime::{
 use shoal_images::fs::read_json;
 use shoal_protocol::spec::container::Ulimit;
 
-use super::mounts::Mounted;
+use super::error::SuperviseError;
+use super::network;
+use super::network::etc_files::NETWORK_FILES;
 use super::rootfs::User;
-use super::{SuperviseError, capabilities, network, privileged};
+use super::security::{capabilities, devices};
 use crate::embedded::bundle::{Bundle, BundleDir};
 use crate::embedded::cgroup;
 
@@ -54,6 +56,15 @@ const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/
 pub const INIT: &str = "/sbin/docker-init";
 
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
+
+/// The result of mounting.
+#[derive(Default)]
+pub struct Mounted {
+    /// Targets, as paths in the container without symbolic links.
+    pub targets: Vec<String>,
+    /// Mounts that are left to the runtime, in the format of its specification.
+    pub left: Vec<Mount>,
+}
 
 /// Builds the specification. It names no network namespace, because the container uses the supervisor's.
 pub fn build(bundle: &Bundle, directory: &Path, user: &User, mounted: &Mounted, limited_devices: bool) -> Result<Spec> {
@@ -140,7 +151,7 @@ fn linux(bundle: &Bundle, limited_devices: bool) -> Result<Linux> {
     let namespaces = namespaces.into_iter().map(|kind| LinuxNamespaceBuilder::default().typ(kind).build());
     let sysctls = bundle.plan.spec.sysctls.iter().filter(|(name, _)| !network::is_network(name));
     let (devices, masked, readonly) = match bundle.is_privileged() {
-        true => (privileged::devices()?, Vec::new(), Vec::new()),
+        true => (devices::devices()?, Vec::new(), Vec::new()),
         false => (Vec::new(), masked_paths(), readonly_paths()),
     };
     LinuxBuilder::default()
@@ -193,7 +204,7 @@ fn mounts(directory: &Path, bundle: &Bundle, mounted: &Mounted) -> Result<Vec<Mo
         mount("/dev/shm", "tmpfs", "shm", &["nosuid", "noexec", "nodev", "mode=1777", "size=67108864"])?,
     ];
     let access = if bundle.plan.spec.read_only { "ro" } else { "rw" };
-    for name in super::NETWORK_FILES {
+    for name in NETWORK_FILES {
         mounts.push(mount(&format!("/etc/{name}"), "bind", directory.join(name), &["rbind", "rprivate", access])?);
     }
     if let Some(init) = &bundle.init {

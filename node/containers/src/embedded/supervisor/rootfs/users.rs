@@ -3,7 +3,7 @@
 //! Images have databases of all kinds: lines with few fields, blanks or comments, or none at all. Missing fields are
 //! empty or 0 then. Sources: passwd(5), group(5); moby, `sys/user`.
 
-use crate::embedded::supervisor::SuperviseError;
+use crate::embedded::supervisor::error::SuperviseError;
 
 /// Upper bound on an identifier. Source: moby, `sys/user`.
 const ID_MAX: u32 = i32::MAX as u32;

@@ -1,0 +1,41 @@
+//! The configuration of the embedded driver.
+
+use std::path::PathBuf;
+
+use shoal_images::registry::Insecure;
+use shoal_network::overlay::Overlay;
+use shoal_protocol::subnet::Subnet;
+use shoal_protocol::{ClusterId, NodeId};
+
+use super::bundle::Bundle;
+
+/// The configuration of a node's embedded driver.
+#[derive(Debug, Clone)]
+pub struct EmbeddedConfig {
+    /// Directory for images, volumes and containers.
+    pub data_dir: PathBuf,
+    pub node: NodeId,
+    /// The node's cluster. Containers of another cluster that are in the data directory are removed.
+    pub cluster: ClusterId,
+    /// Host name of the node, for messages.
+    pub hostname: String,
+    /// The range of the containers' addresses; the node takes one /24 of it.
+    pub container_pool: Subnet,
+    /// Registries that need neither a valid certificate nor TLS.
+    pub insecure_registries: Vec<Insecure>,
+    /// The node's part of the cluster's networks.
+    pub overlay: Overlay,
+    /// The program with the subcommand `supervise`: `shoald` itself. Supervisors run from a copy of it.
+    pub supervisor_exe: PathBuf,
+    /// Limit on the processes of a container whose service sets none; 0 means half of what the machine can have.
+    pub processes: u64,
+    /// Limit on what a container writes outside of its volumes; 0 means none.
+    pub write_limit_bytes: u64,
+}
+
+impl EmbeddedConfig {
+    /// Returns true if a container was made by this node in its present cluster.
+    pub(super) fn has_made(&self, bundle: &Bundle) -> bool {
+        bundle.plan.node == self.node && bundle.cluster == self.cluster
+    }
+}

@@ -1,0 +1,47 @@
+//! Asks the supervisor of a container for its streams: the daemon's side of [`crate::embedded::supervisor::stdio::console`].
+
+use std::fs::File;
+use std::io;
+use std::time::Duration;
+
+use tokio::io::{AsyncWriteExt, Interest};
+use tokio::net::UnixStream;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use crate::driver::by_hand::{Attached, Wish};
+use crate::driver::exec::End;
+use crate::embedded::bundle::BundleDir;
+use crate::embedded::process::fd_passing;
+use crate::embedded::supervisor::stdio::console::{Grant, TEXT_BYTES_MAX, socket_in};
+
+/// Time limit for the supervisor's answer.
+const ANSWER_MAX: Duration = Duration::from_secs(10);
+
+/// A client that waits for a container to start: its wish, and where the supervisor's socket goes.
+pub(crate) type Early = (Wish, oneshot::Sender<UnixStream>);
+
+pub(crate) async fn ask_supervisor(directory: &BundleDir, wish: Wish) -> io::Result<Attached> {
+    hear(knock(directory, wish).await?).await
+}
+
+/// Sends a wish. A supervisor that has yet to start its container answers it before it reads any output.
+pub(crate) async fn knock(directory: &BundleDir, wish: Wish) -> io::Result<UnixStream> {
+    let directory = File::open(&directory.0)?;
+    let mut socket = UnixStream::connect(socket_in(&directory)).await?;
+    socket.write_all(&serde_json::to_vec(&wish)?).await?;
+    Ok(socket)
+}
+
+/// Receives the answer to a wish.
+pub(crate) async fn hear(socket: UnixStream) -> io::Result<Attached> {
+    let mut text = [0; TEXT_BYTES_MAX];
+    let answer = socket.async_io(Interest::READABLE, || fd_passing::receive(&socket, &mut text));
+    let (count, files) = timeout(ANSWER_MAX, answer).await??;
+    let Grant { stdin, stdout, stderr, terminal, since } = serde_json::from_slice(&text[..count])?;
+    let mut files = files.into_iter();
+    let [stdin, stdout, stderr, terminal] =
+        [stdin, stdout, stderr, terminal].map(|is_granted| if is_granted { files.next() } else { None });
+    let end = |file: Option<_>| file.map(End::new).transpose();
+    Ok(Attached { stdin: end(stdin)?, stdout: end(stdout)?, stderr: end(stderr)?, terminal, since })
+}

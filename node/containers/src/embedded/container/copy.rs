@@ -1,0 +1,156 @@
+//! Copies files out of a container and into it, as `docker cp` expects. Source: Docker Engine API v1.50,
+//! `ContainerArchive`.
+//!
+//! The container may change its files meanwhile. The kernel looks every path up with the container's root as root, and
+//! all further calls name one entry of an open directory. So no other file of the node is read or written.
+
+use std::ffi::OsString;
+use std::io::{self, Read, Write};
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FileType, Gid, OFlags, StatVfsMountFlags, Uid, fstat, fstatvfs, readlinkat};
+use rustix::io::Errno;
+use shoal_images::ImageError;
+use shoal_images::archive::{Destination, decompress, pack_directory, pack_entry, unpack_copy};
+use shoal_protocol::WallTime;
+
+use crate::driver::DriverError;
+use crate::driver::by_hand::{PathStatus, Placing};
+use crate::embedded::bundle::Bundle;
+use crate::embedded::error::failed;
+use crate::embedded::prepare::resolve::cleaned;
+use crate::embedded::supervisor::rootfs::access::Root;
+
+/// Upper bound on the symbolic links on the way to a file. Source: Linux.
+const LINKS_MAX: usize = 40;
+
+const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY);
+const ITSELF: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW);
+
+/// A path as a user gives it.
+#[derive(Debug, PartialEq, Eq)]
+struct Given {
+    /// From the root on, without `.` and `..`.
+    path: PathBuf,
+    /// Its last name. `.` stands for the content of a directory.
+    name: String,
+    /// True if it has to be a directory, or a link to one, which is followed.
+    is_directory: bool,
+}
+
+impl Given {
+    fn new(text: &str) -> Self {
+        let path = cleaned(text);
+        let name = match path.file_name() {
+            _ if text == "." || text.trim_end_matches('/').ends_with("/.") => ".".into(),
+            Some(name) => name.to_string_lossy(),
+            None => "/".into(),
+        };
+        Self { is_directory: text.ends_with('/') || name == ".", name: name.into_owned(), path }
+    }
+
+    fn flags(&self) -> OFlags {
+        if self.is_directory { DIRECTORY } else { ITSELF }
+    }
+}
+
+/// Describes a path; `None` if there is nothing.
+pub(crate) fn status(root: &Root, path: &str) -> Result<Option<PathStatus>, DriverError> {
+    let given = Given::new(path);
+    let status = match root.resolve(&given.path, given.flags()).and_then(fstat) {
+        Ok(status) => status,
+        Err(Errno::NOENT) => return Ok(None),
+        Err(error) => return Err(refused(path, error)),
+    };
+    let target = match FileType::from_raw_mode(status.st_mode) {
+        FileType::Symlink => without_links(root, &given.path).map_err(|error| refused(path, error))?,
+        _ => PathBuf::new(),
+    };
+    let seconds = u64::try_from(status.st_mtime).unwrap_or(0);
+    Ok(Some(PathStatus {
+        name: given.name,
+        bytes: status.st_size.cast_unsigned(),
+        mode: status.st_mode,
+        modified: WallTime(seconds.saturating_mul(1_000_000_000).saturating_add(status.st_mtime_nsec)),
+        link_target: target.to_string_lossy().into_owned(),
+    }))
+}
+
+/// Writes a path with all that is below it as an archive.
+pub(crate) fn write(root: &Root, path: &str, out: impl Write) -> io::Result<()> {
+    let given = Given::new(path);
+    let found = root.resolve(&given.path, given.flags())?;
+    match given.path.parent().filter(|_| !fstat(&found).is_ok_and(|status| is_directory(status.st_mode))) {
+        Some(parent) => pack_entry(root.resolve(parent, DIRECTORY)?, given.name.as_bytes(), out),
+        None => pack_directory(found, format!("{}/", given.name.trim_end_matches('/')).into_bytes(), out),
+    }
+}
+
+/// Unpacks an archive in a directory. After an error, the directory has some of the files.
+pub(crate) fn read(
+    root: &Root,
+    bundle: &Bundle,
+    path: &str,
+    archive: impl Read,
+    how: Placing,
+) -> Result<(), DriverError> {
+    let below = cleaned(path);
+    let directory = match root.resolve(&below, DIRECTORY) {
+        Err(Errno::NOTDIR) => return Err(DriverError::Invalid("extraction point is not a directory".to_owned())),
+        opened => opened.map_err(|error| refused(path, error))?,
+    };
+    if fstatvfs(&directory).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY)) {
+        return Err(DriverError::Invalid(format!("{path} is marked read-only in the container")));
+    }
+    let user = (how.is_for_user && !bundle.user.is_empty()).then(|| root.user(&bundle.user, &[]));
+    let user = user.transpose().map_err(|error| DriverError::Invalid(error.to_string()))?;
+    let destination = Destination {
+        below: below.into_os_string().into_vec(),
+        owner: user.map(|user| (Uid::from_raw(user.uid), Gid::from_raw(user.gid))),
+        keeps_kinds: how.keeps_kinds,
+    };
+    let root = root.resolve("/", DIRECTORY).map_err(failed("failed to open the root file system"))?;
+    let unpacked = decompress(archive).map_err(ImageError::archive);
+    let unpacked = unpacked.and_then(|(_, archive)| unpack_copy(archive, root, destination));
+    unpacked.map_err(|error| DriverError::from_image(error, "").or_full(Path::new(path)))
+}
+
+/// Follows all symbolic links of a path. The file to which they lead need not exist.
+fn without_links(root: &Root, path: &Path) -> rustix::io::Result<PathBuf> {
+    let mut left: Vec<OsString> = path.iter().rev().map(OsString::from).collect();
+    let mut real = PathBuf::new();
+    let mut links = 0;
+    while let Some(name) = left.pop() {
+        match name.to_str() {
+            Some(".") => continue,
+            Some("..") => drop(real.pop()),
+            _ => real.push(name), // the name `/` replaces all before it
+        }
+        if let Ok(target) = root.resolve(&real, ITSELF).and_then(|link| readlinkat(link, "", Vec::new())) {
+            links += 1;
+            if links > LINKS_MAX {
+                return Err(Errno::LOOP);
+            }
+            real.pop();
+            left.extend(PathBuf::from(OsString::from_vec(target.into_bytes())).iter().rev().map(OsString::from));
+        }
+    }
+    Ok(real)
+}
+
+fn is_directory(mode: u32) -> bool {
+    FileType::from_raw_mode(mode) == FileType::Directory
+}
+
+fn refused(path: &str, error: Errno) -> DriverError {
+    match error {
+        Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::NAMETOOLONG | Errno::INVAL | Errno::XDEV => {
+            DriverError::Invalid(format!("{path}: {error}"))
+        }
+        error => failed(&format!("failed to open {path}"))(error),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,131 @@
+//! Reads a container's own files, for `docker diff`, `commit` and `export`.
+//!
+//! To find changes, this compares what the container sees with what it saw at first. Its writable layer alone would not
+//! tell: kernels note renamed directories and changed owners there in different ways. A file that nobody has changed is
+//! the same one in both views, with the same change time.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::os::fd::OwnedFd;
+
+use rustix::fs::{AtFlags, Dir, FileType, Stat, statat};
+
+use shoal_images::archive::{is_gone, open_beneath, pack_directory, pack_layer};
+
+use crate::driver::by_hand::{Change, ChangeKind};
+use crate::embedded::bundle::{Bundle, BundleDir};
+use crate::embedded::supervisor::rootfs::access::{first_files, is_place, own_files};
+
+/// Upper bound on the changes of a container, and on the entries of one directory.
+const ENTRIES_MAX: usize = 1_000_000;
+
+/// Upper bound on the bytes of all paths that have changed.
+const PATHS_BYTES_MAX: usize = 128 << 20;
+
+/// What tells a file from another one, and from itself before a change.
+#[derive(Debug, PartialEq, Eq)]
+struct Marks {
+    mode: u32,
+    owner: (u32, u32),
+    /// Its size, and the times of its last changes in nanoseconds.
+    version: (i64, i64, i64),
+}
+
+/// Lists the changes of a container, each directory before its content.
+pub(crate) fn list(directory: &BundleDir, bundle: &Bundle) -> io::Result<Vec<Change>> {
+    let changes = compare(&first_files(directory, bundle)?, &own_files(directory, bundle)?)?;
+    is_still_there(directory).map(|()| changes)
+}
+
+/// Writes the changes of a container as a layer.
+pub(crate) fn write_layer(directory: &BundleDir, bundle: &Bundle, out: impl Write) -> io::Result<()> {
+    let now = own_files(directory, bundle)?;
+    let changes = compare(&first_files(directory, bundle)?, &now)?;
+    pack_layer(now, &changes, out).and_then(|()| is_still_there(directory))
+}
+
+/// Writes all files of a container as an archive.
+pub(crate) fn write_all(directory: &BundleDir, bundle: &Bundle, out: impl Write) -> io::Result<()> {
+    pack_directory(own_files(directory, bundle)?, Vec::new(), out).and_then(|()| is_still_there(directory))
+}
+
+/// Fails if the container was removed, whose files vanish then as if it had deleted them.
+fn is_still_there(directory: &BundleDir) -> io::Result<()> {
+    if directory.0.exists() { Ok(()) } else { Err(io::Error::other("the container was removed meanwhile")) }
+}
+
+fn compare(first: &OwnedFd, now: &OwnedFd) -> io::Result<Vec<Change>> {
+    let mut changes = BTreeMap::new();
+    let mut bytes = 0;
+    let mut left = vec![Vec::new()];
+    while let Some(directory) = left.pop() {
+        let before = entries(first, &directory)?;
+        let after = entries(now, &directory)?;
+        let deleted = before.keys().filter(|name| !after.contains_key(*name));
+        for name in after.keys().chain(deleted) {
+            let path = if directory.is_empty() { name.clone() } else { [&directory[..], name].join(&b'/') };
+            if is_place(&path) {
+                continue;
+            }
+            if after.get(name).is_some_and(|marks| FileType::from_raw_mode(marks.mode) == FileType::Directory) {
+                left.push(path.clone());
+            }
+            let Some(kind) = change(&path, before.get(name), after.get(name)) else { continue };
+            bytes += path.len();
+            if changes.len() >= ENTRIES_MAX || bytes > PATHS_BYTES_MAX {
+                let limits = format!("{ENTRIES_MAX} changes, or {PATHS_BYTES_MAX} bytes of their names");
+                return Err(io::Error::other(format!("it has more than {limits}")));
+            }
+            // A layer needs the directories above a change, also those that look the same.
+            for end in (0..path.len()).rev().filter(|end| path[*end] == b'/') {
+                if changes.contains_key(&path[..end]) {
+                    break;
+                }
+                changes.insert(path[..end].to_vec(), ChangeKind::Modified);
+            }
+            changes.insert(path, kind);
+        }
+    }
+    Ok(changes.into_iter().map(|(path, kind)| Change { path, kind }).collect())
+}
+
+fn change(path: &[u8], before: Option<&Marks>, after: Option<&Marks>) -> Option<ChangeKind> {
+    match (before, after) {
+        (None, _) => Some(ChangeKind::Added),
+        (_, None) => Some(ChangeKind::Deleted),
+        (Some(before), Some(after)) => {
+            // Places are made in `/etc`, whose times so differ in every container.
+            let is_same_version = before.version == after.version || path == b"etc";
+            let is_same = is_same_version && (before.mode, before.owner) == (after.mode, after.owner);
+            (!is_same).then_some(ChangeKind::Modified)
+        }
+    }
+}
+
+/// Returns the entries of a directory by name; none if something else has this path, or nothing.
+fn entries(root: &OwnedFd, path: &[u8]) -> io::Result<BTreeMap<Vec<u8>, Marks>> {
+    let mut entries = BTreeMap::new();
+    let directory = match open_beneath(root, path) {
+        Err(error) if is_gone(&error) => return Ok(entries),
+        opened => opened?,
+    };
+    for entry in Dir::read_from(&directory)? {
+        if entries.len() >= ENTRIES_MAX {
+            return Err(io::Error::other(format!("a directory has more than {ENTRIES_MAX} entries")));
+        }
+        let name = entry?.file_name().to_bytes().to_vec();
+        match statat(&directory, &*name, AtFlags::SYMLINK_NOFOLLOW).map_err(io::Error::from) {
+            _ if matches!(&*name, b"." | b"..") => {}
+            Err(error) if is_gone(&error) => {}
+            status => drop(entries.insert(name, marks(&status?))),
+        }
+    }
+    Ok(entries)
+}
+
+fn marks(status: &Stat) -> Marks {
+    let time = |seconds: i64, nanos: u64| seconds.wrapping_mul(1_000_000_000).wrapping_add_unsigned(nanos);
+    let changed = time(status.st_ctime, status.st_ctime_nsec);
+    let modified = time(status.st_mtime, status.st_mtime_nsec);
+    Marks { mode: status.st_mode, owner: (status.st_uid, status.st_gid), version: (status.st_size, changed, modified) }
+}

@@ -1,0 +1,117 @@
+//! Starts the supervisor of a container, and connects the container to its networks while the supervisor waits for
+//! that.
+
+use std::fs::{self, File};
+use std::io;
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
+use tokio::time::timeout;
+
+use super::attach::{Early, knock};
+use crate::driver::DriverError;
+use crate::embedded::EmbeddedDriver;
+use crate::embedded::bundle::{Bundle, BundleDir, CONNECTED, Progress};
+use crate::embedded::error::failed;
+use crate::embedded::network::dns;
+use crate::embedded::process::sealed_exe;
+use crate::embedded::supervisor::SUBCOMMAND;
+use crate::embedded::supervisor::network::etc_files;
+
+/// Time limit for a supervisor to start its container.
+pub(crate) const START_MAX: Duration = Duration::from_secs(30);
+
+impl EmbeddedDriver {
+    /// Starts the supervisor of a container, with the clients that wait for it. Returns when the container's program
+    /// runs.
+    pub(crate) async fn supervise(
+        &self,
+        directory: &BundleDir,
+        bundle: &Bundle,
+        clients: Vec<Early>,
+    ) -> Result<(), DriverError> {
+        etc_files::write(&directory.0, bundle).map_err(failed("failed to write the container's /etc/hosts"))?;
+        let what = "failed to start the supervisor of the container";
+        let errors = File::create(directory.path("supervisor.log")).map_err(failed(what))?;
+        let mut child = Command::new(self.program().await?.path())
+            .arg0(sealed_exe::NAME)
+            .arg(SUBCOMMAND)
+            .arg(&directory.0)
+            .env_clear()
+            .current_dir("/")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(errors)
+            .spawn()
+            .map_err(failed(what))?;
+        let result = match timeout(START_MAX, self.converse(&mut child, directory, bundle, clients)).await {
+            Ok(result) => result,
+            Err(elapsed) => Err(failed("the container took too long to start")(elapsed)),
+        };
+        if result.is_err() {
+            let _ = child.start_kill();
+        }
+        // This collects its exit status while the daemon lives. After that, the init system does.
+        tokio::spawn(async move { child.wait().await });
+        result
+    }
+
+    async fn converse(
+        &self,
+        child: &mut Child,
+        directory: &BundleDir,
+        bundle: &Bundle,
+        mut clients: Vec<Early>,
+    ) -> Result<(), DriverError> {
+        let what = "failed to talk to the supervisor of the container";
+        let (Some(pid), Some(mut input), Some(output)) = (child.id(), child.stdin.take(), child.stdout.take()) else {
+            return Err(failed(what)(io::Error::from(io::ErrorKind::BrokenPipe)));
+        };
+        let mut lines = BufReader::new(output).lines();
+        while let Some(line) = lines.next_line().await.map_err(failed(what))? {
+            match serde_json::from_str(&line).map_err(failed(what))? {
+                Progress::Waiting => {
+                    if bundle.is_on_bridge()
+                        && let Err(error) = self.network.connect(bundle.plan.task, bundle.address, pid).await
+                    {
+                        drop(input); // ends the supervisor, unless its end is the reason for the error
+                        let error = failed("failed to connect the container to the network")(error);
+                        return Err(invalid_setting(&mut lines).await.unwrap_or(error));
+                    }
+                    if let Err(error) = self.network.connect_networks(&self.config.overlay, bundle, pid).await {
+                        drop(input);
+                        let text = format!("failed to connect the container to its networks: {error}");
+                        return Err(invalid_setting(&mut lines).await.unwrap_or(DriverError::Refused(text)));
+                    }
+                    if let Err(error) = dns::answer(directory, bundle, pid).await {
+                        tracing::warn!(task = %bundle.plan.task, %error, "failed to start the DNS server of a container");
+                    }
+                }
+                Progress::Listening => {
+                    for (wish, client) in clients.drain(..).filter(|(_, client)| !client.is_closed()) {
+                        // A client that gets no socket sees the end of its connection.
+                        let _ = knock(directory, wish).await.map(|socket| client.send(socket));
+                    }
+                    input.write_all(format!("{CONNECTED}\n").as_bytes()).await.map_err(failed(what))?;
+                }
+                Progress::Started => return Ok(()),
+                Progress::Failed { invalid: true, error } => return Err(DriverError::Invalid(error)),
+                Progress::Failed { invalid: false, error } => return Err(failed("failed to start container")(error)),
+            }
+        }
+        let said = fs::read_to_string(directory.path("supervisor.log")).unwrap_or_default();
+        Err(failed("the supervisor of the container ended")(said.trim().to_owned()))
+    }
+}
+
+/// Returns the error of a supervisor that gave up, if the task's own settings are at fault.
+async fn invalid_setting(lines: &mut Lines<BufReader<ChildStdout>>) -> Option<DriverError> {
+    while let Ok(Some(line)) = lines.next_line().await {
+        if let Ok(Progress::Failed { invalid: true, error }) = serde_json::from_str(&line) {
+            return Some(DriverError::Invalid(error));
+        }
+    }
+    None
+}

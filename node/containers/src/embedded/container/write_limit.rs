@@ -1,0 +1,63 @@
+//! Ends a container that has written more than the operator allows, so that it does not fill the disk of its
+//! neighbours.
+//!
+//! Its own files count, not its volumes or its output. File systems enforce such a limit only if they were made and
+//! mounted for it, so the files are measured again and again, as Kubernetes does for ephemeral storage. A container can
+//! exceed the limit by what it writes between two measurements, and by files that it has removed and keeps open.
+
+use std::fs;
+use std::future;
+use std::time::{Duration, Instant};
+
+use shoal_images::fs::remove_tree;
+use shoal_protocol::units::bytes_size;
+
+use super::lifecycle::{KILLED_CODE, kill};
+use crate::driver::DriverError;
+use crate::driver::volumes::tree_bytes;
+use crate::embedded::bundle::{Bundle, BundleDir, State};
+use crate::embedded::error::blocking;
+
+/// Shortest pause between two measurements.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// A pause is at least this many times as long as the last measurement, so that many files cost no more than few.
+const PAUSE_FACTOR: u32 = 50;
+
+/// Returns once the files of a container take more than `limit_bytes`; never if that is 0.
+pub async fn exceeded(directory: &BundleDir, limit_bytes: u64) {
+    if limit_bytes == 0 {
+        return future::pending().await;
+    }
+    let mut took = Duration::ZERO;
+    loop {
+        tokio::time::sleep(PAUSE_MIN.max(took * PAUSE_FACTOR)).await;
+        let files = directory.path("upper");
+        let began = Instant::now();
+        match blocking("failed to measure the files of a container", move || tree_bytes(&files)).await {
+            Ok(bytes) if bytes > limit_bytes => return,
+            Ok(_) => {}
+            Err(error) => tracing::debug!(?error, "the files of a container are measured again later"),
+        }
+        took = began.elapsed();
+    }
+}
+
+/// Kills a container, removes what it has written, and records why it ended. Ended containers are kept for their
+/// output, so the files of several would else add up to more than the limit.
+pub async fn enforce(
+    directory: &BundleDir,
+    bundle: &Bundle,
+    state: &State,
+    limit_bytes: u64,
+) -> Result<(), DriverError> {
+    kill(bundle, state).await?;
+    let directory = directory.clone();
+    let limit = bytes_size(limit_bytes);
+    let reason = format!("wrote more than {limit} outside of its volumes: mount one, or raise container-write-limit");
+    let record = move || {
+        let files = directory.path("upper");
+        let removed = remove_tree(&files).and_then(|()| fs::create_dir(&files));
+        directory.write_exit(KILLED_CODE, &reason).and(removed)
+    };
+    blocking("failed to remove the files of a container", record).await
+}

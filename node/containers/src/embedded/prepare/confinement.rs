@@ -1,0 +1,102 @@
+//! What this machine adds to the restrictions of every container: its profile of AppArmor, where the kernel has that,
+//! and a limit on processes.
+//!
+//! A container that may administer the system (`CAP_SYS_ADMIN`) has no profile, as that would refuse the mounts for
+//! which it has the capability.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use libcontainer::apparmor;
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use crate::embedded::bundle::Bundle;
+use crate::embedded::supervisor::security::capabilities;
+
+/// Name of the profile, as `/proc/PID/attr/current` shows it.
+const NAME: &str = "shoal-container";
+
+/// The profile. The kernel's files are named by what may be written: those of processes, and control groups, which some
+/// containers are given.
+const PROFILE: &str = include_str!("confinement/profile");
+
+/// Timeout for compiling the profile.
+const LOAD_MAX: Duration = Duration::from_secs(30);
+
+/// Files with the machine's limits on processes.
+const LIMITS: [&str; 2] = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
+
+/// The restrictions that a container has besides those of its service.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Confinement {
+    /// Name of the profile; `None` if the machine has no AppArmor.
+    profile: Option<String>,
+    /// Limit on the processes of a container whose service sets none; 0 means no limit.
+    processes: u64,
+}
+
+impl Confinement {
+    /// Loads the profile into the kernel. `processes` is the limit that the operator chose; 0 means half of what the
+    /// machine can have.
+    pub async fn of_machine(data_dir: &Path, processes: u64) -> Self {
+        let profile = match load(data_dir).await {
+            Ok(is_loaded) => is_loaded.then(|| NAME.to_owned()),
+            Err(error) => {
+                tracing::warn!(%error, "containers run without a profile of AppArmor; install the package apparmor");
+                None
+            }
+        };
+        let limits = LIMITS.map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
+        Self { profile, processes: if processes > 0 { processes } else { half(limits) } }
+    }
+
+    /// Returns the container with these restrictions.
+    pub fn apply(&self, bundle: Bundle) -> Bundle {
+        let spec = &bundle.plan.spec;
+        let is_free = capabilities::granted(spec, false).contains(&"CAP_SYS_ADMIN")
+            || spec.privileges.is_some_and(|privileges| privileges.is_without_app_armor());
+        let profile = self.profile.clone().filter(|_| !is_free);
+        Bundle { profile, processes: self.processes, ..bundle }
+    }
+}
+
+/// Returns half of the smallest limit, so that one container cannot keep others from starting a process.
+fn half(limits: [Option<u64>; 2]) -> u64 {
+    limits.into_iter().flatten().min().map_or(0, |limit| (limit / 2).max(1))
+}
+
+/// Replaces the profile in the kernel by this version's. Returns false if the kernel has no AppArmor.
+async fn load(data_dir: &Path) -> io::Result<bool> {
+    if !apparmor::is_enabled().unwrap_or(false) {
+        return Ok(false);
+    }
+    let file = data_dir.join(format!("{NAME}.apparmor"));
+    fs::write(&file, PROFILE)?;
+    let mut command = Command::new("apparmor_parser");
+    command.args(["--replace", "--skip-cache"]).arg(&file).kill_on_drop(true);
+    let output = timeout(LOAD_MAX, command.output()).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    if output.status.success() {
+        return Ok(true);
+    }
+    Err(io::Error::other(format!("apparmor_parser: {}", String::from_utf8_lossy(&output.stderr).trim())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_container_takes_half_of_the_processes() {
+        for (limits, want) in [
+            ([Some(4_194_304), Some(7_000)], 3_500),
+            ([Some(32_768), None], 16_384),
+            ([Some(1), Some(9)], 1),
+            ([None, None], 0),
+        ] {
+            assert_eq!(half(limits), want, "{limits:?}");
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! Combines the plan of a container with the defaults of its image. Pure, except for the container's identifier.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::path::{Component, Path, PathBuf};
+
+use sha2::{Digest, Sha256};
+use shoal_control::task::ContainerPlan;
+use shoal_control::task::health::Policy;
+use shoal_images::{Image, platform_architecture};
+use shoal_protocol::spec::mount::MountKind;
+use shoal_protocol::spec::{Healthcheck, Mount, NodeNetwork};
+use shoal_protocol::subnet::Subnet;
+
+use super::settings;
+use crate::driver::DriverError;
+use crate::driver::lookup::PATH_DEFAULT;
+use crate::embedded::bundle::Bundle;
+use crate::embedded::cgroup::node_group;
+use crate::embedded::clock::wall_now;
+use crate::embedded::config::EmbeddedConfig;
+use crate::embedded::process::parse_signal;
+use crate::embedded::subnet::Addresses;
+use crate::embedded::volumes;
+
+/// Upper bound on a host name in bytes, set by the kernel.
+const HOSTNAME_BYTES_MAX: usize = 64;
+
+/// Resolves a plan, but for the address. Fails with `Refused` if the image is not for this node, and with `Invalid` if
+/// the settings cannot work on any node.
+pub fn resolve(
+    plan: &ContainerPlan,
+    image: &Image,
+    config: &EmbeddedConfig,
+    subnet: Subnet,
+) -> Result<Bundle, DriverError> {
+    let os = image.config.os.as_str();
+    let architecture = image.config.architecture.as_str();
+    // Tools that put images together from archives name neither.
+    if !["", "linux"].contains(&os) || !["", platform_architecture()].contains(&architecture) {
+        let own = platform_architecture();
+        return Err(DriverError::Refused(format!(
+            "image {} is for {os}/{architecture}, this node is linux/{own}",
+            plan.spec.image
+        )));
+    }
+    let defaults = image.config.config.clone().unwrap_or_default();
+    let chosen = |wanted: &str, default: Option<String>, last: &str| {
+        let given = (!wanted.is_empty()).then(|| wanted.to_owned());
+        given.or(default.filter(|text| !text.is_empty())).unwrap_or_else(|| last.to_owned())
+    };
+    let args = arguments(plan, defaults.entrypoint, defaults.cmd);
+    if args.is_empty() {
+        return Err(DriverError::Invalid("no command specified".to_owned()));
+    }
+    let hostname = chosen(&plan.spec.hostname, None, &default_hostname(plan, config));
+    if hostname.len() > HOSTNAME_BYTES_MAX {
+        return Err(DriverError::Invalid(format!("host name '{hostname}' exceeds {HOSTNAME_BYTES_MAX} bytes")));
+    }
+    let dir = directory(&chosen(&plan.spec.dir, defaults.working_dir, "/"))?;
+    let of_terminal = plan.spec.tty.then(|| "TERM=xterm".to_owned());
+    let of_image: Vec<String> = of_terminal.into_iter().chain(defaults.env.unwrap_or_default()).collect();
+    let env = environment(&hostname, &of_image, &plan.spec.env);
+    let image_check: Option<Healthcheck> = match defaults.healthcheck {
+        Some(check) => serde_json::from_value(check)
+            .map_err(|error| DriverError::Invalid(format!("cannot read the health check of the image: {error}")))?,
+        None => None,
+    };
+    let health = Policy::resolve(plan.spec.healthcheck.as_ref(), image_check.as_ref());
+    let check = health.iter().flat_map(|policy| &policy.command);
+    if args.iter().chain(check).chain(&env).chain([&dir, &hostname]).any(|text| text.contains('\0')) {
+        return Err(DriverError::Invalid(
+            "a NUL byte in command, health check, environment, directory or host name".to_owned(),
+        ));
+    }
+    let mut plan = plan.clone();
+    plan.spec.mounts.extend(image_volumes(defaults.volumes.unwrap_or_default().into_keys(), &plan.spec.mounts));
+    Ok(Bundle {
+        cluster: config.cluster,
+        container_id: new_id(config, &plan),
+        image_id: image.id.clone(),
+        layers: image.layers.clone(),
+        volumes: volumes::resolve(
+            &plan.spec.mounts,
+            &config.data_dir,
+            &config.data_dir.join("containers").join(plan.task.to_string()),
+        ),
+        args,
+        env,
+        dir,
+        user: chosen(&plan.spec.user, defaults.user, ""),
+        hostname,
+        exposed: exposed(defaults.exposed_ports.as_ref()),
+        health,
+        init: settings::init(&plan)?,
+        log: settings::log_limits(plan.log_driver.as_ref())?,
+        stop_signal: stop_signal(&plan.spec.stop_signal, defaults.stop_signal.as_deref())?,
+        is_behind_router: !plan.attachments.is_empty() && config.overlay.leads_out(),
+        address: Ipv4Addr::UNSPECIFIED,
+        gateway: subnet.host(Addresses::GATEWAY),
+        prefix: subnet.prefix(),
+        cgroup: format!("{}/{}", node_group(config.node), plan.task),
+        profile: None,
+        processes: 0,
+        standing: None,
+        plan,
+    })
+}
+
+/// Returns the number of the signal that asks the container to end. As with Docker, one of the image that does not
+/// exist is passed over.
+fn stop_signal(wanted: &str, of_image: Option<&str>) -> Result<i32, DriverError> {
+    match wanted {
+        "" => Ok(of_image.and_then(parse_signal).unwrap_or(libc::SIGTERM)),
+        _ => parse_signal(wanted).ok_or_else(|| DriverError::Invalid(format!("invalid signal: {wanted}"))),
+    }
+}
+
+/// Checks a working directory and returns it in its shortest form.
+fn directory(dir: &str) -> Result<String, DriverError> {
+    if !dir.starts_with('/') {
+        let text = format!("the working directory '{dir}' is invalid, it needs to be an absolute path");
+        return Err(DriverError::Invalid(text));
+    }
+    Ok(cleaned(dir).to_string_lossy().into_owned())
+}
+
+/// Returns mounts of unnamed volumes for the directories that an image declares as such.
+///
+/// Directories below a mount of the service have none, unlike with Docker, which hides this part of the service's
+/// volume behind an unnamed one that ends with the task. Data would be lost with each update. The container's own file
+/// systems have none either.
+fn image_volumes(declared: impl Iterator<Item = String>, mounts: &[Mount]) -> Vec<Mount> {
+    let targets = mounts.iter().map(|mount| mount.target.as_str()).chain(["/dev", "/proc", "/sys"]);
+    let is_covered = |path: &Path| targets.clone().any(|target| path.starts_with(target));
+    let mut paths: Vec<PathBuf> = declared.map(|path| cleaned(&path)).filter(|path| !is_covered(path)).collect();
+    paths.sort_unstable();
+    paths.dedup();
+    let volume = |path: PathBuf| Mount {
+        kind: MountKind::Volume,
+        target: path.to_string_lossy().into_owned(),
+        ..Mount::default()
+    };
+    paths.into_iter().map(volume).collect()
+}
+
+/// Returns a path as an absolute one, without `.`, `..` and doubled slashes.
+pub(crate) fn cleaned(path: &str) -> PathBuf {
+    let mut clean = PathBuf::from("/");
+    for part in Path::new(path).components() {
+        match part {
+            Component::Normal(name) => clean.push(name),
+            Component::ParentDir => drop(clean.pop()),
+            Component::RootDir | Component::CurDir | Component::Prefix(_) => {}
+        }
+    }
+    clean
+}
+
+/// Creates a container identifier of 64 hexadecimal digits.
+fn new_id(config: &EmbeddedConfig, plan: &ContainerPlan) -> String {
+    let seed = format!("{} {} {} {}", config.cluster, config.node, plan.task, wall_now().0);
+    hex::encode(Sha256::digest(seed))
+}
+
+/// Returns the ports that the image declares. A malformed value is ignored, because the ports are only shown.
+fn exposed(ports: Option<&serde_json::Value>) -> Vec<String> {
+    ports.and_then(|ports| ports.as_object()).map(|ports| ports.keys().cloned().collect()).unwrap_or_default()
+}
+
+/// Returns the program and its arguments. A command replaces the image's entrypoint and with it the image's arguments.
+/// Source: Docker.
+fn arguments(plan: &ContainerPlan, entrypoint: Option<Vec<String>>, cmd: Option<Vec<String>>) -> Vec<String> {
+    let (program, default_args) = if plan.spec.command.is_empty() {
+        (entrypoint.unwrap_or_default(), cmd.unwrap_or_default())
+    } else {
+        (plan.spec.command.clone(), Vec::new())
+    };
+    let args = if plan.spec.args.is_empty() { default_args } else { plan.spec.args.clone() };
+    // An empty word in place of the program removes the image's.
+    let program = if program == [""] { Vec::new() } else { program };
+    program.into_iter().chain(args).collect()
+}
+
+/// Returns the default host name. In the host's network that is the host's own name.
+fn default_hostname(plan: &ContainerPlan, config: &EmbeddedConfig) -> String {
+    if plan.network == NodeNetwork::Host { config.hostname.clone() } else { plan.task.short() }
+}
+
+/// Returns the environment. The service's variables replace the image's, and both replace the first two. Of equal names
+/// the last one counts. A name without a value removes what it would replace. Source: moby, `ReplaceOrAppendEnvValues`.
+fn environment(hostname: &str, image: &[String], wanted: &[String]) -> Vec<String> {
+    fn name(variable: &str) -> &str {
+        variable.split('=').next().unwrap_or_default()
+    }
+    let mut env = vec![Some(format!("PATH={PATH_DEFAULT}")), Some(format!("HOSTNAME={hostname}"))];
+    let mut places = BTreeMap::from([("PATH", 0), ("HOSTNAME", 1)]);
+    let replaced: BTreeSet<&str> = wanted.iter().map(|variable| name(variable)).collect();
+    let of_image = image.iter().filter(|variable| !replaced.contains(name(variable)));
+    for variable in of_image.chain(wanted).filter(|variable| !name(variable).is_empty()) {
+        let name = name(variable);
+        if variable.contains('=') {
+            match places.get(name) {
+                Some(&place) => env[place] = Some(variable.clone()),
+                None => {
+                    places.insert(name, env.len());
+                    env.push(Some(variable.clone()));
+                }
+            }
+        } else if ["PATH", "HOSTNAME"].contains(&name) {
+            places.remove(name).into_iter().for_each(|place| env[place] = None);
+        }
+    }
+    let mut env: Vec<String> = env.into_iter().flatten().collect();
+    // The supervisor sets it where it is missing, to what the container's database of users says.
+    env.retain(|variable| variable != "HOME=");
+    env
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn texts(texts: &[&str]) -> Vec<String> {
+        texts.iter().map(|text| (*text).to_owned()).collect()
+    }
+
+    /// An image may have as many as fit into its configuration, and other containers of the node wait meanwhile.
+    ///
+    /// Guards against CVE-2026-47262: an image's text costs the daemon its time.
+    #[test]
+    fn many_variables_take_no_longer_than_they_are() {
+        let image: Vec<String> = (0..200_000).map(|number| format!("V{number}=")).collect();
+        assert_eq!(environment("web", &image, &image).len(), image.len() + 2);
+    }
+
+    #[test]
+    fn variables_replace_each_other_by_name() {
+        let env = environment("web", &texts(&["PATH=/bin", "A=1", "B=2"]), &texts(&["B=3=4", "A", "C", "D="]));
+        assert_eq!(env, texts(&["PATH=/bin", "HOSTNAME=web", "B=3=4", "D="]));
+        assert_eq!(environment("web", &[], &[])[0], format!("PATH={PATH_DEFAULT}"));
+        let env = environment("web", &texts(&["HOSTNAME", "A=1", "A=2", "A", "=x"]), &[]);
+        assert_eq!(env, texts(&[&format!("PATH={PATH_DEFAULT}"), "A=2"]));
+    }
+
+    #[test]
+    fn a_signal_that_does_not_exist_is_only_refused_to_the_service() {
+        for (wanted, of_image, want) in [
+            ("", None, Some(15)),
+            ("", Some("SIGQUIT"), Some(3)),
+            ("", Some("SIGBYE"), Some(15)),
+            ("INT", Some("SIGQUIT"), Some(2)),
+            ("SIGBYE", Some("SIGQUIT"), None),
+        ] {
+            assert_eq!(stop_signal(wanted, of_image).ok(), want, "{wanted:?} {of_image:?}");
+        }
+    }
+
+    #[test]
+    fn volumes_of_the_image_hide_no_mount_of_the_service() {
+        let mounts = [Mount { target: "/var/lib/db".to_owned(), ..Mount::default() }];
+        let declared = ["/var/lib/db/data", "/var/lib/db", "/var/lib/dbs", "srv//a/../b/", "/srv/b", "/sys/fs/cgroup"];
+        let volumes = image_volumes(declared.map(str::to_owned).into_iter(), &mounts);
+        let targets: Vec<&str> = volumes.iter().map(|mount| mount.target.as_str()).collect();
+        assert_eq!(targets, ["/srv/b", "/var/lib/dbs"]);
+    }
+}

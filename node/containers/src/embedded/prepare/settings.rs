@@ -1,0 +1,215 @@
+//! The settings of a container that the embedded driver supports, and their values on this node.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use shoal_control::task::ContainerPlan;
+use shoal_protocol::spec::{LogDriver, Mount, NodeNetwork};
+
+use crate::driver::DriverError;
+use crate::embedded::cgroup;
+use crate::embedded::supervisor::security::capabilities;
+
+/// Paths of Docker's init process, and of a program of the same kind. Source: Debian, `docker.io` and `tini`; Docker's
+/// packages.
+const INIT_PATHS: [&str; 4] =
+    ["/usr/bin/docker-init", "/usr/libexec/docker/docker-init", "/usr/local/bin/docker-init", "/usr/bin/tini-static"];
+
+/// Kernel parameters that each IPC namespace has for itself. Source: runc, `validate.sysctl`.
+const IPC_SYSCTLS: [&str; 8] = [
+    "kernel.msgmax",
+    "kernel.msgmnb",
+    "kernel.msgmni",
+    "kernel.sem",
+    "kernel.shmall",
+    "kernel.shmmax",
+    "kernel.shmmni",
+    "kernel.shm_rmid_forced",
+];
+
+/// Upper bound on the files for one stream of a container's output.
+pub const LOG_FILES_MAX: usize = 100;
+
+/// The limits for a container's stored output. They apply to each of its streams.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogLimits {
+    /// Size in bytes from which the next file is begun.
+    pub file_bytes: u64,
+    /// Number of files, including the present one; the oldest is removed. With 0, no output is stored.
+    pub files: usize,
+}
+
+impl Default for LogLimits {
+    fn default() -> Self {
+        Self { file_bytes: 10 * 1024 * 1024, files: 3 }
+    }
+}
+
+/// Refuses settings that this driver or this node does not support.
+pub fn check(plan: &ContainerPlan, is_privileged: bool) -> Result<(), DriverError> {
+    let settings = &plan.spec;
+    let of_network = settings.sysctls.keys().find(|name| name.starts_with("net."));
+    if let Some(name) = of_network.filter(|_| plan.network == NodeNetwork::Host) {
+        return Err(DriverError::Invalid(format!("sysctl \"{name}\" is not allowed in the network of the host")));
+    }
+    if settings.mounts.iter().any(Mount::needs_engine) {
+        return Err(DriverError::Refused(
+            "volume drivers other than 'local' are not supported by the embedded driver".to_owned(),
+        ));
+    }
+    if let Some(name) = settings.sysctls.keys().find(|name| !is_namespaced(name)) {
+        return Err(DriverError::Invalid(format!("sysctl \"{name}\" is not in a separate kernel namespace")));
+    }
+    if cgroup::is_unified()
+        && !is_privileged
+        && let Some(name) = capabilities::unsafe_without_device_limits(settings)
+    {
+        return Err(DriverError::Refused(format!(
+            "capability {name} is not granted by the embedded driver on a node with cgroup v2, where devices are not limited"
+        )));
+    }
+    Ok(())
+}
+
+fn is_namespaced(name: &str) -> bool {
+    name.starts_with("net.")
+        || name.starts_with("fs.mqueue.")
+        || IPC_SYSCTLS.contains(&name)
+        || name == "kernel.domainname"
+}
+
+/// Returns the path of the init process, if the container asks for one.
+pub fn init(plan: &ContainerPlan) -> Result<Option<PathBuf>, DriverError> {
+    if plan.spec.init != Some(true) {
+        return Ok(None);
+    }
+    let found = INIT_PATHS.iter().map(Path::new).find(|path| is_static(path));
+    match found.and_then(|path| path.canonicalize().ok()) {
+        Some(path) => Ok(Some(path)),
+        None => Err(DriverError::Refused(
+            "there is no init process (docker-init or tini-static) on this node: install Debian's tini".to_owned(),
+        )),
+    }
+}
+
+/// Returns true if a file is a program that needs no loader, because a container may lack that. Source: elf(5).
+fn is_static(path: &Path) -> bool {
+    const INTERPRETER: u32 = 3;
+    let Ok(program) = fs::read(path) else { return false };
+    let bytes = |at: usize, count: usize| program.get(at..at + count);
+    let u16_at = |at| bytes(at, 2).map_or(0, |b| usize::from(u16::from_le_bytes([b[0], b[1]])));
+    let u32_at = |at| bytes(at, 4).map_or(0, |b| u32::from_le_bytes([b[0], b[1], b[2], b[3]]));
+    let table = u32_at(32) as usize;
+    let size = u16_at(54);
+    let count = u16_at(56);
+    let asks_for_loader = (0..count).any(|index| u32_at(table.saturating_add(index * size)) == INTERPRETER);
+    program.starts_with(b"\x7fELF\x02\x01") && !asks_for_loader
+}
+
+/// Returns the limits for a container's stored output. Source: Docker, logging drivers `json-file` and `none`.
+pub fn log_limits(driver: Option<&LogDriver>) -> Result<LogLimits, DriverError> {
+    let default = LogLimits::default();
+    let Some(driver) = driver else { return Ok(default) };
+    let limits = match driver.name.as_str() {
+        "" => default,
+        "json-file" => LogLimits { files: if driver.options.is_empty() { default.files } else { 1 }, ..default },
+        // Source: Docker Engine, whose driver of this name differs from json-file only in its format and its limits.
+        "local" => LogLimits { file_bytes: 20_000_000, files: 5 },
+        "none" if driver.options.is_empty() => return Ok(LogLimits { files: 0, ..default }),
+        "none" => return Err(DriverError::Invalid("the log driver 'none' has no options".to_owned())),
+        other => {
+            return Err(DriverError::Refused(format!(
+                "the log driver '{other}' is not supported by the embedded driver: it has json-file, local and none"
+            )));
+        }
+    };
+    with_options(limits, &driver.options)
+}
+
+fn with_options(mut limits: LogLimits, options: &BTreeMap<String, String>) -> Result<LogLimits, DriverError> {
+    for (name, value) in options {
+        let invalid = || DriverError::Invalid(format!("invalid log option {name}={value}"));
+        match name.as_str() {
+            "max-size" => limits.file_bytes = bytes(value).filter(|bytes| *bytes > 0).ok_or_else(invalid)?,
+            "max-file" => {
+                let files = value.parse().ok().filter(|files| (1..=LOG_FILES_MAX).contains(files));
+                limits.files = files.ok_or_else(invalid)?;
+            }
+            // These add details to each line for clients that ask for them. This driver does not offer such details.
+            "tag" | "labels" | "labels-regex" | "env" | "env-regex" => {}
+            // These change how output is stored, not which.
+            "compress" | "mode" | "max-buffer-size" => {}
+            other => {
+                return Err(DriverError::Refused(format!(
+                    "the log option '{other}' is not supported by the embedded driver: it has max-size and max-file"
+                )));
+            }
+        }
+    }
+    Ok(limits)
+}
+
+/// Parses a size. Units are powers of 1000. `-1`, which means no limit, is refused. Source: docker/go-units,
+/// `FromHumanSize`.
+fn bytes(text: &str) -> Option<u64> {
+    let lower = text.to_ascii_lowercase();
+    let digits = lower.find(|letter: char| !letter.is_ascii_digit() && letter != '.').unwrap_or(lower.len());
+    let (number, unit) = lower.split_at(digits);
+    let power = match unit.trim().trim_end_matches('b') {
+        "" => 0,
+        "k" => 1,
+        "m" => 2,
+        "g" => 3,
+        _ => return None,
+    };
+    let bytes = number.parse::<f64>().ok()? * 1000f64.powi(power);
+    (bytes < u64::MAX as f64).then_some(bytes as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_options_are_read_or_refused_by_name() {
+        let of = |name: &str, options: &[(&str, &str)]| {
+            let options = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+            let limits = log_limits(Some(&LogDriver { name: name.to_owned(), options }));
+            limits.map(|limits| (limits.file_bytes, limits.files)).map_err(|error| error.to_string())
+        };
+        let size = LogLimits::default().file_bytes;
+        assert_eq!(log_limits(None).unwrap(), LogLimits::default());
+        assert_eq!(of("json-file", &[]), Ok((size, 3)));
+        assert_eq!(of("json-file", &[("max-size", "1m")]), Ok((1_000_000, 1)));
+        assert_eq!(of("", &[("max-size", "20kb"), ("max-file", "5")]), Ok((20_000, 5)));
+        assert_eq!(of("json-file", &[("tag", "{{.Name}}")]), Ok((size, 1)));
+        assert_eq!(of("local", &[("max-size", "0.5g")]), Ok((500_000_000, 5)));
+        assert_eq!(of("none", &[]), Ok((size, 0)));
+        for (name, options, want) in [
+            ("syslog", &[][..], "the log driver 'syslog'"),
+            ("json-file", &[("path", "a")], "the log option 'path'"),
+            ("json-file", &[("max-size", "big")], "invalid log option max-size=big"),
+            ("json-file", &[("max-file", "0")], "invalid log option max-file=0"),
+            ("none", &[("max-file", "1")], "has no options"),
+        ] {
+            assert!(of(name, options).unwrap_err().contains(want), "{name} {options:?}");
+        }
+    }
+
+    #[test]
+    fn only_parameters_of_own_namespaces_are_set() {
+        for (name, want) in [
+            ("net.ipv4.ip_forward", true),
+            ("fs.mqueue.msg_max", true),
+            ("kernel.shmmax", true),
+            ("kernel.domainname", true),
+            ("kernel.hostname", false),
+            ("kernel.panic", false),
+            ("vm.swappiness", false),
+        ] {
+            assert_eq!(is_namespaced(name), want, "{name}");
+        }
+    }
+}

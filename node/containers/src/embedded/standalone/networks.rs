@@ -1,0 +1,141 @@
+//! The local networks of a node, in `local-networks.json` of its data directory. The router has one only while
+//! containers run in it.
+
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+use shoal_images::fs::{read_json, write_json_durably};
+use shoal_protocol::ObjectId;
+use shoal_protocol::object::network::{Block, NetworkRequest, NetworkSpec};
+use shoal_protocol::subnet::Subnet;
+
+use super::endpoints::endpoints;
+use super::locked;
+use crate::driver::DriverError;
+use crate::driver::keeper::{LocalEvent, LocalNetwork};
+use crate::embedded::clock::wall_now;
+use crate::embedded::error::{blocking, failed};
+use crate::embedded::{EmbeddedDriver, subnet};
+
+/// Upper bound on the local networks of a node.
+const NETWORKS_MAX: usize = 256;
+
+/// The range of which a network gets a /24, and the number of the first one that is tried: 172.18.0.0, as with Docker.
+const POOL: (Ipv4Addr, u8) = (Ipv4Addr::new(172, 16, 0, 0), 12);
+const FIRST_BLOCK: u32 = 2 << 8;
+
+pub(super) struct Bridges {
+    file: PathBuf,
+    networks: Mutex<Vec<LocalNetwork>>,
+}
+
+impl Bridges {
+    pub(super) fn open(data_dir: &Path) -> Result<Self, DriverError> {
+        let file = data_dir.join("local-networks.json");
+        let networks = read_json(&file).map_err(failed("failed to read this node's networks"))?.unwrap_or_default();
+        Ok(Self { file, networks: Mutex::new(networks) })
+    }
+
+    pub(super) fn all(&self) -> Vec<LocalNetwork> {
+        locked(&self.networks).clone()
+    }
+
+    async fn replace(&self, networks: Vec<LocalNetwork>) -> Result<(), DriverError> {
+        let file = self.file.clone();
+        let stored = networks.clone();
+        let written =
+            blocking("failed to store this node's networks", move || write_json_durably(&file, &stored)).await;
+        written.map(|()| *locked(&self.networks) = networks).map_err(|error| error.or_full(&self.file))
+    }
+}
+
+impl EmbeddedDriver {
+    pub(super) async fn add_network(
+        &self,
+        request: NetworkRequest,
+        mut taken: Vec<Subnet>,
+    ) -> Result<ObjectId, DriverError> {
+        let spec = NetworkSpec::local(&request).map_err(|error| DriverError::Invalid(error.to_string()))?;
+        let _choosing = self.kept.choosing.lock().await;
+        let mut networks = self.kept.bridges.all();
+        if networks.iter().any(|network| network.request.name == spec.name) {
+            return Err(DriverError::Refused(format!("network with name {} already exists", spec.name)));
+        }
+        if networks.len() >= NETWORKS_MAX {
+            let text = format!("this node has {NETWORKS_MAX} networks, and may not have more: docker network prune");
+            return Err(DriverError::Refused(text));
+        }
+        taken.extend(networks.iter().map(|network| network.block.subnet).chain([self.network.subnet()]));
+        let of_machine = self.network.taken(None).await.map_err(failed("failed to list this machine's routes"))?;
+        let block = choose(spec.blocks.into_iter().next(), &taken, &of_machine).map_err(DriverError::Invalid)?;
+        let network = LocalNetwork { id: ObjectId(rand::random()), request, block, created: wall_now() };
+        networks.push(network.clone());
+        self.kept.bridges.replace(networks).await?;
+        self.kept.emit(network_event(&network, "create"));
+        Ok(network.id)
+    }
+
+    pub(super) async fn drop_network(&self, id: ObjectId) -> Result<(), DriverError> {
+        let _choosing = self.kept.choosing.lock().await;
+        let mut networks = self.kept.bridges.all();
+        let Some(network) = networks.extract_if(.., |network| network.id == id).next() else { return Ok(()) };
+        let mut users = self.kept.running();
+        users.retain(|bundle| endpoints(bundle).any(|(place, _)| place.network == id));
+        if let Some(user) = users.first() {
+            let name = &network.request.name;
+            let user = &user.plan.name;
+            return Err(DriverError::Refused(format!(
+                "network {name} has active endpoints: stop the container {user}"
+            )));
+        }
+        self.kept.bridges.replace(networks).await?;
+        self.kept.emit(network_event(&network, "destroy"));
+        Ok(())
+    }
+}
+
+/// Returns the addresses of a new network. Those that a user asks for may hide some that the machine reaches.
+fn choose(wanted: Option<Block>, taken: &[Subnet], of_machine: &[Subnet]) -> Result<Block, String> {
+    let overlapping = |subnet: Subnet| taken.iter().find(|other| other.overlaps(subnet));
+    let Some(block) = wanted else {
+        let pool = Subnet::new(POOL.0, POOL.1);
+        let both = [taken, of_machine].concat();
+        let found = subnet::choose(pool, None, FIRST_BLOCK, &both).filter(|found| overlapping(*found).is_none());
+        return found.map(Block::new).ok_or_else(|| format!("no subnet of {pool} is free: name one with --subnet"));
+    };
+    match overlapping(block.subnet) {
+        Some(other) => {
+            Err(format!("invalid pool request: Pool overlaps with other one on this address space: {other}"))
+        }
+        None => Ok(block),
+    }
+}
+
+fn network_event(network: &LocalNetwork, action: &'static str) -> LocalEvent {
+    let attributes = [("name", &*network.request.name), ("type", "bridge")];
+    let attributes = attributes.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    LocalEvent { kind: "network", action, id: network.id.to_string(), attributes }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_network_gets_addresses_that_no_other_has() {
+        let subnets = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect::<Vec<Subnet>>();
+        for (wanted, taken, of_machine, want) in [
+            (None, &[][..], &[][..], Some("172.18.0.0/24")),
+            (None, &["172.18.0.0/24"], &["172.18.1.0/24"], Some("172.18.2.0/24")),
+            (None, &[], &["128.0.0.0/1"], Some("172.18.0.0/24")),
+            (None, &["172.0.0.0/8"], &[], None),
+            (Some("192.168.1.0/24"), &[], &["192.168.1.0/24"], Some("192.168.1.0/24")),
+            (Some("10.0.0.0/16"), &["10.0.1.0/24"], &[], None),
+        ] {
+            let wanted = wanted.map(|text| Block::new(text.parse().unwrap()));
+            let got = choose(wanted, &subnets(taken), &subnets(of_machine)).ok().map(|block| block.subnet.to_string());
+            assert_eq!(got.as_deref(), want, "{taken:?} {of_machine:?}");
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Implements [`Volumes`]: lists, creates and removes the named volumes of a node.
+
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+use std::{fs, io};
+
+use async_trait::async_trait;
+use shoal_images::fs::{discard, is_corrupt};
+use shoal_protocol::spec::mount::validate_volume_name;
+
+use super::Storage;
+use crate::driver::DriverError;
+use crate::driver::volumes::{VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
+use crate::embedded::bundle::{self, Bundle};
+use crate::embedded::container::lifecycle::{Life, read_state};
+use crate::embedded::error::blocking;
+use crate::embedded::volumes::device::Device;
+use crate::embedded::volumes::{DIRECTORY, VolumeDir, VolumeRecord};
+
+#[async_trait]
+impl Volumes for Storage {
+    async fn volumes(&self, sizes: bool) -> Result<Vec<VolumeInfo>, DriverError> {
+        let directory = self.data_dir.join(DIRECTORY);
+        blocking("failed to list volumes", move || list_volumes(&directory, sizes)).await
+    }
+
+    async fn remove_volume(&self, name: &str) -> Result<VolumeRemoval, DriverError> {
+        let what = "failed to remove the volume";
+        let volumes = self.data_dir.join(DIRECTORY);
+        let containers = self.containers.clone();
+        let name = name.to_owned();
+        let taken = {
+            // With this lock, no container with the volume is prepared meanwhile. Deleting its files may take minutes,
+            // so that happens later.
+            let _choosing = self.choosing.lock().await;
+            blocking(what, move || take_volume(&volumes, &containers, &name)).await?
+        };
+        match taken {
+            Ok(doomed) => blocking(what, move || Ok(discard(&doomed))).await.map(|_| VolumeRemoval::Removed),
+            Err(reason) => Ok(reason),
+        }
+    }
+
+    async fn create_volume(&self, name: &str, settings: &VolumeSettings) -> Result<VolumeInfo, DriverError> {
+        Device::parse(&settings.options).map_err(|error| DriverError::Invalid(format!("create {name}: {error}")))?;
+        validate_volume_name(name).map_err(|error| DriverError::Invalid(error.to_string()))?;
+        let volume = VolumeDir(self.data_dir.join(DIRECTORY).join(name));
+        let name = name.to_owned();
+        let settings = settings.clone();
+        let _choosing = self.choosing.lock().await;
+        let create = move || {
+            let (VolumeRecord { labels, created, options }, _) = volume.provide(&settings.labels, &settings.options)?;
+            let settings = VolumeSettings { labels, options };
+            Ok(VolumeInfo { name, settings, created, path: volume.data(), bytes: None, written: None })
+        };
+        blocking("failed to create the volume", create).await
+    }
+
+    async fn volume_users(&self) -> Result<Vec<VolumeUser>, DriverError> {
+        let volumes = self.data_dir.join(DIRECTORY);
+        let containers = self.containers.clone();
+        let list = move || {
+            let mut users = Vec::new();
+            for (directory, bundle) in bundle::list(&containers)? {
+                let named = bundle.volumes.values().filter(|volume| volume.0.parent() == Some(&volumes));
+                let named = named.filter_map(|volume| Some(volume.0.file_name()?.to_str()?.to_owned()));
+                let has_ended = match read_state(&directory) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => continue, // removed since it was listed
+                    life => match (life?, &bundle.standing) {
+                        (Life::Ended(record), Some(standing)) => !standing.restarts_after(record.code),
+                        (Life::Created, Some(_)) | (Life::Ended(_), None) => true,
+                        (Life::Created | Life::Running(_), _) => false,
+                    },
+                };
+                users.push(VolumeUser {
+                    volumes: named.collect(),
+                    container: bundle.container_id,
+                    task: bundle.standing.is_none().then_some(bundle.plan.task),
+                    name: bundle.plan.name,
+                    has_ended,
+                });
+            }
+            users.retain(|user| !user.volumes.is_empty());
+            Ok(users)
+        };
+        blocking("failed to list containers", list).await
+    }
+}
+
+/// Moves a volume out of the directory of all volumes, whole or not at all. Returns the new place of its files, or the
+/// reason why it stays. Files that are not deleted there are cleaned up with leftovers of containers, at the next start
+/// at the latest.
+fn take_volume(volumes: &Path, containers: &Path, name: &str) -> io::Result<Result<PathBuf, VolumeRemoval>> {
+    // A client's text becomes a part of a path only if it is the name of an existing volume.
+    let found = list_volumes(volumes, false)?.into_iter().find(|volume| volume.name == name);
+    let Some(volume) = found.map(|volume| VolumeDir(volumes.join(volume.name))) else {
+        return Ok(Err(VolumeRemoval::Missing));
+    };
+    let has_it = |bundle: &Bundle| bundle.volumes.values().any(|used| *used == volume);
+    let users = bundle::list_all(containers)?.into_iter().map(|(_, bundle)| bundle).filter(has_it);
+    let users: Vec<String> = users.map(|bundle| bundle.container_id).collect();
+    if !users.is_empty() {
+        return Ok(Err(VolumeRemoval::InUse(users)));
+    }
+    let since = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
+    let doomed = containers.join(format!("removed-volume-{since}"));
+    fs::rename(&volume.0, &doomed)?;
+    Ok(Ok(doomed))
+}
+
+fn list_volumes(directory: &Path, sizes: bool) -> io::Result<Vec<VolumeInfo>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let Ok(name) = entry.file_name().into_string() else { continue };
+        let volume = VolumeDir(entry.path());
+        let record = volume.record().or_else(|error| match is_corrupt(&error) {
+            true => Ok(Some(VolumeRecord::default())), // so that it can be removed
+            false => Err(error),
+        });
+        let Some(VolumeRecord { labels, created, options }) = record? else { continue };
+        let settings = VolumeSettings { labels, options };
+        let volume = VolumeInfo { name, settings, created, path: volume.data(), bytes: None, written: None };
+        found.push(if sizes { volume.measured()? } else { volume });
+    }
+    found.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use shoal_protocol::WallTime;
+
+    use super::*;
+    use crate::embedded::volumes::RECORD;
+
+    #[test]
+    fn a_damaged_record_hides_neither_its_volume_nor_others() {
+        let temporary = tempfile::tempdir().unwrap();
+        let none = BTreeMap::new();
+        let [full, empty] = ["full", "empty"].map(|name| VolumeDir(temporary.path().join(name)));
+        for volume in [&full, &empty] {
+            volume.provide(&none, &none).unwrap();
+            fs::write(volume.0.join(RECORD), "\0\0").unwrap();
+        }
+        fs::write(full.data().join("table"), "orders").unwrap();
+        assert_eq!(list_volumes(temporary.path(), false).unwrap().len(), 2);
+        assert!(full.provide(&none, &none).is_ok());
+        assert!(empty.provide(&none, &none).is_err(), "it may have been on other storage");
+    }
+
+    #[test]
+    fn a_volume_is_taken_away_whole_if_it_is_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let volumes = directory.path().join("volumes");
+        let containers = directory.path().join("containers");
+        fs::create_dir(&containers).unwrap();
+        fs::create_dir_all(volumes.join("a/_data/b")).unwrap();
+        let record = VolumeRecord { labels: BTreeMap::new(), created: WallTime(7), options: BTreeMap::new() };
+        shoal_images::fs::write_json(&volumes.join("a").join(RECORD), &record).unwrap();
+        for name in ["../volumes/a", "..", "b"] {
+            assert_eq!(take_volume(&volumes, &containers, name).unwrap(), Err(VolumeRemoval::Missing), "{name}");
+        }
+        let taken = take_volume(&volumes, &containers, "a").unwrap().unwrap();
+        assert!(taken.join("_data/b").is_dir() && taken.parent() == Some(&containers));
+        assert_eq!(fs::read_dir(&volumes).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn volumes_are_listed_by_name() {
+        let directory = tempfile::tempdir().unwrap();
+        for name in ["b", "a", "half"] {
+            fs::create_dir_all(directory.path().join(name).join("_data")).unwrap();
+        }
+        let record = VolumeRecord {
+            labels: [("k".to_owned(), "v".to_owned())].into(),
+            created: WallTime(7),
+            options: BTreeMap::new(),
+        };
+        for name in ["b", "a"] {
+            shoal_images::fs::write_json(&directory.path().join(name).join(RECORD), &record).unwrap();
+        }
+        let found = list_volumes(directory.path(), true).unwrap();
+        let names: Vec<_> = found.iter().map(|volume| (volume.name.as_str(), volume.created, volume.bytes)).collect();
+        assert_eq!(names, [("a", WallTime(7), Some(0)), ("b", WallTime(7), Some(0))]);
+        assert_eq!(found[0].settings.labels["k"], "v");
+    }
+}

@@ -1,0 +1,104 @@
+//! Tries once what every container needs of its machine: a data directory that can hold its writable layer, and mounts
+//! of Linux 5.12.
+//!
+//! This is tried, not derived from a version or from the name of a file system: distributions backport system calls,
+//! and file systems learn.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use rustix::thread::{UnshareFlags, unshare_unsafe};
+
+use shoal_images::fs::remove_tree;
+
+use super::rootfs::{self, mounts};
+
+/// Name of the directory in which it is tried.
+const DIRECTORY: &str = "trial";
+
+/// Returns why no container can start on this machine, as a text for operators; `None` if they can.
+pub fn obstacle(data_dir: &Path) -> Option<String> {
+    let directory = data_dir.join(DIRECTORY);
+    let path = directory.as_path();
+    // The mounts are in a namespace of this thread's own, which ends with it.
+    let tried = std::thread::scope(|scope| scope.spawn(|| mount_all(path)).join());
+    let obstacle = match tried {
+        Ok(Ok(())) => None,
+        Ok(Err(Obstacle::Layer(error))) => Some(layer_text(data_dir, &error)),
+        Ok(Err(Obstacle::Mount(error))) if error.raw_os_error() == Some(libc::ENOSYS) => {
+            let release = rustix::system::uname().release().to_string_lossy().into_owned();
+            Some(format!("this machine runs Linux {release}: containers need Linux 5.12 or newer"))
+        }
+        Ok(Err(Obstacle::Mount(error))) => Some(format!("failed to mount a directory for a container: {error}")),
+        Err(_) => Some("failed to try a container's mounts: the thread panicked".to_owned()),
+    };
+    if let Err(error) = remove_tree(path) {
+        tracing::warn!(directory = %path.display(), %error, "failed to remove the directory of a trial");
+    }
+    obstacle
+}
+
+enum Obstacle {
+    /// The writable layer of a container was refused.
+    Layer(io::Error),
+    /// A mount with attributes was refused.
+    Mount(io::Error),
+}
+
+fn mount_all(directory: &Path) -> Result<(), Obstacle> {
+    let none: [&Path; 0] = [];
+    // SAFETY: only mounts are separated; file descriptor tables stay shared.
+    unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.map_err(|error| Obstacle::Mount(error.into()))?;
+    rootfs::detach_mounts().map_err(Obstacle::Mount)?;
+    rootfs::mount_layers(directory, &none).map_err(Obstacle::Layer)?;
+    mounts::try_clone(&directory.join("rootfs")).map_err(Obstacle::Mount)
+}
+
+fn layer_text(data_dir: &Path, error: &io::Error) -> String {
+    if error.raw_os_error() == Some(libc::ENODEV) {
+        return "this kernel has no overlayfs, which containers need: load the module overlay".to_owned();
+    }
+    let path = data_dir.canonicalize().unwrap_or_else(|_| data_dir.to_owned());
+    let mounts = fs::read_to_string("/proc/thread-self/mountinfo").unwrap_or_default();
+    format!(
+        "the data directory {} is on the file system {}, which cannot hold the writable layers of containers ({error}): set data-dir to a \
+         directory on ext4, xfs or btrfs",
+        path.display(),
+        file_system(&mounts, &path).unwrap_or("of an unknown type")
+    )
+}
+
+/// Returns the type of the file system that a path is on. Source of the format: proc_pid_mountinfo(5).
+fn file_system<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
+    let mounts = mounts.lines().filter_map(|line| {
+        let (mount, source) = line.split_once(" - ")?;
+        Some((mount.split(' ').nth(4)?, source.split(' ').next()?))
+    });
+    // Of several mounts on one directory the last one is seen.
+    let above = mounts.filter(|(point, _)| path.starts_with(point.replace("\\040", " ")));
+    above.max_by_key(|(point, _)| point.len()).map(|(_, kind)| kind)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_file_system_of_a_path_is_that_of_the_last_mount_above_it() {
+        let mounts = "22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw\n\
+                      30 22 0:25 / /var/lib rw - xfs /dev/vdb rw\n\
+                      31 30 0:26 / /var/lib/shoal rw,noatime shared:3 master:1 - nfs4 server:/export rw\n\
+                      32 30 0:27 / /var/lib/my\\040data rw - btrfs /dev/vdc rw\n\
+                      33 31 0:28 / /var/lib/shoal rw - overlay overlay rw\n";
+        for (path, want) in [
+            ("/home", "ext4"),
+            ("/var/lib/shoal2", "xfs"),
+            ("/var/lib/shoal/containers", "overlay"),
+            ("/var/lib/my data/x", "btrfs"),
+        ] {
+            assert_eq!(file_system(mounts, Path::new(path)), Some(want), "{path}");
+        }
+        assert_eq!(file_system("", Path::new("/")), None);
+    }
+}

@@ -1,0 +1,109 @@
+//! Writes the files by which a container resolves names: hosts(5), hostname(5) and resolv.conf(5).
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use shoal_control::task::ContainerPlan;
+use shoal_network::overlay::RESOLVER;
+use shoal_network::resolv_conf::ResolvConf;
+use shoal_protocol::spec::NodeNetwork;
+use shoal_protocol::spec::container::HOST_GATEWAY;
+
+use crate::embedded::bundle::Bundle;
+
+/// Files in a container's directory that are mounted over those of the same name in its `/etc`.
+pub const NETWORK_FILES: [&str; 3] = ["hosts", "hostname", "resolv.conf"];
+
+/// The entries that every container has. Source: Docker.
+const LOCAL_HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
+                           ff00::0\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
+
+/// Writes the files to the container's directory, from which they are mounted.
+pub fn write(directory: &Path, bundle: &Bundle) -> io::Result<()> {
+    let mut hosts = match bundle.plan.network {
+        NodeNetwork::Host => machine_hosts()?,
+        NodeNetwork::Bridge | NodeNetwork::None => LOCAL_HOSTS.to_owned(),
+    };
+    for entry in &bundle.plan.spec.hosts {
+        hosts.push_str(&host_entry(entry, &bundle.gateway.to_string()));
+    }
+    // A container without a network of its own has only loopback addresses. Source: Debian's installer, which uses this
+    // one for such hosts.
+    let address = match bundle.plan.network {
+        NodeNetwork::Bridge => Some(bundle.address).filter(|_| bundle.is_on_bridge()),
+        NodeNetwork::Host | NodeNetwork::None => Some(Ipv4Addr::new(127, 0, 1, 1)),
+    };
+    // The addresses in the cluster's networks come first, because databases announce the first one that they find.
+    for address in bundle.plan.attachments.iter().map(|place| place.address).chain(address) {
+        let short = bundle.hostname.split_once('.').map_or_else(String::new, |(short, _)| format!(" {short}"));
+        hosts.push_str(&format!("{address}\t{}{short}\n", bundle.hostname));
+    }
+    let resolv = resolv_conf(&bundle.plan).to_string();
+    for (name, text) in NETWORK_FILES.iter().zip([hosts, format!("{}\n", bundle.hostname), resolv]) {
+        let path = directory.join(name);
+        fs::write(&path, text)?;
+        // Other users than root read them, whatever the daemon's own files are like.
+        fs::set_permissions(&path, Permissions::from_mode(0o644))?;
+    }
+    Ok(())
+}
+
+/// Returns true if a container that is in none of the cluster's networks asks the daemon for names, by the files that
+/// it was started with.
+pub fn asks_daemon(directory: &Path, plan: &ContainerPlan) -> bool {
+    let is_outsider = plan.attachments.is_empty() && plan.network == NodeNetwork::Bridge;
+    is_outsider && ResolvConf::read(&directory.join("resolv.conf")).servers == [RESOLVER.into()]
+}
+
+/// Returns the machine's own entries, which Docker gives to a container in the machine's network.
+fn machine_hosts() -> io::Result<String> {
+    match fs::read("/etc/hosts") {
+        Ok(bytes) => Ok(format!("{}\n", String::from_utf8_lossy(&bytes).trim_end())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(LOCAL_HOSTS.to_owned()),
+        Err(error) => Err(error),
+    }
+}
+
+fn host_entry(entry: &str, gateway: &str) -> String {
+    let words: Vec<&str> = entry.split_whitespace().collect();
+    match words.split_first() {
+        Some((&address, names)) => {
+            let address = if address == HOST_GATEWAY { gateway } else { address };
+            format!("{address}\t{}\n", names.join(" "))
+        }
+        None => String::new(),
+    }
+}
+
+fn resolv_conf(plan: &ContainerPlan) -> ResolvConf {
+    if plan.network == NodeNetwork::Host {
+        return ResolvConf::of_machine().with(&plan.spec.dns);
+    }
+    let mut conf = ResolvConf::beside_machine();
+    // A container reaches neither the machine's loopback interface nor IPv6 addresses outside the cluster's networks.
+    conf.servers.retain(|server| server.address.is_ipv4() && !server.address.is_loopback());
+    conf = conf.with(&plan.spec.dns);
+    if !plan.attachments.is_empty() {
+        // This resolver asks the container's own servers for names that no network has.
+        conf.servers = vec![RESOLVER.into()];
+        conf.find_services(plan.attachments.iter().map(|place| &*place.name));
+    } else if conf.servers.is_empty() && plan.network == NodeNetwork::Bridge {
+        // It asks the machine's servers, which only the machine reaches.
+        conf.servers = vec![RESOLVER.into()];
+    }
+    conf
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_of_hosts_are_written_as_docker_does() {
+        assert_eq!(host_entry("1.2.3.4  a b", "10.0.0.1"), "1.2.3.4\ta b\n");
+        assert_eq!(host_entry("host-gateway me", "10.0.0.1"), "10.0.0.1\tme\n");
+    }
+}

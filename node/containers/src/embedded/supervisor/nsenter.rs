@@ -1,0 +1,137 @@
+//! Enters a running container, with the same restrictions as the container's own program: namespaces, control group,
+//! limits, user, capabilities and the filter of system calls.
+//!
+//! The runtime could do this, too, but not safely: its process is visible in the container while it still has the
+//! host's files, and a container that may trace (`SYS_PTRACE`) reaches them by `/proc/PID/root`.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use libcontainer::apparmor;
+use libcontainer::capabilities::{drop_privileges, reset_effective};
+use libcontainer::oci_spec::runtime::{LinuxCapabilities, Process};
+use libcontainer::syscall::syscall::create_syscall;
+use rustix::process::{
+    DumpableBehavior, Pid, Signal, ioctl_tiocsctty, set_dumpable_behavior, set_parent_process_death_signal, setsid,
+};
+use rustix::termios::isatty;
+use rustix::thread::{
+    Gid, ThreadNameSpaceType, Uid, move_into_thread_name_spaces, set_keep_capabilities, set_no_new_privs,
+    set_thread_groups, set_thread_res_gid, set_thread_res_uid,
+};
+
+use super::error::SuperviseError;
+use super::security::seccomp::Filters;
+use super::{OOM_SCORE, filters};
+use crate::embedded::bundle::Bundle;
+use crate::embedded::cgroup;
+
+/// A program to run in a running container.
+pub struct Entry {
+    /// Path or name of the program in the container.
+    pub program: String,
+    /// The whole environment, as `NAME=VALUE`.
+    pub env: Vec<String>,
+    /// Arguments, directory, user, rights and limits, as the runtime specification has them.
+    pub process: Process,
+    /// Standard input, output and error.
+    pub streams: [OwnedFd; 3],
+}
+
+/// Executes a program in a container and returns its process ID. The program is a child of this process, which itself
+/// is in the container's namespaces afterwards. `container` is the container's first process.
+pub fn enter(bundle: &Bundle, container: &OwnedFd, entry: Entry) -> Result<Pid, SuperviseError> {
+    let Entry { program, env, process, streams: [stdin, stdout, stderr] } = entry;
+    let filters = filters(bundle)
+        .map_err(|error| SuperviseError::Failed(format!("failed to compile the system call filter: {error}")))?;
+    let args = process.args().clone().unwrap_or_default();
+    let mut command = Command::new(&program);
+    command.arg0(args.first().unwrap_or(&program)).args(args.iter().skip(1)).current_dir(process.cwd());
+    command.env_clear().envs(env.iter().filter_map(|variable| variable.split_once('=')));
+    command.stdin(stdin).stdout(stdout).stderr(stderr);
+
+    if let Some(score) = process.oom_score_adj() {
+        fs::write(OOM_SCORE, score.to_string())
+            .map_err(|error| SuperviseError::io("failed to set the OOM score", error))?;
+    }
+    let groups = cgroup::entrances(&bundle.cgroup)
+        .map_err(|error| SuperviseError::io("failed to open the container's control group", error))?;
+    // Processes in the container must not see which files this process and its child have open.
+    set_dumpable_behavior(DumpableBehavior::NotDumpable)
+        .map_err(|error| SuperviseError::io("failed to protect this process from the container", error))?;
+    if let Some(profile) = process.apparmor_profile() {
+        // It is for the next program that this process or its child executes. The container's own /proc cannot be
+        // trusted with it.
+        apparmor::apply_profile(profile)
+            .map_err(|error| SuperviseError::Failed(format!("failed to choose the profile of AppArmor: {error}")))?;
+    }
+    // Enter all at once, before the container can see a process. Use a handle, because another process may have the
+    // process ID by now.
+    let namespaces = ThreadNameSpaceType::MOUNT
+        | ThreadNameSpaceType::PROCESS_ID
+        | ThreadNameSpaceType::NETWORK
+        | ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION
+        | ThreadNameSpaceType::HOST_NAME_AND_NIS_DOMAIN_NAME
+        | ThreadNameSpaceType::CONTROL_GROUP;
+    move_into_thread_name_spaces(container.as_fd(), namespaces)
+        .map_err(|error| SuperviseError::io("failed to enter the container's namespaces", error))?;
+    // SAFETY: this process has one thread, so its child may call any function.
+    unsafe { command.pre_exec(move || confine(&groups, &process, &filters)) };
+    let child = command.spawn().map_err(|error| SuperviseError::Invalid(format!("exec: \"{program}\": {error}")))?;
+    let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
+    pid.ok_or_else(|| SuperviseError::Failed("the program has no process".to_owned()))
+}
+
+/// Applies the restrictions of the container's own program. This is the last step before the program is executed.
+fn confine(groups: &[File], process: &Process, filters: &Filters) -> io::Result<()> {
+    for mut group in groups {
+        group.write_all(b"0")?; // 0 means the writer itself
+    }
+    reset_signals();
+    setsid()?;
+    if isatty(io::stdin()) {
+        ioctl_tiocsctty(io::stdin())?;
+    }
+    let system = create_syscall();
+    for limit in process.rlimits().iter().flatten() {
+        system.set_rlimit(limit).map_err(io::Error::other)?;
+    }
+    system.close_range(0).map_err(io::Error::other)?; // for files that the daemon has inherited, if any
+    if process.no_new_privileges() == Some(true) {
+        set_no_new_privs(true)?;
+    }
+    let uid = Uid::from_raw(process.user().uid());
+    let gid = Gid::from_raw(process.user().gid());
+    let further: Vec<Gid> = process.user().additional_gids().iter().flatten().map(|gid| Gid::from_raw(*gid)).collect();
+    set_thread_groups(&further)?;
+    set_keep_capabilities(true)?; // across the change of user
+    set_thread_res_gid(gid, gid, gid)?;
+    set_thread_res_uid(uid, uid, uid)?;
+    reset_effective(&*system).map_err(io::Error::other)?;
+    let capabilities = process.capabilities().as_ref().ok_or(io::ErrorKind::InvalidData)?;
+    give_up_rights(capabilities, filters)
+}
+
+/// Gives every signal its usual effect. Those that the daemon's caller ignores would else be ignored by a container's
+/// programs, and a shell cannot change that. Source: execve(2), and `trap` in POSIX.
+pub fn reset_signals() {
+    for signal in 1..=libc::SIGRTMAX() {
+        // SAFETY: this sets no handler. It fails for a few signals, whose effect cannot be changed.
+        unsafe { libc::signal(signal, libc::SIG_DFL) };
+    }
+}
+
+/// Leaves this process only what a container's program may do. It must have its user already, and still all
+/// capabilities.
+pub fn give_up_rights(capabilities: &LinuxCapabilities, filters: &Filters) -> io::Result<()> {
+    // This needs a capability that few containers have, unless programs can never gain privileges. What follows passes
+    // the filter.
+    filters.install()?;
+    drop_privileges(capabilities, &*create_syscall()).map_err(io::Error::other)?;
+    // Without its parent, no process would read the program's output or record its exit code. The program can undo this
+    // setting, and so does a set-user-ID program. So containers are killed by their control groups.
+    Ok(set_parent_process_death_signal(Some(Signal::KILL))?)
+}

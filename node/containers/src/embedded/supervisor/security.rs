@@ -1,0 +1,5 @@
+//! The privileges of a container: its capabilities, its seccomp filter and its devices.
+
+pub mod capabilities;
+pub(super) mod devices;
+pub(super) mod seccomp;

@@ -1,0 +1,342 @@
+//! Stores the output of a container: reads it from pipes and writes it to files, which are rotated.
+//!
+//! A line of a file is `<seconds>.<nanoseconds> <F or P> <bytes>`. F means that a line feed ended the line. P means
+//! that this is only a part of a line, because the line was too long or was never ended. Output that cannot be written,
+//! because the disk is full, is lost, and the container continues: it waits only for attached clients.
+//!
+//! Each file after the first begins with `# <number>`, by which a reader notices that it has missed one.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read, Write};
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use super::attached_clients::Audience;
+use super::console::Console;
+use crate::driver::by_hand::Wish;
+use crate::embedded::clock::wall_now;
+use crate::embedded::prepare::settings::LogLimits;
+use crate::embedded::supervisor::health::Monitor;
+use crate::embedded::supervisor::termination::Termination;
+
+/// Upper bound on a stored line in bytes; a longer one is stored in parts.
+pub const LINE_BYTES_MAX: usize = 16 * 1024;
+
+/// The start of the line that has the number of a file.
+pub const NUMBER_MARK: &str = "# ";
+
+/// Number of reads from one stream before the other has its turn. Together they are more than a pipe holds.
+const READS_PER_TURN: usize = 32;
+
+/// Returns the names of a stream's files, oldest first, if it has so many.
+pub fn file_names(stream: &str, files: usize) -> Vec<String> {
+    (1..files).rev().map(|age| format!("{stream}.log.{age}")).chain([format!("{stream}.log")]).collect()
+}
+
+/// A stream with its files.
+struct Recorder {
+    pipe: Option<File>,
+    directory: PathBuf,
+    stream: &'static str,
+    limits: LogLimits,
+    file: Option<File>,
+    bytes: u64,
+    /// Number of files before the present one.
+    rotations: u64,
+    line: Vec<u8>,
+    audience: Audience,
+}
+
+impl Recorder {
+    fn new(directory: &Path, stream: &'static str, pipe: Option<OwnedFd>, limits: LogLimits) -> io::Result<Self> {
+        pipe.iter().try_for_each(|pipe| rustix::io::ioctl_fionbio(pipe, true))?;
+        let mut recorder = Self {
+            pipe: pipe.map(File::from),
+            directory: directory.to_owned(),
+            stream,
+            limits,
+            file: None,
+            bytes: 0,
+            rotations: 0,
+            line: Vec::new(),
+            audience: Audience::default(),
+        };
+        if limits.files > 0 {
+            recorder.open()?;
+        }
+        Ok(recorder)
+    }
+
+    fn open(&mut self) -> io::Result<()> {
+        let path = self.directory.join(format!("{}.log", self.stream));
+        let file = OpenOptions::new().create(true).append(true).open(path)?;
+        self.bytes = file.metadata()?.len();
+        self.file = Some(file);
+        Ok(())
+    }
+
+    /// Returns what to wait for: room for the output that clients have yet to get, or else more output.
+    fn waits_for(&self) -> Vec<PollFd<'_>> {
+        let full: Vec<_> = self.audience.full().map(|pipe| PollFd::from_borrowed_fd(pipe, PollFlags::OUT)).collect();
+        if full.is_empty() { self.pipe.iter().map(|pipe| PollFd::new(pipe, PollFlags::IN)).collect() } else { full }
+    }
+
+    /// Reads the output so far, but only a limited amount: the other stream and the end of the container must not be
+    /// delayed. Drops the pipe at its end. Slow clients are waited for unless this is the last time.
+    fn read(&mut self, buffer: &mut [u8], is_last: bool) {
+        if is_last {
+            self.audience.widen();
+        }
+        self.audience.broadcast(&[]);
+        for _ in 0..READS_PER_TURN {
+            let is_held_up = !is_last && self.audience.full().next().is_some();
+            let Some(pipe) = self.pipe.as_mut().filter(|_| !is_held_up) else { return };
+            match pipe.read(buffer) {
+                Ok(0) => self.close(),
+                Ok(count) => {
+                    self.audience.broadcast(&buffer[..count]);
+                    if self.limits.files > 0 {
+                        self.record(&buffer[..count]);
+                    }
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
+                Err(_) => self.close(),
+            }
+        }
+    }
+
+    fn record(&mut self, bytes: &[u8]) {
+        let now = wall_now().0;
+        let stamp = format!("{}.{:09}", now / 1_000_000_000, now % 1_000_000_000);
+        let mut text = Vec::with_capacity(bytes.len() + 64);
+        for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
+            let mut rest = piece;
+            while !rest.is_empty() {
+                let room = LINE_BYTES_MAX - self.line.len();
+                let (now, later) = rest.split_at(rest.len().min(room));
+                self.line.extend_from_slice(now);
+                rest = later;
+                if self.line.ends_with(b"\n") || self.line.len() >= LINE_BYTES_MAX {
+                    Self::finish_line(&mut self.line, &stamp, &mut text);
+                }
+            }
+        }
+        self.write(&text);
+    }
+
+    fn finish_line(line: &mut Vec<u8>, stamp: &str, text: &mut Vec<u8>) {
+        let kind = if line.ends_with(b"\n") { 'F' } else { 'P' };
+        text.extend_from_slice(format!("{stamp} {kind} ").as_bytes());
+        text.append(line);
+        if kind == 'P' {
+            text.push(b'\n');
+        }
+    }
+
+    fn write(&mut self, text: &[u8]) {
+        if text.is_empty() {
+            return;
+        }
+        if self.bytes + text.len() as u64 > self.limits.file_bytes {
+            self.rotate();
+        }
+        self.append(text);
+    }
+
+    fn append(&mut self, text: &[u8]) {
+        let Some(file) = &mut self.file else { return };
+        match file.write_all(text) {
+            Ok(()) => self.bytes += text.len() as u64,
+            // This leaves one incomplete line at most, which readers skip.
+            Err(_) => self.bytes = file.metadata().map_or(self.bytes, |metadata| metadata.len()),
+        }
+    }
+
+    fn rotate(&mut self) {
+        let names = file_names(self.stream, self.limits.files);
+        if let [only] = &names[..] {
+            // Readers that have the file open can still read it to its end.
+            let _ = fs::remove_file(self.directory.join(only));
+        }
+        for pair in names.windows(2) {
+            let _ = fs::rename(self.directory.join(&pair[1]), self.directory.join(&pair[0]));
+        }
+        // If no new file can be opened, output still goes to the old one.
+        if self.open().is_ok() {
+            self.rotations += 1;
+            self.append(format!("{NUMBER_MARK}{}\n", self.rotations).as_bytes());
+        }
+    }
+
+    /// Drops the pipe, and writes the last line even if no line feed has ended it.
+    fn close(&mut self) {
+        self.pipe = None;
+        if !self.line.is_empty() {
+            let now = wall_now().0;
+            let stamp = format!("{}.{:09}", now / 1_000_000_000, now % 1_000_000_000);
+            let mut text = Vec::new();
+            Self::finish_line(&mut self.line, &stamp, &mut text);
+            self.write(&text);
+        }
+    }
+}
+
+/// The standard streams of a container.
+pub struct Streams {
+    outputs: [Recorder; 2],
+    console: Console,
+    /// The time until which no output is read unless a client has attached.
+    awaits_client_until: Option<Instant>,
+}
+
+impl Streams {
+    /// Starts to store what arrives at these pipes in the directory of the container. A terminal has all output, as
+    /// `stdout`.
+    pub fn new(
+        directory: &Path,
+        (stdout, stderr): (OwnedFd, Option<OwnedFd>),
+        limits: LogLimits,
+        console: Console,
+    ) -> io::Result<Self> {
+        let recorder = |stream, pipe| Recorder::new(directory, stream, pipe, limits);
+        Ok(Self {
+            outputs: [recorder("stdout", Some(stdout))?, recorder("stderr", stderr)?],
+            console,
+            awaits_client_until: None,
+        })
+    }
+
+    /// Leaves the output in its pipes until a client attaches, for `limit` at most.
+    pub fn await_client(&mut self, limit: Duration) {
+        self.awaits_client_until = Some(Instant::now() + limit);
+    }
+
+    /// Attaches the clients that wait. If that fails, the daemon sees its connection end.
+    fn attach(&mut self) {
+        let mut copy = |stream: usize, wish: &Wish| {
+            let Recorder { pipe: Some(_), line, audience, .. } = &mut self.outputs[stream] else { return Ok(None) };
+            self.awaits_client_until.take_if(|_| wish.from_start);
+            // The begun line, such as a prompt, is not stored yet.
+            audience.add(if wish.from_start { line } else { &[] }).map(Some)
+        };
+        while self.console.answer(&mut copy).is_ok() {}
+    }
+
+    /// Stores output until `ended`, a handle of the container's first process, becomes readable, including everything
+    /// written until then. Meanwhile, runs the container's health checks, and ends the container if this process is
+    /// asked to end.
+    pub fn record_until(
+        mut self,
+        ended: BorrowedFd<'_>,
+        termination: &mut Termination,
+        mut health: Option<Monitor>,
+    ) -> io::Result<()> {
+        let mut buffer = vec![0; 64 * 1024];
+        loop {
+            let watched = [ended, termination.requested(), self.console.asked()];
+            let mut waiting = watched.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).to_vec();
+            let held = self.awaits_client_until.and_then(|until| until.checked_duration_since(Instant::now()));
+            waiting.extend(self.outputs.iter().filter(|_| held.is_none()).flat_map(Recorder::waits_for));
+            waiting.extend(
+                health.as_ref().and_then(Monitor::waits_for).map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)),
+            );
+            let timeout =
+                health.as_ref().map(Monitor::timeout).into_iter().chain(termination.timeout()).chain(held).min();
+            let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
+            match poll(&mut waiting, timeout.as_ref()) {
+                Ok(_) | Err(rustix::io::Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
+            }
+            let [over, is_asked, has_client] = [0, 1, 2].map(|index: usize| !waiting[index].revents().is_empty());
+            drop(waiting);
+            if has_client {
+                self.attach();
+            }
+            for recorder in self.outputs.iter_mut().filter(|_| over || held.is_none()) {
+                recorder.read(&mut buffer, over);
+            }
+            if is_asked {
+                // If the signal cannot be sent, the container is killed after its grace.
+                let _ = termination.begin(ended);
+                self.awaits_client_until = None;
+                health = None; // a container that is about to end fails its checks
+            }
+            if over {
+                self.outputs.iter_mut().for_each(Recorder::close);
+                return Ok(());
+            }
+            termination.enforce();
+            if let Some(health) = &mut health {
+                health.turn();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(directory: &Path, limits: LogLimits, chunks: &[&[u8]]) {
+        let (reader, _writer) = io::pipe().unwrap();
+        let mut recorder = Recorder::new(directory, "stdout", Some(reader.into()), limits).unwrap();
+        for chunk in chunks {
+            recorder.record(chunk);
+        }
+        recorder.close();
+    }
+
+    fn kinds_and_lengths(directory: &Path) -> Vec<(String, usize)> {
+        let text = fs::read_to_string(directory.join("stdout.log")).unwrap();
+        text.lines()
+            .map(|line| {
+                let mut words = line.splitn(3, ' ').skip(1);
+                (words.next().unwrap().to_owned(), words.next().unwrap().len())
+            })
+            .collect()
+    }
+
+    #[test]
+    fn lines_are_kept_whole_whatever_the_chunks() {
+        let directory = tempfile::tempdir().unwrap();
+        record(directory.path(), LogLimits::default(), &[b"one\ntw", b"o\n", b"\n", b"rest"]);
+        let got = kinds_and_lengths(directory.path());
+        let want = [("F", 3), ("F", 3), ("F", 0), ("P", 4)].map(|(kind, length)| (kind.to_owned(), length));
+        assert_eq!(got, want);
+    }
+
+    #[test]
+    fn long_lines_are_kept_in_parts() {
+        let directory = tempfile::tempdir().unwrap();
+        record(directory.path(), LogLimits::default(), &[&vec![b'x'; LINE_BYTES_MAX + 5], b"\n"]);
+        let got = kinds_and_lengths(directory.path());
+        assert_eq!(got, [("P".to_owned(), LINE_BYTES_MAX), ("F".to_owned(), 5)]);
+    }
+
+    #[test]
+    fn files_are_rotated_and_the_oldest_forgotten() {
+        let block = [b'x'; 1023].iter().chain(b"\n").copied().cycle().take(64 * 1024).collect::<Vec<u8>>();
+        for (files, want) in [
+            (3, &["stdout.log", "stdout.log.1", "stdout.log.2"][..]),
+            (1, &["stdout.log"]),
+            (2, &["stdout.log", "stdout.log.1"]),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let limits = LogLimits { file_bytes: 1 << 20, files };
+            record(directory.path(), limits, &vec![block.as_slice(); 5 * limits.file_bytes as usize / block.len()]);
+            let mut names: Vec<String> = fs::read_dir(directory.path())
+                .unwrap()
+                .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+                .collect();
+            names.sort();
+            assert_eq!(names, want);
+            for name in names {
+                assert!(fs::metadata(directory.path().join(name)).unwrap().len() <= limits.file_bytes);
+            }
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! Terminals of containers. Each is one of the container's own, so that its programs find it by name. Source: pty(7).
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+
+use rustix::fs::{Mode, OFlags, open};
+use rustix::process::{ioctl_tiocsctty, setsid};
+use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, unlockpt};
+use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout};
+
+use crate::embedded::process::fd_passing;
+
+/// The device in a container that gives the controlling end of a new terminal.
+pub(crate) const SOURCE: &str = "/dev/pts/ptmx";
+
+/// Opens the program's end of a terminal.
+pub(crate) fn terminal_of(controller: &OwnedFd) -> io::Result<OwnedFd> {
+    unlockpt(controller)?;
+    Ok(ioctl_tiocgptpeer(controller, OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?)
+}
+
+/// Gives the first process of a container a terminal for all of its streams, and sends the controlling end to the
+/// supervisor. This runs in the container, before any program of it has.
+pub(crate) fn take_terminal(supervisor: &UnixStream) -> io::Result<()> {
+    let controller = open(SOURCE, OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty())?;
+    let terminal = terminal_of(&controller)?;
+    // This only fails if the process leads a session already, and then it is not needed.
+    let _ = setsid();
+    ioctl_tiocsctty(&terminal)?;
+    dup2_stdin(&terminal).and(dup2_stdout(&terminal)).and(dup2_stderr(&terminal))?;
+    fd_passing::send(supervisor, b"t", &[controller])
+}
+
+/// Returns what [`take_terminal`] has sent.
+pub(crate) fn controller(container: &UnixStream) -> io::Result<OwnedFd> {
+    let (_, mut files) = fd_passing::receive(container, &mut [0])?;
+    files.pop().ok_or_else(|| io::Error::other("the container has sent no terminal"))
+}

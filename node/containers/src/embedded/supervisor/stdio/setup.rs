@@ -1,0 +1,64 @@
+//! Opens the standard streams of a container's first program: pipes, or a terminal.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+use super::console::{Console, Inputs};
+use super::output::Streams;
+use super::{pipe_for, pty};
+use crate::embedded::bundle::Bundle;
+
+/// The container's ends.
+pub(crate) struct Inside {
+    /// Its input, output and error. A terminal replaces them.
+    pub(crate) streams: [OwnedFd; 3],
+    /// The socket by which it sends the controlling end of its terminal, if it is to have one.
+    pub(crate) terminal: Option<UnixStream>,
+}
+
+/// The supervisor's ends.
+pub(crate) enum Outside {
+    Pipes { stdin: Option<OwnedFd>, stdout: OwnedFd, stderr: OwnedFd },
+    Terminal(UnixStream),
+}
+
+/// Opens both ends for a program that runs as the user `uid`.
+pub(crate) fn open(bundle: &Bundle, uid: u32) -> io::Result<(Inside, Outside)> {
+    let null = || File::options().read(true).write(true).open("/dev/null").map(OwnedFd::from);
+    if bundle.plan.spec.tty {
+        let (ours, theirs) = UnixStream::pair()?;
+        return Ok((Inside { streams: [null()?, null()?, null()?], terminal: Some(theirs) }, Outside::Terminal(ours)));
+    }
+    let (input, stdin) = match bundle.plan.spec.open_stdin {
+        true => pipe_for(uid).map(|(reader, writer)| (reader, Some(writer)))?,
+        false => (File::open("/dev/null")?.into(), None),
+    };
+    let (stdout, output) = pipe_for(uid)?;
+    let (stderr, errors) = pipe_for(uid)?;
+    Ok((Inside { streams: [input, output, errors], terminal: None }, Outside::Pipes { stdin, stdout, stderr }))
+}
+
+impl Outside {
+    /// Begins to serve the streams of a container that has been created.
+    pub(crate) fn serve(self, directory: &Path, bundle: &Bundle) -> io::Result<Streams> {
+        let spec = &bundle.plan.spec;
+        let (stdin, outputs, terminal) = match self {
+            Self::Pipes { stdin, stdout, stderr } => (stdin, (stdout, Some(stderr)), None),
+            Self::Terminal(container) => {
+                let controller = pty::controller(&container)?;
+                let stdin = spec.open_stdin.then(|| controller.try_clone()).transpose()?;
+                (stdin, (controller.try_clone()?, None), Some(controller))
+            }
+        };
+        // The input of a terminal has no end.
+        let inputs = Inputs { stdin, is_once: spec.is_stdin_once() && terminal.is_none(), terminal };
+        let mut streams = Streams::new(directory, outputs, bundle.log, Console::open(directory, inputs)?)?;
+        if spec.awaits_client() {
+            streams.await_client(shoal_protocol::spec::container::AWAIT_CLIENT_MAX);
+        }
+        Ok(streams)
+    }
+}

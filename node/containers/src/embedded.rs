@@ -26,21 +26,21 @@ use shoal_protocol::subnet::Subnet;
 use tokio::io::AsyncRead;
 use tokio::sync::OnceCell;
 
-use self::bundle::{Bundle, BundleDir, State};
+use self::bundle::{Bundle, BundleDir, ProcessState};
 pub use self::config::EmbeddedConfig;
-use self::container::lifecycle::{self, Life, Remains, clear, read_state};
+use self::container::lifecycle::{self, PendingDeletes, RunState, read_state, remove_container};
 use self::container::{health, logs, write_limit};
 use self::error::failed;
 use self::network::{Network, dns};
 use self::prepare::confinement::Confinement;
 use self::prepare::{resolve, settings};
-use self::process::sealed_exe::SealedProgram;
-use self::standalone::Kept;
+use self::process::sealed_exe::SealedExe;
+use self::standalone::StandaloneStore;
 pub use self::storage::{Storage, StorageOnDemand};
 use self::subnet::Addresses;
 use self::supervisor::error::SuperviseError;
 use self::supervisor::host_check;
-use self::supervisor::preflight::rehearse;
+use self::supervisor::preflight::check_program;
 use crate::driver::exec::{Launched, Program};
 use crate::driver::inventory::Inventory;
 use crate::driver::keeper::Keeper;
@@ -69,7 +69,7 @@ pub mod supervisor;
 pub mod volumes;
 
 /// Error text for a container whose health cannot be read.
-const HEALTH_FAILED: &str = "failed to read the container's health";
+const HEALTH_READ_FAILED: &str = "failed to read the container's health";
 
 /// The driver without an engine. See the module's documentation.
 pub struct EmbeddedDriver {
@@ -77,13 +77,13 @@ pub struct EmbeddedDriver {
     storage: Arc<Storage>,
     network: Arc<Network>,
     addresses: Mutex<Addresses>,
-    remains: Remains,
+    pending_deletes: PendingDeletes,
     confinement: Confinement,
     /// Why no container can start on this machine.
-    obstacle: Option<String>,
+    host_problem: Option<String>,
     /// The copy of `shoald` from which supervisors run. It is created for the first one.
-    program: OnceCell<SealedProgram>,
-    kept: Kept,
+    sealed_exe: OnceCell<SealedExe>,
+    standalone: StandaloneStore,
 }
 
 impl EmbeddedDriver {
@@ -103,51 +103,62 @@ impl EmbeddedDriver {
             .map_err(failed("failed to create the containers' network"))?;
         let network = Arc::new(network);
         Network::keep_rules(&network);
-        let remains = Remains::default();
-        recovery::sort(&containers, &config, &network, &remains).await?;
-        let kept = Kept::open(&config, &containers).await?;
+        let pending_deletes = PendingDeletes::default();
+        recovery::recover(&containers, &config, &network, &pending_deletes).await?;
+        let standalone = StandaloneStore::open(&config, &containers).await?;
         let mut bundles = bundle::list(&containers).map_err(failed("failed to list containers"))?;
         // A standalone container has an address only while it runs.
-        bundles.retain(|(_, bundle)| bundle.standing.is_none() || kept.is_running(bundle.plan.task));
+        bundles.retain(|(_, bundle)| bundle.standalone.is_none() || standalone.is_running(bundle.plan.task));
         for (directory, bundle) in &bundles {
-            let Ok(Life::Running(state)) = read_state(directory) else { continue };
+            let Ok(RunState::Running(state)) = read_state(directory) else { continue };
             let task = bundle.plan.task;
             if !bundle.plan.attachments.is_empty() {
                 network.adopt(&config.overlay, bundle, state.container.pid).await;
-            } else if let Err(error) = dns::answer(directory, bundle, state.supervisor.pid).await {
+            } else if let Err(error) = dns::serve(directory, bundle, state.supervisor.pid).await {
                 tracing::warn!(%task, %error, "failed to start the DNS server of a container");
             }
         }
         let addresses = bundles.iter().map(|(_, bundle)| bundle.address).collect();
         let addresses = Mutex::new(Addresses::new(network.subnet(), addresses));
         let data_dir = config.data_dir.clone();
-        let obstacle = tokio::task::spawn_blocking(move || host_check::obstacle(&data_dir));
-        let obstacle = obstacle.await.map_err(failed("failed to try what containers need"))?;
-        if let Some(obstacle) = &obstacle {
-            tracing::error!("no container can start on this node: {obstacle}");
+        let host_problem = tokio::task::spawn_blocking(move || host_check::find_problem(&data_dir));
+        let host_problem = host_problem.await.map_err(failed("failed to try what containers need"))?;
+        if let Some(host_problem) = &host_problem {
+            tracing::error!("no container can start on this node: {host_problem}");
         }
-        let confinement = Confinement::of_machine(&config.data_dir, config.processes).await;
-        Ok(Self { config, storage, network, addresses, remains, confinement, obstacle, program: OnceCell::new(), kept })
+        let confinement = Confinement::load(&config.data_dir, config.processes).await;
+        Ok(Self {
+            config,
+            storage,
+            network,
+            addresses,
+            pending_deletes,
+            confinement,
+            host_problem,
+            sealed_exe: OnceCell::new(),
+            standalone,
+        })
     }
 
     fn bundle(&self, task: TaskId) -> Result<(BundleDir, Bundle), DriverError> {
         self.storage.bundle(task)
     }
 
-    fn take_address(&self) -> Result<Ipv4Addr, DriverError> {
+    fn allocate_address(&self) -> Result<Ipv4Addr, DriverError> {
         let address = self.addresses.lock().allocate();
-        let lacking = || DriverError::Refused(format!("no free address for a container in {}", self.network.subnet()));
-        address.ok_or_else(lacking)
+        let exhausted =
+            || DriverError::Refused(format!("no free address for a container in {}", self.network.subnet()));
+        address.ok_or_else(exhausted)
     }
 
-    fn give_back(&self, address: Ipv4Addr) {
+    fn release_address(&self, address: Ipv4Addr) {
         self.addresses.lock().give_back(address);
     }
 
     /// Checks that this node can run a container, and combines its plan with its image.
     fn resolve(&self, plan: &ContainerPlan, is_privileged: bool) -> Result<Bundle, DriverError> {
-        if let Some(obstacle) = &self.obstacle {
-            return Err(DriverError::Refused(obstacle.clone()));
+        if let Some(host_problem) = &self.host_problem {
+            return Err(DriverError::Refused(host_problem.clone()));
         }
         volumes::check(plan)?;
         settings::check(plan, is_privileged)?;
@@ -156,15 +167,15 @@ impl EmbeddedDriver {
     }
 
     /// Returns the program from which processes enter containers.
-    async fn program(&self) -> Result<&SealedProgram, DriverError> {
+    async fn sealed_exe(&self) -> Result<&SealedExe, DriverError> {
         let what = "failed to copy this program to memory, from where it enters containers";
         let copy = || async {
             let program = self.config.supervisor_exe.clone();
             let containers = self.storage.containers.clone();
-            let copy = move || SealedProgram::copy_of(&program, lifecycle::supervisors(&containers)?);
+            let copy = move || SealedExe::copy_of(&program, lifecycle::supervisors(&containers)?);
             tokio::task::spawn_blocking(copy).await.map_err(failed(what))?.map_err(failed(what))
         };
-        self.program.get_or_try_init(copy).await
+        self.sealed_exe.get_or_try_init(copy).await
     }
 }
 
@@ -199,11 +210,11 @@ impl Driver for EmbeddedDriver {
     }
 
     fn obstacle(&self) -> Option<String> {
-        self.obstacle.clone()
+        self.host_problem.clone()
     }
 
     fn damages(&self) -> Vec<String> {
-        recovery::damaged(&self.config.data_dir)
+        recovery::damage_warnings(&self.config.data_dir)
     }
 
     fn limitation(&self) -> Option<String> {
@@ -212,7 +223,7 @@ impl Driver for EmbeddedDriver {
 
     async fn close(&self) -> Result<(), DriverError> {
         // One failure must not leave the rest on this machine.
-        let removed = self.kept.close().await.and(remove_all(self).await);
+        let removed = self.standalone.close().await.and(remove_all(self).await);
         let network = self.network.remove().await.map_err(failed("failed to remove the containers' network"));
         let closed = self.config.overlay.close().await.map_err(failed("failed to remove the cluster's networks"));
         let groups = cgroup::remove_empty_parents(&cgroup::node_group(self.config.node));
@@ -232,16 +243,16 @@ impl Driver for EmbeddedDriver {
     }
 
     async fn prepare(&self, plan: &ContainerPlan) -> Result<String, DriverError> {
-        let _choosing = self.storage.choosing.lock().await;
+        let _guard = self.storage.usage_lock.lock().await;
         match self.bundle(plan.task) {
             Ok((_, bundle)) => return Ok(bundle.container_id),
             Err(DriverError::NoSuchTask(_)) => {}
             Err(error) => return Err(error),
         }
         let resolved = self.resolve(plan, false)?;
-        let bundle = Bundle { address: self.take_address()?, ..resolved };
+        let bundle = Bundle { address: self.allocate_address()?, ..resolved };
         if let Err(error) = bundle::store(&self.storage.containers, &bundle) {
-            self.give_back(bundle.address);
+            self.release_address(bundle.address);
             return Err(failed("failed to create container")(error).or_full(&self.config.data_dir));
         }
         Ok(bundle.container_id)
@@ -251,8 +262,8 @@ impl Driver for EmbeddedDriver {
         let (directory, mut bundle) = self.bundle(task)?;
         bundle.plan.spec.mounts.extend_from_slice(volumes);
         bundle.volumes = volumes::resolve(&bundle.plan.spec.mounts, &self.config.data_dir, &directory.0);
-        let look = move || rehearse(&directory, &bundle);
-        let found = tokio::task::spawn_blocking(look).await.map_err(failed("failed to look for the program"))?;
+        let check = move || check_program(&directory, &bundle);
+        let found = tokio::task::spawn_blocking(check).await.map_err(failed("failed to look for the program"))?;
         found.map_err(|error| match error {
             SuperviseError::Invalid(reason) => DriverError::Invalid(reason),
             error => failed("failed to look for the program")(error),
@@ -261,10 +272,10 @@ impl Driver for EmbeddedDriver {
 
     async fn start(&self, task: TaskId) -> Result<Running, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
-        match read_state(&directory).map_err(failed("failed to look at container"))? {
-            Life::Created => {}
-            Life::Running(state) => return running(&directory, &bundle, &state),
-            Life::Ended(_) => return Err(DriverError::Invalid("the container has ended already".to_owned())),
+        match read_state(&directory).map_err(failed("failed to read the container's state"))? {
+            RunState::Created => {}
+            RunState::Running(state) => return running(&directory, &bundle, &state),
+            RunState::Exited(_) => return Err(DriverError::Invalid("the container has ended already".to_owned())),
         }
         if !Subnet::new(bundle.address, bundle.prefix).is_within(self.network.subnet()) {
             return Err(DriverError::Refused(
@@ -272,7 +283,7 @@ impl Driver for EmbeddedDriver {
             ));
         }
         self.supervise(&directory, &bundle, Vec::new()).await?;
-        let state = directory.state().map_err(failed("failed to look at container"))?;
+        let state = directory.state().map_err(failed("failed to read the container's state"))?;
         let state = state.ok_or_else(|| DriverError::NoSuchTask(task))?;
         running(&directory, &bundle, &state)
     }
@@ -281,12 +292,12 @@ impl Driver for EmbeddedDriver {
         let (directory, bundle) = self.bundle(task)?;
         let limit = self.config.write_limit_bytes;
         loop {
-            match read_state(&directory).map_err(failed("failed to look at container"))? {
-                Life::Ended(record) => return Ok(Exit { code: record.code, error: record.error }),
-                Life::Created => return Err(DriverError::Invalid("the container was never started".to_owned())),
-                Life::Running(state) => {
+            match read_state(&directory).map_err(failed("failed to read the container's state"))? {
+                RunState::Exited(exit) => return Ok(Exit { code: exit.code, error: exit.error }),
+                RunState::Created => return Err(DriverError::Invalid("the container was never started".to_owned())),
+                RunState::Running(state) => {
                     tokio::select! {
-                        ended = state.supervisor.ended() => ended.map_err(failed("failed to wait for container"))?,
+                        ended = state.supervisor.exited() => ended.map_err(failed("failed to wait for container"))?,
                         () = write_limit::exceeded(&directory, limit) => {
                             write_limit::enforce(&directory, &bundle, &state, limit).await?;
                         }
@@ -301,12 +312,14 @@ impl Driver for EmbeddedDriver {
     async fn health(&self, task: TaskId, known: Option<HealthStatus>) -> Result<Option<HealthReport>, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
         let Some(policy) = bundle.health else { return Ok(None) };
-        health::next(&directory, &policy, known).await.map(Some).map_err(failed(HEALTH_FAILED))
+        health::next_change(&directory, &policy, known).await.map(Some).map_err(failed(HEALTH_READ_FAILED))
     }
 
     async fn stop(&self, task: TaskId) -> Result<(), DriverError> {
         let (directory, bundle) = self.bundle(task)?;
-        let Life::Running(state) = read_state(&directory).map_err(failed("failed to look at container"))? else {
+        let RunState::Running(state) =
+            read_state(&directory).map_err(failed("failed to read the container's state"))?
+        else {
             return Ok(());
         };
         lifecycle::stop(&bundle, &state).await
@@ -318,8 +331,8 @@ impl Driver for EmbeddedDriver {
             Err(DriverError::NoSuchTask(_)) => return Ok(()),
             Err(error) => return Err(error),
         };
-        if clear(&directory, &self.network, &self.remains).await? {
-            self.give_back(address);
+        if remove_container(&directory, &self.network, &self.pending_deletes).await? {
+            self.release_address(address);
         }
         Ok(())
     }
@@ -327,13 +340,14 @@ impl Driver for EmbeddedDriver {
     async fn list(&self) -> Result<Vec<Found>, DriverError> {
         let mut found = Vec::new();
         let bundles = bundle::list(&self.storage.containers).map_err(failed("failed to list containers"))?;
-        for (directory, bundle) in bundles.into_iter().filter(|(_, bundle)| bundle.standing.is_none()) {
-            let state = match read_state(&directory).map_err(failed("failed to look at container"))? {
-                Life::Created => FoundState::Created,
-                Life::Running(state) => FoundState::Running(running(&directory, &bundle, &state)?),
-                Life::Ended(record) => FoundState::Exited { code: record.code, error: record.error },
+        for (directory, bundle) in bundles.into_iter().filter(|(_, bundle)| bundle.standalone.is_none()) {
+            let state = match read_state(&directory).map_err(failed("failed to read the container's state"))? {
+                RunState::Created => FoundState::Created,
+                RunState::Running(state) => FoundState::Running(running(&directory, &bundle, &state)?),
+                RunState::Exited(exit) => FoundState::Exited { code: exit.code, error: exit.error },
             };
-            let networks = bundle.plan.attachments.iter().map(|place| (place.network, place.address)).collect();
+            let networks =
+                bundle.plan.attachments.iter().map(|attachment| (attachment.network, attachment.address)).collect();
             let ContainerPlan { task, service, slot, .. } = bundle.plan;
             found.push(Found { task, service, slot, state, networks });
         }
@@ -352,15 +366,15 @@ impl Driver for EmbeddedDriver {
         let path = directory.0.clone();
         // Unlike a task, a standalone container may never start.
         let has_ended = move || match read_state(&directory) {
-            Ok(Life::Created) => bundle.standing.is_some(),
-            life => !matches!(life, Ok(Life::Running(_))),
+            Ok(RunState::Created) => bundle.standalone.is_some(),
+            state => !matches!(state, Ok(RunState::Running(_))),
         };
         let lines = logs::stream(path, query, has_ended).await.map_err(failed("failed to read output"))?;
         Ok(lines.map(|line| line.map_err(failed("failed to read output"))).boxed())
     }
 
     async fn execute(&self, task: TaskId, program: &Program) -> Result<Launched, DriverError> {
-        self.run_inside(task, program).await
+        self.exec_in_container(task, program).await
     }
 
     async fn stats(&self, task: TaskId) -> Result<ContainerStats, DriverError> {
@@ -384,6 +398,6 @@ impl Driver for EmbeddedDriver {
     }
 }
 
-fn running(directory: &BundleDir, bundle: &Bundle, state: &State) -> Result<Running, DriverError> {
-    bundle.running(directory, state).map_err(failed(HEALTH_FAILED))
+fn running(directory: &BundleDir, bundle: &Bundle, state: &ProcessState) -> Result<Running, DriverError> {
+    bundle.running(directory, state).map_err(failed(HEALTH_READ_FAILED))
 }

@@ -25,7 +25,7 @@ use shoal_protocol::{ObjectId, ServiceId, TaskId, TaskState};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-const CALL_MAX: Duration = Duration::from_secs(60);
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn engine_host() -> anyhow::Result<String> {
     match std::env::var("SHOAL_TEST_DOCKER_HOST") {
@@ -121,8 +121,8 @@ async fn nodes_share_an_engine_and_a_restarted_daemon_finds_its_own() -> anyhow:
     let in_another_cluster = connect(&NodeIdentity { cluster: other.cluster, ..one.clone() }).await?;
     ensure!(in_another_cluster.list().await?.is_empty(), "those of another cluster are not this one's");
 
-    tokio::time::timeout(CALL_MAX, restarted.stop(plan.task)).await??;
-    let exit = tokio::time::timeout(CALL_MAX, first.wait(plan.task)).await??;
+    tokio::time::timeout(CALL_TIMEOUT, restarted.stop(plan.task)).await??;
+    let exit = tokio::time::timeout(CALL_TIMEOUT, first.wait(plan.task)).await??;
     ensure!(exit.code == 0, "{exit:?}");
     restarted.remove(plan.task).await?;
     ensure!(first.list().await?.is_empty());
@@ -169,7 +169,7 @@ async fn an_engine_that_is_not_there_is_an_error() -> anyhow::Result<()> {
 async fn addresses_of_a_cluster_that_was_left_are_free() -> anyhow::Result<()> {
     let host = engine_host()?;
     let driver = Arc::new(connect(&test_node()).await?).standalone().context("an engine has other containers")?;
-    let place = |network: u128, subnet: &str| {
+    let attachment = |network: u128, subnet: &str| {
         let subnet: Subnet = subnet.parse()?;
         let gateway = subnet.host(1);
         let address = subnet.host(2);
@@ -184,8 +184,8 @@ async fn addresses_of_a_cluster_that_was_left_are_free() -> anyhow::Result<()> {
     };
     docker(&format!("network create --subnet 10.77.1.0/24 --label {LABEL_CLUSTER}=gone shoal-gone"))?;
     docker("network create --subnet 10.77.2.0/24 shop_default")?;
-    let made = driver.open_network(&place(1, "10.77.1.0/24")?).await;
-    let refused = driver.open_network(&place(2, "10.77.2.0/24")?).await;
+    let made = driver.open_network(&attachment(1, "10.77.1.0/24")?).await;
+    let refused = driver.open_network(&attachment(2, "10.77.2.0/24")?).await;
     docker("network rm shop_default")?;
     // This engine's bridges are in a network namespace of their own, so the node cannot be connected to the one that
     // was created.
@@ -244,7 +244,8 @@ async fn an_end_is_seen_across_a_restart_of_the_engine() -> anyhow::Result<()> {
     let agent = Agent::spawn(driver, files, None, Arc::default(), sender);
     agent.call(task, DriverCall::Prepare(Box::new(plan)));
     agent.call(task, DriverCall::Start(task));
-    let mut next = async || anyhow::Ok(tokio::time::timeout(CALL_MAX, reports.recv()).await?.context("no report")?.1);
+    let mut next =
+        async || anyhow::Ok(tokio::time::timeout(CALL_TIMEOUT, reports.recv()).await?.context("no report")?.1);
     ensure!(matches!(next().await?, DriverReport::Prepared { .. }));
     ensure!(matches!(next().await?, DriverReport::Started(_)));
 
@@ -266,7 +267,7 @@ async fn an_end_is_seen_across_a_restart_of_the_engine() -> anyhow::Result<()> {
 struct Daemon {
     process: std::process::Child,
     /// Arguments that make Docker's client connect to the daemon.
-    way: Vec<String>,
+    client_args: Vec<String>,
     _dir: tempfile::TempDir,
 }
 
@@ -275,8 +276,8 @@ impl Daemon {
     fn start(engine: &str) -> anyhow::Result<Self> {
         let dir = tempfile::tempdir()?;
         let host = format!("unix://{}", dir.path().join("shoal.sock").display());
-        let way = vec!["--host".to_owned(), host];
-        Self::start_on(engine, &way, way.clone(), dir)
+        let client_args = vec!["--host".to_owned(), host];
+        Self::start_on(engine, &client_args, client_args.clone(), dir)
     }
 
     /// Starts a daemon that listens on a TCP port for clients with a certificate.
@@ -299,7 +300,7 @@ impl Daemon {
             std::fs::write(path(&format!("{name}-key")), key.serialize_pem())?;
         }
         let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
-        let way = |of: &str| {
+        let client_args = |of: &str| {
             let flags = [
                 ("--host", format!("tcp://localhost:{port}")),
                 ("--tlscacert", path("ca")),
@@ -309,20 +310,25 @@ impl Daemon {
             let flags = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
             flags.chain(["--tlsverify".to_owned()]).collect::<Vec<_>>()
         };
-        let server = way("server");
-        let client = way("client");
+        let server = client_args("server");
+        let client = client_args("client");
         Self::start_on(engine, &server, client, dir)
     }
 
-    fn start_on(engine: &str, flags: &[String], way: Vec<String>, dir: tempfile::TempDir) -> anyhow::Result<Self> {
+    fn start_on(
+        engine: &str,
+        flags: &[String],
+        client_args: Vec<String>,
+        dir: tempfile::TempDir,
+    ) -> anyhow::Result<Self> {
         let process = Command::new(env!("CARGO_BIN_EXE_shoald"))
             .args(["--driver", "docker", "--docker-host", engine, "--listen-addr", "127.0.0.1:0", "--multicast=false"])
             .arg("--data-dir")
             .arg(dir.path().join("data"))
             .args(flags)
             .spawn()?;
-        let daemon = Self { process, way, _dir: dir };
-        let deadline = std::time::Instant::now() + CALL_MAX;
+        let daemon = Self { process, client_args, _dir: dir };
+        let deadline = std::time::Instant::now() + CALL_TIMEOUT;
         while daemon.docker(&["version"]).output()?.status.code() != Some(0) {
             ensure!(std::time::Instant::now() < deadline, "the daemon does not answer");
             std::thread::sleep(Duration::from_millis(50));
@@ -334,7 +340,7 @@ impl Daemon {
     fn docker(&self, arguments: &[&str]) -> Command {
         // A client that waits forever must fail the test instead of blocking it.
         let mut command = Command::new("timeout");
-        command.args(["60", "docker"]).args(&self.way).args(arguments);
+        command.args(["60", "docker"]).args(&self.client_args).args(arguments);
         command.env("DOCKER_BUILDKIT", "0").env("DOCKER_CLI_HINTS", "false").stdin(std::process::Stdio::null());
         command
     }
@@ -362,7 +368,7 @@ impl Drop for Daemon {
 }
 
 /// Runs a command with this input and returns its output.
-fn fed(mut command: Command, input: &[u8]) -> anyhow::Result<String> {
+fn run_with_input(mut command: Command, input: &[u8]) -> anyhow::Result<String> {
     use std::io::Write;
     use std::process::Stdio;
 
@@ -390,11 +396,11 @@ fn drives_the_engine(daemon: &Daemon) -> anyhow::Result<()> {
     let name = format!("shoal-pass-{}", std::process::id());
     let tag = format!("{name}:built");
 
-    let loaded = fed(daemon.docker(&["load"]), &image.archive)?;
+    let loaded = run_with_input(daemon.docker(&["load"]), &image.archive)?;
     ensure!(loaded.contains(&format!("Loaded image: {}", image.reference)), "{loaded}");
     ensure!(daemon.ok(&["run", "--rm", &image.reference, "echo", "hi"])? == "hi\n");
     let script = "while read line; do echo got $line; done; echo end";
-    let said = fed(daemon.docker(&["run", "--rm", "-i", &image.reference, "sh", "-c", script]), b"a\nb\n")?;
+    let said = run_with_input(daemon.docker(&["run", "--rm", "-i", &image.reference, "sh", "-c", script]), b"a\nb\n")?;
     ensure!(said == "got a\ngot b\nend\n", "{said}");
 
     daemon.ok(&["run", "-d", "--name", &name, &image.reference, "sh", "-c", "echo started; sleep 1000"])?;
@@ -402,7 +408,7 @@ fn drives_the_engine(daemon: &Daemon) -> anyhow::Result<()> {
         ensure!(daemon.ok(&["ps", "--format", "{{.Names}}", "--filter", &format!("name={name}")])?.trim() == name);
         ensure!(daemon.ok(&["exec", &name, "echo", "inside"])? == "inside\n");
         ensure!(daemon.docker(&["exec", &name, "sh", "-c", "exit 3"]).status()?.code() == Some(3));
-        let echoed = fed(daemon.docker(&["exec", "-i", &name, "cat"]), &[b'x'; 300_000])?;
+        let echoed = run_with_input(daemon.docker(&["exec", "-i", &name, "cat"]), &[b'x'; 300_000])?;
         ensure!(echoed.len() == 300_000, "{} bytes", echoed.len());
         ensure!(daemon.ok(&["logs", &name])? == "started\n");
         ensure!(daemon.ok(&["top", &name])?.contains("sleep 1000"));
@@ -453,11 +459,11 @@ fn output_is_followed_through_the_node_over_tcp() -> anyhow::Result<()> {
 fn follows_output(daemon: &Daemon) -> anyhow::Result<()> {
     let image = TestImage::build()?;
     let name = format!("shoal-follow-{}", std::process::id());
-    fed(daemon.docker(&["load", "-q"]), &image.archive)?;
+    run_with_input(daemon.docker(&["load", "-q"]), &image.archive)?;
     daemon.ok(&["create", "-i", "--name", &name, &image.reference, "sh", "-c", "read line; echo heard $line"])?;
     daemon.ok(&["start", &name])?;
     let logs = daemon.docker(&["logs", "-f", &name]).stdout(std::process::Stdio::piped()).spawn()?;
-    let attached = fed(daemon.docker(&["attach", &name]), b"it\n")?;
+    let attached = run_with_input(daemon.docker(&["attach", &name]), b"it\n")?;
     let followed = String::from_utf8(logs.wait_with_output()?.stdout)?;
     daemon.ok(&["rm", "-f", &name])?;
     ensure!(attached == "heard it\n" && followed == attached, "{attached} {followed}");

@@ -17,7 +17,7 @@ use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags, mount, moun
 use sha2::{Digest, Sha256};
 use shoal_containers::conformance::{self, TestImage};
 use shoal_containers::driver::{Driver, DriverError, HealthReport, LogQuery};
-use shoal_containers::embedded::bundle::{BundleDir, State};
+use shoal_containers::embedded::bundle::{BundleDir, ProcessState};
 use shoal_containers::embedded::cgroup;
 use shoal_containers::embedded::volumes::VolumeRecord;
 use shoal_containers::embedded::{EmbeddedConfig, EmbeddedDriver};
@@ -45,7 +45,7 @@ mod supervision;
 mod volumes;
 
 /// Time limit for waiting, far longer than anything here takes.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs a test in a network namespace of its own. Threads that are started from this one are in it, too.
 fn isolated(test: impl Future<Output = anyhow::Result<()>>) {
@@ -117,7 +117,7 @@ impl Node {
                 command: ["/bin/sh", "-c", script].map(str::to_owned).to_vec(),
                 ..ContainerSpec::default()
             },
-            stop_grace: PATIENCE,
+            stop_grace: TIMEOUT,
             files: Vec::new(),
             network: NodeNetwork::Bridge,
             log_driver: None,
@@ -133,7 +133,7 @@ impl Node {
         self.data.path().join("containers").join(plan.task.to_string())
     }
 
-    fn state(&self, plan: &ContainerPlan) -> anyhow::Result<State> {
+    fn state(&self, plan: &ContainerPlan) -> anyhow::Result<ProcessState> {
         BundleDir(self.container(plan)).state()?.context("never started")
     }
 
@@ -178,7 +178,7 @@ async fn start(driver: &EmbeddedDriver, plan: &ContainerPlan) -> Result<Running,
 /// Runs a container to its end and returns its output.
 async fn output(driver: &EmbeddedDriver, plan: &ContainerPlan) -> anyhow::Result<Vec<String>> {
     start(driver, plan).await?;
-    tokio::time::timeout(PATIENCE, driver.wait(plan.task)).await??;
+    tokio::time::timeout(TIMEOUT, driver.wait(plan.task)).await??;
     let lines: Vec<_> = driver.logs(plan.task, LogQuery::default()).await?.collect().await;
     lines.into_iter().map(|line| Ok(String::from_utf8_lossy(&line?.bytes).trim_end().to_owned())).collect()
 }
@@ -397,7 +397,7 @@ fn a_container_that_writes_too_much_is_ended_and_its_files_are_removed() {
         modest.spec.mounts.push(Mount { kind: MountKind::Volume, source, target, ..Mount::default() });
         start(&driver, &modest).await?;
         let written = node.data.path().join("volumes/data/_data/file");
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !fs::metadata(&written).is_ok_and(|file| file.len() == 5 << 20) {
             ensure!(Instant::now() < deadline, "the volume was not written");
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -406,7 +406,7 @@ fn a_container_that_writes_too_much_is_ended_and_its_files_are_removed() {
         let exit = tokio::select! {
             biased;
             exit = driver.wait(modest.task) => anyhow::bail!("its volume counted: {exit:?}"),
-            exit = tokio::time::timeout(PATIENCE, driver.wait(greedy.task)) => exit??,
+            exit = tokio::time::timeout(TIMEOUT, driver.wait(greedy.task)) => exit??,
         };
         ensure!(exit.code == 137 && exit.error.starts_with("wrote more than 4MiB"), "{exit:?}");
         ensure!(fs::read_dir(node.container(&greedy).join("upper"))?.count() == 0, "its files are left");
@@ -435,7 +435,7 @@ fn a_read_only_container_writes_nowhere() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_container_is_not_protected_as_its_daemon_is() {
+fn a_container_does_not_inherit_the_daemons_oom_score() {
     isolated(async {
         let (node, driver) = Node::new().await?;
         let score = Path::new("/proc/self/oom_score_adj");
@@ -450,13 +450,13 @@ fn a_container_is_not_protected_as_its_daemon_is() {
 
 #[test]
 #[ignore = "needs root"]
-fn limits_are_kept() {
+fn resource_limits_are_enforced() {
     isolated(async {
         let (node, driver) = Node::new().await?;
         let mut plan = node.plan(1, "x=$(busybox yes | busybox head -c 200000000); echo $x");
         plan.limits.memory_bytes = 32 << 20;
         start(&driver, &plan).await?;
-        let exit = tokio::time::timeout(PATIENCE, driver.wait(plan.task)).await??;
+        let exit = tokio::time::timeout(TIMEOUT, driver.wait(plan.task)).await??;
         ensure!(exit.code == 137 && exit.error == "out of memory", "{exit:?}");
 
         if cgroup::limits_swap() {
@@ -486,7 +486,7 @@ fn limits_are_kept() {
 
 /// Sends a request to a web server, which may not listen yet.
 fn get(address: std::net::IpAddr) -> anyhow::Result<String> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match TcpStream::connect((address, 80)) {
             Ok(mut stream) => {
@@ -554,7 +554,7 @@ fn leftovers_of_another_node_or_a_crash_are_removed() {
         config.cluster = shoal_protocol::ClusterId(1);
         let driver = EmbeddedDriver::open_alone(config).await?;
         ensure!(driver.list().await?.is_empty());
-        ensure!(!state.container.lives()?, "a container of another cluster still runs");
+        ensure!(!state.container.is_alive()?, "a container of another cluster still runs");
         node.close(driver).await
     });
 }

@@ -31,9 +31,9 @@ mod image;
 mod rows;
 
 /// Time limit for a call of a driver, far longer than any takes.
-const CALL_MAX: Duration = Duration::from_secs(60);
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of images that are tried at the same time, each on both drivers.
-const ROWS_AT_ONCE: usize = 4;
+const CONCURRENT_ROWS: usize = 4;
 /// Number of lines that are shown of an image that differs.
 const DIFFERENCES_SHOWN: usize = 10;
 /// What the program prints when it waits for a signal.
@@ -42,13 +42,13 @@ const READY: &str = "ready";
 const NEW_SINCE: u64 = 1_700_000_000;
 
 /// The two drivers, for one node.
-struct Sides {
+struct Drivers {
     engine: DockerDriver,
     own: EmbeddedDriver,
     node: NodeIdentity,
 }
 
-impl Sides {
+impl Drivers {
     async fn open(data: &Path) -> anyhow::Result<Self> {
         let host = std::env::var("SHOAL_TEST_DOCKER_HOST").context(
             "SHOAL_TEST_DOCKER_HOST is not set: `scripts/test docker` starts an engine; by hand: `scripts/engine up DIR` and \
@@ -96,13 +96,13 @@ impl Sides {
         let archive = image.archive(&reference)?;
         let plan = self.plan(number, ContainerSpec { image: reference, ..image.spec });
         let (engine, own) =
-            tokio::join!(look(&self.engine, &archive, &plan, row.end), look(&self.own, &archive, &plan, row.end));
+            tokio::join!(observe(&self.engine, &archive, &plan, row.end), observe(&self.own, &archive, &plan, row.end));
         let engine = engine.context("Docker Engine")?;
         let own = own.context("shoal")?;
         for text in row.shows {
             ensure!(engine.shows(text), "Docker Engine does not show {text:?}: {engine:#?}");
         }
-        let only = |one: &Seen, other: &Seen, side: &str| {
+        let only = |one: &Observed, other: &Observed, side: &str| {
             one.lines.difference(&other.lines).map(|line| format!("{side} {line}")).collect::<Vec<_>>()
         };
         let mut differences = [only(&engine, &own, "-"), only(&own, &engine, "+")].concat();
@@ -133,7 +133,7 @@ impl Sides {
             node: self.node.id,
             name: format!("odd.1.{number}.{}", self.node.id),
             spec,
-            stop_grace: CALL_MAX,
+            stop_grace: CALL_TIMEOUT,
             files: Vec::new(),
             network: NodeNetwork::None,
             log_driver: None,
@@ -148,35 +148,35 @@ impl Sides {
 
 /// What the program of an image has printed, and how it ended.
 #[derive(Debug, Default)]
-struct Seen {
+struct Observed {
     lines: BTreeSet<String>,
     /// Why the driver refused the image, in its own words.
     error: Option<String>,
 }
 
-impl Seen {
+impl Observed {
     fn shows(&self, text: &str) -> bool {
         self.lines.iter().any(|line| line.contains(text))
     }
 }
 
 /// Loads an image and runs it to its end.
-async fn look(driver: &dyn Driver, mut archive: &[u8], plan: &ContainerPlan, end: End) -> anyhow::Result<Seen> {
+async fn observe(driver: &dyn Driver, mut archive: &[u8], plan: &ContainerPlan, end: End) -> anyhow::Result<Observed> {
     let run = async {
         driver.load_image(&mut archive).await?;
         driver.prepare(plan).await?;
         driver.start(plan.task).await
     };
-    let seen = match timeout(CALL_MAX, run).await.context("it does not start")? {
-        Err(error) => Seen { lines: ["refused".to_owned()].into(), error: Some(error.to_string()) },
-        Ok(_) => timeout(CALL_MAX, until_end(driver, plan.task, end)).await.context("it does not end")??,
+    let seen = match timeout(CALL_TIMEOUT, run).await.context("it does not start")? {
+        Err(error) => Observed { lines: ["refused".to_owned()].into(), error: Some(error.to_string()) },
+        Ok(_) => timeout(CALL_TIMEOUT, run_to_exit(driver, plan.task, end)).await.context("it does not end")??,
     };
     driver.remove(plan.task).await?;
     Ok(seen)
 }
 
-async fn until_end(driver: &dyn Driver, task: TaskId, end: End) -> anyhow::Result<Seen> {
-    let mut seen = Seen::default();
+async fn run_to_exit(driver: &dyn Driver, task: TaskId, end: End) -> anyhow::Result<Observed> {
+    let mut seen = Observed::default();
     match end {
         End::ByItself => {}
         End::Stopped => {
@@ -233,19 +233,19 @@ async fn compare_all() -> anyhow::Result<()> {
     let rows: Vec<Row> = rows::all().into_iter().filter(chosen).collect();
     ensure!(!rows.is_empty(), "no row has {only:?} in its name or builder");
     let data = tempfile::tempdir()?;
-    let sides = Sides::open(data.path()).await?;
+    let drivers = Drivers::open(data.path()).await?;
     let one = async |(number, row): (usize, &Row)| {
-        let compared = sides.compare(number, row).await;
+        let compared = drivers.compare(number, row).await;
         compared.err().map(|error| format!("{}, {}: {error:#}", row.builder, row.name))
     };
     let failed: Vec<String> = futures::stream::iter(rows.iter().enumerate())
         .map(one)
-        .buffer_unordered(ROWS_AT_ONCE)
+        .buffer_unordered(CONCURRENT_ROWS)
         .filter_map(async |failed| failed)
         .collect()
         .await;
-    sides.engine.close().await?;
-    sides.own.close().await?;
+    drivers.engine.close().await?;
+    drivers.own.close().await?;
     ensure!(failed.is_empty(), "{} of {} images differ:\n{}", failed.len(), rows.len(), failed.join("\n"));
     Ok(())
 }

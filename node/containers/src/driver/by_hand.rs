@@ -70,7 +70,8 @@ pub trait ByHand: Send + Sync {
     async fn copy_out(&self, task: TaskId, path: &str) -> Result<Files, DriverError>;
 
     /// Unpacks a tar archive, compressed or not, in a directory of a running container.
-    async fn copy_in(&self, task: TaskId, directory: &str, archive: Files, how: Placing) -> Result<(), DriverError>;
+    async fn copy_in(&self, task: TaskId, directory: &str, archive: Files, options: Placing)
+    -> Result<(), DriverError>;
 
     /// Lists the files that differ from those of the container's image, each directory before its content.
     async fn changes(&self, task: TaskId) -> Result<Vec<Change>, DriverError>;
@@ -79,7 +80,7 @@ pub trait ByHand: Send + Sync {
     async fn export(&self, task: TaskId) -> Result<Files, DriverError>;
 
     /// Connects to the streams of a running container's own program.
-    async fn attach(&self, task: TaskId, wish: Wish) -> Result<Attached, DriverError>;
+    async fn attach(&self, task: TaskId, options: Wish) -> Result<Attached, DriverError>;
 
     /// Sends a signal to a running container. For SIGKILL it returns when the container has ended.
     async fn signal(&self, task: TaskId, signal: &str) -> Result<(), DriverError>;

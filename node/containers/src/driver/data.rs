@@ -14,9 +14,9 @@ use std::path::PathBuf;
 const WITHOUT_DEVICE: [&str; 2] = ["overlay", "zfs"];
 
 /// Returns true if a container can write to a directory of this machine that outlives the container: a volume or a bind
-/// mount. `pid` is any process of the container. Volumes in a directory with a name in `own` end with the container. If
+/// mount. `pid` is any process of the container. Volumes in a directory with a name in `ephemeral` end with the container. If
 /// the mounts cannot be read, returns false.
-pub fn keeps_data(pid: u32, own: &[String]) -> bool {
+pub fn keeps_data(pid: u32, ephemeral: &[String]) -> bool {
     let (Ok(mounts), Ok(kinds)) =
         (fs::read_to_string(format!("/proc/{pid}/mountinfo")), fs::read_to_string("/proc/filesystems"))
     else {
@@ -26,12 +26,12 @@ pub fn keeps_data(pid: u32, own: &[String]) -> bool {
         let point = point.strip_prefix("/").unwrap_or(point);
         fs::symlink_metadata(PathBuf::from(format!("/proc/{pid}/root")).join(point)).is_ok_and(|status| status.is_dir())
     };
-    writable(&mounts, &kinds, own).iter().any(is_directory)
+    writable(&mounts, &kinds, ephemeral).iter().any(is_directory)
 }
 
 /// Returns the mount points of a container at which it can write to this machine's disks, except its root. Source:
 /// proc(5), `mountinfo` and `filesystems`.
-fn writable(mounts: &str, kinds: &str, own: &[String]) -> Vec<PathBuf> {
+fn writable(mounts: &str, kinds: &str, ephemeral: &[String]) -> Vec<PathBuf> {
     let local: BTreeSet<&str> =
         kinds.lines().filter_map(|line| line.strip_prefix('\t')).chain(WITHOUT_DEVICE).collect();
     let point = |line: &str| {
@@ -39,11 +39,11 @@ fn writable(mounts: &str, kinds: &str, own: &[String]) -> Vec<PathBuf> {
         let mount: Vec<&str> = mount.split(' ').collect();
         let filesystem: Vec<&str> = filesystem.split(' ').collect();
         let is_writable = |options: &str| options.split(',').any(|option| option == "rw");
-        let is_kept =
+        let is_persistent =
             local.contains(filesystem.first()?) && is_writable(mount.get(5)?) && is_writable(filesystem.get(2)?);
-        let ends = own.iter().any(|own| mount[3].split('/').any(|name| name == own));
+        let is_ephemeral = ephemeral.iter().any(|ephemeral| mount[3].split('/').any(|name| name == ephemeral));
         let point = *mount.get(4)?;
-        (is_kept && !ends && point != "/").then(|| PathBuf::from(unescape(point)))
+        (is_persistent && !is_ephemeral && point != "/").then(|| PathBuf::from(unescape(point)))
     };
     mounts.lines().filter_map(point).collect()
 }

@@ -53,9 +53,9 @@ impl Size {
 /// The only answer of the process that enters a container. The daemon's ends of the program's streams come with it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Answer {
+pub enum ExecReply {
     /// The program runs.
-    Runs {
+    Started {
         /// Process ID of the program, as the node sees it.
         pid: u32,
     },
@@ -68,8 +68,8 @@ pub enum Answer {
     },
 }
 
-/// Upper bound on the size of an encoded [`Answer`] in bytes.
-pub const ANSWER_BYTES_MAX: usize = 64 * 1024;
+/// Upper bound on the size of an encoded [`ExecReply`] in bytes.
+pub const REPLY_BYTES_MAX: usize = 64 * 1024;
 
 /// A program that was started in a container.
 pub struct Launched {

@@ -32,14 +32,14 @@ use super::DriverError;
 
 /// Directories where a file system in memory is expected, in the order of preference. A Docker Engine has to see the
 /// same one.
-const MEMORY: [&str; 2] = [RUNTIME_DIR, "/dev/shm"];
+const TMPFS_DIRECTORIES: [&str; 2] = [RUNTIME_DIR, "/dev/shm"];
 
 /// Types of the file systems that are in memory. Source: Linux, `statfs(2)`.
 const TMPFS_MAGIC: u64 = 0x0102_1994;
 const RAMFS_MAGIC: u64 = 0x8584_58f6;
 
 /// Upper bound on tasks whose files are fetched at the same time; others wait.
-const FETCHED_AT_ONCE: usize = 4;
+const CONCURRENT_FETCHES_MAX: usize = 4;
 
 /// The source of the contents of secrets and configs.
 #[async_trait]
@@ -103,7 +103,7 @@ pub struct TaskFiles {
 const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
 /// Replaces the socket of an engine by the node's own in mounts.
-pub(crate) fn give_socket(socket: Option<&Path>, mounts: &mut [Mount]) {
+pub(crate) fn replace_docker_socket(socket: Option<&Path>, mounts: &mut [Mount]) {
     let Some(socket) = socket else { return };
     for mount in mounts.iter_mut().filter(|mount| ENGINE_SOCKETS.contains(&mount.source.as_str())) {
         mount.source = socket.to_string_lossy().into_owned();
@@ -113,7 +113,7 @@ pub(crate) fn give_socket(socket: Option<&Path>, mounts: &mut [Mount]) {
 /// Lists the directories in memory that daemons of this node, present or past, have created for their tasks.
 pub fn directories(node: &str) -> Vec<PathBuf> {
     let own = rustix::process::geteuid().as_raw();
-    let entries = MEMORY.into_iter().filter_map(|memory| fs::read_dir(memory).ok()).flatten().flatten();
+    let entries = TMPFS_DIRECTORIES.into_iter().filter_map(|memory| fs::read_dir(memory).ok()).flatten().flatten();
     let named = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&format!("shoal-{node}")));
     // Other users may have created entries with such names.
     let of_node = named.filter(|entry| entry.metadata().is_ok_and(|status| status.is_dir() && status.uid() == own));
@@ -136,7 +136,7 @@ pub fn clear(node: NodeId, except: &BTreeSet<TaskId>) {
 impl TaskFiles {
     /// Creates the files of a node, of which there are none yet.
     pub fn new(node: NodeId, source: Arc<dyn FileSource>) -> Self {
-        let fetches = Semaphore::new(FETCHED_AT_ONCE);
+        let fetches = Semaphore::new(CONCURRENT_FETCHES_MAX);
         Self { source, node, fetches, directory: Mutex::default(), socket: None }
     }
 
@@ -151,17 +151,17 @@ impl TaskFiles {
     /// an earlier call.
     pub async fn provide(&self, plan: &ContainerPlan) -> Result<ContainerPlan, FileError> {
         let mut plan = plan.clone();
-        give_socket(self.socket.as_deref(), &mut plan.spec.mounts);
+        replace_docker_socket(self.socket.as_deref(), &mut plan.spec.mounts);
         if plan.files.is_empty() {
             return Ok(plan);
         }
         let _permit = self.fetches.acquire().await; // the semaphore is never closed
         let mut contents = Vec::new();
         for file in &plan.files {
-            let content = self.source.content(plan.task, file).await.map_err(|error| named(file, error))?;
+            let content = self.source.content(plan.task, file).await.map_err(|error| with_file_name(file, error))?;
             contents.push(content);
         }
-        let mounts = self.write(&plan, &expanded(&plan, contents)?)?;
+        let mounts = self.write(&plan, &expand_templates(&plan, contents)?)?;
         plan.spec.mounts.extend(mounts);
         Ok(plan)
     }
@@ -180,21 +180,21 @@ impl TaskFiles {
 
     /// Removes the files of a task, also those that an earlier daemon has made.
     pub fn remove(&self, task: TaskId) {
-        let mut place = self.directory.lock();
+        let mut path = self.directory.lock();
         for directory in directories(&self.node.to_string()) {
             discard(&directory.join(task.to_string()));
             // This fails, as it should, while there are files of other tasks.
             if fs::remove_dir(&directory).is_ok() {
-                place.take_if(|own| *own == directory);
+                path.take_if(|own| *own == directory);
             }
         }
     }
 
     fn write(&self, plan: &ContainerPlan, contents: &[Zeroizing<Vec<u8>>]) -> Result<Vec<Mount>, DriverError> {
-        let mut place = self.directory.lock();
-        let root = match &*place {
+        let mut path = self.directory.lock();
+        let root = match &*path {
             Some(directory) if directory.exists() => directory,
-            Some(_) | None => place.insert(create_directory(self.node)?),
+            Some(_) | None => path.insert(create_directory(self.node)?),
         };
         let failed = |error: io::Error| {
             DriverError::Failed { what: format!("failed to keep files in {}", root.display()), source: error.into() }
@@ -205,11 +205,11 @@ impl TaskFiles {
         fs::DirBuilder::new().mode(0o700).create(&directory).map_err(failed)?;
         let mut mounts = Vec::new();
         for (number, (file, content)) in plan.files.iter().zip(contents).enumerate() {
-            let place = directory.join(number.to_string());
-            write_file(&place, file, content).map_err(failed)?;
+            let path = directory.join(number.to_string());
+            write_file(&path, file, content).map_err(failed)?;
             mounts.push(Mount {
                 kind: MountKind::Bind,
-                source: place.to_string_lossy().into_owned(),
+                source: path.to_string_lossy().into_owned(),
                 target: file.path.clone(),
                 read_only: true,
                 ..Mount::default()
@@ -220,7 +220,7 @@ impl TaskFiles {
 }
 
 /// Expands the contents that are templates. A template sees the others as they were before that, as with Swarm.
-fn expanded(plan: &ContainerPlan, contents: Vec<FileContent>) -> Result<Vec<Zeroizing<Vec<u8>>>, Withheld> {
+fn expand_templates(plan: &ContainerPlan, contents: Vec<FileContent>) -> Result<Vec<Zeroizing<Vec<u8>>>, Withheld> {
     let of = |kind| {
         let files = plan.files.iter().zip(&contents).filter(move |(file, _)| file.kind == kind);
         files.map(|(file, content)| (file.target.as_str(), content.bytes.as_slice())).collect::<Vec<_>>()
@@ -232,7 +232,7 @@ fn expanded(plan: &ContainerPlan, contents: Vec<FileContent>) -> Result<Vec<Zero
     for (file, content) in plan.files.iter().zip(&contents) {
         expanded.push(if content.is_template {
             let text = templates::expand_payload(&content.bytes, context)
-                .map_err(|error| named(file, Withheld::Refused(error.to_string())))?;
+                .map_err(|error| with_file_name(file, Withheld::Refused(error.to_string())))?;
             Zeroizing::new(text.into_bytes())
         } else {
             content.bytes.clone()
@@ -241,7 +241,7 @@ fn expanded(plan: &ContainerPlan, contents: Vec<FileContent>) -> Result<Vec<Zero
     Ok(expanded)
 }
 
-fn named(file: &PlannedFile, error: Withheld) -> Withheld {
+fn with_file_name(file: &PlannedFile, error: Withheld) -> Withheld {
     let text = |reason: String| format!("{} {}: {reason}", file.kind.name(), file.name);
     match error {
         Withheld::NotYet(reason) => Withheld::NotYet(text(reason)),
@@ -255,7 +255,7 @@ fn create_directory(node: NodeId) -> Result<PathBuf, DriverError> {
     let mut reasons = Vec::new();
     // If this fails, the next directory is tried.
     let _ = create_runtime_dir();
-    for memory in MEMORY.map(Path::new) {
+    for memory in TMPFS_DIRECTORIES.map(Path::new) {
         let is_in_memory =
             statfs(memory).is_ok_and(|status| [TMPFS_MAGIC, RAMFS_MAGIC].contains(&(status.f_type as u64)));
         if !is_in_memory {
@@ -271,15 +271,15 @@ fn create_directory(node: NodeId) -> Result<PathBuf, DriverError> {
     Err(DriverError::Refused(format!(
         "failed to store secrets and configs in memory: {}; mount a tmpfs at {}",
         reasons.join(", "),
-        MEMORY[1]
+        TMPFS_DIRECTORIES[1]
     )))
 }
 
-fn write_file(place: &Path, file: &PlannedFile, content: &[u8]) -> io::Result<()> {
-    let mut handle = OpenOptions::new().write(true).create_new(true).mode(0o600).open(place)?;
+fn write_file(path: &Path, file: &PlannedFile, content: &[u8]) -> io::Result<()> {
+    let mut handle = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     handle.write_all(content)?;
-    chown(place, Some(file.uid), Some(file.gid))?;
-    fs::set_permissions(place, fs::Permissions::from_mode(file.mode))
+    chown(path, Some(file.uid), Some(file.gid))?;
+    fs::set_permissions(path, fs::Permissions::from_mode(file.mode))
 }
 
 #[cfg(test)]

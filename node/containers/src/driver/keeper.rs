@@ -128,7 +128,7 @@ impl Standing {
             _ if self.is_stopped => false,
             Restart::Never => false,
             Restart::Always | Restart::UnlessStopped => true,
-            Restart::OnFailure(most) => code != 0 && (most == 0 || self.restarts < most),
+            Restart::OnFailure(retries_max) => code != 0 && (retries_max == 0 || self.restarts < retries_max),
         }
     }
 
@@ -238,7 +238,7 @@ pub struct Surroundings {
 pub trait Keeper: Send + Sync {
     /// Returns the work that watches the containers, and starts them again or removes them. Other calls fail once it is
     /// dropped.
-    fn serve(self: Arc<Self>, surroundings: Surroundings) -> BoxFuture<'static, ()>;
+    fn serve(self: Arc<Self>, hooks: Surroundings) -> BoxFuture<'static, ()>;
 
     /// Creates a container, and the volumes that it names.
     async fn create(&self, new: NewContainer) -> Result<(), DriverError>;
@@ -247,10 +247,10 @@ pub trait Keeper: Send + Sync {
     async fn start(&self, task: TaskId) -> Result<bool, DriverError>;
 
     /// Ends a container, which its policy then leaves alone. Returns false if it has ended already.
-    async fn stop(&self, task: TaskId, how: &Stopping) -> Result<bool, DriverError>;
+    async fn stop(&self, task: TaskId, options: &Stopping) -> Result<bool, DriverError>;
 
     /// Stops a container if it runs, and starts it.
-    async fn restart(&self, task: TaskId, how: &Stopping) -> Result<(), DriverError>;
+    async fn restart(&self, task: TaskId, options: &Stopping) -> Result<(), DriverError>;
 
     /// Sends a signal to a running container. SIGKILL and its stop signal count as [`Keeper::stop`].
     async fn kill(&self, task: TaskId, signal: &str) -> Result<(), DriverError>;
@@ -271,7 +271,7 @@ pub trait Keeper: Send + Sync {
 
     /// Connects to the streams of a container: now if it runs, or else from its next start on. The future has `None`
     /// if there is no such start.
-    async fn attach(&self, task: TaskId, wish: Wish) -> Result<BoxFuture<'static, Option<Attached>>, DriverError>;
+    async fn attach(&self, task: TaskId, options: Wish) -> Result<BoxFuture<'static, Option<Attached>>, DriverError>;
 
     /// Changes the networks of a container, also while it runs.
     async fn rewire(&self, task: TaskId, change: Move) -> Result<(), DriverError>;
@@ -290,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_policy_says_which_ends_lead_to_a_new_start() {
+    fn the_restart_policy_decides_which_exits_restart() {
         for (restart, is_stopped, restarts, code, want) in [
             (Restart::Never, false, 0, 1, false),
             (Restart::Always, false, 99, 0, true),
@@ -302,8 +302,8 @@ mod tests {
             (Restart::OnFailure(2), false, 2, 1, false),
         ] {
             let settings = OwnSettings { restart, ..OwnSettings::default() };
-            let standing = Standing { settings, is_stopped, restarts, ..Standing::default() };
-            assert_eq!(standing.restarts_after(code), want, "{restart:?} {is_stopped} {restarts} {code}");
+            let record = Standing { settings, is_stopped, restarts, ..Standing::default() };
+            assert_eq!(record.restarts_after(code), want, "{restart:?} {is_stopped} {restarts} {code}");
         }
     }
 }

@@ -80,20 +80,20 @@ pub struct Measured {
     metrics: DriverMetrics,
 }
 
-/// One kind of call. `lasts` is true if the duration depends on the container rather than on the driver.
+/// One kind of call. `is_long_running` is true if the duration depends on the container rather than on the driver.
 #[derive(Clone, Copy)]
 struct Call {
     name: &'static str,
-    lasts: bool,
+    is_long_running: bool,
 }
 
 impl Call {
     const fn short(name: &'static str) -> Self {
-        Self { name, lasts: false }
+        Self { name, is_long_running: false }
     }
 
-    const fn lasting(name: &'static str) -> Self {
-        Self { name, lasts: true }
+    const fn long_running(name: &'static str) -> Self {
+        Self { name, is_long_running: true }
     }
 }
 
@@ -101,19 +101,19 @@ impl Call {
 struct Pending<'a> {
     metrics: &'a DriverMetrics,
     call: Call,
-    began: Instant,
+    started: Instant,
     outcome: &'static str,
 }
 
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
         // It is normal to stop waiting for the end or the health of a container.
-        let is_left = self.call.lasts && self.outcome == ABANDONED;
+        let is_left = self.call.is_long_running && self.outcome == ABANDONED;
         let call = self.call.name;
         let outcome = if is_left { "left" } else { self.outcome };
-        let seconds = self.began.elapsed().as_secs_f64();
+        let seconds = self.started.elapsed().as_secs_f64();
         self.metrics.calls.get_or_create(&OutcomeLabels { call, outcome }).inc();
-        if !self.call.lasts {
+        if !self.call.is_long_running {
             self.metrics.seconds.get_or_create(&CallLabels { call }).observe(seconds);
         }
         if let Some((_, action)) = ACTIONS.iter().find(|(name, _)| *name == call) {
@@ -153,7 +153,7 @@ impl Measured {
     ) -> Result<T, DriverError> {
         let span = tracing::info_span!("driver", call = call.name, task = task.map(field::display), image);
         let measured = async {
-            let mut pending = Pending { metrics: &self.metrics, call, began: Instant::now(), outcome: ABANDONED };
+            let mut pending = Pending { metrics: &self.metrics, call, started: Instant::now(), outcome: ABANDONED };
             let result = running.await;
             pending.outcome = result.as_ref().map_or_else(outcome, |_| "ok");
             result
@@ -221,11 +221,11 @@ impl Driver for Measured {
     }
 
     async fn wait(&self, task: TaskId) -> Result<Exit, DriverError> {
-        self.measure(Call::lasting("wait"), Some(task), None, self.driver.wait(task)).await
+        self.measure(Call::long_running("wait"), Some(task), None, self.driver.wait(task)).await
     }
 
     async fn health(&self, task: TaskId, known: Option<HealthStatus>) -> Result<Option<HealthReport>, DriverError> {
-        self.measure(Call::lasting("health"), Some(task), None, self.driver.health(task, known)).await
+        self.measure(Call::long_running("health"), Some(task), None, self.driver.health(task, known)).await
     }
 
     async fn stop(&self, task: TaskId) -> Result<(), DriverError> {

@@ -48,7 +48,7 @@ pub struct VolumeInfo {
 impl VolumeInfo {
     /// Returns the volume with the size of its files and the time of their latest change.
     pub fn measured(self) -> io::Result<Self> {
-        let Measured { bytes, written } = measure(&self.path)?;
+        let DiskUsage { bytes, written } = measure(&self.path)?;
         Ok(Self { bytes: Some(bytes), written, ..self })
     }
 }
@@ -90,7 +90,7 @@ pub enum VolumeRemoval {
 
 /// What a directory takes, and when something in it was last changed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Measured {
+struct DiskUsage {
     bytes: u64,
     written: Option<WallTime>,
 }
@@ -101,12 +101,12 @@ pub fn tree_bytes(directory: &Path) -> io::Result<u64> {
     measure(directory).map(|measured| measured.bytes)
 }
 
-fn measure(directory: &Path) -> io::Result<Measured> {
+fn measure(directory: &Path) -> io::Result<DiskUsage> {
     const BLOCK_BYTES: u64 = 512; // the unit of `blocks` on every file system
-    let Measured { mut bytes, mut written } = Measured::default();
+    let DiskUsage { mut bytes, mut written } = DiskUsage::default();
     let mut shared = BTreeSet::new();
-    let mut left: Vec<PathBuf> = vec![directory.to_owned()];
-    while let Some(path) = left.pop() {
+    let mut pending: Vec<PathBuf> = vec![directory.to_owned()];
+    while let Some(path) = pending.pop() {
         let entries = match fs::read_dir(&path) {
             Ok(entries) => entries,
             // Directories that are nested too deep for a path are skipped, so that the others still count.
@@ -123,14 +123,14 @@ fn measure(directory: &Path) -> io::Result<Measured> {
             let changed = status.modified().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
             written = written.max(changed.and_then(|changed| Some(WallTime(u64::try_from(changed.as_nanos()).ok()?))));
             if status.is_dir() {
-                left.push(entry.path());
+                pending.push(entry.path());
             } else if status.nlink() > 1 && !shared.insert((status.dev(), status.ino())) {
                 continue;
             }
             bytes += status.blocks() * BLOCK_BYTES;
         }
     }
-    Ok(Measured { bytes, written })
+    Ok(DiskUsage { bytes, written })
 }
 
 #[cfg(test)]
@@ -154,6 +154,6 @@ mod tests {
         fs::File::open(path("below/file")).unwrap().set_modified(later).unwrap();
         assert_eq!(measure(directory.path()).unwrap().written, Some(WallTime(4_000_000_000_000_000_000)));
         let empty = tempfile::tempdir().unwrap();
-        assert_eq!(measure(empty.path()).unwrap(), Measured::default());
+        assert_eq!(measure(empty.path()).unwrap(), DiskUsage::default());
     }
 }

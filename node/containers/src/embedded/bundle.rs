@@ -28,7 +28,7 @@ use shoal_images::fs::{is_corrupt, read_json, remove_tree, write_json, write_jso
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::{ClusterId, TaskId, WallTime};
 
-use super::cgroup::Bounds;
+use super::cgroup::CgroupLimits;
 use super::clock::wall_now;
 use super::prepare::settings::LogLimits;
 use super::process;
@@ -94,8 +94,8 @@ pub struct Bundle {
     #[serde(default)]
     pub processes: u64,
     /// `None` for the container of a task.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub standing: Option<Standing>,
+    #[serde(rename = "standing", default, skip_serializing_if = "Option::is_none")]
+    pub standalone: Option<Standing>,
 }
 
 /// Creates the directory of a container among the others, whole or not at all.
@@ -104,7 +104,7 @@ pub fn store(containers: &Path, bundle: &Bundle) -> io::Result<()> {
     remove_tree(&partial)?;
     fs::create_dir(&partial)?;
     // Nobody would make a standalone container again after a power loss.
-    let is_durable = bundle.standing.is_some();
+    let is_durable = bundle.standalone.is_some();
     let write = if is_durable { write_json_durably } else { write_json };
     write(&partial.join("bundle.json"), bundle)?;
     fs::rename(&partial, containers.join(bundle.plan.task.to_string()))?;
@@ -113,10 +113,10 @@ pub fn store(containers: &Path, bundle: &Bundle) -> io::Result<()> {
 
 /// The processes of a container that was started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct State {
-    pub supervisor: process::Identity,
+pub struct ProcessState {
+    pub supervisor: process::ProcessId,
     /// The first process of the container.
-    pub container: process::Identity,
+    pub container: process::ProcessId,
     /// Start time of that process.
     pub started: WallTime,
 }
@@ -125,9 +125,9 @@ pub struct State {
 pub const OUT_OF_MEMORY: &str = "out of memory";
 
 /// Exit code of a program that was killed for a system call of another architecture: 128 + SIGSYS.
-pub const FOREIGN_CALL_CODE: i32 = 159;
+pub const SIGSYS_CODE: i32 = 159;
 /// The text of [`ExitRecord::error`] with this code.
-pub const FOREIGN_CALL: &str = "killed by SIGSYS: 32-bit programs need a node with Docker Engine";
+pub const SIGSYS_MESSAGE: &str = "killed by SIGSYS: 32-bit programs need a node with Docker Engine";
 
 /// The text of [`ExitRecord::error`] if the container was asked to end because its machine was about to.
 pub const SHUT_DOWN: &str = "the machine was shut down";
@@ -146,13 +146,13 @@ pub struct HealthRecord {
     pub failures: u64,
     #[serde(default)]
     pub totals: CheckTotals,
-    /// The most recent checks, newest last, at most [`CHECKS_KEPT`].
+    /// The most recent checks, newest last, at most [`CHECK_LOG_MAX`].
     #[serde(default)]
     pub log: Vec<CheckRecord>,
 }
 
 /// Upper bound on the checks in a record. Source: Docker Engine.
-pub const CHECKS_KEPT: usize = 5;
+pub const CHECK_LOG_MAX: usize = 5;
 
 /// The result of one health check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -226,18 +226,18 @@ impl BundleDir {
         let stored: Value = read_json(&path)?.ok_or_else(|| {
             io::Error::new(io::ErrorKind::NotFound, format!("{} has no bundle.json", self.0.display()))
         })?;
-        serde_json::from_value(with_spec(stored))
+        serde_json::from_value(upgrade_format(stored))
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display())))
     }
 
     /// Reads the processes; `None` if the container was never started.
-    pub fn state(&self) -> io::Result<Option<State>> {
-        self.of_run("state.json")
+    pub fn state(&self) -> io::Result<Option<ProcessState>> {
+        self.read_run_file("state.json")
     }
 
     /// Reads the results of the health checks. Before the first check has ended, the status is `Starting`.
     pub fn health(&self) -> io::Result<HealthRecord> {
-        match self.of_run("health.json") {
+        match self.read_run_file("health.json") {
             Err(error) if is_corrupt(&error) => Ok(HealthRecord::starting()), // the next check replaces it
             record => Ok(record?.unwrap_or_else(HealthRecord::starting)),
         }
@@ -245,17 +245,17 @@ impl BundleDir {
 
     /// Reads how the container ended; `None` if it has not.
     pub fn exit(&self) -> io::Result<Option<ExitRecord>> {
-        self.of_run("exit.json")
+        self.read_run_file("exit.json")
     }
 
     /// Reads a file of the supervisor. One that a power loss has left empty counts as missing.
-    fn of_run<T: DeserializeOwned>(&self, name: &str) -> io::Result<Option<T>> {
+    fn read_run_file<T: DeserializeOwned>(&self, name: &str) -> io::Result<Option<T>> {
         let path = self.path(name);
         read_json(&path).or_else(|error| if path.metadata()?.len() == 0 { Ok(None) } else { Err(error) })
     }
 
     /// Forgets the last run of a container that has ended, so that it can start again. Its files and its output stay.
-    pub fn forget_run(&self) -> io::Result<()> {
+    pub fn clear_run_files(&self) -> io::Result<()> {
         // With an end but no processes, a container still counts as ended.
         for name in ["state.json", "health.json", "exit.json"] {
             match fs::remove_file(self.path(name)) {
@@ -275,7 +275,7 @@ impl BundleDir {
 
     /// Records the end of a container that was asked to end because its machine was about to. `code` is its program's
     /// own.
-    pub fn write_interruption(&self, code: i32) -> io::Result<ExitRecord> {
+    pub fn write_shutdown_exit(&self, code: i32) -> io::Result<ExitRecord> {
         self.write_exit(if code == 0 { SHUT_DOWN_CODE } else { code }, SHUT_DOWN)
     }
 }
@@ -283,9 +283,9 @@ impl BundleDir {
 impl Bundle {
     /// Returns the container's address on the node's bridge, or else one in the cluster's networks. One without an
     /// address serves nobody.
-    fn reached_at(&self) -> Option<IpAddr> {
-        let in_networks = self.plan.attachments.iter().map(|place| place.address).min();
-        let is_outside = self.is_on_bridge() || self.leading_out().is_some();
+    fn reachable_address(&self) -> Option<IpAddr> {
+        let in_networks = self.plan.attachments.iter().map(|attachment| attachment.address).min();
+        let is_outside = self.is_on_bridge() || self.default_route().is_some();
         Some(self.address).filter(|_| is_outside).or(in_networks).map(IpAddr::V4)
     }
 
@@ -296,40 +296,40 @@ impl Bundle {
     }
 
     /// Returns the container's place in the network that has its default route, if the router leads it out.
-    pub fn leading_out(&self) -> Option<&Attachment> {
-        let places = &self.plan.attachments;
-        let leading = places.iter().find(|place| !place.is_internal).or(places.first());
-        leading.filter(|_| self.is_behind_router && !self.plan.is_isolated)
+    pub fn default_route(&self) -> Option<&Attachment> {
+        let attachments = &self.plan.attachments;
+        let external = attachments.iter().find(|attachment| !attachment.is_internal).or(attachments.first());
+        external.filter(|_| self.is_behind_router && !self.plan.is_isolated)
     }
 
     /// Returns the container's places in networks, each with the name of the interface there.
     pub fn interfaces(&self) -> Vec<(String, Attachment)> {
         let first = usize::from(!self.is_behind_router);
         let number = |index: usize| {
-            let endpoint = self.standing.as_ref().and_then(|standing| standing.endpoints.get(index));
+            let endpoint = self.standalone.as_ref().and_then(|record| record.endpoints.get(index));
             endpoint.map_or(first + index, |endpoint| endpoint.interface)
         };
-        let places = self.plan.attachments.iter().enumerate();
-        places.map(|(index, place)| (format!("eth{}", number(index)), place.clone())).collect()
+        let attachments = self.plan.attachments.iter().enumerate();
+        attachments.map(|(index, attachment)| (format!("eth{}", number(index)), attachment.clone())).collect()
     }
 
     /// Returns true if the container has the machine's devices, and may change the kernel's settings.
     pub fn is_privileged(&self) -> bool {
-        self.standing.as_ref().is_some_and(|standing| standing.settings.is_privileged)
+        self.standalone.as_ref().is_some_and(|record| record.settings.is_privileged)
     }
 
     /// Returns the limits of the container's control group.
-    pub fn bounds(&self) -> Bounds {
-        Bounds::new(&self.plan.limits, self.processes)
+    pub fn cgroup_limits(&self) -> CgroupLimits {
+        CgroupLimits::new(&self.plan.limits, self.processes)
     }
 
     /// Returns the running container as the agent sees it.
-    pub fn running(&self, directory: &BundleDir, state: &State) -> io::Result<Running> {
+    pub fn running(&self, directory: &BundleDir, state: &ProcessState) -> io::Result<Running> {
         let health = self.health.as_ref().map(|_| directory.health()).transpose()?;
         Ok(Running {
             container_id: self.container_id.clone(),
             pid: state.container.pid,
-            address: self.reached_at(),
+            address: self.reachable_address(),
             started: state.started,
             health: health.map(|record| record.status),
             keeps_data: keeps_data(state.container.pid, &[self.plan.task.to_string()]),
@@ -338,7 +338,7 @@ impl Bundle {
 }
 
 /// Converts a bundle to the present format. In an earlier one, the container's settings were beside those of the task.
-fn with_spec(mut bundle: Value) -> Value {
+fn upgrade_format(mut bundle: Value) -> Value {
     const NAMES: [(&str, &str); 12] = [
         ("image", "Image"),
         ("command", "Command"),
@@ -435,7 +435,7 @@ mod tests {
                 cgroup: "shoal/n/t".to_owned(),
                 profile: Some("guard".to_owned()),
                 processes: 70,
-                standing: None,
+                standalone: None,
             }
         }
     }
@@ -454,16 +454,22 @@ mod tests {
     }
 
     #[test]
+    fn the_standalone_record_keeps_its_stored_name() {
+        let bundle = Bundle { standalone: Some(Standing::default()), ..Bundle::for_test(ContainerSpec::default()) };
+        assert!(serde_json::to_value(bundle).unwrap()["standing"].is_object());
+    }
+
+    #[test]
     fn bundles_of_an_earlier_version_are_read() {
         let old = json!({"plan": {"name": "web.1.x", "image": "a", "env": ["A=1"], "mounts": [], "healthcheck": null, "read_only": true,
             "settings": {"Init": null, "TTY": true, "DNSConfig": {"Search": ["x"]}}}, "cgroup": "g"});
-        let new = with_spec(old);
+        let new = upgrade_format(old);
         let spec: ContainerSpec = serde_json::from_value(new["plan"]["spec"].clone()).unwrap();
         assert_eq!((&*spec.image, &*spec.env[0], spec.tty, spec.read_only), ("a", "A=1", true, true));
         assert_eq!(
             (&new["plan"]["name"], &new["cgroup"], new["plan"].get("image")),
             (&json!("web.1.x"), &json!("g"), None)
         );
-        assert_eq!(with_spec(new.clone()), new);
+        assert_eq!(upgrade_format(new.clone()), new);
     }
 }

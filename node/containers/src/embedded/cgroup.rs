@@ -18,10 +18,10 @@ mod freezer;
 mod limits;
 
 pub use freezer::{freeze, is_frozen, thaw};
-pub use limits::{Bounds, CPU_PERIOD_MICROS};
+pub use limits::{CPU_PERIOD_MICROS, CgroupLimits};
 
 /// Time limit for the kernel to empty a group whose processes were killed.
-const EMPTY_MAX: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the path of the cgroup that contains those of a node's containers.
 pub fn node_group(node: NodeId) -> String {
@@ -70,10 +70,10 @@ pub fn read(group: &str, file: &str) -> Option<String> {
 /// Returns the process IDs of a group and of those below it.
 pub fn processes(group: &str) -> io::Result<BTreeSet<u32>> {
     let own = hierarchies()?.into_iter().map(|root| root.join(group)).find(|path| path.exists());
-    let mut left = vec![own.ok_or(io::ErrorKind::NotFound)?];
+    let mut pending = vec![own.ok_or(io::ErrorKind::NotFound)?];
     let mut processes = BTreeSet::new();
     let mut seen = 0;
-    while let Some(group) = left.pop() {
+    while let Some(group) = pending.pop() {
         seen += 1;
         if seen > GROUPS_MAX {
             return Err(io::Error::other(format!("it has more than {GROUPS_MAX} control groups")));
@@ -81,7 +81,7 @@ pub fn processes(group: &str) -> io::Result<BTreeSet<u32>> {
         let listed = fs::read_to_string(group.join("cgroup.procs"))?;
         processes.extend(listed.lines().filter_map(|pid| pid.parse::<u32>().ok()));
         let below = fs::read_dir(&group)?.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        left.extend(below.map(|entry| entry.path()));
+        pending.extend(below.map(|entry| entry.path()));
     }
     Ok(processes)
 }
@@ -93,10 +93,10 @@ pub fn out_of_memory_kills(group: &str) -> u64 {
         .unwrap_or_default()
         .into_iter()
         .flat_map(|root| files.map(|file| fs::read_to_string(root.join(group).join(file)).unwrap_or_default()));
-    texts.map(|text| kills_in(&text)).max().unwrap_or(0)
+    texts.map(|text| parse_oom_kills(&text)).max().unwrap_or(0)
 }
 
-fn kills_in(text: &str) -> u64 {
+fn parse_oom_kills(text: &str) -> u64 {
     text.lines()
         .find_map(|line| line.strip_prefix("oom_kill "))
         .and_then(|count| count.trim().parse().ok())
@@ -104,11 +104,11 @@ fn kills_in(text: &str) -> u64 {
 }
 
 /// Opens a group in every hierarchy that has it. A process joins the group by writing `0` to these files.
-pub fn entrances(group: &str) -> io::Result<Vec<File>> {
+pub fn open_procs_files(group: &str) -> io::Result<Vec<File>> {
     let groups = hierarchies()?.into_iter().map(|root| root.join(group)).filter(|path| path.exists());
-    let entrances = groups.map(|path| OpenOptions::new().write(true).open(path.join("cgroup.procs")));
-    let entrances: Vec<File> = entrances.collect::<io::Result<_>>()?;
-    if entrances.is_empty() { Err(io::ErrorKind::NotFound.into()) } else { Ok(entrances) }
+    let files = groups.map(|path| OpenOptions::new().write(true).open(path.join("cgroup.procs")));
+    let files: Vec<File> = files.collect::<io::Result<_>>()?;
+    if files.is_empty() { Err(io::ErrorKind::NotFound.into()) } else { Ok(files) }
 }
 
 /// This process in a container's group, in the hierarchies that have no controllers. It goes back to its own groups
@@ -116,32 +116,34 @@ pub fn entrances(group: &str) -> io::Result<Vec<File>> {
 ///
 /// libcontainer leaves these hierarchies out. Without a group there, a container would see the machine's whole tree,
 /// with the names of all units.
-pub struct Visit(Vec<File>);
+pub struct TemporaryMembership(Vec<File>);
 
-impl Visit {
+impl TemporaryMembership {
     /// Moves this process into the group. With the unified hierarchy alone, it only creates the group's parents.
-    pub fn begin(group: &str) -> io::Result<Self> {
-        let mut visit = Self(Vec::new());
+    pub fn join(group: &str) -> io::Result<Self> {
+        let mut membership = Self(Vec::new());
         if is_unified() {
             // libcontainer fails if another container creates one of them at the same moment.
             Path::new("/sys/fs/cgroup").join(group).parent().map_or(Ok(()), fs::create_dir_all)?;
-            return Ok(visit);
+            return Ok(membership);
         }
         let mounts = fs::read_to_string("/proc/self/mountinfo")?;
         let own = fs::read_to_string("/proc/self/cgroup")?;
         for (root, own) in without_controllers(&mounts, &own) {
             // A process whose own group is out of sight could not go back.
-            let Ok(back) = OpenOptions::new().write(true).open(root.join(own).join("cgroup.procs")) else { continue };
+            let Ok(original) = OpenOptions::new().write(true).open(root.join(own).join("cgroup.procs")) else {
+                continue;
+            };
             let path = root.join(group);
             fs::create_dir_all(&path)?;
-            visit.0.push(back);
+            membership.0.push(original);
             write(&path.join("cgroup.procs"), "0")?; // 0 means the writer itself
         }
-        Ok(visit)
+        Ok(membership)
     }
 }
 
-impl Drop for Visit {
+impl Drop for TemporaryMembership {
     fn drop(&mut self) {
         for mut own in &self.0 {
             let _ = own.write_all(b"0"); // the group may have been removed meanwhile
@@ -182,7 +184,7 @@ pub fn kill(group: &str) -> io::Result<()> {
 /// Kills every process of a group, and removes the group from every hierarchy. Blocks. Succeeds if there is no such
 /// group.
 pub fn remove(group: &str) -> io::Result<()> {
-    let deadline = Instant::now() + EMPTY_MAX;
+    let deadline = Instant::now() + DRAIN_TIMEOUT;
     for root in hierarchies()? {
         let path = root.join(group);
         while path.exists() {
@@ -257,8 +259,8 @@ mod tests {
 
     #[test]
     fn kills_are_counted_in_both_formats() {
-        assert_eq!(kills_in("oom_kill_disable 0\nunder_oom 0\noom_kill 2\n"), 2);
-        assert_eq!(kills_in("low 0\nhigh 0\nmax 3\noom 1\noom_kill 1\noom_group_kill 0\n"), 1);
-        assert_eq!(kills_in(""), 0);
+        assert_eq!(parse_oom_kills("oom_kill_disable 0\nunder_oom 0\noom_kill 2\n"), 2);
+        assert_eq!(parse_oom_kills("low 0\nhigh 0\nmax 3\noom 1\noom_kill 1\noom_group_kill 0\n"), 1);
+        assert_eq!(parse_oom_kills(""), 0);
     }
 }

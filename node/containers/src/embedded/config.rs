@@ -35,7 +35,7 @@ pub struct EmbeddedConfig {
 
 impl EmbeddedConfig {
     /// Returns true if a container was made by this node in its present cluster.
-    pub(super) fn has_made(&self, bundle: &Bundle) -> bool {
+    pub(super) fn owns(&self, bundle: &Bundle) -> bool {
         bundle.plan.node == self.node && bundle.cluster == self.cluster
     }
 }

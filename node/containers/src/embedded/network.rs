@@ -44,10 +44,10 @@ mod firewall;
 mod nat;
 
 /// Time limit for other nodes of this host to choose their blocks of addresses.
-const CHOICE_MAX: Duration = Duration::from_secs(10);
+const POOL_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The beginning of the names of all nodes' bridges.
-const BRIDGES_BEGIN: &str = "shl-";
+const BRIDGE_PREFIX: &str = "shl-";
 
 /// The bridge of a node.
 pub struct Network {
@@ -57,13 +57,13 @@ pub struct Network {
     bridge: u32,
     subnet: Subnet,
     /// The reason why containers cannot reach other networks; `None` if they can.
-    cut_off: parking_lot::Mutex<Option<String>>,
+    egress_problem: parking_lot::Mutex<Option<String>>,
     /// Whose packets the machine forwards; `None` if the node has no packet rules. Locked while they are changed.
     forwarding: Mutex<Option<nat::Forwarding>>,
     /// True if the ingress opens the ports in host mode.
     has_host_ports: bool,
     /// True if what containers answer to any address returns to this machine.
-    returns_answers: AtomicBool,
+    is_transparent: AtomicBool,
 }
 
 impl Drop for Network {
@@ -84,32 +84,32 @@ impl Network {
             connection,
             bridge: 0,
             subnet: pool,
-            cut_off: Default::default(),
+            egress_problem: Default::default(),
             forwarding: Mutex::default(),
             has_host_ports,
-            returns_answers: AtomicBool::new(false),
+            is_transparent: AtomicBool::new(false),
         };
-        let place = data_dir.join("network.json");
-        let before: Option<Subnet> = read_json(&place)?;
+        let path = data_dir.join("network.json");
+        let before: Option<Subnet> = read_json(&path)?;
         {
-            let choosing = exclusive().await;
-            if let Err(error) = &choosing {
+            let pool_lock = lock_pool().await;
+            if let Err(error) = &pool_lock {
                 tracing::warn!(%error, "failed to lock the choice of container addresses; another node of this machine may choose the same");
             }
-            let own = link_index(&network.handle, &bridge_name(node)).await?;
-            let taken = network.taken(own).await?;
+            let own_index = link_index(&network.handle, &bridge_name(node)).await?;
+            let taken = network.taken(own_index).await?;
             let seed = Sha256::digest(node.to_string());
             let seed = u32::from_le_bytes([seed[0], seed[1], seed[2], seed[3]]);
             network.subnet = choose(pool, before, seed, &taken)
                 .ok_or_else(|| io::Error::other(format!("no free /{NODE_PREFIX} in the container pool {pool}")))?;
-            network.create_bridge(own).await?;
+            network.create_bridge(own_index).await?;
         }
-        write_json(&place, &network.subnet)?;
-        let cut_off = network.connect_to_world().await?;
-        if let Some(reason) = &cut_off {
+        write_json(&path, &network.subnet)?;
+        let problem = network.set_up_nat().await?;
+        if let Some(reason) = &problem {
             tracing::warn!("{reason}");
         }
-        network.set_cut_off(cut_off);
+        network.set_egress_problem(problem);
         Ok(network)
     }
 
@@ -125,16 +125,16 @@ impl Network {
 
     /// Returns the addresses of containers if their answers to any other address return to this machine: see [`nat`].
     pub fn returns_answers(&self) -> Option<Subnet> {
-        self.returns_answers.load(Ordering::Relaxed).then_some(self.subnet)
+        self.is_transparent.load(Ordering::Relaxed).then_some(self.subnet)
     }
 
     /// Returns the reason why containers cannot reach other networks; `None` if they can.
     pub fn cut_off(&self) -> Option<String> {
-        self.cut_off.lock().clone()
+        self.egress_problem.lock().clone()
     }
 
-    fn set_cut_off(&self, reason: Option<String>) {
-        *self.cut_off.lock() = reason;
+    fn set_egress_problem(&self, reason: Option<String>) {
+        *self.egress_problem.lock() = reason;
     }
 
     /// Returns the way by which the router leads a container to this machine. `outside` is its address in the node's
@@ -147,26 +147,26 @@ impl Network {
     /// Connects a container to its networks, and through them to this machine.
     pub async fn connect_networks(&self, overlay: &Overlay, bundle: &Bundle, pid: u32) -> io::Result<()> {
         overlay.connect(bundle.plan.task, pid, bundle.interfaces()).await?;
-        self.lead_out(overlay, bundle).await
+        self.add_egress(overlay, bundle).await
     }
 
     /// Has the router take over a container that an earlier daemon has connected.
     pub async fn adopt(&self, overlay: &Overlay, bundle: &Bundle, pid: u32) {
         let task = bundle.plan.task;
-        if let Err(error) = self.lead_out(overlay, bundle).await {
+        if let Err(error) = self.add_egress(overlay, bundle).await {
             tracing::warn!(%task, %error, "failed to lead a container to this machine");
         }
         overlay.adopt(task, pid, bundle.interfaces()).await;
     }
 
-    async fn lead_out(&self, overlay: &Overlay, bundle: &Bundle) -> io::Result<()> {
-        let Some(way) = self.way_of(bundle) else { return Ok(()) };
-        overlay.lead_out(bundle.plan.task, way).await
+    async fn add_egress(&self, overlay: &Overlay, bundle: &Bundle) -> io::Result<()> {
+        let Some(egress) = self.egress_of(bundle) else { return Ok(()) };
+        overlay.lead_out(bundle.plan.task, egress).await
     }
 
     /// Returns the way of a container to this machine, if it leads through the router.
-    pub fn way_of(&self, bundle: &Bundle) -> Option<WayOut> {
-        bundle.leading_out().map(|inside| self.way_out(bundle.address, inside.address))
+    pub fn egress_of(&self, bundle: &Bundle) -> Option<WayOut> {
+        bundle.default_route().map(|inside| self.way_out(bundle.address, inside.address))
     }
 
     /// Creates an interface with the container's hardware address in the network namespace of a process.
@@ -218,15 +218,15 @@ impl Network {
             tracing::warn!(%error, "failed to remove packet rules");
         }
         if !self.links().await?.iter().filter_map(name_of_link).any(|name| is_other_bridge(name, self.node)) {
-            self.remove_way_back().await;
+            self.remove_return_route().await;
         }
         delete_link(&self.handle, &bridge_name(self.node)).await
     }
 
-    async fn create_bridge(&mut self, own: Option<u32>) -> io::Result<()> {
+    async fn create_bridge(&mut self, own_index: Option<u32>) -> io::Result<()> {
         let name = bridge_name(self.node);
         let links = self.handle.link();
-        if own.is_none() {
+        if own_index.is_none() {
             // Without an address of its own, the bridge takes that of a container, and changes it when containers come
             // and go.
             let mut mac = Sha256::digest(&name)[..6].to_vec();
@@ -258,14 +258,14 @@ impl Network {
         self.handle.link().get().execute().try_collect().await.map_err(io::Error::other)
     }
 
-    /// Lists the ranges that interfaces and routes of this machine use, except the interface `own`.
-    pub async fn taken(&self, own: Option<u32>) -> io::Result<Vec<Subnet>> {
+    /// Lists the ranges that interfaces and routes of this machine use, except the interface `own_index`.
+    pub async fn taken(&self, own_index: Option<u32>) -> io::Result<Vec<Subnet>> {
         let mut taken = Vec::new();
         let mut addresses = self.handle.address().get().execute();
         while let Some(message) = addresses.try_next().await.map_err(io::Error::other)? {
             for attribute in &message.attributes {
                 if let AddressAttribute::Address(std::net::IpAddr::V4(address)) = attribute
-                    && Some(message.header.index) != own
+                    && Some(message.header.index) != own_index
                 {
                     taken.push(Subnet::new(*address, message.header.prefix_len));
                 }
@@ -274,7 +274,7 @@ impl Network {
         let mut routes = self.handle.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute();
         while let Some(message) = routes.try_next().await.map_err(io::Error::other)? {
             let is_own =
-                message.attributes.iter().any(|a| matches!(a, RouteAttribute::Oif(index) if Some(*index) == own));
+                message.attributes.iter().any(|a| matches!(a, RouteAttribute::Oif(index) if Some(*index) == own_index));
             for attribute in &message.attributes {
                 if let RouteAttribute::Destination(RouteAddress::Inet(address)) = attribute
                     && message.header.address_family == AddressFamily::Inet
@@ -290,12 +290,12 @@ impl Network {
 }
 
 fn bridge_name(node: NodeId) -> String {
-    format!("{BRIDGES_BEGIN}{}", &node.to_string()[..8])
+    format!("{BRIDGE_PREFIX}{}", &node.to_string()[..8])
 }
 
 /// Returns whether an interface is the bridge of another node on this machine.
 fn is_other_bridge(name: &str, node: NodeId) -> bool {
-    name.starts_with(BRIDGES_BEGIN) && name != bridge_name(node)
+    name.starts_with(BRIDGE_PREFIX) && name != bridge_name(node)
 }
 
 fn table_name(node: NodeId) -> String {
@@ -310,13 +310,13 @@ fn link_name(node: NodeId, task: TaskId) -> String {
 
 /// Keeps other nodes of this machine from choosing at the same time. The kernel releases the lock when the process
 /// ends.
-async fn exclusive() -> io::Result<File> {
+async fn lock_pool() -> io::Result<File> {
     create_runtime_dir()?;
     let mut options = File::options();
     // Every user who can open a file can lock it.
     let file = options.create(true).truncate(false).write(true).mode(0o600);
     let file = file.open(Path::new(RUNTIME_DIR).join("container-pool.lock"))?;
-    let deadline = Instant::now() + CHOICE_MAX;
+    let deadline = Instant::now() + POOL_LOCK_TIMEOUT;
     loop {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) if Instant::now() < deadline => sleep(Duration::from_millis(10)).await,
@@ -334,8 +334,8 @@ mod tests {
 
     #[tokio::test]
     #[ignore = "needs root"]
-    async fn only_root_can_hold_up_the_choice_of_addresses() {
-        let lock = exclusive().await.unwrap();
+    async fn only_root_can_take_the_pool_lock() {
+        let lock = lock_pool().await.unwrap();
         assert_eq!(lock.metadata().unwrap().mode() & 0o077, 0, "others can open and lock it");
         assert_eq!(std::fs::metadata(RUNTIME_DIR).unwrap().mode() & 0o022, 0, "others can put something in its way");
     }

@@ -17,7 +17,7 @@ pub mod sealed_exe;
 
 /// A process, identified so that no other one is ever taken for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
+pub struct ProcessId {
     /// Process ID, as the node sees it.
     pub pid: u32,
     /// Start time in clock ticks since the boot.
@@ -26,10 +26,10 @@ pub struct Identity {
     pub boot: String,
 }
 
-impl Identity {
+impl ProcessId {
     /// Identifies the process that has this ID now.
     pub fn from_pid(pid: u32) -> io::Result<Self> {
-        Ok(Self { pid, start_ticks: start_ticks(pid)?, boot: boot()? })
+        Ok(Self { pid, start_ticks: start_ticks(pid)?, boot: boot_id()? })
     }
 
     /// Opens the process; `None` if it has ended.
@@ -42,12 +42,12 @@ impl Identity {
             Err(error) => return Err(error.into()),
         };
         // Checked after opening: if the right process has the ID now, it is also the one that was opened.
-        let same = boot()? == self.boot && start_ticks(self.pid).is_ok_and(|ticks| ticks == self.start_ticks);
+        let same = boot_id()? == self.boot && start_ticks(self.pid).is_ok_and(|ticks| ticks == self.start_ticks);
         Ok(same.then_some(handle))
     }
 
     /// Returns true if the process has not ended.
-    pub fn lives(&self) -> io::Result<bool> {
+    pub fn is_alive(&self) -> io::Result<bool> {
         Ok(self.open()?.is_some() && !is_zombie(self.pid))
     }
 
@@ -62,7 +62,7 @@ impl Identity {
     }
 
     /// Waits until the process has ended.
-    pub async fn ended(&self) -> io::Result<()> {
+    pub async fn exited(&self) -> io::Result<()> {
         let Some(handle) = self.open()? else { return Ok(()) };
         // SAFETY: the descriptor is owned, so it stays open and the same for as long as it is registered.
         let handle = unsafe { AsyncFd::register_with_interest(handle, Interest::READABLE) }.map_err(io::Error::from)?;
@@ -76,8 +76,8 @@ impl Identity {
     }
 
     /// Waits until the process has ended, but not longer than `limit`. Returns true if it has ended.
-    pub async fn ended_within(&self, limit: Duration) -> io::Result<bool> {
-        match tokio::time::timeout(limit, self.ended()).await {
+    pub async fn exits_within(&self, limit: Duration) -> io::Result<bool> {
+        match tokio::time::timeout(limit, self.exited()).await {
             Ok(result) => result.map(|()| true),
             Err(_) => Ok(false),
         }
@@ -104,7 +104,7 @@ fn is_zombie(pid: u32) -> bool {
     stat_fields(pid).is_ok_and(|fields| fields.first().is_some_and(|state| state == "Z"))
 }
 
-fn boot() -> io::Result<String> {
+fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
@@ -194,22 +194,22 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_more_than_its_identifier() {
-        let me = Identity::from_pid(std::process::id()).unwrap();
-        assert!(me.lives().unwrap());
-        let other_start = Identity { start_ticks: me.start_ticks + 1, ..me.clone() };
-        let other_boot = Identity { boot: "another".to_owned(), ..me };
-        assert!(!other_start.lives().unwrap());
-        assert!(!other_boot.lives().unwrap());
+    fn a_reused_pid_is_another_process() {
+        let me = ProcessId::from_pid(std::process::id()).unwrap();
+        assert!(me.is_alive().unwrap());
+        let other_start = ProcessId { start_ticks: me.start_ticks + 1, ..me.clone() };
+        let other_boot = ProcessId { boot: "another".to_owned(), ..me };
+        assert!(!other_start.is_alive().unwrap());
+        assert!(!other_boot.is_alive().unwrap());
     }
 
     #[tokio::test]
     async fn the_end_of_a_process_is_seen() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
-        let identity = Identity::from_pid(child.id()).unwrap();
-        assert!(!identity.ended_within(Duration::from_millis(20)).await.unwrap());
+        let identity = ProcessId::from_pid(child.id()).unwrap();
+        assert!(!identity.exits_within(Duration::from_millis(20)).await.unwrap());
         assert!(identity.signal(Signal::KILL).unwrap());
-        assert!(identity.ended_within(Duration::from_secs(10)).await.unwrap());
+        assert!(identity.exits_within(Duration::from_secs(10)).await.unwrap());
         child.wait().unwrap();
         assert!(!identity.signal(Signal::KILL).unwrap());
     }
@@ -218,7 +218,7 @@ mod tests {
     fn a_process_whose_id_belongs_to_a_thread_now_has_ended() {
         let of_thread = || {
             let pid = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();
-            Identity { pid, start_ticks: 1, boot: "an earlier one".to_owned() }.lives()
+            ProcessId { pid, start_ticks: 1, boot: "an earlier one".to_owned() }.is_alive()
         };
         assert!(!std::thread::spawn(of_thread).join().unwrap().unwrap());
     }

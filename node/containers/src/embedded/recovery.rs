@@ -14,7 +14,7 @@ use shoal_protocol::TaskId;
 use super::bundle::BundleDir;
 use super::cgroup::{self, node_group};
 use super::config::EmbeddedConfig;
-use super::container::lifecycle::{Remains, clear};
+use super::container::lifecycle::{PendingDeletes, remove_container};
 use super::error::failed;
 use super::network::Network;
 use crate::driver::DriverError;
@@ -23,23 +23,25 @@ use crate::driver::DriverError;
 const DAMAGED: &str = "damaged";
 
 /// Removes or sets aside all that is no container of this node in its present cluster.
-pub(super) async fn sort(
+pub(super) async fn recover(
     containers: &Path,
     config: &EmbeddedConfig,
     network: &Network,
-    remains: &Remains,
+    pending_deletes: &PendingDeletes,
 ) -> Result<(), DriverError> {
     let entries = fs::read_dir(containers).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     for entry in entries.map_err(failed("failed to list containers"))? {
         let directory = BundleDir(entry.path());
         let task = entry.file_name().to_string_lossy().parse::<TaskId>().ok();
-        let sorted = match task.map(|task| (task, directory.bundle())) {
-            Some((_, Ok(bundle))) if bundle.standing.is_some() || config.has_made(&bundle) => continue,
+        let result = match task.map(|task| (task, directory.bundle())) {
+            Some((_, Ok(bundle))) if bundle.standalone.is_some() || config.owns(&bundle) => continue,
             // It is incomplete, half removed, or a task of a former cluster.
-            Some((_, Ok(_))) | None => clear(&directory, network, remains).await.map(drop),
+            Some((_, Ok(_))) | None => remove_container(&directory, network, pending_deletes).await.map(drop),
             Some((task, Err(error))) if is_corrupt(&error) || error.kind() == io::ErrorKind::NotFound => {
-                match end(task, config, network).await {
-                    Ok(()) if is_blank(&directory) => clear(&directory, network, remains).await.map(drop),
+                match kill_without_bundle(task, config, network).await {
+                    Ok(()) if is_blank(&directory) => {
+                        remove_container(&directory, network, pending_deletes).await.map(drop)
+                    }
                     Ok(()) => set_aside(&directory, task, &config.data_dir, &error),
                     // The directory stays, because nothing else leads to processes that may still run.
                     Err(error) => Err(error),
@@ -47,7 +49,7 @@ pub(super) async fn sort(
             }
             Some((_, Err(error))) => return Err(failed("failed to read a container")(error)),
         };
-        if let Err(error) = sorted {
+        if let Err(error) = result {
             tracing::error!(directory = %directory.0.display(), %error, "failed to clean up; the next start tries again");
         }
     }
@@ -55,13 +57,13 @@ pub(super) async fn sort(
 }
 
 /// Returns a warning for each container that was set aside, or one that says that they cannot be listed.
-pub(super) fn damaged(data_dir: &Path) -> Vec<String> {
+pub(super) fn damage_warnings(data_dir: &Path) -> Vec<String> {
     let directory = data_dir.join(DAMAGED);
-    let tell = |entry: fs::DirEntry| {
+    let warning = |entry: fs::DirEntry| {
         let path = entry.path().display().to_string();
         format!("a container of this node was damaged; what it wrote is in {path}/upper: save that, then remove {path}")
     };
-    match fs::read_dir(&directory).and_then(|entries| entries.map(|entry| entry.map(tell)).collect()) {
+    match fs::read_dir(&directory).and_then(|entries| entries.map(|entry| entry.map(warning)).collect()) {
         Ok(warnings) => warnings,
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         Err(error) => {
@@ -73,7 +75,7 @@ pub(super) fn damaged(data_dir: &Path) -> Vec<String> {
 
 /// Kills the processes of a container without its bundle. Its control group is below that of the node and has the
 /// task's name.
-async fn end(task: TaskId, config: &EmbeddedConfig, network: &Network) -> Result<(), DriverError> {
+async fn kill_without_bundle(task: TaskId, config: &EmbeddedConfig, network: &Network) -> Result<(), DriverError> {
     let what = "failed to end a container that cannot be read";
     network.disconnect(task).await.map_err(failed(what))?;
     let group = format!("{}/{task}", node_group(config.node));
@@ -83,19 +85,19 @@ async fn end(task: TaskId, config: &EmbeddedConfig, network: &Network) -> Result
 
 /// Returns true if a container has no bundle and has written nothing, as after a power loss right after its creation.
 fn is_blank(directory: &BundleDir) -> bool {
-    let is_nothing = |found: io::Result<bool>| found.unwrap_or_else(|error| error.kind() == io::ErrorKind::NotFound);
+    let or_missing = |found: io::Result<bool>| found.unwrap_or_else(|error| error.kind() == io::ErrorKind::NotFound);
     let is_empty =
-        |name: &str| is_nothing(fs::read_dir(directory.path(name)).map(|mut entries| entries.next().is_none()));
-    is_nothing(fs::metadata(directory.path("bundle.json")).map(|file| file.len() == 0))
+        |name: &str| or_missing(fs::read_dir(directory.path(name)).map(|mut entries| entries.next().is_none()));
+    or_missing(fs::metadata(directory.path("bundle.json")).map(|file| file.len() == 0))
         && is_empty("upper")
         && is_empty(super::volumes::DIRECTORY)
 }
 
 fn set_aside(directory: &BundleDir, task: TaskId, data_dir: &Path, error: &io::Error) -> Result<(), DriverError> {
-    let place = data_dir.join(DAMAGED).join(task.to_string());
-    tracing::error!(%error, place = %place.display(), "a container is damaged: it was ended, and is set aside with its files");
-    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir.join(DAMAGED));
-    made.and_then(|()| fs::rename(&directory.0, place)).map_err(failed("failed to set a damaged container aside"))
+    let target = data_dir.join(DAMAGED).join(task.to_string());
+    tracing::error!(%error, place = %target.display(), "a container is damaged: it was ended, and is set aside with its files");
+    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir.join(DAMAGED));
+    created.and_then(|()| fs::rename(&directory.0, target)).map_err(failed("failed to set a damaged container aside"))
 }
 
 #[cfg(test)]
@@ -106,14 +108,14 @@ mod tests {
     fn an_unreadable_directory_of_damaged_containers_is_reported() {
         let data_dir = tempfile::tempdir().unwrap();
         let directory = data_dir.path().join(DAMAGED);
-        assert!(damaged(data_dir.path()).is_empty());
+        assert!(damage_warnings(data_dir.path()).is_empty());
 
         // Unlike missing permissions, this stops root too.
         fs::write(&directory, "").unwrap();
-        assert!(matches!(&damaged(data_dir.path())[..], [warning] if warning.starts_with("failed to list")));
+        assert!(matches!(&damage_warnings(data_dir.path())[..], [warning] if warning.starts_with("failed to list")));
 
         fs::remove_file(&directory).unwrap();
         fs::create_dir_all(directory.join("task")).unwrap();
-        assert!(matches!(&damaged(data_dir.path())[..], [warning] if warning.contains("damaged/task/upper")));
+        assert!(matches!(&damage_warnings(data_dir.path())[..], [warning] if warning.contains("damaged/task/upper")));
     }
 }

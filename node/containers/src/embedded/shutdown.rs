@@ -7,8 +7,8 @@ use std::path::Path;
 
 use futures::future::join_all;
 
-use super::bundle::{self, Bundle, BundleDir, State};
-use super::container::lifecycle::{Life, read_state, stop};
+use super::bundle::{self, Bundle, BundleDir, ProcessState};
+use super::container::lifecycle::{RunState, read_state, stop};
 use super::error::failed;
 use crate::driver::DriverError;
 
@@ -24,19 +24,20 @@ pub async fn end_all(data_dir: &Path) -> Result<usize, DriverError> {
     };
     let mut running = Vec::new();
     for (directory, bundle) in bundles {
-        if let Life::Running(state) = read_state(&directory).map_err(failed(what))? {
+        if let RunState::Running(state) = read_state(&directory).map_err(failed(what))? {
             running.push((directory, bundle, state));
         }
     }
-    let ended = join_all(running.iter().map(|(directory, bundle, state)| end(directory, bundle, state))).await;
-    ended.into_iter().collect::<Result<Vec<()>, _>>().map(|ended| ended.len())
+    let results =
+        join_all(running.iter().map(|(directory, bundle, state)| stop_for_shutdown(directory, bundle, state))).await;
+    results.into_iter().collect::<Result<Vec<()>, _>>().map(|results| results.len())
 }
 
-async fn end(directory: &BundleDir, bundle: &Bundle, state: &State) -> Result<(), DriverError> {
+async fn stop_for_shutdown(directory: &BundleDir, bundle: &Bundle, state: &ProcessState) -> Result<(), DriverError> {
     stop(bundle, state).await?;
     let what = "failed to record the end of a container";
-    if let Some(record) = directory.exit().map_err(failed(what))? {
-        directory.write_interruption(record.code).map_err(failed(what))?;
+    if let Some(exit) = directory.exit().map_err(failed(what))? {
+        directory.write_shutdown_exit(exit.code).map_err(failed(what))?;
     }
     Ok(())
 }

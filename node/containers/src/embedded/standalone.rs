@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use shoal_images::fs::write_json_durably;
 use shoal_network::overlay::Overlay;
 use shoal_protocol::TaskId;
@@ -22,12 +22,12 @@ use shoal_protocol::spec::container::STDIN_ONCE;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::networks::Bridges;
+use self::networks::LocalNetworks;
 use super::bundle::{self, Bundle, BundleDir};
 use super::cgroup::node_group;
 use super::config::EmbeddedConfig;
-use super::container::attach::Early;
-use super::container::lifecycle::{self, Life, read_state};
+use super::container::attach::PendingAttach;
+use super::container::lifecycle::{self, RunState, read_state};
 use super::error::{blocking, failed};
 use crate::driver::keeper::{LocalEvent, Standing, Surroundings};
 use crate::driver::{DriverError, Exit};
@@ -44,14 +44,14 @@ mod watcher;
 const CLOSE_GRACE_MAX: Duration = Duration::from_secs(30);
 
 /// The standalone containers and the local networks of a node.
-pub(super) struct Kept {
-    containers: Mutex<BTreeMap<TaskId, Arc<Own>>>,
-    bridges: Bridges,
+pub(super) struct StandaloneStore {
+    containers: Mutex<BTreeMap<TaskId, Arc<Container>>>,
+    networks: LocalNetworks,
     overlay: Overlay,
     /// `None` while nobody watches the containers.
-    surroundings: Mutex<Option<Arc<Surroundings>>>,
+    hooks: Mutex<Option<Arc<Surroundings>>>,
     /// Held while a name or an address in a local network is chosen and stored.
-    choosing: tokio::sync::Mutex<()>,
+    allocation_lock: tokio::sync::Mutex<()>,
     /// Tells that containers, or their names or addresses, have changed.
     changed: watch::Sender<()>,
     /// Cancelled when the node leaves its cluster.
@@ -59,15 +59,15 @@ pub(super) struct Kept {
 }
 
 /// One standalone container.
-struct Own {
+struct Container {
     directory: BundleDir,
     /// What its file has. Changed only in its turn.
     bundle: Mutex<Arc<Bundle>>,
     /// The clients that wait for its next start. The holder of this lock has the container's turn.
-    turn: tokio::sync::Mutex<Vec<Early>>,
+    turn: tokio::sync::Mutex<Vec<PendingAttach>>,
     fate: watch::Sender<Fate>,
     /// Tells its watcher to look at it again.
-    woken: Notify,
+    wake_watcher: Notify,
 }
 
 /// How far a container is in its life, as far as its watcher has dealt with it.
@@ -84,103 +84,103 @@ struct Fate {
     restarting: usize,
 }
 
-impl Own {
-    fn new(directory: BundleDir, bundle: Bundle, life: &Life) -> Arc<Self> {
+impl Container {
+    fn new(directory: BundleDir, bundle: Bundle, life: &RunState) -> Arc<Self> {
         let exit = match life {
-            Life::Ended(record) => Exit { code: record.code, error: record.error.clone() },
-            Life::Created | Life::Running(_) => Exit { code: 0, error: String::new() },
+            RunState::Exited(exit) => Exit { code: exit.code, error: exit.error.clone() },
+            RunState::Created | RunState::Running(_) => Exit { code: 0, error: String::new() },
         };
         let fate =
-            Fate { is_running: matches!(life, Life::Running(_)), is_removed: false, exits: 0, exit, restarting: 0 };
+            Fate { is_running: matches!(life, RunState::Running(_)), is_removed: false, exits: 0, exit, restarting: 0 };
         let bundle = Mutex::new(Arc::new(bundle));
         let fate = watch::Sender::new(fate);
-        Arc::new(Self { directory, bundle, turn: Default::default(), fate, woken: Notify::new() })
+        Arc::new(Self { directory, bundle, turn: Default::default(), fate, wake_watcher: Notify::new() })
     }
 
     fn bundle(&self) -> Arc<Bundle> {
-        locked(&self.bundle).clone()
+        self.bundle.lock().clone()
     }
 
-    fn standing(&self) -> Standing {
-        self.bundle().standing.clone().unwrap_or_default()
+    fn record(&self) -> Standing {
+        self.bundle().standalone.clone().unwrap_or_default()
     }
 
     fn is_running(&self) -> bool {
         self.fate.borrow().is_running
     }
 
-    fn life(&self) -> Result<Life, DriverError> {
-        read_state(&self.directory).map_err(failed("failed to look at container"))
+    fn run_state(&self) -> Result<RunState, DriverError> {
+        read_state(&self.directory).map_err(failed("failed to read the container's state"))
     }
 
     /// Waits for the container's turn. Fails if it was removed meanwhile.
-    async fn turn(&self) -> Result<tokio::sync::MutexGuard<'_, Vec<Early>>, DriverError> {
+    async fn turn(&self) -> Result<tokio::sync::MutexGuard<'_, Vec<PendingAttach>>, DriverError> {
         let turn = self.turn.lock().await;
         let is_removed = self.fate.borrow().is_removed;
         if is_removed { Err(DriverError::NoSuchTask(self.bundle().plan.task)) } else { Ok(turn) }
     }
 
     /// Changes the bundle, on the disk first.
-    async fn change(&self, change: impl FnOnce(&mut Bundle, &mut Standing)) -> Result<Arc<Bundle>, DriverError> {
+    async fn update_bundle(&self, change: impl FnOnce(&mut Bundle, &mut Standing)) -> Result<Arc<Bundle>, DriverError> {
         let before = self.bundle();
         let mut bundle = Bundle::clone(&before);
-        let mut standing = bundle.standing.take().unwrap_or_default();
-        change(&mut bundle, &mut standing);
-        let bundle = Arc::new(Bundle { standing: Some(standing), ..bundle });
+        let mut record = bundle.standalone.take().unwrap_or_default();
+        change(&mut bundle, &mut record);
+        let bundle = Arc::new(Bundle { standalone: Some(record), ..bundle });
         if bundle != before {
             let path = self.directory.path("bundle.json");
             let stored = bundle.clone();
             let written = blocking("failed to store the container", move || write_json_durably(&path, &*stored)).await;
             written.map_err(|error| error.or_full(&self.directory.0))?;
-            *locked(&self.bundle) = bundle.clone();
+            *self.bundle.lock() = bundle.clone();
         }
         Ok(bundle)
     }
 }
 
-impl Kept {
+impl StandaloneStore {
     /// Finds the containers and networks. Containers from the node's time in another cluster lose that one's networks.
     pub(super) async fn open(config: &EmbeddedConfig, directory: &Path) -> Result<Self, DriverError> {
         let mut containers = BTreeMap::new();
         let bundles = bundle::list(directory).map_err(failed("failed to list containers"))?;
-        for (directory, bundle) in bundles.into_iter().filter(|(_, bundle)| bundle.standing.is_some()) {
-            let look = || read_state(&directory).map_err(failed("failed to look at container"));
+        for (directory, bundle) in bundles.into_iter().filter(|(_, bundle)| bundle.standalone.is_some()) {
+            let look = || read_state(&directory).map_err(failed("failed to read the container's state"));
             let task = bundle.plan.task;
-            let is_foreign = !config.has_made(&bundle);
-            if let (Life::Running(state), true) = (look()?, is_foreign) {
+            let is_foreign = !config.owns(&bundle);
+            if let (RunState::Running(state), true) = (look()?, is_foreign) {
                 lifecycle::stop(&bundle, &state).await?;
             }
-            let own = Own::new(directory.clone(), bundle, &look()?);
-            let adopt = |bundle: &mut Bundle, standing: &mut Standing| {
+            let container = Container::new(directory.clone(), bundle, &look()?);
+            let adopt = |bundle: &mut Bundle, record: &mut Standing| {
                 (bundle.cluster, bundle.plan.node) = (config.cluster, config.node);
                 bundle.cgroup = format!("{}/{task}", node_group(config.node));
-                endpoints::retain(bundle, standing, |_, endpoint| endpoint.is_local);
+                endpoints::retain(bundle, record, |_, endpoint| endpoint.is_local);
             };
             if is_foreign {
-                own.change(adopt).await?;
+                container.update_bundle(adopt).await?;
             }
-            containers.insert(task, own);
+            containers.insert(task, container);
         }
-        let kept = Self {
+        let standalone = Self {
             containers: Mutex::new(containers),
-            bridges: Bridges::open(&config.data_dir)?,
+            networks: LocalNetworks::open(&config.data_dir)?,
             overlay: config.overlay.clone(),
-            surroundings: Mutex::default(),
-            choosing: Default::default(),
+            hooks: Mutex::default(),
+            allocation_lock: Default::default(),
             changed: watch::Sender::default(),
             closed: CancellationToken::new(),
         };
-        kept.publish();
-        Ok(kept)
+        standalone.publish();
+        Ok(standalone)
     }
 
     /// Stops all containers, because the node leaves its cluster. Their policies start them again in the next one.
     pub(super) async fn close(&self) -> Result<(), DriverError> {
         self.closed.cancel();
-        let stop = async |own: Arc<Own>| {
-            let Ok(_turn) = own.turn().await else { return Ok(()) };
-            let Life::Running(state) = own.life()? else { return Ok(()) };
-            let mut bundle = Bundle::clone(&own.bundle());
+        let stop = async |container: Arc<Container>| {
+            let Ok(_locked) = container.lock().await else { return Ok(()) };
+            let RunState::Running(state) = container.run_state()? else { return Ok(()) };
+            let mut bundle = Bundle::clone(&container.bundle());
             bundle.plan.stop_grace = bundle.plan.stop_grace.min(CLOSE_GRACE_MAX);
             lifecycle::stop(&bundle, &state).await
         };
@@ -188,31 +188,31 @@ impl Kept {
     }
 
     pub(super) fn is_running(&self, task: TaskId) -> bool {
-        self.own(task).is_ok_and(|own| own.is_running())
+        self.get(task).is_ok_and(|container| container.is_running())
     }
 
-    fn own(&self, task: TaskId) -> Result<Arc<Own>, DriverError> {
-        locked(&self.containers).get(&task).cloned().ok_or(DriverError::NoSuchTask(task))
+    fn get(&self, task: TaskId) -> Result<Arc<Container>, DriverError> {
+        self.containers.lock().get(&task).cloned().ok_or(DriverError::NoSuchTask(task))
     }
 
-    fn all(&self) -> Vec<Arc<Own>> {
-        locked(&self.containers).values().cloned().collect()
+    fn all(&self) -> Vec<Arc<Container>> {
+        self.containers.lock().values().cloned().collect()
     }
 
     /// Returns the bundles of the containers that run.
     fn running(&self) -> Vec<Arc<Bundle>> {
-        self.all().iter().filter(|own| own.is_running()).map(|own| own.bundle()).collect()
+        self.all().iter().filter(|container| container.is_running()).map(|container| container.bundle()).collect()
     }
 
-    fn surroundings(&self) -> Result<Arc<Surroundings>, DriverError> {
-        let surroundings = locked(&self.surroundings).clone().filter(|_| !self.closed.is_cancelled());
-        surroundings.ok_or_else(|| DriverError::Refused("this node leaves its cluster or shuts down".to_owned()))
+    fn hooks(&self) -> Result<Arc<Surroundings>, DriverError> {
+        let hooks = self.hooks.lock().clone().filter(|_| !self.closed.is_cancelled());
+        hooks.ok_or_else(|| DriverError::Refused("this node leaves its cluster or shuts down".to_owned()))
     }
 
     /// Keeps the named volumes among these mounts on this node, as long as the result exists.
     async fn admit(&self, mounts: &[Mount]) -> Result<Box<dyn Send>, DriverError> {
         let volumes = mounts.iter().filter(|mount| mount.is_named_volume()).map(|mount| mount.source.clone());
-        let admitting = (self.surroundings()?.admit)(volumes.collect());
+        let admitting = (self.hooks()?.admit)(volumes.collect());
         admitting.await.map_err(DriverError::Refused)
     }
 
@@ -223,23 +223,18 @@ impl Kept {
     }
 
     fn emit(&self, event: LocalEvent) {
-        if let Ok(surroundings) = self.surroundings() {
-            (surroundings.tell)(event);
+        if let Ok(hooks) = self.hooks() {
+            (hooks.tell)(event);
         }
     }
 
     /// Publishes an event of a container, with further attributes.
-    fn tell_of(&self, own: &Own, action: &'static str, further: &[(&str, String)]) {
-        let bundle = own.bundle();
+    fn emit_event(&self, container: &Container, action: &'static str, extra: &[(&str, String)]) {
+        let bundle = container.bundle();
         let mut attributes = bundle.plan.spec.labels.clone();
         attributes.remove(STDIN_ONCE);
         let names = [("image", bundle.plan.spec.image.clone()), ("name", bundle.plan.name.clone())];
-        attributes.extend(names.iter().chain(further).map(|(name, value)| ((*name).to_owned(), value.clone())));
+        attributes.extend(names.iter().chain(extra).map(|(name, value)| ((*name).to_owned(), value.clone())));
         self.emit(LocalEvent { kind: "container", action, id: bundle.container_id.clone(), attributes });
     }
-}
-
-/// No code leaves these values half changed, so they stay usable after a panic.
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }

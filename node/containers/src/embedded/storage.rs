@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{OnceCell, watch};
 
 use super::bundle::{self, Bundle, BundleDir};
-use super::container::lifecycle::{Life, read_state};
+use super::container::lifecycle::{RunState, read_state};
 use super::error::failed;
 use crate::driver::images::Neighbours;
 use crate::driver::{Arrived, DriverError, ImageInfo, RemovedImage};
@@ -30,7 +30,7 @@ mod inventory;
 mod volumes;
 
 /// Time that a pull waits for room. Nobody may be there to make any.
-const CLEANING_MAX: Duration = Duration::from_secs(20);
+const GC_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The images and volumes of a node, and the directory of its containers.
 pub struct Storage {
@@ -40,11 +40,11 @@ pub struct Storage {
     pub(super) puller: Arc<Puller>,
     /// Locked while a container is prepared, and while an image or a volume is removed, so that no container gets one
     /// that is being removed.
-    pub(super) choosing: tokio::sync::Mutex<()>,
+    pub(super) usage_lock: tokio::sync::Mutex<()>,
     /// Images that tasks have asked for since images were last cleaned up. They count as needed then.
-    asked: Mutex<BTreeSet<String>>,
+    requested: Mutex<BTreeSet<String>>,
     /// Tells that a pull for a task has ended. True while one that did not fit waits for a cleaning.
-    needs_room: watch::Sender<bool>,
+    needs_space: watch::Sender<bool>,
     /// Host name of the node, for messages.
     hostname: String,
 }
@@ -115,9 +115,9 @@ impl Storage {
             containers,
             images,
             puller,
-            choosing: tokio::sync::Mutex::new(()),
-            asked: Mutex::default(),
-            needs_room: watch::Sender::new(false),
+            usage_lock: tokio::sync::Mutex::new(()),
+            requested: Mutex::default(),
+            needs_space: watch::Sender::new(false),
             hostname: hostname.to_owned(),
         })
     }
@@ -140,37 +140,39 @@ impl Storage {
     /// was.
     pub async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {
         // In this order: while an image is unpacked, which may take minutes, containers of others can be created.
-        let changing = self.images.lock_changes().await;
-        let choosing = self.choosing.lock().await;
-        let uses = self.uses().map_err(failed("failed to list containers"))?;
+        let store_guard = self.images.lock_changes().await;
+        let usage_guard = self.usage_lock.lock().await;
+        let usage = self.usage().map_err(failed("failed to list containers"))?;
         let images = Arc::clone(&self.images);
         let image = image.to_owned();
-        let removed = tokio::task::spawn_blocking(move || images.remove(&image, &uses, force, &changing));
+        let removed = tokio::task::spawn_blocking(move || images.remove(&image, &usage, force, &store_guard));
         let removed = removed.await.map_err(failed("failed to remove the image"))?;
-        let (removed, aside) = removed.map_err(|error| self.image_error(error))?;
-        drop(choosing);
-        tokio::task::spawn_blocking(|| aside.delete()).await.map_err(failed("failed to remove the image's layers"))?;
+        let (removed, unused_layers) = removed.map_err(|error| self.image_error(error))?;
+        drop(usage_guard);
+        tokio::task::spawn_blocking(|| unused_layers.delete())
+            .await
+            .map_err(failed("failed to remove the image's layers"))?;
         Ok(removed)
     }
 
     /// Returns what the containers of this node use.
-    fn uses(&self) -> io::Result<ContainerUsage> {
-        let mut uses = ContainerUsage::default();
+    fn usage(&self) -> io::Result<ContainerUsage> {
+        let mut usage = ContainerUsage::default();
         for (directory, bundle) in bundle::list_all(&self.containers)? {
             // One whose state cannot be read may run.
-            let runs = !matches!(read_state(&directory), Ok(Life::Created | Life::Ended(_)));
-            *uses.images.entry(bundle.image_id).or_default() |= runs;
-            uses.layers.extend(bundle.layers);
+            let runs = !matches!(read_state(&directory), Ok(RunState::Created | RunState::Exited(_)));
+            *usage.images.entry(bundle.image_id).or_default() |= runs;
+            usage.layers.extend(bundle.layers);
         }
-        Ok(uses)
+        Ok(usage)
     }
 
     /// Stores the images of an archive. Returns their references.
     pub async fn load_image(&self, archive: &mut (dyn AsyncRead + Send + Unpin)) -> Result<Vec<String>, DriverError> {
-        self.take_archive(archive).await.map_err(|error| error.or_full(&self.data_dir))
+        self.store_archive(archive).await.map_err(|error| error.or_full(&self.data_dir))
     }
 
-    async fn take_archive(&self, archive: &mut (dyn AsyncRead + Send + Unpin)) -> Result<Vec<String>, DriverError> {
+    async fn store_archive(&self, archive: &mut (dyn AsyncRead + Send + Unpin)) -> Result<Vec<String>, DriverError> {
         let incoming = self.images.temp_file().map_err(|error| self.image_error(error))?;
         let what = "failed to store the archive";
         let mut file = tokio::fs::File::from_std(incoming.file.try_clone().map_err(failed(what))?);
@@ -207,15 +209,15 @@ impl Storage {
         };
         let mut pulled = pull().await;
         if let Err(DriverError::Full { .. }) = pulled {
-            self.needs_room.send_replace(true);
-            let mut needs_room = self.needs_room.subscribe();
-            if tokio::time::timeout(CLEANING_MAX, needs_room.wait_for(|needs| !needs)).await.is_err() {
-                self.needs_room.send_replace(false);
+            self.needs_space.send_replace(true);
+            let mut needs_space = self.needs_space.subscribe();
+            if tokio::time::timeout(GC_TIMEOUT, needs_space.wait_for(|needs| !needs)).await.is_err() {
+                self.needs_space.send_replace(false);
             }
             pulled = pull().await;
         }
-        self.note_asked(image);
-        self.needs_room.send_modify(|_| ());
+        self.mark_requested(image);
+        self.needs_space.send_modify(|_| ());
         pulled
     }
 

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_go_round_and_come_back() {
+    fn addresses_are_allocated_round_robin() {
         let block = subnet("10.212.7.0/24");
         let mut addresses = Addresses::new(block, BTreeSet::from([block.host(3)]));
         assert_eq!(addresses.allocate(), Some(block.host(2)));

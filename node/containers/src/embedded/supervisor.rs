@@ -35,9 +35,9 @@ use self::rootfs::mounts;
 use self::security::{capabilities, seccomp};
 use self::stdio::{output, setup};
 use self::termination::Termination;
-use super::bundle::{Bundle, BundleDir, CONNECTED, FOREIGN_CALL, FOREIGN_CALL_CODE, OUT_OF_MEMORY, Progress, State};
+use super::bundle::{Bundle, BundleDir, CONNECTED, OUT_OF_MEMORY, ProcessState, Progress, SIGSYS_CODE, SIGSYS_MESSAGE};
 use super::clock::wall_now;
-use super::process::sealed_exe::{self, SealedProgram};
+use super::process::sealed_exe::{self, SealedExe};
 use super::{cgroup, process};
 
 pub mod check;
@@ -66,7 +66,7 @@ const CONTAINER_NAME: &str = "container";
 const OOM_SCORE: &str = "/proc/self/oom_score_adj";
 
 /// Time limit for another supervisor of the same container to end.
-const LOCK_WAIT_MAX: Duration = Duration::from_secs(5);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Upper bound on a reported error in bytes.
 const ERROR_BYTES_MAX: u64 = 4096;
 
@@ -80,18 +80,21 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     match supervise(&directory) {
         Ok(()) => ExitCode::SUCCESS,
         Err(SuperviseError::AlreadyStarted) => {
-            say(&Progress::Started);
+            send_progress(&Progress::Started);
             ExitCode::SUCCESS
         }
         Err(error) => {
-            say(&Progress::Failed { invalid: matches!(error, SuperviseError::Invalid(_)), error: error.to_string() });
+            send_progress(&Progress::Failed {
+                invalid: matches!(error, SuperviseError::Invalid(_)),
+                error: error.to_string(),
+            });
             ExitCode::FAILURE
         }
     }
 }
 
 /// Sends a message to the driver. If the driver has ended, the next one finds everything in the files.
-fn say(progress: &Progress) {
+fn send_progress(progress: &Progress) {
     if let Ok(mut line) = serde_json::to_string(progress) {
         line.push('\n');
         let _ = io::stdout().write_all(line.as_bytes());
@@ -99,7 +102,7 @@ fn say(progress: &Progress) {
 }
 
 fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
-    stand_alone()?;
+    isolate_process()?;
     let _lock = lock(directory, || Ok(directory.state()?.is_some()))?;
     let bundle =
         directory.bundle().map_err(|error| SuperviseError::io("failed to read the container's bundle", error))?;
@@ -113,13 +116,13 @@ fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
             return Err(error);
         }
     };
-    say(&Progress::Started);
-    close_conversation();
+    send_progress(&Progress::Started);
+    close_daemon_pipes();
     let health = bundle.health.as_ref().map(|policy| health::Monitor::new(directory, &bundle.cgroup, policy));
     let recorded = match wait(pid, streams, &mut termination, health) {
         Ok(code) if cgroup::out_of_memory_kills(&bundle.cgroup) > 0 => directory.write_exit(code, OUT_OF_MEMORY),
-        Ok(code) if termination.has_begun() => directory.write_interruption(code),
-        Ok(code @ FOREIGN_CALL_CODE) => directory.write_exit(code, FOREIGN_CALL),
+        Ok(code) if termination.has_begun() => directory.write_shutdown_exit(code),
+        Ok(code @ SIGSYS_CODE) => directory.write_exit(code, SIGSYS_MESSAGE),
         Ok(code) => directory.write_exit(code, ""),
         Err(error) => directory.write_exit(255, &format!("failed to wait for the container: {error}")),
     };
@@ -128,9 +131,9 @@ fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
 }
 
 /// Prepares this process for starting processes in containers.
-fn stand_alone() -> Result<(), SuperviseError> {
+fn isolate_process() -> Result<(), SuperviseError> {
     // A container could change a program that is not a sealed copy.
-    SealedProgram::current().map_err(|error| SuperviseError::io("refused to enter a container", error))?;
+    SealedExe::current().map_err(|error| SuperviseError::io("refused to enter a container", error))?;
     let _ = set_name(sealed_exe::COMMAND);
     // This only fails if the process leads a session already, and then it is not needed.
     let _ = setsid();
@@ -141,14 +144,14 @@ fn stand_alone() -> Result<(), SuperviseError> {
 
 /// Ensures that a container has only one supervisor, and that nobody else has mounted its writable layer. The kernel
 /// releases the lock when the process ends.
-fn lock(directory: &BundleDir, is_too_late: impl Fn() -> io::Result<bool>) -> Result<File, SuperviseError> {
+fn lock(directory: &BundleDir, is_started: impl Fn() -> io::Result<bool>) -> Result<File, SuperviseError> {
     let failed = |error: io::Error| SuperviseError::io("failed to lock the container", error);
     let file =
         OpenOptions::new().create(true).truncate(false).write(true).open(directory.path("lock")).map_err(failed)?;
-    let deadline = Instant::now() + LOCK_WAIT_MAX;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
-        if is_too_late().map_err(failed)? {
+        if is_started().map_err(failed)? {
             return Err(SuperviseError::AlreadyStarted);
         }
         match locked {
@@ -160,32 +163,33 @@ fn lock(directory: &BundleDir, is_too_late: impl Fn() -> io::Result<bool>) -> Re
 }
 
 fn start(directory: &BundleDir, bundle: &Bundle) -> Result<(Pid, output::Streams), SuperviseError> {
-    let apart = match bundle.plan.network {
+    let namespaces = match bundle.plan.network {
         NodeNetwork::Host => UnshareFlags::NEWNS,
         NodeNetwork::Bridge | NodeNetwork::None => UnshareFlags::NEWNS | UnshareFlags::NEWNET,
     };
     // SAFETY: file descriptor tables stay shared: only mounts and networks are separated, in a process with one thread.
-    unsafe { unshare_unsafe(apart) }.map_err(|error| SuperviseError::io("failed to create namespaces", error))?;
+    unsafe { unshare_unsafe(namespaces) }.map_err(|error| SuperviseError::io("failed to create namespaces", error))?;
     rootfs::detach_mounts().map_err(|error| SuperviseError::io("failed to detach the host's mounts", error))?;
-    say(&Progress::Waiting);
+    send_progress(&Progress::Waiting);
     let prepared = prepare(directory, bundle)?;
-    let Created { mut container, pid, streams, mut report } = create(directory, prepared)?;
-    say(&Progress::Listening);
+    let Created { mut container, pid, streams, mut error_pipe } = create(directory, prepared)?;
+    send_progress(&Progress::Listening);
     await_connection()?;
     network::configure(bundle)?;
 
     let identity = |pid| {
-        process::Identity::from_pid(pid).map_err(|error| SuperviseError::io("failed to look at the container", error))
+        process::ProcessId::from_pid(pid)
+            .map_err(|error| SuperviseError::io("failed to read the container's state", error))
     };
-    let state = State {
+    let state = ProcessState {
         supervisor: identity(std::process::id())?,
         container: identity(pid.as_raw_nonzero().get().unsigned_abs())?,
         started: wall_now(),
     };
     write_json(&directory.path("state.json"), &state)
         .map_err(|error| SuperviseError::io("failed to record the container's processes", error))?;
-    let result = container.start().map_err(|error| SuperviseError::Failed(chain(&error)));
-    let result = result.and_then(|()| match failure(&mut report) {
+    let result = container.start().map_err(|error| SuperviseError::Failed(error_chain(&error)));
+    let result = result.and_then(|()| match read_exec_error(&mut error_pipe) {
         Some(error) => Err(SuperviseError::Invalid(error)),
         None => Ok((pid, streams)),
     });
@@ -219,7 +223,7 @@ fn prepare(directory: &BundleDir, bundle: &Bundle) -> Result<Prepared, Supervise
     if !bundle.env.iter().any(|variable| variable.starts_with("HOME=")) {
         bundle.env.push(format!("HOME={}", user.home));
     }
-    let mut program = program_in(&root, &bundle)?;
+    let mut program = find_program(&root, &bundle)?;
     if bundle.init.is_some() {
         program = runtime_spec::INIT.to_owned();
         bundle.args.splice(0..0, [runtime_spec::INIT, "--"].map(str::to_owned));
@@ -231,7 +235,7 @@ fn prepare(directory: &BundleDir, bundle: &Bundle) -> Result<Prepared, Supervise
 }
 
 /// Returns the path by which a container's program is executed.
-fn program_in(root: &rootfs::Root, bundle: &Bundle) -> Result<String, SuperviseError> {
+fn find_program(root: &rootfs::Root, bundle: &Bundle) -> Result<String, SuperviseError> {
     let search = bundle.env.iter().find_map(|variable| variable.strip_prefix("PATH=")).unwrap_or_default();
     root.program(&bundle.args[0], &bundle.dir, search)
 }
@@ -254,17 +258,17 @@ struct Created {
     container: Container,
     pid: Pid,
     streams: output::Streams,
-    report: PipeReader,
+    error_pipe: PipeReader,
 }
 
 fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, SuperviseError> {
     let failed = |error: io::Error| SuperviseError::io("failed to open the container's streams", error);
     let filters = filters(&prepared.bundle)
         .map_err(|error| SuperviseError::Failed(format!("failed to compile the system call filter: {error}")))?;
-    let (report, report_of_container) = pipe().map_err(failed)?;
+    let (error_pipe, error_writer) = pipe().map_err(failed)?;
     let bundle = prepared.bundle;
-    let (inside, outside) = setup::open(&bundle, prepared.uid).map_err(failed)?;
-    let [stdin, stdout, stderr] = inside.streams;
+    let (container_ends, supervisor_ends) = setup::open(&bundle, prepared.uid).map_err(failed)?;
+    let [stdin, stdout, stderr] = container_ends.streams;
     let (spec, capabilities) = runtime_spec::without_capabilities(prepared.spec)
         .ok_or_else(|| SuperviseError::Failed("the specification has no capabilities".to_owned()))?;
     let executor = executor::FilteringExecutor {
@@ -273,8 +277,8 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
         env: bundle.env.clone(),
         filters,
         capabilities,
-        report: Arc::new(File::from(OwnedFd::from(report_of_container))),
-        terminal: inside.terminal.map(Arc::new),
+        error_pipe: Arc::new(File::from(OwnedFd::from(error_writer))),
+        terminal: container_ends.terminal.map(Arc::new),
     };
     // An earlier attempt may have left files.
     let runtime = directory.path("runtime");
@@ -293,22 +297,22 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
             .with_detach(true)
             .build()
     };
-    let own = fs::read_to_string(OOM_SCORE);
-    let visit = cgroup::Visit::begin(&bundle.cgroup)
+    let oom_score = fs::read_to_string(OOM_SCORE);
+    let membership = cgroup::TemporaryMembership::join(&bundle.cgroup)
         .map_err(|error| SuperviseError::io("failed to enter the container's control group", error))?;
-    let container = build().map_err(|error| SuperviseError::Failed(chain(&error)))?;
-    drop(visit);
+    let container = build().map_err(|error| SuperviseError::Failed(error_chain(&error)))?;
+    drop(membership);
     // The runtime has set this process's score to the container's, so that the container inherits it. The supervisor
     // gets its own back: when the kernel kills a supervisor, the container ends, too.
-    if let Ok(own) = own {
-        let _ = fs::write(OOM_SCORE, own);
+    if let Ok(oom_score) = oom_score {
+        let _ = fs::write(OOM_SCORE, oom_score);
     }
     let pid = container
         .pid()
         .and_then(|pid| Pid::from_raw(pid.as_raw()))
         .ok_or_else(|| SuperviseError::Failed("the runtime did not say which process it created".to_owned()))?;
-    let streams = outside.serve(&directory.0, &bundle).map_err(failed)?;
-    Ok(Created { container, pid, streams, report })
+    let streams = supervisor_ends.serve(&directory.0, &bundle).map_err(failed)?;
+    Ok(Created { container, pid, streams, error_pipe })
 }
 
 /// Waits for the driver's message that the container's interface exists.
@@ -322,9 +326,9 @@ fn await_connection() -> Result<(), SuperviseError> {
 }
 
 /// Returns the reason why the program could not be executed; `None` once it runs.
-fn failure(report: &mut impl Read) -> Option<String> {
+fn read_exec_error(error_pipe: &mut impl Read) -> Option<String> {
     let mut text = String::new();
-    match report.take(ERROR_BYTES_MAX).read_to_string(&mut text) {
+    match error_pipe.take(ERROR_BYTES_MAX).read_to_string(&mut text) {
         Ok(0) => None,
         Ok(_) => Some(text),
         Err(error) => Some(error.to_string()),
@@ -332,7 +336,7 @@ fn failure(report: &mut impl Read) -> Option<String> {
 }
 
 /// Closes the pipes to the driver, which may be replaced by another one while this process lives.
-fn close_conversation() {
+fn close_daemon_pipes() {
     if let Ok(null) = OpenOptions::new().read(true).write(true).open("/dev/null") {
         for standard in [libc::STDIN_FILENO, libc::STDOUT_FILENO] {
             // SAFETY: this replaces a descriptor that only the standard library's stateless handles use.
@@ -369,7 +373,7 @@ fn reap(pid: Pid) -> io::Result<i32> {
     }
 }
 
-fn chain(error: &dyn Error) -> String {
+fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {

@@ -49,7 +49,7 @@ pub enum Content {
     /// Files, in this directory.
     Files(PathBuf),
     /// Nothing, so that the next container puts its image's files there.
-    Nothing,
+    Empty,
     /// The volume is on its way, or on other storage.
     Unknown,
 }
@@ -65,7 +65,7 @@ impl VolumeDir {
         Ok(match self.record()? {
             Some(record) if record.options.is_empty() => match fs::read_dir(self.data())?.next() {
                 Some(_) => Content::Files(self.data()),
-                None => Content::Nothing,
+                None => Content::Empty,
             },
             Some(_) | None => Content::Unknown,
         })
@@ -95,7 +95,7 @@ impl VolumeDir {
     }
 
     /// Gives the volume the options that a mount names, if it has others. Fails if that would hide files of this node.
-    pub fn follow(&self, record: VolumeRecord, options: &BTreeMap<String, String>) -> io::Result<VolumeRecord> {
+    pub fn update_options(&self, record: VolumeRecord, options: &BTreeMap<String, String>) -> io::Result<VolumeRecord> {
         if options.is_empty() || record.options == *options {
             return Ok(record);
         }
@@ -131,11 +131,11 @@ pub fn resolve(mounts: &[Mount], data_dir: &Path, container: &Path) -> BTreeMap<
     volumes
         .enumerate()
         .map(|(number, mount)| {
-            let place = match mount.source.as_str() {
+            let directory = match mount.source.as_str() {
                 "" => container.join(DIRECTORY).join(number.to_string()),
                 name => data_dir.join(DIRECTORY).join(name),
             };
-            (mount.target.clone(), VolumeDir(place))
+            (mount.target.clone(), VolumeDir(directory))
         })
         .collect()
 }
@@ -193,14 +193,14 @@ mod tests {
         let volume = VolumeDir(temporary.path().to_owned());
         let options = |device: &str| BTreeMap::from([("device".to_owned(), device.to_owned())]);
         let (plain, _) = volume.provide(&BTreeMap::new(), &BTreeMap::new()).unwrap();
-        let first = volume.follow(plain.clone(), &options(":/a")).unwrap();
-        assert_eq!(volume.follow(first, &options(":/b")).unwrap().options, options(":/b"));
+        let first = volume.update_options(plain.clone(), &options(":/a")).unwrap();
+        assert_eq!(volume.update_options(first, &options(":/b")).unwrap().options, options(":/b"));
         fs::write(volume.data().join("table"), "orders").unwrap();
-        assert!(volume.follow(plain, &options(":/a")).is_err());
+        assert!(volume.update_options(plain, &options(":/a")).is_err());
     }
 
     #[test]
-    fn volumes_without_a_name_are_their_containers() {
+    fn anonymous_volumes_are_in_their_containers_directory() {
         let volume = |source: &str, target: &str| Mount {
             kind: MountKind::Volume,
             source: source.to_owned(),
@@ -210,7 +210,7 @@ mod tests {
         let mounts = [volume("", "/a"), volume("shared", "/b"), volume("", "/c")];
         let places = resolve(&mounts, Path::new("/data"), Path::new("/data/containers/1"));
         let places: Vec<_> =
-            places.iter().map(|(target, place)| (target.as_str(), place.0.to_str().unwrap())).collect();
+            places.iter().map(|(target, directory)| (target.as_str(), directory.0.to_str().unwrap())).collect();
         let want = [
             ("/a", "/data/containers/1/volumes/0"),
             ("/b", "/data/volumes/shared"),

@@ -40,7 +40,7 @@ async fn run(
         code
     };
     let all = async { tokio::join!(code, read(launched.stdout, &ended), read(launched.stderr, &ended)) };
-    Ok(tokio::time::timeout(PATIENCE, all).await?)
+    Ok(tokio::time::timeout(TIMEOUT, all).await?)
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn a_process_that_enters_a_container_shows_it_nothing_of_the_host() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_program_is_run_as_it_is_asked_for() {
+fn exec_applies_the_requested_settings() {
     isolated(async {
         let (node, driver) = Node::new().await?;
         let mut plan = node.plan(1, "sleep 1000");
@@ -166,14 +166,14 @@ fn a_terminal_is_the_containers_and_has_a_size() {
         let mut buffer = [0; 4096];
         let ended = CancellationToken::new();
         while !text.contains("xterm\r\n") {
-            let count = tokio::time::timeout(PATIENCE, stdout.read(&mut buffer, &ended)).await?;
+            let count = tokio::time::timeout(TIMEOUT, stdout.read(&mut buffer, &ended)).await?;
             ensure!(count > 0, "{text}");
             text.push_str(&String::from_utf8_lossy(&buffer[..count]));
         }
         ensure!(text == "/dev/pts/0\r\n33 99\r\nxterm\r\n", "{text}");
         Size { rows: 5, columns: 6 }.give(&launched.terminal.context("no terminal")?)?;
         stdin.write_all(b"typed\n").await?;
-        let text = tokio::time::timeout(PATIENCE, read(Some(stdout), &ended)).await?;
+        let text = tokio::time::timeout(TIMEOUT, read(Some(stdout), &ended)).await?;
         ensure!(text.starts_with("typed\r\n5 6\r\ntyped\r\n") && text.contains(" nobody "), "{text}");
         ensure!(launched.ended.await == 0);
         node.close(driver).await

@@ -11,7 +11,7 @@ use super::network::{Neighbour, run};
 use super::*;
 
 /// Time limit for a repair.
-const REPAIR_MAX: Duration = Duration::from_secs(60);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// When the commands of a condition are run.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -103,7 +103,7 @@ impl Condition {
     fn reaches_embedded(&self) -> anyhow::Result<bool> {
         let files = tempfile::tempdir()?;
         enter(files.path())?;
-        let neighbour = stranger()?;
+        let neighbour = remote_host()?;
         self.apply(Before)?;
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?.block_on(async {
             let (node, driver) = Node::new().await?;
@@ -116,7 +116,7 @@ impl Condition {
             self.apply(Meanwhile)?;
             let began = Instant::now();
             ensure!(self.when == Before || (before && !reaches()), "the condition changed nothing");
-            let patience = if self.when == Before { Duration::ZERO } else { REPAIR_MAX };
+            let patience = if self.when == Before { Duration::ZERO } else { REPAIR_TIMEOUT };
             while !reaches() && began.elapsed() < patience {
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }
@@ -132,7 +132,7 @@ impl Condition {
 fn try_engine(conditions: &[&Condition]) -> anyhow::Result<Vec<bool>> {
     let files = tempfile::tempdir()?;
     enter(files.path())?;
-    let neighbour = stranger()?;
+    let neighbour = remote_host()?;
     for condition in conditions {
         condition.apply(Before)?;
     }
@@ -159,7 +159,7 @@ fn try_engine(conditions: &[&Condition]) -> anyhow::Result<Vec<bool>> {
 
 /// Returns another machine, which knows no way to containers: it answers only what comes from this machine's own
 /// address.
-fn stranger() -> anyhow::Result<Neighbour> {
+fn remote_host() -> anyhow::Result<Neighbour> {
     let neighbour = Neighbour::new(1)?;
     neighbour.run("ip route delete default")?;
     Ok(neighbour)

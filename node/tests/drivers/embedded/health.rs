@@ -8,7 +8,7 @@ async fn next_health(
     plan: &ContainerPlan,
     known: HealthStatus,
 ) -> anyhow::Result<HealthReport> {
-    let report = tokio::time::timeout(PATIENCE, driver.health(plan.task, Some(known))).await??;
+    let report = tokio::time::timeout(TIMEOUT, driver.health(plan.task, Some(known))).await??;
     report.context("it has a health check")
 }
 
@@ -105,7 +105,7 @@ fn a_check_that_hangs_is_killed_with_what_it_started() {
         ensure!(report.status == HealthStatus::Unhealthy && report.output.contains("exceeded timeout"), "{report:?}");
         ensure!(processes(&hang)? == 0, "the check left processes behind");
         // A check that is running when its container ends has to end, too.
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while processes(&hang)? == 0 {
             ensure!(Instant::now() < deadline, "there was no second check");
             tokio::time::sleep(Duration::from_millis(5)).await;

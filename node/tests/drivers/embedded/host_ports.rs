@@ -11,7 +11,7 @@ use shoal_protocol::Time;
 use shoal_protocol::spec::{PublishedPort, Transport};
 
 use super::network::{Neighbour, run};
-use super::overlay::{self, with_own_mounts};
+use super::overlay::{self, in_mount_namespace};
 use super::*;
 
 /// Makes a socket in the network of a process.
@@ -28,10 +28,10 @@ pub(crate) fn socket_of<T: Send>(pid: u32, make: impl FnOnce() -> std::io::Resul
 }
 
 /// There are no other nodes.
-struct Alone;
+struct NoPeers;
 
 #[async_trait::async_trait]
-impl Tunnels for Alone {
+impl Tunnels for NoPeers {
     async fn open(&self, _node: NodeId) -> std::io::Result<Box<dyn TunnelStream>> {
         Err(std::io::ErrorKind::NotFound.into())
     }
@@ -56,7 +56,7 @@ fn ingress(node: &Node, driver: &EmbeddedDriver) -> anyhow::Result<IngressHandle
         links: Handle::current(),
         containers: driver.returns_answers(),
     };
-    Ok(Ingress::spawn(config, Arc::new(Alone)))
+    Ok(Ingress::spawn(config, Arc::new(NoPeers)))
 }
 
 /// Starts a container and publishes its ports 80 (TCP, as 8080) and 514 in host mode.
@@ -74,7 +74,7 @@ pub(crate) async fn until<T>(what: &str, mut attempt: impl FnMut() -> anyhow::Re
     let since = Instant::now();
     loop {
         match attempt() {
-            Err(error) if since.elapsed() >= PATIENCE => return Err(error.context(what.to_owned())),
+            Err(error) if since.elapsed() >= TIMEOUT => return Err(error.context(what.to_owned())),
             Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
             Ok(done) => return Ok(done),
         }
@@ -83,13 +83,13 @@ pub(crate) async fn until<T>(what: &str, mut attempt: impl FnMut() -> anyhow::Re
 
 #[test]
 #[ignore = "needs root"]
-fn tasks_see_who_calls_their_ports() {
-    with_own_mounts(async {
+fn host_ports_preserve_the_client_address() {
+    in_mount_namespace(async {
         let neighbour = Neighbour::new(1)?;
         let (node, driver) = Node::new().await?;
         let ingress = ingress(&node, &driver)?;
         let client = socket_of(neighbour.pid(), || UdpSocket::bind("0.0.0.0:5000"))?;
-        client.set_read_timeout(Some(PATIENCE))?;
+        client.set_read_timeout(Some(TIMEOUT))?;
         let mut buffer = [0; 64];
         for number in [1, 2, 3] {
             let mut plan = node.plan(number, "sleep 1000");
@@ -97,7 +97,7 @@ fn tasks_see_who_calls_their_ports() {
                 // The router stands between its network and the machine.
                 let last = number as u8;
                 node.overlay.apply(overlay::plan(&[(last, plan.task)]));
-                plan.attachments = vec![overlay::place(last)];
+                plan.attachments = vec![overlay::attachment(last)];
             }
             let running = publish(&driver, &ingress, &plan).await?;
             let server = socket_of(running.pid, || UdpSocket::bind("0.0.0.0:514"))?;

@@ -120,7 +120,7 @@ impl Engine {
     }
 
     /// Does the same without blocking what runs beside it.
-    pub(crate) async fn docker_beside(&self, arguments: &[&str]) -> anyhow::Result<Vec<String>> {
+    pub(crate) async fn docker_async(&self, arguments: &[&str]) -> anyhow::Result<Vec<String>> {
         let client = self.client(arguments);
         tokio::task::spawn_blocking(|| lines_of(client)).await?
     }
@@ -157,7 +157,7 @@ fn lines_of(mut command: Command) -> anyhow::Result<Vec<String>> {
 pub(crate) async fn output_of(driver: &dyn Driver, plan: &ContainerPlan) -> anyhow::Result<Vec<String>> {
     driver.prepare(plan).await?;
     driver.start(plan.task).await?;
-    tokio::time::timeout(PATIENCE, driver.wait(plan.task)).await??;
+    tokio::time::timeout(TIMEOUT, driver.wait(plan.task)).await??;
     let lines: Vec<_> = driver.logs(plan.task, LogQuery::default()).await?.collect().await;
     driver.remove(plan.task).await?;
     lines.into_iter().map(|line| Ok(String::from_utf8_lossy(&line?.bytes).trim_end().to_owned())).collect()

@@ -10,14 +10,14 @@ use anyhow::Context;
 pub(crate) const HOST: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 10);
 
 /// What a wildcard record leads to.
-pub(crate) const STRANGER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 99);
+pub(crate) const WILDCARD_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 99);
 
 const PORT: u16 = 53;
 const A: u16 = 1;
 const AAAA: u16 = 28;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Habit {
+pub(crate) enum Behaviour {
     /// Knows `host.example`, and says that there is nothing else.
     Answers,
     /// Has a record for every name.
@@ -33,36 +33,36 @@ pub(crate) enum Habit {
 }
 
 /// Starts a server, which ends with the process.
-pub(crate) fn serve(address: IpAddr, habit: Habit) -> anyhow::Result<()> {
+pub(crate) fn serve(address: IpAddr, behaviour: Behaviour) -> anyhow::Result<()> {
     let socket = UdpSocket::bind((address, PORT)).with_context(|| format!("{address}"))?;
     let listener = TcpListener::bind((address, PORT))?;
     thread::spawn(move || {
         let mut query = [0; 4096];
         while let Ok((length, client)) = socket.recv_from(&mut query) {
-            if let Some(answer) = answer(&query[..length], habit, false) {
+            if let Some(answer) = answer(&query[..length], behaviour, false) {
                 let _ = socket.send_to(&answer, client);
             }
         }
     });
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            let _ = converse(stream, habit); // the client may have gone
+            let _ = serve_tcp(stream, behaviour); // the client may have gone
         }
     });
     Ok(())
 }
 
-fn converse(mut stream: TcpStream, habit: Habit) -> Option<()> {
+fn serve_tcp(mut stream: TcpStream, behaviour: Behaviour) -> Option<()> {
     let mut length = [0; 2];
     stream.read_exact(&mut length).ok()?;
     let mut query = vec![0; usize::from(u16::from_be_bytes(length))];
     stream.read_exact(&mut query).ok()?;
-    let answer = answer(&query, habit, true)?;
+    let answer = answer(&query, behaviour, true)?;
     let length = u16::try_from(answer.len()).ok()?.to_be_bytes();
     stream.write_all(&[&length, &answer[..]].concat()).ok()
 }
 
-fn answer(query: &[u8], habit: Habit, is_stream: bool) -> Option<Vec<u8>> {
+fn answer(query: &[u8], behaviour: Behaviour, is_stream: bool) -> Option<Vec<u8>> {
     let mut name = String::new();
     let mut at = 12;
     while let label @ 1.. = usize::from(*query.get(at)?) {
@@ -70,16 +70,16 @@ fn answer(query: &[u8], habit: Habit, is_stream: bool) -> Option<Vec<u8>> {
         at += label + 1;
     }
     let kind = u16::from_be_bytes([*query.get(at + 1)?, *query.get(at + 2)?]);
-    let known = match habit {
-        Habit::Wildcard => Some(STRANGER),
+    let known = match behaviour {
+        Behaviour::Wildcard => Some(WILDCARD_ADDRESS),
         _ => name.eq_ignore_ascii_case("host.example.").then_some(HOST),
     };
-    let (is_cut, code) = match habit {
-        Habit::Silent => return None,
-        Habit::Fails => (false, 2),
-        Habit::Refuses => (false, 5),
-        Habit::RefusesIpv6 if kind == AAAA => (false, 5),
-        Habit::Truncates if !is_stream => (true, 0),
+    let (is_cut, code) = match behaviour {
+        Behaviour::Silent => return None,
+        Behaviour::Fails => (false, 2),
+        Behaviour::Refuses => (false, 5),
+        Behaviour::RefusesIpv6 if kind == AAAA => (false, 5),
+        Behaviour::Truncates if !is_stream => (true, 0),
         _ => (false, if known.is_some() { 0 } else { 3 }),
     };
     let address = known.filter(|_| kind == A && code == 0 && !is_cut);

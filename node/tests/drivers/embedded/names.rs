@@ -11,28 +11,28 @@ use futures::future::OptionFuture;
 use shoal_protocol::spec::container::Dns;
 
 use super::machine::{Machine, on_a_machine, output_of};
-use super::name_servers::{HOST, Habit, STRANGER, serve};
+use super::name_servers::{Behaviour, HOST, WILDCARD_ADDRESS, serve};
 use super::network::run;
-use super::overlay::{NETWORK, address, place, plan};
+use super::overlay::{NETWORK, address, attachment, plan};
 use super::*;
 
 /// The DNS servers of the machine and of its network. Each has a habit of its own.
-const SERVERS: [(&str, Habit); 9] = [
-    ("192.168.53.1", Habit::Answers),
-    ("192.168.53.2", Habit::Wildcard),
-    ("192.168.53.3", Habit::Refuses),
-    ("192.168.53.4", Habit::Fails),
-    ("192.168.53.5", Habit::Silent),
-    ("192.168.53.6", Habit::Truncates),
-    ("192.168.53.7", Habit::RefusesIpv6),
-    ("127.0.0.1", Habit::Answers),
-    ("fd00:53::1", Habit::Answers),
+const SERVERS: [(&str, Behaviour); 9] = [
+    ("192.168.53.1", Behaviour::Answers),
+    ("192.168.53.2", Behaviour::Wildcard),
+    ("192.168.53.3", Behaviour::Refuses),
+    ("192.168.53.4", Behaviour::Fails),
+    ("192.168.53.5", Behaviour::Silent),
+    ("192.168.53.6", Behaviour::Truncates),
+    ("192.168.53.7", Behaviour::RefusesIpv6),
+    ("127.0.0.1", Behaviour::Answers),
+    ("fd00:53::1", Behaviour::Answers),
 ];
 
 /// Last part of the virtual address of the service `web`, and of the container that stands for it.
 const WEB: u8 = 254;
 
-/// Names and what they lead to: `service`, `host`, `stranger` or `unknown`.
+/// Names and what they lead to: `service`, `host`, `remote_host` or `unknown`.
 type Found = &'static [(&'static str, &'static str)];
 
 /// How Docker Engine alone compares.
@@ -146,14 +146,14 @@ const CONDITIONS: &[Condition] = &[
 #[ignore = "needs root and Docker Engine"]
 fn names_lead_to_the_same_whatever_the_machine_asks() {
     on_a_machine(async |machine| {
-        for (address, habit) in SERVERS {
+        for (address, behaviour) in SERVERS {
             if address.contains(':') {
                 // Otherwise nothing can bind to the address until a worker of the kernel has looked for duplicates.
                 run(&format!("ip address add {address} dev lo nodad"))?;
             } else if !address.starts_with("127.") {
                 run(&format!("ip address add {address} dev lo"))?;
             }
-            serve(address.parse()?, habit)?;
+            serve(address.parse()?, behaviour)?;
         }
         let image = TestImage::from_layer("shoal-test/resolve:latest", &layer()?)?;
         machine.load(&image).await?;
@@ -234,7 +234,7 @@ async fn compare(
         let mut plan = ContainerPlan { task, node: node.id, ..machine.node.plan(0, &script) };
         plan.spec.image.clone_from(&image.reference);
         plan.spec.dns = settings(condition.flags).into();
-        plan.attachments = condition.in_network.then(|| place(last)).into_iter().collect();
+        plan.attachments = condition.in_network.then(|| attachment(last)).into_iter().collect();
         plan
     };
     let embedded = plan(&machine.node.identity);
@@ -251,7 +251,7 @@ async fn compare(
         output_of(&machine.embedded, &embedded),
         // Outside the cluster's networks its containers have the engine's own settings.
         OptionFuture::from((is_tried || condition.in_network).then(|| output_of(&machine.docker, &docker))),
-        OptionFuture::from(is_tried.then(|| machine.engine.docker_beside(&alone))),
+        OptionFuture::from(is_tried.then(|| machine.engine.docker_async(&alone))),
     );
     let results = [
         ("the embedded driver", Some(embedded), condition.found),
@@ -275,7 +275,7 @@ fn meaning(line: &str) -> String {
     let Some((name, address)) = line.split_once(' ') else { return line.to_owned() };
     let found = match address.parse::<Ipv4Addr>() {
         Ok(HOST) => "host",
-        Ok(STRANGER) => "stranger",
+        Ok(WILDCARD_ADDRESS) => "stranger",
         Ok(address) if address.octets()[3] == WEB => "service",
         Ok(_) | Err(_) => address,
     };

@@ -62,7 +62,7 @@ impl Neighbour {
         let pid = neighbour.process.id().to_string();
         let start = Instant::now();
         while fs::read_link(format!("/proc/{pid}/ns/net"))? == fs::read_link("/proc/thread-self/ns/net")? {
-            ensure!(start.elapsed() < PATIENCE, "it has no network of its own");
+            ensure!(start.elapsed() < TIMEOUT, "it has no network of its own");
             std::thread::sleep(Duration::from_millis(5));
         }
         run(&format!("ip link add side{number} type veth peer name eth0 netns {pid}"))?;
@@ -105,7 +105,7 @@ pub(crate) fn run(command: &str) -> anyhow::Result<()> {
 }
 
 /// Starts a container that answers requests, and returns its address.
-async fn answering(node: &Node, driver: &EmbeddedDriver) -> anyhow::Result<String> {
+async fn start_server(node: &Node, driver: &EmbeddedDriver) -> anyhow::Result<String> {
     let running = start(driver, &node.plan(1, "sleep 1000")).await?;
     Ok(running.address.context("no address")?.to_string())
 }
@@ -124,7 +124,7 @@ fn a_host_forwards_for_its_containers_alone() {
         let private = Neighbour::new(2)?;
         fs::write(FORWARDING, "0")?;
         let (node, driver) = Node::new().await?;
-        let container = answering(&node, &driver).await?;
+        let container = start_server(&node, &driver).await?;
         ensure!(container_reaches(&node, &driver, 2, &private.address()).await?, "containers have a way out");
         ensure!(!public.reaches(&container), "nobody has a way to containers");
         ensure!(!public.reaches(&private.address()), "the host is a router");
@@ -140,13 +140,13 @@ fn a_host_forwards_for_its_containers_alone() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_router_stays_one() {
+fn a_host_that_is_a_router_keeps_forwarding() {
     isolated(async {
         let public = Neighbour::new(1)?;
         let private = Neighbour::new(2)?;
         fs::write(FORWARDING, "1")?;
         let (node, driver) = Node::new().await?;
-        let container = answering(&node, &driver).await?;
+        let container = start_server(&node, &driver).await?;
         ensure!(public.reaches(&private.address()));
         ensure!(!public.reaches(&container), "nobody has a way to containers");
         node.close(driver).await?;
@@ -161,7 +161,7 @@ fn a_router_stays_one() {
 
 #[test]
 #[ignore = "needs root"]
-fn without_packet_rules_containers_are_the_host_s_alone() {
+fn without_nftables_only_the_host_reaches_containers() {
     // SAFETY: only the mounts, and what goes with them, are separated from the process's other threads.
     unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }.expect("tests need root");
     isolated(async {
@@ -173,7 +173,7 @@ fn without_packet_rules_containers_are_the_host_s_alone() {
         let (node, driver) = Node::new().await?;
         let limitation = driver.limitation().context("nobody is told")?;
         ensure!(limitation.contains("install nftables"), "{limitation}");
-        let container = answering(&node, &driver).await?;
+        let container = start_server(&node, &driver).await?;
         run(&format!("busybox ping -c 1 -W 5 {container}"))?;
         ensure!(!neighbour.reaches(&container), "nobody else has a way to containers");
         ensure!(!container_reaches(&node, &driver, 2, &neighbour.address()).await?);

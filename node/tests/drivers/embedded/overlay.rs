@@ -19,10 +19,10 @@ use tokio::runtime::Handle;
 pub(crate) const NETWORK: ObjectId = ObjectId(5);
 
 /// Time limit for a repair: the router is looked at every 30 s.
-const REPAIR_MAX: Duration = Duration::from_secs(50);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// Runs a test like [`isolated`], and with mounts of its own, since the router is kept by one.
-pub(crate) fn with_own_mounts(test: impl Future<Output = anyhow::Result<()>>) {
+pub(crate) fn in_mount_namespace(test: impl Future<Output = anyhow::Result<()>>) {
     // SAFETY: only mounts are separated; file descriptor tables stay shared.
     unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.expect("tests need root");
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).expect("the mounts are its own");
@@ -33,7 +33,7 @@ pub(crate) fn address(last: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 0, 1, last)
 }
 
-pub(crate) fn place(last: u8) -> Attachment {
+pub(crate) fn attachment(last: u8) -> Attachment {
     Attachment {
         network: NETWORK,
         name: "skynet".to_owned(),
@@ -50,7 +50,7 @@ pub(crate) fn place(last: u8) -> Attachment {
 pub(crate) fn plan(containers: &[(u8, TaskId)]) -> Plan {
     let network = PlannedNetwork {
         here: containers.iter().map(|(last, task)| (address(*last), *task)).collect(),
-        ..PlannedNetwork::new("skynet".to_owned(), place(2).subnet, address(1))
+        ..PlannedNetwork::new("skynet".to_owned(), attachment(2).subnet, address(1))
     };
     let away = BTreeMap::from([(Share { first: address(128), prefix: 25 }, NodeId(9))]);
     Plan { networks: BTreeMap::from([(NETWORK, network)]), away, ..Plan::default() }
@@ -71,7 +71,7 @@ fn in_router(node: NodeId, command: &str) -> anyhow::Result<String> {
 
 /// Creates the bridge that an engine would create for the network, and returns its name.
 fn add_bridge() -> anyhow::Result<String> {
-    let bridge = bridge::name(NETWORK, place(2).subnet);
+    let bridge = bridge::name(NETWORK, attachment(2).subnet);
     run(&format!("ip link add {bridge} type bridge"))?;
     Ok(bridge)
 }
@@ -79,15 +79,15 @@ fn add_bridge() -> anyhow::Result<String> {
 #[test]
 #[ignore = "needs root"]
 fn a_router_that_failed_to_start_does_not_take_its_own_network_for_the_machines() {
-    with_own_mounts(async {
+    in_mount_namespace(async {
         let overlay = Overlay::start(new_node(), Handle::current(), OverlayMetrics::default())?;
         let bridge = add_bridge()?;
         overlay.apply(plan(&[(2, TaskId(1))]));
         mount("none", "/dev/net", "tmpfs", MountFlags::empty(), None)?;
-        let refused = overlay.bridge(&place(2), &bridge).await.err().context("there is no tunnel")?.to_string();
+        let refused = overlay.bridge(&attachment(2), &bridge).await.err().context("there is no tunnel")?.to_string();
         ensure!(refused.contains("/dev/net/tun"), "{refused}");
         unmount("/dev/net", UnmountFlags::empty())?;
-        overlay.bridge(&place(2), &bridge).await?;
+        overlay.bridge(&attachment(2), &bridge).await?;
         Ok(overlay.close().await?)
     });
 }
@@ -95,28 +95,28 @@ fn a_router_that_failed_to_start_does_not_take_its_own_network_for_the_machines(
 #[test]
 #[ignore = "needs root"]
 fn a_port_into_a_bridge_is_finished_by_the_next_attempt() {
-    with_own_mounts(async {
+    in_mount_namespace(async {
         let node = new_node();
         let overlay = Overlay::start(node, Handle::current(), OverlayMetrics::default())?;
         let bridge = add_bridge()?;
         overlay.apply(plan(&[(2, TaskId(1))]));
-        overlay.bridge(&place(2), &bridge).await?;
+        overlay.bridge(&attachment(2), &bridge).await?;
         let port = || in_router(node, "ip -o route show 10.0.1.0/24 | grep -o 'dev n.*scope link'");
         let whole = port()?;
         // The kernel has made the interface, and the daemon was killed before it went on.
         in_router(node, "ip link set $(ip -br link | grep -o '^n[^@]*') down")?;
         ensure!(port().is_err(), "the route is left");
-        overlay.bridge(&place(2), &bridge).await?;
+        overlay.bridge(&attachment(2), &bridge).await?;
         ensure!(port()? == whole, "{} is not {whole}", port()?);
         Ok(overlay.close().await?)
     });
 }
 
 /// Counts the streams that are opened to other nodes.
-struct Opened(Arc<AtomicUsize>);
+struct StreamCounter(Arc<AtomicUsize>);
 
 #[async_trait::async_trait]
-impl Links for Opened {
+impl Links for StreamCounter {
     async fn open(&self, _node: NodeId) -> std::io::Result<Outgoing> {
         self.0.fetch_add(1, Ordering::Relaxed);
         Ok(Box::new(tokio::io::sink()))
@@ -126,15 +126,15 @@ impl Links for Opened {
 #[test]
 #[ignore = "needs root"]
 fn parts_of_a_network_that_another_program_removes_come_back() {
-    with_own_mounts(async {
+    in_mount_namespace(async {
         let (node, driver) = Node::new().await?;
         let opened = Arc::new(AtomicUsize::new(0));
-        node.overlay.use_links(Opened(opened.clone()));
+        node.overlay.use_links(StreamCounter(opened.clone()));
         let mut plans = [node.plan(1, "sleep 1000"), node.plan(2, "sleep 1000")];
         let mut networks = plan(&[(2, plans[0].task), (3, plans[1].task)]);
         node.overlay.apply(networks.clone());
         for (last, plan) in (2..).zip(&mut plans) {
-            plan.attachments = vec![place(last)];
+            plan.attachments = vec![attachment(last)];
             start(&driver, plan).await?;
         }
         let pid = node.state(&plans[0])?.container.pid;
@@ -154,7 +154,7 @@ fn parts_of_a_network_that_another_program_removes_come_back() {
         let removed = Instant::now();
         // Plans that change all the time do not put the repair off.
         while ping(3).is_err() || !reaches_others() {
-            ensure!(removed.elapsed() < REPAIR_MAX, "the containers have no network any more");
+            ensure!(removed.elapsed() < REPAIR_TIMEOUT, "the containers have no network any more");
             networks.gone = BTreeSet::from([address(100 + (removed.elapsed().as_secs() % 2) as u8)]);
             node.overlay.apply(networks.clone());
             tokio::time::sleep(Duration::from_millis(500)).await;
@@ -168,13 +168,13 @@ fn parts_of_a_network_that_another_program_removes_come_back() {
 #[test]
 #[ignore = "needs root"]
 fn a_container_in_a_network_reaches_others_through_the_router() {
-    with_own_mounts(async {
+    in_mount_namespace(async {
         let neighbour = Neighbour::new(1)?;
         let (node, driver) = Node::new().await?;
         let [mut open, mut closed] = [node.plan(1, "sleep 1000"), node.plan(2, "sleep 1000")];
         node.overlay.apply(plan(&[(2, open.task), (3, closed.task)]));
-        open.attachments = vec![place(2)];
-        closed.attachments = vec![Attachment { is_internal: true, ..place(3) }];
+        open.attachments = vec![attachment(2)];
+        closed.attachments = vec![Attachment { is_internal: true, ..attachment(3) }];
         closed.is_isolated = true;
         let [open, closed] = [start(&driver, &open).await?, start(&driver, &closed).await?];
         let within =
@@ -200,16 +200,16 @@ fn a_container_in_a_network_reaches_others_through_the_router() {
 #[test]
 #[ignore = "needs root"]
 fn the_dns_server_leaves_port_53_free_and_connections_untracked() {
-    with_own_mounts(async {
+    in_mount_namespace(async {
         let (node, driver) = Node::new().await?;
         let mut task = node.plan(1, "sleep 1000");
         node.overlay.apply(plan(&[(2, task.task)]));
-        task.attachments = vec![place(2)];
+        task.attachments = vec![attachment(2)];
         let pid = start(&driver, &task).await?.pid;
         let _own = socket_of(pid, || Ok((UdpSocket::bind("0.0.0.0:53")?, TcpListener::bind("0.0.0.0:53")?)))?;
         let ask = || {
             let client = UdpSocket::bind("0.0.0.0:0")?;
-            client.set_read_timeout(Some(PATIENCE))?;
+            client.set_read_timeout(Some(TIMEOUT))?;
             client.connect("127.0.0.11:53")?;
             // A query with the identifier 7 and without a question.
             client.send(&[0, 7, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0])?;
@@ -234,14 +234,14 @@ fn the_dns_server_leaves_port_53_free_and_connections_untracked() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_daemon_that_begins_leaves_the_networks_as_they_are() {
-    with_own_mounts(async {
+fn a_starting_daemon_leaves_the_networks_unchanged() {
+    in_mount_namespace(async {
         let (node, driver) = Node::new().await?;
         let mut plans = [node.plan(1, "sleep 1000"), node.plan(2, "sleep 1000")];
         let networks = plan(&[(2, plans[0].task), (3, plans[1].task)]);
         node.overlay.apply(networks.clone());
         for (last, plan) in (2..).zip(&mut plans) {
-            plan.attachments = vec![place(last)];
+            plan.attachments = vec![attachment(last)];
             start(&driver, plan).await?;
         }
         let pid = node.state(&plans[0])?.container.pid;
@@ -267,7 +267,7 @@ fn a_daemon_that_begins_leaves_the_networks_as_they_are() {
 #[test]
 #[ignore = "needs root"]
 fn a_client_that_only_reads_learns_that_its_server_is_gone() {
-    with_own_mounts(async {
+    in_mount_namespace(async {
         let (node, driver) = Node::new().await?;
         let mut plans = [node.plan(1, "sleep 1000"), node.plan(2, "sleep 1000")];
         let mut networks = plan(&[(2, plans[0].task), (3, plans[1].task)]);
@@ -276,7 +276,7 @@ fn a_client_that_only_reads_learns_that_its_server_is_gone() {
         node.overlay.apply(networks.clone());
         let mut running = Vec::new();
         for (last, plan) in (2..).zip(&mut plans) {
-            plan.attachments = vec![place(last)];
+            plan.attachments = vec![attachment(last)];
             running.push(start(&driver, plan).await?);
         }
         let [client, server] = &running[..] else { anyhow::bail!("there are two") };
@@ -286,7 +286,7 @@ fn a_client_that_only_reads_learns_that_its_server_is_gone() {
             let connect = || socket_of(client.pid, || TcpStream::connect((called, 80)));
             let mut reading = until("the server is called", connect).await?;
             let _connection = listener.accept()?;
-            reading.set_read_timeout(Some(PATIENCE))?;
+            reading.set_read_timeout(Some(TIMEOUT))?;
             // As if the server's node had died: nothing of it says anything any more.
             run(&format!("nsenter --net --target {} nft add table ip silent", server.pid))?;
             run(&format!(
@@ -312,12 +312,12 @@ fn a_client_that_only_reads_learns_that_its_server_is_gone() {
 #[test]
 #[ignore = "needs root"]
 fn rules_for_the_bridges_of_an_engine_are_back_within_a_second() {
-    with_own_mounts(async {
+    in_mount_namespace(async {
         let node = new_node();
         let overlay = Overlay::start(node, Handle::current(), OverlayMetrics::default())?;
         let bridge = add_bridge()?;
         overlay.apply(plan(&[(2, TaskId(1))]));
-        overlay.bridge(&place(2), &bridge).await?;
+        overlay.bridge(&attachment(2), &bridge).await?;
         let is_there = || run(&format!("nft list table bridge shoal-{}", &node.to_string()[..8]));
         until("the rules are there", is_there).await?;
         for _ in 0..2 {
@@ -333,7 +333,7 @@ fn rules_for_the_bridges_of_an_engine_are_back_within_a_second() {
 #[test]
 #[ignore = "needs root"]
 fn datagrams_from_one_socket_find_the_next_task_of_a_service() {
-    with_own_mounts(async {
+    in_mount_namespace(async {
         let (node, driver) = Node::new().await?;
         let mut plans = [1, 2, 3].map(|number| node.plan(number, "sleep 1000"));
         let mut networks = plan(&[(2, plans[0].task), (3, plans[1].task), (4, plans[2].task)]);
@@ -346,7 +346,7 @@ fn datagrams_from_one_socket_find_the_next_task_of_a_service() {
         lead(&[], &[]);
         let mut servers = Vec::new();
         for (last, plan) in (2..).zip(&mut plans) {
-            plan.attachments = vec![place(last)];
+            plan.attachments = vec![attachment(last)];
             let pid = start(&driver, plan).await?.pid;
             servers.push(socket_of(pid, || UdpSocket::bind("0.0.0.0:514"))?);
         }

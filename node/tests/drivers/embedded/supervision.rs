@@ -1,6 +1,6 @@
 //! Supervisors of containers: what they survive, what they leave behind, and what a container can do to them.
 
-use shoal_containers::embedded::process::Identity;
+use shoal_containers::embedded::process::ProcessId;
 
 use super::*;
 
@@ -13,9 +13,9 @@ fn without_its_supervisor_a_container_is_dead() {
         start(&driver, &plan).await?;
         let state = node.state(&plan)?;
         ensure!(state.supervisor.signal(rustix::process::Signal::KILL)?);
-        let exit = tokio::time::timeout(PATIENCE, driver.wait(plan.task)).await??;
+        let exit = tokio::time::timeout(TIMEOUT, driver.wait(plan.task)).await??;
         ensure!(exit.code == 137 && exit.error.contains("supervisor"), "{exit:?}");
-        ensure!(state.container.ended_within(PATIENCE).await?, "the container outlived its supervisor");
+        ensure!(state.container.exits_within(TIMEOUT).await?, "the container outlived its supervisor");
         ensure!(
             matches!(&driver.list().await?[0].state, FoundState::Exited { code: 137, error } if error.contains("supervisor"))
         );
@@ -23,11 +23,11 @@ fn without_its_supervisor_a_container_is_dead() {
     });
 }
 
-/// Waits until `look` returns a value.
-async fn until<T>(mut look: impl AsyncFnMut() -> anyhow::Result<Option<T>>) -> anyhow::Result<T> {
-    let deadline = Instant::now() + PATIENCE;
+/// Waits until `poll` returns a value.
+async fn until<T>(mut poll: impl AsyncFnMut() -> anyhow::Result<Option<T>>) -> anyhow::Result<T> {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        if let Some(found) = look().await? {
+        if let Some(found) = poll().await? {
             return Ok(found);
         }
         ensure!(Instant::now() < deadline, "waited for nothing");
@@ -45,7 +45,11 @@ async fn probe(node: &Node, driver: &EmbeddedDriver, number: u128, argument: &st
 }
 
 /// Starts a container whose program ignores SIGTERM and the death of its parent.
-async fn start_refusing(node: &Node, driver: &EmbeddedDriver, number: u128) -> anyhow::Result<(ContainerPlan, State)> {
+async fn start_ignoring_signals(
+    node: &Node,
+    driver: &EmbeddedDriver,
+    number: u128,
+) -> anyhow::Result<(ContainerPlan, ProcessState)> {
     let mut plan = probe(node, driver, number, "stay").await?;
     plan.stop_grace = Duration::from_secs(1);
     start(driver, &plan).await?;
@@ -63,37 +67,34 @@ async fn start_refusing(node: &Node, driver: &EmbeddedDriver, number: u128) -> a
 fn no_container_outlives_its_supervisor() {
     isolated(async {
         let (node, mut driver) = Node::new().await?;
-        let (_, state) = start_refusing(&node, &driver, 1).await?;
+        let (_, state) = start_ignoring_signals(&node, &driver, 1).await?;
         drop(driver);
         // This is what a shutdown does after the daemon has ended, where nothing else has ended the container.
         ensure!(state.supervisor.signal(rustix::process::Signal::TERM)?);
-        ensure!(state.container.ended_within(PATIENCE).await?, "the container outlived its supervisor");
+        ensure!(state.container.exits_within(TIMEOUT).await?, "the container outlived its supervisor");
 
         driver = node.open().await?;
-        let (plan, state) = start_refusing(&node, &driver, 2).await?;
+        let (plan, state) = start_ignoring_signals(&node, &driver, 2).await?;
         drop(driver);
         ensure!(state.supervisor.signal(rustix::process::Signal::KILL)?);
         driver = node.open().await?;
         ensure!(driver.wait(plan.task).await?.code == 137);
-        ensure!(
-            state.container.ended_within(PATIENCE).await?,
-            "the container outlived its supervisor and a new daemon"
-        );
+        ensure!(state.container.exits_within(TIMEOUT).await?, "the container outlived its supervisor and a new daemon");
 
-        let (plan, state) = start_refusing(&node, &driver, 3).await?;
+        let (plan, state) = start_ignoring_signals(&node, &driver, 3).await?;
         let freezer = format!("/sys/fs/cgroup/freezer/shoal/{}/{}/freezer.state", node.identity.id, plan.task);
         if !cgroup::is_unified() {
             fs::write(freezer, "FROZEN")?;
         }
-        tokio::time::timeout(PATIENCE, driver.remove(plan.task)).await??;
-        ensure!(state.container.ended_within(PATIENCE).await?, "a frozen container was not killed");
+        tokio::time::timeout(TIMEOUT, driver.remove(plan.task)).await??;
+        ensure!(state.container.exits_within(TIMEOUT).await?, "a frozen container was not killed");
         node.close(driver).await
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_shutdown_lets_a_container_end_in_its_own_way() {
+fn a_shutdown_uses_the_containers_stop_signal() {
     isolated(async {
         let (node, mut driver) = Node::new().await?;
         // The program ignores what every process gets at the very end, as it has a stop signal of its own.
@@ -103,7 +104,7 @@ fn a_shutdown_lets_a_container_end_in_its_own_way() {
             let mut plan = node.plan(number, script);
             plan.spec.stop_signal = "SIGUSR1".to_owned();
             start(&driver, &plan).await?;
-            until(async || Ok(said(&driver, &plan).await?.contains("up").then_some(()))).await?;
+            until(async || Ok(output_so_far(&driver, &plan).await?.contains("up").then_some(()))).await?;
             let state = node.state(&plan)?;
             drop(driver);
             if has_unit {
@@ -115,13 +116,16 @@ fn a_shutdown_lets_a_container_end_in_its_own_way() {
                 let inside = cgroup::processes(&format!("shoal/{}/{}", node.identity.id, plan.task))?;
                 for pid in inside.into_iter().chain([state.supervisor.pid]) {
                     // A process that has ended meanwhile needs no signal.
-                    let _ = Identity::from_pid(pid).and_then(|process| process.signal(rustix::process::Signal::TERM));
+                    let _ = ProcessId::from_pid(pid).and_then(|process| process.signal(rustix::process::Signal::TERM));
                 }
             }
-            ensure!(state.supervisor.ended_within(PATIENCE).await?, "its supervisor is left");
+            ensure!(state.supervisor.exits_within(TIMEOUT).await?, "its supervisor is left");
 
             driver = node.open().await?;
-            ensure!(said(&driver, &plan).await?.contains("flushed"), "killed before it had flushed: {has_unit}");
+            ensure!(
+                output_so_far(&driver, &plan).await?.contains("flushed"),
+                "killed before it had flushed: {has_unit}"
+            );
             let exit = driver.wait(plan.task).await?;
             ensure!(exit.code == 143 && exit.error.contains("shut down"), "its task would not begin again: {exit:?}");
             driver.remove(plan.task).await?;
@@ -131,7 +135,7 @@ fn a_shutdown_lets_a_container_end_in_its_own_way() {
 }
 
 /// Returns the output of a container so far.
-async fn said(driver: &EmbeddedDriver, plan: &ContainerPlan) -> anyhow::Result<String> {
+async fn output_so_far(driver: &EmbeddedDriver, plan: &ContainerPlan) -> anyhow::Result<String> {
     let lines: Vec<_> = driver.logs(plan.task, LogQuery::default()).await?.collect().await;
     lines.into_iter().map(|line| Ok(String::from_utf8_lossy(&line?.bytes).into_owned())).collect()
 }
@@ -180,7 +184,7 @@ fn a_container_with_deep_directories_is_removed() {
         let (node, driver) = Node::new().await?;
         let plan = probe(&node, &driver, 1, "nest").await?;
         start(&driver, &plan).await?;
-        ensure!(tokio::time::timeout(PATIENCE, driver.wait(plan.task)).await??.code == 0);
+        ensure!(tokio::time::timeout(TIMEOUT, driver.wait(plan.task)).await??.code == 0);
         driver.remove(plan.task).await?;
         node.close(driver).await
     });

@@ -83,7 +83,7 @@ fn mounts_that_a_node_cannot_have_are_refused() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_source_is_made_if_it_is_asked_for() {
+fn a_missing_bind_source_is_created_on_request() {
     isolated(async {
         let (node, driver) = Node::new().await?;
         let source = node.data.path().join("new/place");

@@ -45,6 +45,6 @@ const fn row(builder: &'static str, name: &'static str, make: fn(&mut Image), sh
 }
 
 pub fn all() -> Vec<Row> {
-    [layers::ROWS, mount_points::ROWS, defaults::PROGRAMS, defaults::USERS, defaults::SURROUNDINGS, defaults::ENDS]
+    [layers::ROWS, mount_points::ROWS, defaults::PROGRAMS, defaults::USERS, defaults::ENVIRONMENTS, defaults::ENDS]
         .concat()
 }

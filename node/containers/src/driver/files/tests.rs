@@ -86,7 +86,7 @@ async fn templates_are_filled_in_from_the_tasks_other_files() {
 }
 
 #[tokio::test]
-async fn nothing_is_written_unless_all_is_there() {
+async fn nothing_is_written_if_one_file_is_unavailable() {
     let node = node();
     let files = TaskFiles::new(node.id, known(&[1]));
     let error = files.provide(&plan(&node, &[(1, 0o400), (2, 0o400)])).await.unwrap_err();

@@ -8,7 +8,7 @@ use shoal_protocol::docker_api::{
 };
 
 /// A function that returns the content of a file of a control group; `None` if there is none.
-type Files<'a> = &'a dyn Fn(&str) -> Option<String>;
+type ReadFile<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Unit of the kernel's older counters: a hundredth of a second, independent of the kernel's timer. Source: time(7),
 /// `USER_HZ`.
@@ -20,18 +20,18 @@ const UNLIMITED_MIN: u64 = 1 << 62;
 
 /// Reads the counters of a control group, of version 1 if there are any, else of version 2. `None` if neither counts
 /// processor time.
-pub(crate) fn stats(file: Files<'_>) -> Option<ContainerStats> {
+pub(crate) fn stats(file: ReadFile<'_>) -> Option<ContainerStats> {
     let number = |name: &str| file(name)?.trim().parse::<u64>().ok();
-    let mut stats = version_1(file).or_else(|| version_2(file))?;
+    let mut stats = parse_v1(file).or_else(|| parse_v2(file))?;
     // The word `max` means no limit.
     stats.pids_stats = PidsStats { current: number("pids.current"), limit: number("pids.max") };
     Some(stats)
 }
 
-fn version_1(file: Files<'_>) -> Option<ContainerStats> {
+fn parse_v1(file: ReadFile<'_>) -> Option<ContainerStats> {
     let number = |name: &str| file(name)?.trim().parse::<u64>().ok();
-    let times = table(&file("cpuacct.stat")?);
-    let ticks = |name: &str| times.get(name).map_or(0, |ticks| ns(*ticks));
+    let times = parse_flat_keyed(&file("cpuacct.stat")?);
+    let ticks = |name: &str| times.get(name).map_or(0, |ticks| ticks_to_ns(*ticks));
     let cpu_usage = CpuUsage {
         total_usage: number("cpuacct.usage")?,
         percpu_usage: file("cpuacct.usage_percpu").map(|text| numbers(&text)),
@@ -44,7 +44,7 @@ fn version_1(file: Files<'_>) -> Option<ContainerStats> {
         max_usage: number("memory.max_usage_in_bytes"),
         failcnt: number("memory.failcnt"),
         limit: number("memory.limit_in_bytes").filter(|limit| *limit < UNLIMITED_MIN),
-        stats: file("memory.stat").map(|text| table(&text)),
+        stats: file("memory.stat").map(|text| parse_flat_keyed(&text)),
     };
     let disks = ["blkio.throttle.io_service_bytes_recursive", "blkio.throttle.io_service_bytes"];
     // Example: 8:0 Read 4096
@@ -62,10 +62,10 @@ fn version_1(file: Files<'_>) -> Option<ContainerStats> {
     })
 }
 
-fn version_2(file: Files<'_>) -> Option<ContainerStats> {
+fn parse_v2(file: ReadFile<'_>) -> Option<ContainerStats> {
     let number = |name: &str| file(name)?.trim().parse::<u64>().ok();
     let text = file("cpu.stat")?;
-    let times = table(&text);
+    let times = parse_flat_keyed(&text);
     let microseconds = |name: &str| times.get(name).map(|time| time.saturating_mul(1000));
     let cpu_usage = CpuUsage {
         total_usage: microseconds("usage_usec")?,
@@ -76,10 +76,10 @@ fn version_2(file: Files<'_>) -> Option<ContainerStats> {
     let memory_stats = MemoryStats {
         usage: number("memory.current"),
         limit: number("memory.max"),
-        stats: file("memory.stat").map(|text| table(&text)),
+        stats: file("memory.stat").map(|text| parse_flat_keyed(&text)),
         ..MemoryStats::default()
     };
-    let disks = file("io.stat").map(|text| text.lines().flat_map(disks_of_line).collect());
+    let disks = file("io.stat").map(|text| text.lines().flat_map(parse_io_stat).collect());
     let throttling_data = throttling(&text, "throttled_usec", 1000);
     Some(ContainerStats {
         cpu_stats: CpuStats { cpu_usage, throttling_data, ..CpuStats::default() },
@@ -90,7 +90,7 @@ fn version_2(file: Files<'_>) -> Option<ContainerStats> {
 }
 
 /// Parses a line such as `8:0 rbytes=4096 wbytes=0 rios=1 …`.
-fn disks_of_line(line: &str) -> Vec<BlockIo> {
+fn parse_io_stat(line: &str) -> Vec<BlockIo> {
     let mut parts = line.split(' ');
     let Some((major, minor)) = parts.next().and_then(device) else { return Vec::new() };
     let disk = |part: &str| {
@@ -107,7 +107,7 @@ fn disks_of_line(line: &str) -> Vec<BlockIo> {
 
 /// Parses the counters for throttling. Both versions have the same ones, but for the unit of the waiting time.
 fn throttling(text: &str, time: &str, unit_ns: u64) -> Throttling {
-    let limits = table(text);
+    let limits = parse_flat_keyed(text);
     let count = |name: &str| limits.get(name).copied().unwrap_or(0);
     Throttling {
         periods: count("nr_periods"),
@@ -118,11 +118,11 @@ fn throttling(text: &str, time: &str, unit_ns: u64) -> Throttling {
 
 /// Parses `/proc/stat`. Returns the time that has passed on all processors together, in nanoseconds, and the number of
 /// processors. The time of guests is left out, because that of users includes it. Source: proc_stat(5).
-pub(crate) fn machine(text: &str) -> (u64, usize) {
+pub(crate) fn host_cpu_time(text: &str) -> (u64, usize) {
     let mut processors = text.lines().filter_map(|line| line.strip_prefix("cpu"));
     let all = processors.next().map_or_else(Vec::new, numbers);
     let ticks = all.iter().take(8).fold(0u64, |sum, ticks| sum.saturating_add(*ticks));
-    (ns(ticks), processors.count())
+    (ticks_to_ns(ticks), processors.count())
 }
 
 /// Parses `/proc/PID/net/dev`, without the loopback interface. Source: proc_pid_net(5).
@@ -142,7 +142,7 @@ pub(crate) fn interfaces(text: &str) -> BTreeMap<String, InterfaceStats> {
 }
 
 /// Parses lines of a name and a number.
-fn table(text: &str) -> BTreeMap<String, u64> {
+fn parse_flat_keyed(text: &str) -> BTreeMap<String, u64> {
     let line = |line: &str| line.split_once(' ').and_then(|(name, value)| Some((name.to_owned(), value.parse().ok()?)));
     text.lines().filter_map(line).collect()
 }
@@ -156,7 +156,7 @@ fn device(text: &str) -> Option<(u64, u64)> {
     Some((major.parse().ok()?, minor.parse().ok()?))
 }
 
-fn ns(ticks: u64) -> u64 {
+fn ticks_to_ns(ticks: u64) -> u64 {
     ticks.saturating_mul(TICK_NS)
 }
 
@@ -255,7 +255,7 @@ mod tests {
     #[test]
     fn the_machine_and_its_interfaces_are_read() {
         let stat = "cpu  100 20 30 4000 5 6 7 8 900 0\ncpu0 1 1 1 1 1 1 1 1 0 0\ncpu1 1 1 1 1 1 1 1 1 0 0\nintr 5 6\n";
-        assert_eq!(machine(stat), (41_760_000_000, 2));
+        assert_eq!(host_cpu_time(stat), (41_760_000_000, 2));
         let dev = "Inter-|   Receive  |  Transmit\n face |bytes packets|bytes packets\n    lo: 1 2 0 0 0 0 0 0 1 2 0 0 0 0 0 0\n\
             eth0:1000 10 1 2 0 0 0 0 2000 20 3 4 0 0 0 0\n";
         let found = interfaces(dev);

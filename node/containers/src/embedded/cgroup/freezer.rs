@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use super::{is_unified, write};
 
 /// Time limit for all processes to stand still. One that waits for a disk may take long.
-const FREEZE_MAX: Duration = Duration::from_secs(10);
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The file that pauses a group, and its words for that and for the opposite.
-fn switch(group: &str) -> (PathBuf, &'static str, &'static str) {
+fn control_file(group: &str) -> (PathBuf, &'static str, &'static str) {
     if is_unified() {
         (Path::new("/sys/fs/cgroup").join(group).join("cgroup.freeze"), "1", "0")
     } else {
@@ -22,14 +22,14 @@ fn switch(group: &str) -> (PathBuf, &'static str, &'static str) {
 
 /// Returns true if the group is paused, or about to be.
 pub fn is_frozen(group: &str) -> bool {
-    let (path, _, off) = switch(group);
+    let (path, _, off) = control_file(group);
     fs::read_to_string(path).is_ok_and(|state| state.trim() != off)
 }
 
 /// Pauses a group, and blocks until all its processes stand still. After an error they run.
 pub fn freeze(group: &str) -> io::Result<()> {
-    let (path, on, _) = switch(group);
-    let deadline = Instant::now() + FREEZE_MAX;
+    let (path, on, _) = control_file(group);
+    let deadline = Instant::now() + FREEZE_TIMEOUT;
     let (report, done) =
         if is_unified() { (path.with_file_name("cgroup.events"), "frozen 1") } else { (path.clone(), on) };
     while Instant::now() < deadline {
@@ -45,6 +45,6 @@ pub fn freeze(group: &str) -> io::Result<()> {
 
 /// Lets the processes of a group run. Succeeds if they do so already, or if there is no such group.
 pub fn thaw(group: &str) -> io::Result<()> {
-    let (path, _, off) = switch(group);
+    let (path, _, off) = control_file(group);
     write(&path, off).or_else(|error| if path.exists() { Err(error) } else { Ok(()) })
 }

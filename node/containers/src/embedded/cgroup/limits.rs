@@ -13,7 +13,7 @@ pub const CPU_PERIOD_MICROS: u64 = 100_000;
 
 /// Limits in the kernel's units; `None` stands for no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Bounds {
+pub struct CgroupLimits {
     /// Bytes of memory. As with Docker, a container may use as much swap again.
     pub memory: Option<i64>,
     /// Microseconds of processor time in each period.
@@ -21,7 +21,7 @@ pub struct Bounds {
     pub processes: Option<i64>,
 }
 
-impl Bounds {
+impl CgroupLimits {
     /// Converts limits. `processes` holds if they have none for processes; 0 means no limit.
     pub fn new(limits: &Limits, processes: u64) -> Self {
         let bound = |value: u128| (value > 0).then(|| i64::try_from(value).unwrap_or(i64::MAX));
@@ -36,7 +36,7 @@ impl Bounds {
 
     /// Changes the limits of a group that has `before`. After an error it has some of the new ones.
     pub fn set(&self, before: &Self, group: &str) -> io::Result<()> {
-        for (controller, file, value) in self.since(before, is_unified()) {
+        for (controller, file, value) in self.writes_from(before, is_unified()) {
             let path = Path::new("/sys/fs/cgroup").join(controller).join(group).join(file);
             // The kernel may not limit swap.
             if path.exists() || !matches!(file, SWAP | MEMORY_AND_SWAP) {
@@ -47,7 +47,7 @@ impl Bounds {
     }
 
     /// Returns what to write, in this order: each file with its hierarchy and its value.
-    fn since(&self, before: &Self, is_unified: bool) -> Vec<(&'static str, &'static str, String)> {
+    fn writes_from(&self, before: &Self, is_unified: bool) -> Vec<(&'static str, &'static str, String)> {
         let text = |bound: Option<i64>, none: &str| bound.map_or_else(|| none.to_owned(), |bound| bound.to_string());
         let mut writes = Vec::new();
         if self.memory != before.memory && is_unified {
@@ -81,20 +81,32 @@ mod tests {
 
     #[test]
     fn only_what_differs_is_written_and_memory_never_exceeds_memory_and_swap() {
-        let bounds = |memory_bytes, nano_cpus, pids| Bounds::new(&Limits { nano_cpus, memory_bytes, pids }, 0);
+        let cgroup_limits =
+            |memory_bytes, nano_cpus, pids| CgroupLimits::new(&Limits { nano_cpus, memory_bytes, pids }, 0);
         for (before, after, is_unified, want) in [
-            (bounds(5, 0, 3), bounds(5, 0, 3), true, ""),
-            (bounds(0, 0, 0), bounds(5, 0, 0), false, "memory.limit_in_bytes=5 memory.memsw.limit_in_bytes=10"),
-            (bounds(5, 0, 0), bounds(20, 0, 0), false, "memory.memsw.limit_in_bytes=40 memory.limit_in_bytes=20"),
-            (bounds(0, 0, 3), bounds(0, 1, 0), false, "cpu.cfs_quota_us=1000 pids.max=max"),
+            (cgroup_limits(5, 0, 3), cgroup_limits(5, 0, 3), true, ""),
             (
-                bounds(5, 0, 0),
-                bounds(20, 500_000_000, 0),
+                cgroup_limits(0, 0, 0),
+                cgroup_limits(5, 0, 0),
+                false,
+                "memory.limit_in_bytes=5 memory.memsw.limit_in_bytes=10",
+            ),
+            (
+                cgroup_limits(5, 0, 0),
+                cgroup_limits(20, 0, 0),
+                false,
+                "memory.memsw.limit_in_bytes=40 memory.limit_in_bytes=20",
+            ),
+            (cgroup_limits(0, 0, 3), cgroup_limits(0, 1, 0), false, "cpu.cfs_quota_us=1000 pids.max=max"),
+            (
+                cgroup_limits(5, 0, 0),
+                cgroup_limits(20, 500_000_000, 0),
                 true,
                 "memory.max=20 memory.swap.max=20 cpu.max=50000 100000",
             ),
         ] {
-            let writes = after.since(&before, is_unified).into_iter().map(|(_, file, value)| format!("{file}={value}"));
+            let writes =
+                after.writes_from(&before, is_unified).into_iter().map(|(_, file, value)| format!("{file}={value}"));
             assert_eq!(writes.collect::<Vec<_>>().join(" "), want);
         }
     }

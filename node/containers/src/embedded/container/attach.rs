@@ -13,32 +13,32 @@ use crate::driver::by_hand::{Attached, Wish};
 use crate::driver::exec::End;
 use crate::embedded::bundle::BundleDir;
 use crate::embedded::process::fd_passing;
-use crate::embedded::supervisor::stdio::console::{Grant, TEXT_BYTES_MAX, socket_in};
+use crate::embedded::supervisor::stdio::console::{AttachReply, MESSAGE_BYTES_MAX, socket_path};
 
 /// Time limit for the supervisor's answer.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client that waits for a container to start: its wish, and where the supervisor's socket goes.
-pub(crate) type Early = (Wish, oneshot::Sender<UnixStream>);
+pub(crate) type PendingAttach = (Wish, oneshot::Sender<UnixStream>);
 
-pub(crate) async fn ask_supervisor(directory: &BundleDir, wish: Wish) -> io::Result<Attached> {
-    hear(knock(directory, wish).await?).await
+pub(crate) async fn connect(directory: &BundleDir, options: Wish) -> io::Result<Attached> {
+    read_reply(send_request(directory, options).await?).await
 }
 
 /// Sends a wish. A supervisor that has yet to start its container answers it before it reads any output.
-pub(crate) async fn knock(directory: &BundleDir, wish: Wish) -> io::Result<UnixStream> {
+pub(crate) async fn send_request(directory: &BundleDir, options: Wish) -> io::Result<UnixStream> {
     let directory = File::open(&directory.0)?;
-    let mut socket = UnixStream::connect(socket_in(&directory)).await?;
-    socket.write_all(&serde_json::to_vec(&wish)?).await?;
+    let mut socket = UnixStream::connect(socket_path(&directory)).await?;
+    socket.write_all(&serde_json::to_vec(&options)?).await?;
     Ok(socket)
 }
 
 /// Receives the answer to a wish.
-pub(crate) async fn hear(socket: UnixStream) -> io::Result<Attached> {
-    let mut text = [0; TEXT_BYTES_MAX];
-    let answer = socket.async_io(Interest::READABLE, || fd_passing::receive(&socket, &mut text));
-    let (count, files) = timeout(ANSWER_MAX, answer).await??;
-    let Grant { stdin, stdout, stderr, terminal, since } = serde_json::from_slice(&text[..count])?;
+pub(crate) async fn read_reply(socket: UnixStream) -> io::Result<Attached> {
+    let mut text = [0; MESSAGE_BYTES_MAX];
+    let reply = socket.async_io(Interest::READABLE, || fd_passing::receive(&socket, &mut text));
+    let (count, files) = timeout(REPLY_TIMEOUT, reply).await??;
+    let AttachReply { stdin, stdout, stderr, terminal, since } = serde_json::from_slice(&text[..count])?;
     let mut files = files.into_iter();
     let [stdin, stdout, stderr, terminal] =
         [stdin, stdout, stderr, terminal].map(|is_granted| if is_granted { files.next() } else { None });

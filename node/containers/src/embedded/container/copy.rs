@@ -19,18 +19,18 @@ use crate::driver::DriverError;
 use crate::driver::by_hand::{PathStatus, Placing};
 use crate::embedded::bundle::Bundle;
 use crate::embedded::error::failed;
-use crate::embedded::prepare::resolve::cleaned;
+use crate::embedded::prepare::resolve::clean_path;
 use crate::embedded::supervisor::rootfs::access::Root;
 
 /// Upper bound on the symbolic links on the way to a file. Source: Linux.
 const LINKS_MAX: usize = 40;
 
 const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY);
-const ITSELF: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW);
+const NO_FOLLOW: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW);
 
 /// A path as a user gives it.
 #[derive(Debug, PartialEq, Eq)]
-struct Given {
+struct UserPath {
     /// From the root on, without `.` and `..`.
     path: PathBuf,
     /// Its last name. `.` stands for the content of a directory.
@@ -39,9 +39,9 @@ struct Given {
     is_directory: bool,
 }
 
-impl Given {
+impl UserPath {
     fn new(text: &str) -> Self {
-        let path = cleaned(text);
+        let path = clean_path(text);
         let name = match path.file_name() {
             _ if text == "." || text.trim_end_matches('/').ends_with("/.") => ".".into(),
             Some(name) => name.to_string_lossy(),
@@ -51,25 +51,25 @@ impl Given {
     }
 
     fn flags(&self) -> OFlags {
-        if self.is_directory { DIRECTORY } else { ITSELF }
+        if self.is_directory { DIRECTORY } else { NO_FOLLOW }
     }
 }
 
 /// Describes a path; `None` if there is nothing.
 pub(crate) fn status(root: &Root, path: &str) -> Result<Option<PathStatus>, DriverError> {
-    let given = Given::new(path);
-    let status = match root.resolve(&given.path, given.flags()).and_then(fstat) {
+    let user_path = UserPath::new(path);
+    let status = match root.resolve(&user_path.path, user_path.flags()).and_then(fstat) {
         Ok(status) => status,
         Err(Errno::NOENT) => return Ok(None),
-        Err(error) => return Err(refused(path, error)),
+        Err(error) => return Err(path_error(path, error)),
     };
     let target = match FileType::from_raw_mode(status.st_mode) {
-        FileType::Symlink => without_links(root, &given.path).map_err(|error| refused(path, error))?,
+        FileType::Symlink => resolve_symlinks(root, &user_path.path).map_err(|error| path_error(path, error))?,
         _ => PathBuf::new(),
     };
     let seconds = u64::try_from(status.st_mtime).unwrap_or(0);
     Ok(Some(PathStatus {
-        name: given.name,
+        name: user_path.name,
         bytes: status.st_size.cast_unsigned(),
         mode: status.st_mode,
         modified: WallTime(seconds.saturating_mul(1_000_000_000).saturating_add(status.st_mtime_nsec)),
@@ -79,11 +79,11 @@ pub(crate) fn status(root: &Root, path: &str) -> Result<Option<PathStatus>, Driv
 
 /// Writes a path with all that is below it as an archive.
 pub(crate) fn write(root: &Root, path: &str, out: impl Write) -> io::Result<()> {
-    let given = Given::new(path);
-    let found = root.resolve(&given.path, given.flags())?;
-    match given.path.parent().filter(|_| !fstat(&found).is_ok_and(|status| is_directory(status.st_mode))) {
-        Some(parent) => pack_entry(root.resolve(parent, DIRECTORY)?, given.name.as_bytes(), out),
-        None => pack_directory(found, format!("{}/", given.name.trim_end_matches('/')).into_bytes(), out),
+    let user_path = UserPath::new(path);
+    let found = root.resolve(&user_path.path, user_path.flags())?;
+    match user_path.path.parent().filter(|_| !fstat(&found).is_ok_and(|status| is_directory(status.st_mode))) {
+        Some(parent) => pack_entry(root.resolve(parent, DIRECTORY)?, user_path.name.as_bytes(), out),
+        None => pack_directory(found, format!("{}/", user_path.name.trim_end_matches('/')).into_bytes(), out),
     }
 }
 
@@ -93,22 +93,22 @@ pub(crate) fn read(
     bundle: &Bundle,
     path: &str,
     archive: impl Read,
-    how: Placing,
+    options: Placing,
 ) -> Result<(), DriverError> {
-    let below = cleaned(path);
+    let below = clean_path(path);
     let directory = match root.resolve(&below, DIRECTORY) {
         Err(Errno::NOTDIR) => return Err(DriverError::Invalid("extraction point is not a directory".to_owned())),
-        opened => opened.map_err(|error| refused(path, error))?,
+        opened => opened.map_err(|error| path_error(path, error))?,
     };
     if fstatvfs(&directory).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY)) {
         return Err(DriverError::Invalid(format!("{path} is marked read-only in the container")));
     }
-    let user = (how.is_for_user && !bundle.user.is_empty()).then(|| root.user(&bundle.user, &[]));
+    let user = (options.is_for_user && !bundle.user.is_empty()).then(|| root.user(&bundle.user, &[]));
     let user = user.transpose().map_err(|error| DriverError::Invalid(error.to_string()))?;
     let destination = Destination {
         below: below.into_os_string().into_vec(),
         owner: user.map(|user| (Uid::from_raw(user.uid), Gid::from_raw(user.gid))),
-        keeps_kinds: how.keeps_kinds,
+        keeps_kinds: options.keeps_kinds,
     };
     let root = root.resolve("/", DIRECTORY).map_err(failed("failed to open the root file system"))?;
     let unpacked = decompress(archive).map_err(ImageError::archive);
@@ -117,23 +117,23 @@ pub(crate) fn read(
 }
 
 /// Follows all symbolic links of a path. The file to which they lead need not exist.
-fn without_links(root: &Root, path: &Path) -> rustix::io::Result<PathBuf> {
-    let mut left: Vec<OsString> = path.iter().rev().map(OsString::from).collect();
+fn resolve_symlinks(root: &Root, path: &Path) -> rustix::io::Result<PathBuf> {
+    let mut pending: Vec<OsString> = path.iter().rev().map(OsString::from).collect();
     let mut real = PathBuf::new();
     let mut links = 0;
-    while let Some(name) = left.pop() {
+    while let Some(name) = pending.pop() {
         match name.to_str() {
             Some(".") => continue,
             Some("..") => drop(real.pop()),
             _ => real.push(name), // the name `/` replaces all before it
         }
-        if let Ok(target) = root.resolve(&real, ITSELF).and_then(|link| readlinkat(link, "", Vec::new())) {
+        if let Ok(target) = root.resolve(&real, NO_FOLLOW).and_then(|link| readlinkat(link, "", Vec::new())) {
             links += 1;
             if links > LINKS_MAX {
                 return Err(Errno::LOOP);
             }
             real.pop();
-            left.extend(PathBuf::from(OsString::from_vec(target.into_bytes())).iter().rev().map(OsString::from));
+            pending.extend(PathBuf::from(OsString::from_vec(target.into_bytes())).iter().rev().map(OsString::from));
         }
     }
     Ok(real)
@@ -143,7 +143,7 @@ fn is_directory(mode: u32) -> bool {
     FileType::from_raw_mode(mode) == FileType::Directory
 }
 
-fn refused(path: &str, error: Errno) -> DriverError {
+fn path_error(path: &str, error: Errno) -> DriverError {
     match error {
         Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::NAMETOOLONG | Errno::INVAL | Errno::XDEV => {
             DriverError::Invalid(format!("{path}: {error}"))

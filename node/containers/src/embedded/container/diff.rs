@@ -14,7 +14,7 @@ use shoal_images::archive::{is_gone, open_beneath, pack_directory, pack_layer};
 
 use crate::driver::by_hand::{Change, ChangeKind};
 use crate::embedded::bundle::{Bundle, BundleDir};
-use crate::embedded::supervisor::rootfs::access::{first_files, is_place, own_files};
+use crate::embedded::supervisor::rootfs::access::{current_files, image_files, is_init_layer_path};
 
 /// Upper bound on the changes of a container, and on the entries of one directory.
 const ENTRIES_MAX: usize = 1_000_000;
@@ -24,7 +24,7 @@ const PATHS_BYTES_MAX: usize = 128 << 20;
 
 /// What tells a file from another one, and from itself before a change.
 #[derive(Debug, PartialEq, Eq)]
-struct Marks {
+struct Fingerprint {
     mode: u32,
     owner: (u32, u32),
     /// Its size, and the times of its last changes in nanoseconds.
@@ -33,42 +33,45 @@ struct Marks {
 
 /// Lists the changes of a container, each directory before its content.
 pub(crate) fn list(directory: &BundleDir, bundle: &Bundle) -> io::Result<Vec<Change>> {
-    let changes = compare(&first_files(directory, bundle)?, &own_files(directory, bundle)?)?;
-    is_still_there(directory).map(|()| changes)
+    let changes = compare(&image_files(directory, bundle)?, &current_files(directory, bundle)?)?;
+    ensure_not_removed(directory).map(|()| changes)
 }
 
 /// Writes the changes of a container as a layer.
 pub(crate) fn write_layer(directory: &BundleDir, bundle: &Bundle, out: impl Write) -> io::Result<()> {
-    let now = own_files(directory, bundle)?;
-    let changes = compare(&first_files(directory, bundle)?, &now)?;
-    pack_layer(now, &changes, out).and_then(|()| is_still_there(directory))
+    let current = current_files(directory, bundle)?;
+    let changes = compare(&image_files(directory, bundle)?, &current)?;
+    pack_layer(current, &changes, out).and_then(|()| ensure_not_removed(directory))
 }
 
 /// Writes all files of a container as an archive.
 pub(crate) fn write_all(directory: &BundleDir, bundle: &Bundle, out: impl Write) -> io::Result<()> {
-    pack_directory(own_files(directory, bundle)?, Vec::new(), out).and_then(|()| is_still_there(directory))
+    pack_directory(current_files(directory, bundle)?, Vec::new(), out).and_then(|()| ensure_not_removed(directory))
 }
 
 /// Fails if the container was removed, whose files vanish then as if it had deleted them.
-fn is_still_there(directory: &BundleDir) -> io::Result<()> {
+fn ensure_not_removed(directory: &BundleDir) -> io::Result<()> {
     if directory.0.exists() { Ok(()) } else { Err(io::Error::other("the container was removed meanwhile")) }
 }
 
-fn compare(first: &OwnedFd, now: &OwnedFd) -> io::Result<Vec<Change>> {
+fn compare(image: &OwnedFd, current: &OwnedFd) -> io::Result<Vec<Change>> {
     let mut changes = BTreeMap::new();
     let mut bytes = 0;
-    let mut left = vec![Vec::new()];
-    while let Some(directory) = left.pop() {
-        let before = entries(first, &directory)?;
-        let after = entries(now, &directory)?;
+    let mut pending = vec![Vec::new()];
+    while let Some(directory) = pending.pop() {
+        let before = entries(image, &directory)?;
+        let after = entries(current, &directory)?;
         let deleted = before.keys().filter(|name| !after.contains_key(*name));
         for name in after.keys().chain(deleted) {
             let path = if directory.is_empty() { name.clone() } else { [&directory[..], name].join(&b'/') };
-            if is_place(&path) {
+            if is_init_layer_path(&path) {
                 continue;
             }
-            if after.get(name).is_some_and(|marks| FileType::from_raw_mode(marks.mode) == FileType::Directory) {
-                left.push(path.clone());
+            if after
+                .get(name)
+                .is_some_and(|fingerprint| FileType::from_raw_mode(fingerprint.mode) == FileType::Directory)
+            {
+                pending.push(path.clone());
             }
             let Some(kind) = change(&path, before.get(name), after.get(name)) else { continue };
             bytes += path.len();
@@ -89,7 +92,7 @@ fn compare(first: &OwnedFd, now: &OwnedFd) -> io::Result<Vec<Change>> {
     Ok(changes.into_iter().map(|(path, kind)| Change { path, kind }).collect())
 }
 
-fn change(path: &[u8], before: Option<&Marks>, after: Option<&Marks>) -> Option<ChangeKind> {
+fn change(path: &[u8], before: Option<&Fingerprint>, after: Option<&Fingerprint>) -> Option<ChangeKind> {
     match (before, after) {
         (None, _) => Some(ChangeKind::Added),
         (_, None) => Some(ChangeKind::Deleted),
@@ -103,7 +106,7 @@ fn change(path: &[u8], before: Option<&Marks>, after: Option<&Marks>) -> Option<
 }
 
 /// Returns the entries of a directory by name; none if something else has this path, or nothing.
-fn entries(root: &OwnedFd, path: &[u8]) -> io::Result<BTreeMap<Vec<u8>, Marks>> {
+fn entries(root: &OwnedFd, path: &[u8]) -> io::Result<BTreeMap<Vec<u8>, Fingerprint>> {
     let mut entries = BTreeMap::new();
     let directory = match open_beneath(root, path) {
         Err(error) if is_gone(&error) => return Ok(entries),
@@ -117,15 +120,19 @@ fn entries(root: &OwnedFd, path: &[u8]) -> io::Result<BTreeMap<Vec<u8>, Marks>> 
         match statat(&directory, &*name, AtFlags::SYMLINK_NOFOLLOW).map_err(io::Error::from) {
             _ if matches!(&*name, b"." | b"..") => {}
             Err(error) if is_gone(&error) => {}
-            status => drop(entries.insert(name, marks(&status?))),
+            status => drop(entries.insert(name, fingerprint(&status?))),
         }
     }
     Ok(entries)
 }
 
-fn marks(status: &Stat) -> Marks {
+fn fingerprint(status: &Stat) -> Fingerprint {
     let time = |seconds: i64, nanos: u64| seconds.wrapping_mul(1_000_000_000).wrapping_add_unsigned(nanos);
     let changed = time(status.st_ctime, status.st_ctime_nsec);
     let modified = time(status.st_mtime, status.st_mtime_nsec);
-    Marks { mode: status.st_mode, owner: (status.st_uid, status.st_gid), version: (status.st_size, changed, modified) }
+    Fingerprint {
+        mode: status.st_mode,
+        owner: (status.st_uid, status.st_gid),
+        version: (status.st_size, changed, modified),
+    }
 }

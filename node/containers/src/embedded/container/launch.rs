@@ -10,7 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
-use super::attach::{Early, knock};
+use super::attach::{PendingAttach, send_request};
 use crate::driver::DriverError;
 use crate::embedded::EmbeddedDriver;
 use crate::embedded::bundle::{Bundle, BundleDir, CONNECTED, Progress};
@@ -21,7 +21,7 @@ use crate::embedded::supervisor::SUBCOMMAND;
 use crate::embedded::supervisor::network::etc_files;
 
 /// Time limit for a supervisor to start its container.
-pub(crate) const START_MAX: Duration = Duration::from_secs(30);
+pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl EmbeddedDriver {
     /// Starts the supervisor of a container, with the clients that wait for it. Returns when the container's program
@@ -30,12 +30,12 @@ impl EmbeddedDriver {
         &self,
         directory: &BundleDir,
         bundle: &Bundle,
-        clients: Vec<Early>,
+        clients: Vec<PendingAttach>,
     ) -> Result<(), DriverError> {
         etc_files::write(&directory.0, bundle).map_err(failed("failed to write the container's /etc/hosts"))?;
         let what = "failed to start the supervisor of the container";
         let errors = File::create(directory.path("supervisor.log")).map_err(failed(what))?;
-        let mut child = Command::new(self.program().await?.path())
+        let mut child = Command::new(self.sealed_exe().await?.path())
             .arg0(sealed_exe::NAME)
             .arg(SUBCOMMAND)
             .arg(&directory.0)
@@ -46,7 +46,7 @@ impl EmbeddedDriver {
             .stderr(errors)
             .spawn()
             .map_err(failed(what))?;
-        let result = match timeout(START_MAX, self.converse(&mut child, directory, bundle, clients)).await {
+        let result = match timeout(START_TIMEOUT, self.handshake(&mut child, directory, bundle, clients)).await {
             Ok(result) => result,
             Err(elapsed) => Err(failed("the container took too long to start")(elapsed)),
         };
@@ -58,12 +58,12 @@ impl EmbeddedDriver {
         result
     }
 
-    async fn converse(
+    async fn handshake(
         &self,
         child: &mut Child,
         directory: &BundleDir,
         bundle: &Bundle,
-        mut clients: Vec<Early>,
+        mut clients: Vec<PendingAttach>,
     ) -> Result<(), DriverError> {
         let what = "failed to talk to the supervisor of the container";
         let (Some(pid), Some(mut input), Some(output)) = (child.id(), child.stdin.take(), child.stdout.take()) else {
@@ -85,14 +85,14 @@ impl EmbeddedDriver {
                         let text = format!("failed to connect the container to its networks: {error}");
                         return Err(invalid_setting(&mut lines).await.unwrap_or(DriverError::Refused(text)));
                     }
-                    if let Err(error) = dns::answer(directory, bundle, pid).await {
+                    if let Err(error) = dns::serve(directory, bundle, pid).await {
                         tracing::warn!(task = %bundle.plan.task, %error, "failed to start the DNS server of a container");
                     }
                 }
                 Progress::Listening => {
-                    for (wish, client) in clients.drain(..).filter(|(_, client)| !client.is_closed()) {
+                    for (options, client) in clients.drain(..).filter(|(_, client)| !client.is_closed()) {
                         // A client that gets no socket sees the end of its connection.
-                        let _ = knock(directory, wish).await.map(|socket| client.send(socket));
+                        let _ = send_request(directory, options).await.map(|socket| client.send(socket));
                     }
                     input.write_all(format!("{CONNECTED}\n").as_bytes()).await.map_err(failed(what))?;
                 }
@@ -101,8 +101,8 @@ impl EmbeddedDriver {
                 Progress::Failed { invalid: false, error } => return Err(failed("failed to start container")(error)),
             }
         }
-        let said = fs::read_to_string(directory.path("supervisor.log")).unwrap_or_default();
-        Err(failed("the supervisor of the container ended")(said.trim().to_owned()))
+        let stderr = fs::read_to_string(directory.path("supervisor.log")).unwrap_or_default();
+        Err(failed("the supervisor of the container ended")(stderr.trim().to_owned()))
     }
 }
 

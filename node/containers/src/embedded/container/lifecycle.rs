@@ -12,56 +12,56 @@ use tokio::task::JoinError;
 use shoal_images::fs::{discard, is_corrupt};
 
 use crate::driver::DriverError;
-use crate::embedded::bundle::{self, Bundle, BundleDir, ExitRecord, State};
+use crate::embedded::bundle::{self, Bundle, BundleDir, ExitRecord, ProcessState};
 use crate::embedded::clock::wall_now;
 use crate::embedded::error::failed;
 use crate::embedded::network::Network;
 use crate::embedded::{cgroup, process};
 
 /// Time limit for the kernel to end killed processes.
-const KILL_MAX: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Exit code of a container that was killed: 128 + SIGKILL.
 pub const KILLED_CODE: i32 = 137;
 
 /// The state of a container in its life cycle.
-pub enum Life {
+pub enum RunState {
     /// The container was never started.
     Created,
     /// Started, and its supervisor lives.
-    Running(State),
+    Running(ProcessState),
     /// Ended, with the recorded result.
-    Ended(ExitRecord),
+    Exited(ExitRecord),
 }
 
 /// Returns the state of a container. If its supervisor was killed or its records are damaged, kills the container and
 /// records its end. Its files stay.
-pub fn read_state(directory: &BundleDir) -> io::Result<Life> {
+pub fn read_state(directory: &BundleDir) -> io::Result<RunState> {
     match read_records(directory) {
         Err(error) if is_corrupt(&error) => {
             tracing::error!(%error, "a record of a container is damaged; the container is ended");
-            end_unsupervised(directory, &format!("a record of the container was damaged: {error}"))
+            kill_unsupervised(directory, &format!("a record of the container was damaged: {error}"))
         }
-        life => life,
+        state => state,
     }
 }
 
-fn read_records(directory: &BundleDir) -> io::Result<Life> {
-    if let Some(record) = directory.exit()? {
-        return Ok(Life::Ended(record));
+fn read_records(directory: &BundleDir) -> io::Result<RunState> {
+    if let Some(exit) = directory.exit()? {
+        return Ok(RunState::Exited(exit));
     }
-    let Some(state) = directory.state()? else { return Ok(Life::Created) };
-    if state.supervisor.lives()? {
-        return Ok(Life::Running(state));
+    let Some(state) = directory.state()? else { return Ok(RunState::Created) };
+    if state.supervisor.is_alive()? {
+        return Ok(RunState::Running(state));
     }
     // The supervisor may have recorded the end after the first look.
-    if let Some(record) = directory.exit()? {
-        return Ok(Life::Ended(record));
+    if let Some(exit) = directory.exit()? {
+        return Ok(RunState::Exited(exit));
     }
     // The kernel has killed the container, too, unless its program opted out of that.
-    end_unsupervised(directory, "the supervisor of the container was killed, or its machine lost power")
+    kill_unsupervised(directory, "the supervisor of the container was killed, or its machine lost power")
 }
 
-fn end_unsupervised(directory: &BundleDir, reason: &str) -> io::Result<Life> {
+fn kill_unsupervised(directory: &BundleDir, reason: &str) -> io::Result<RunState> {
     cgroup::kill(&directory.bundle()?.cgroup)?;
     // A container that has filled the disk has to be removable all the more.
     let unrecorded = |error| ExitRecord {
@@ -70,25 +70,25 @@ fn end_unsupervised(directory: &BundleDir, reason: &str) -> io::Result<Life> {
         ended: wall_now(),
     };
     let record = directory.write_exit(KILLED_CODE, reason);
-    Ok(Life::Ended(record.unwrap_or_else(unrecorded)))
+    Ok(RunState::Exited(record.unwrap_or_else(unrecorded)))
 }
 
 /// Asks a running container to end with its stop signal, and kills it when its grace is over.
-pub async fn stop(bundle: &Bundle, state: &State) -> Result<(), DriverError> {
+pub async fn stop(bundle: &Bundle, state: &ProcessState) -> Result<(), DriverError> {
     let what = "failed to stop container";
     state.container.signal(process::signal(bundle.stop_signal)).map_err(failed(what))?;
     cgroup::thaw(&bundle.cgroup).map_err(failed(what))?;
-    if state.supervisor.ended_within(bundle.plan.stop_grace).await.map_err(failed(what))? {
+    if state.supervisor.exits_within(bundle.plan.stop_grace).await.map_err(failed(what))? {
         return Ok(());
     }
     kill(bundle, state).await
 }
 
 /// Kills a running container, and waits until its supervisor has recorded the end.
-pub async fn kill(bundle: &Bundle, state: &State) -> Result<(), DriverError> {
+pub async fn kill(bundle: &Bundle, state: &ProcessState) -> Result<(), DriverError> {
     let what = "failed to kill container";
     cgroup::kill(&bundle.cgroup).map_err(failed(what))?;
-    if state.supervisor.ended_within(KILL_MAX).await.map_err(failed(what))? {
+    if state.supervisor.exits_within(KILL_TIMEOUT).await.map_err(failed(what))? {
         return Ok(());
     }
     Err(failed(what)(io::Error::from(io::ErrorKind::TimedOut)))
@@ -96,11 +96,15 @@ pub async fn kill(bundle: &Bundle, state: &State) -> Result<(), DriverError> {
 
 /// Kills a container and removes it with everything that belongs to it. Can be repeated after an error. Returns
 /// false if another call was faster.
-pub async fn clear(directory: &BundleDir, network: &Network, remains: &Remains) -> Result<bool, DriverError> {
+pub async fn remove_container(
+    directory: &BundleDir,
+    network: &Network,
+    pending_deletes: &PendingDeletes,
+) -> Result<bool, DriverError> {
     let what = "failed to remove container";
     if let Ok(bundle) = directory.bundle() {
         // An unreadable state does not matter, because every process is in the control group.
-        if let Ok(Life::Running(state)) = read_state(directory) {
+        if let Ok(RunState::Running(state)) = read_state(directory) {
             kill(&bundle, &state).await?;
         }
         network.disconnect(bundle.plan.task).await.map_err(failed("failed to remove the container's interface"))?;
@@ -108,37 +112,37 @@ pub async fn clear(directory: &BundleDir, network: &Network, remains: &Remains) 
         let removed = tokio::task::spawn_blocking(move || cgroup::remove(&group));
         removed.await.map_err(failed(what))?.map_err(failed("failed to remove the container's control group"))?;
     }
-    remove_files(directory, remains).await
+    remove_files(directory, pending_deletes).await
 }
 
 /// Removes the directory of a container that has nothing else left. Returns false if another call was faster.
-pub async fn remove_files(directory: &BundleDir, remains: &Remains) -> Result<bool, DriverError> {
+pub async fn remove_files(directory: &BundleDir, pending_deletes: &PendingDeletes) -> Result<bool, DriverError> {
     let what = "failed to remove container";
     let path = &directory.0;
     let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     // The directory is renamed first, so that half a container is not taken for a whole one.
-    let doomed = path.with_file_name(format!("removed-{}", name.trim_start_matches("removed-")));
-    match fs::rename(path, &doomed) {
+    let trash = path.with_file_name(format!("removed-{}", name.trim_start_matches("removed-")));
+    match fs::rename(path, &trash) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(failed(what)(error)),
-        Ok(()) => remains.remove(doomed).await.map(|()| true).map_err(failed(what)),
+        Ok(()) => pending_deletes.remove(trash).await.map(|()| true).map_err(failed(what)),
     }
 }
 
 /// Directories of removed containers that could not be deleted with them. No caller waits for that.
 #[derive(Clone, Default)]
-pub struct Remains(Arc<Mutex<Vec<PathBuf>>>);
+pub struct PendingDeletes(Arc<Mutex<Vec<PathBuf>>>);
 
-impl Remains {
+impl PendingDeletes {
     /// Deletes a directory, and those that earlier calls have left. If that fails, the next call or the next start of
     /// the daemon tries again.
     async fn remove(&self, directory: PathBuf) -> Result<(), JoinError> {
-        let remains = self.clone();
+        let pending_deletes = self.clone();
         let remove = move || {
-            let mut directories = std::mem::take(&mut *remains.lock());
+            let mut directories = std::mem::take(&mut *pending_deletes.lock());
             directories.push(directory);
             directories.retain(|path| !discard(path));
-            remains.lock().extend(directories);
+            pending_deletes.lock().extend(directories);
         };
         tokio::task::spawn_blocking(remove).await
     }
@@ -151,5 +155,5 @@ impl Remains {
 /// Returns the process IDs of the supervisors that live.
 pub fn supervisors(containers: &Path) -> io::Result<Vec<u32>> {
     let states = bundle::list(containers)?.into_iter().filter_map(|(directory, _)| directory.state().ok()?);
-    Ok(states.filter(|state| state.supervisor.lives().unwrap_or(false)).map(|state| state.supervisor.pid).collect())
+    Ok(states.filter(|state| state.supervisor.is_alive().unwrap_or(false)).map(|state| state.supervisor.pid).collect())
 }

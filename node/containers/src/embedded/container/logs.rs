@@ -13,7 +13,7 @@ use shoal_protocol::WallTime;
 
 use crate::driver::{LOG_GAP, LogLine, LogQuery, LogStream};
 use crate::embedded::prepare::settings::LOG_FILES_MAX;
-use crate::embedded::supervisor::stdio::output::{LINE_BYTES_MAX, NUMBER_MARK, file_names};
+use crate::embedded::supervisor::stdio::output::{FILE_NUMBER_PREFIX, LINE_BYTES_MAX, file_names};
 
 /// Upper bound on a line with its time and kind in bytes; longer ones are not from a supervisor.
 const STAMPED_BYTES_MAX: usize = LINE_BYTES_MAX + 40;
@@ -22,7 +22,7 @@ const STAMPED_BYTES_MAX: usize = LINE_BYTES_MAX + 40;
 const BATCH_LINES: usize = 256;
 
 /// Interval between two looks for new lines in files that are followed.
-const LOOK_EVERY: Duration = Duration::from_millis(150);
+const POLL_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Streams the output in `directory`. A stream that follows ends after everything was read that was written before
 /// `has_ended` returned true.
@@ -51,7 +51,7 @@ pub async fn stream(
                 Ok((lines, _)) if lines.is_empty() && is_last => return None,
                 Ok((lines, reader)) => {
                     if lines.is_empty() {
-                        tokio::time::sleep(LOOK_EVERY).await;
+                        tokio::time::sleep(POLL_INTERVAL).await;
                     }
                     state.lines = lines.into_iter();
                     state.reader = Some(reader);
@@ -166,8 +166,8 @@ impl Lines {
             let is_newest = self.files.len() <= 1;
             let read = match self.files.front_mut() {
                 Some(file) => {
-                    let room = STAMPED_BYTES_MAX - self.line.len();
-                    file.take(room as u64).read_until(b'\n', &mut self.line)?
+                    let capacity = STAMPED_BYTES_MAX - self.line.len();
+                    file.take(capacity as u64).read_until(b'\n', &mut self.line)?
                 }
                 None => 0,
             };
@@ -220,7 +220,7 @@ impl Lines {
 }
 
 fn file_number(line: &[u8]) -> Option<u64> {
-    std::str::from_utf8(line).ok()?.strip_prefix(NUMBER_MARK)?.trim_end().parse().ok()
+    std::str::from_utf8(line).ok()?.strip_prefix(FILE_NUMBER_PREFIX)?.trim_end().parse().ok()
 }
 
 fn parse(stream: LogStream, line: &[u8]) -> Option<LogLine> {
@@ -307,7 +307,7 @@ mod tests {
         let mut file = File::options().append(true).open(path("stdout.log")).unwrap();
         file.write_all(b"0.000000003 F thr").unwrap();
         let (line, ()) = tokio::join!(next(), async {
-            tokio::time::sleep(LOOK_EVERY).await; // so that a part of the line is read alone
+            tokio::time::sleep(POLL_INTERVAL).await; // so that a part of the line is read alone
             file.write_all(b"ee\n0.000000004 F four\n").unwrap();
             std::fs::rename(path("stdout.log"), path("stdout.log.1")).unwrap();
             std::fs::write(path("stdout.log"), "0.000000005 F five\n").unwrap();

@@ -7,24 +7,24 @@ use async_trait::async_trait;
 use shoal_images::archive::{Files, blocking_reader, stream_from_writer};
 use shoal_protocol::TaskId;
 
-use super::lifecycle::{self, KILLED_CODE, Life, read_state};
+use super::lifecycle::{self, KILLED_CODE, RunState, read_state};
 use super::{attach, copy, diff};
 use crate::driver::by_hand::{Attached, ByHand, Change, PathStatus, Placing, Wish};
 use crate::driver::keeper::Standing;
 use crate::driver::volumes::Volumes;
 use crate::driver::{DriverError, Exit};
-use crate::embedded::bundle::{Bundle, BundleDir, State};
+use crate::embedded::bundle::{Bundle, BundleDir, ProcessState};
 use crate::embedded::cgroup;
 use crate::embedded::error::{blocking, failed};
 use crate::embedded::process::{self, parse_signal};
 use crate::embedded::storage::Storage;
-use crate::embedded::supervisor::rootfs::access::{Root, with_lasting_root, with_root};
+use crate::embedded::supervisor::rootfs::access::{Root, with_root, with_writable_root};
 
 /// Time between two looks at a container that has yet to start, or to be removed.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Time in which a supervisor that is ending does so.
-const RECORDED_WITHIN: Duration = Duration::from_secs(2);
+const SUPERVISOR_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[async_trait]
 impl ByHand for Storage {
@@ -41,15 +41,21 @@ impl ByHand for Storage {
         }))
     }
 
-    async fn copy_in(&self, task: TaskId, directory: &str, archive: Files, how: Placing) -> Result<(), DriverError> {
+    async fn copy_in(
+        &self,
+        task: TaskId,
+        directory: &str,
+        archive: Files,
+        options: Placing,
+    ) -> Result<(), DriverError> {
         let container = self.bundle(task)?;
         let path = directory.to_owned();
         let archive = blocking_reader(archive);
         // A task's container starts once, so nothing would read the files of one that does not run.
-        if container.1.standing.is_none() {
-            running(&container)?;
+        if container.1.standalone.is_none() {
+            require_running(&container)?;
         }
-        in_root(container, move |root, bundle| copy::read(root, bundle, &path, archive, how)).await
+        in_root(container, move |root, bundle| copy::read(root, bundle, &path, archive, options)).await
     }
 
     async fn changes(&self, task: TaskId) -> Result<Vec<Change>, DriverError> {
@@ -62,27 +68,27 @@ impl ByHand for Storage {
         Ok(stream_from_writer(move |out| diff::write_all(&directory, &bundle, out)))
     }
 
-    async fn attach(&self, task: TaskId, wish: Wish) -> Result<Attached, DriverError> {
+    async fn attach(&self, task: TaskId, options: Wish) -> Result<Attached, DriverError> {
         let container = self.bundle(task)?;
-        let state = running(&container)?;
+        let state = require_running(&container)?;
         let what = "failed to attach to the container";
-        match attach::ask_supervisor(&container.0, wish).await {
+        match attach::connect(&container.0, options).await {
             Ok(attached) => Ok(attached),
             Err(error) => {
                 // The supervisor stops answering a moment before it records the container's end.
-                state.supervisor.ended_within(RECORDED_WITHIN).await.map_err(failed(what))?;
-                running(&container)?;
-                let of_old = "an earlier version of shoal has started this container: restart its service";
+                state.supervisor.exits_within(SUPERVISOR_EXIT_TIMEOUT).await.map_err(failed(what))?;
+                require_running(&container)?;
+                let too_old = "an earlier version of shoal has started this container: restart its service";
                 let is_old = error.kind() == io::ErrorKind::NotFound;
-                Err(if is_old { DriverError::Refused(of_old.to_owned()) } else { failed(what)(error) })
+                Err(if is_old { DriverError::Refused(too_old.to_owned()) } else { failed(what)(error) })
             }
         }
     }
 
     async fn signal(&self, task: TaskId, signal: &str) -> Result<(), DriverError> {
-        let signal = number_of(signal)?;
+        let signal = signal_number(signal)?;
         let container = self.bundle(task)?;
-        let state = running(&container)?;
+        let state = require_running(&container)?;
         if signal == libc::SIGKILL {
             return lifecycle::kill(&container.1, &state).await;
         }
@@ -93,7 +99,7 @@ impl ByHand for Storage {
 
     async fn pause(&self, task: TaskId, is_paused: bool) -> Result<(), DriverError> {
         let container = self.bundle(task)?;
-        running(&container)?;
+        require_running(&container)?;
         let Bundle { cgroup: group, container_id: id, .. } = container.1;
         match (cgroup::is_frozen(&group), is_paused) {
             (true, true) => Err(DriverError::Refused(format!("container {id} is already paused"))),
@@ -105,9 +111,11 @@ impl ByHand for Storage {
 
     async fn end(&self, task: TaskId, signal: Option<&str>, grace: Option<Duration>) -> Result<(), DriverError> {
         let (directory, mut bundle) = self.bundle(task)?;
-        bundle.stop_signal = signal.map_or(Ok(bundle.stop_signal), number_of)?;
+        bundle.stop_signal = signal.map_or(Ok(bundle.stop_signal), signal_number)?;
         bundle.plan.stop_grace = grace.unwrap_or(bundle.plan.stop_grace);
-        let Life::Running(state) = read_state(&directory).map_err(failed("failed to look at container"))? else {
+        let RunState::Running(state) =
+            read_state(&directory).map_err(failed("failed to read the container's state"))?
+        else {
             return Ok(());
         };
         // The container is killed after its grace, even if the client no longer waits.
@@ -119,13 +127,13 @@ impl ByHand for Storage {
     async fn remove_left(&self, task: TaskId, volumes: bool) -> Result<(), DriverError> {
         let container = self.bundle(task)?;
         // Leaving the cluster has stopped all. So the daemon is ending, and the container goes on without it.
-        if running(&container).is_ok() {
+        if require_running(&container).is_ok() {
             return Err(DriverError::Refused(
                 "the container is running, and the daemon is not ready: try again".into(),
             ));
         }
-        lifecycle::remove_files(&container.0, &lifecycle::Remains::default()).await?;
-        self.remove_anonymous(&container.1.standing.unwrap_or_default(), volumes).await;
+        lifecycle::remove_files(&container.0, &lifecycle::PendingDeletes::default()).await?;
+        self.remove_anonymous_volumes(&container.1.standalone.unwrap_or_default(), volumes).await;
         Ok(())
     }
 
@@ -134,21 +142,21 @@ impl ByHand for Storage {
         let mut exit = Exit { code: KILLED_CODE, error: String::new() };
         while directory.0.exists() {
             match read_state(&directory) {
-                Ok(Life::Running(state)) => {
-                    state.supervisor.ended().await.map_err(failed("failed to wait for container"))?;
+                Ok(RunState::Running(state)) => {
+                    state.supervisor.exited().await.map_err(failed("failed to wait for container"))?;
                     continue;
                 }
-                Ok(Life::Ended(record)) => {
+                Ok(RunState::Exited(record)) => {
                     exit = Exit { code: record.code, error: record.error };
                     if !is_removed {
                         break;
                     }
                 }
-                Ok(Life::Created) => {}
+                Ok(RunState::Created) => {}
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(failed("failed to look at container")(error)),
+                Err(error) => return Err(failed("failed to read the container's state")(error)),
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(exit)
     }
@@ -156,8 +164,8 @@ impl ByHand for Storage {
 
 impl Storage {
     /// Removes the anonymous volumes of a container that is gone, if a user asks for it or it removes itself.
-    pub(crate) async fn remove_anonymous(&self, standing: &Standing, is_asked: bool) {
-        for volume in standing.anonymous.iter().filter(|_| is_asked || standing.settings.removes_itself) {
+    pub(crate) async fn remove_anonymous_volumes(&self, record: &Standing, is_requested: bool) {
+        for volume in record.anonymous.iter().filter(|_| is_requested || record.settings.removes_itself) {
             // One that another container has stays.
             if let Err(error) = self.remove_volume(volume).await {
                 tracing::warn!(volume, %error, "failed to remove the volume of a container");
@@ -171,22 +179,22 @@ async fn in_root<T: Send + 'static>(
     work: impl FnOnce(&Root, &Bundle) -> Result<T, DriverError> + Send + 'static,
 ) -> Result<T, DriverError> {
     let what = "failed to open the container's files";
-    let work = move || match bundle.standing {
-        Some(_) => with_lasting_root(&directory, &bundle, |root| work(root, &bundle)),
+    let work = move || match bundle.standalone {
+        Some(_) => with_writable_root(&directory, &bundle, |root| work(root, &bundle)),
         None => with_root(&directory, &bundle, |root| work(root, &bundle)),
     };
     tokio::task::spawn_blocking(work).await.map_err(failed(what))?.map_err(failed(what))?
 }
 
-fn running((directory, bundle): &(BundleDir, Bundle)) -> Result<State, DriverError> {
-    match read_state(directory).map_err(failed("failed to look at container"))? {
-        Life::Running(state) => Ok(state),
-        Life::Created | Life::Ended(_) => {
+fn require_running((directory, bundle): &(BundleDir, Bundle)) -> Result<ProcessState, DriverError> {
+    match read_state(directory).map_err(failed("failed to read the container's state"))? {
+        RunState::Running(state) => Ok(state),
+        RunState::Created | RunState::Exited(_) => {
             Err(DriverError::Refused(format!("container {} is not running", bundle.container_id)))
         }
     }
 }
 
-pub(crate) fn number_of(signal: &str) -> Result<i32, DriverError> {
+pub(crate) fn signal_number(signal: &str) -> Result<i32, DriverError> {
     parse_signal(signal).ok_or_else(|| DriverError::Invalid(format!("invalid signal: {signal}")))
 }

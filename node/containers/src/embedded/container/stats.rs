@@ -7,7 +7,7 @@ use shoal_protocol::TaskId;
 use shoal_protocol::docker_api::ContainerStats;
 use shoal_protocol::spec::NodeNetwork;
 
-use super::lifecycle::{Life, read_state};
+use super::lifecycle::{RunState, read_state};
 use super::top;
 use crate::driver::{Capacity, DriverError, Processes};
 use crate::embedded::EmbeddedDriver;
@@ -20,13 +20,13 @@ impl EmbeddedDriver {
     pub(crate) fn read_stats(&self, task: TaskId) -> Result<ContainerStats, DriverError> {
         let what = "failed to read the container's resource usage";
         let (directory, bundle) = self.bundle(task)?;
-        let Life::Running(state) = read_state(&directory).map_err(failed(what))? else {
+        let RunState::Running(state) = read_state(&directory).map_err(failed(what))? else {
             return Err(not_running(&bundle.container_id));
         };
         let uncounted = || io::Error::other("the kernel does not count its processor time");
         let stats = counters::stats(&|name| cgroup::read(&bundle.cgroup, name)).ok_or_else(uncounted);
         let mut stats = stats.map_err(failed(what))?;
-        let (total_ns, processors) = counters::machine(&fs::read_to_string("/proc/stat").map_err(failed(what))?);
+        let (total_ns, processors) = counters::host_cpu_time(&fs::read_to_string("/proc/stat").map_err(failed(what))?);
         stats.cpu_stats.system_cpu_usage = Some(total_ns);
         stats.cpu_stats.online_cpus = Some(processors);
         let machine_memory = Capacity::of_machine().map_err(failed(what))?.memory_bytes;
@@ -49,7 +49,7 @@ impl EmbeddedDriver {
     pub(crate) async fn list_processes(&self, task: TaskId, ps_args: &str) -> Result<Processes, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
         let what = "failed to find the processes of the container";
-        if !matches!(read_state(&directory).map_err(failed(what))?, Life::Running(_)) {
+        if !matches!(read_state(&directory).map_err(failed(what))?, RunState::Running(_)) {
             return Err(not_running(&bundle.container_id));
         }
         let pids = cgroup::processes(&bundle.cgroup).map_err(failed(what))?;

@@ -11,21 +11,21 @@ use crate::driver::{DriverError, Processes};
 use crate::embedded::error::failed;
 
 /// Time limit for `ps`.
-const PS_MAX: Duration = Duration::from_secs(10);
+const PS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default arguments of `ps`.
 const PS_ARGS: &str = "-ef";
 /// Lists these processes by `ps`. `args` are its arguments, separated by spaces; empty means `-ef`.
 pub(crate) async fn list(pids: &BTreeSet<u32>, args: &str) -> Result<Processes, DriverError> {
     let args: Vec<&str> = if args.trim().is_empty() { PS_ARGS } else { args }.split_ascii_whitespace().collect();
     check(&args)?;
-    let chosen = pids.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
-    let chosen = format!("-q{chosen}");
-    let mut refusal = String::new();
+    let pid_filter = pids.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
+    let pid_filter = format!("-q{pid_filter}");
+    let mut stderr = String::new();
     // Some arguments cannot be combined with a choice of processes. Then `ps` lists all, and the others are dropped
     // below.
-    for args in [[&args[..], &[chosen.as_str()]].concat(), args.clone()] {
+    for args in [[&args[..], &[pid_filter.as_str()]].concat(), args.clone()] {
         let run = Command::new("ps").args(&args).kill_on_drop(true).output();
-        let run = timeout(PS_MAX, run).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        let run = timeout(PS_TIMEOUT, run).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let output = run.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => DriverError::Refused("there is no ps on this node: install procps".to_owned()),
             _ => failed("failed to run ps")(error),
@@ -33,9 +33,9 @@ pub(crate) async fn list(pids: &BTreeSet<u32>, args: &str) -> Result<Processes, 
         if output.status.success() {
             return parse(&String::from_utf8_lossy(&output.stdout), pids).map_err(DriverError::Invalid);
         }
-        refusal = String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned();
+        stderr = String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned();
     }
-    Err(DriverError::Invalid(format!("ps: {refusal}")))
+    Err(DriverError::Invalid(format!("ps: {stderr}")))
 }
 
 /// Refuses to name another column PID, because that column tells the processes apart.
@@ -53,12 +53,12 @@ fn check(args: &[&str]) -> Result<(), DriverError> {
 fn parse(text: &str, pids: &BTreeSet<u32>) -> Result<Processes, String> {
     let mut lines = text.lines().filter(|line| !line.is_empty());
     let titles: Vec<String> = lines.next().unwrap_or_default().split_ascii_whitespace().map(str::to_owned).collect();
-    let place = titles.iter().position(|title| title == "PID").ok_or("Couldn't find PID field in ps output")?;
+    let pid_column = titles.iter().position(|title| title == "PID").ok_or("Couldn't find PID field in ps output")?;
     let mut rows = Vec::new();
     let mut is_ours = false;
     for line in lines {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-        let Some(pid) = fields.get(place) else { continue };
+        let Some(pid) = fields.get(pid_column) else { continue };
         if *pid != "-" {
             is_ours = pid.parse().is_ok_and(|pid| pids.contains(&pid));
         }
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn no_other_column_is_taken_for_the_process() {
+    fn no_other_column_may_be_titled_pid() {
         for (args, want) in [(&["-o", "pid=PID"][..], true), (&["-o", "ppid=PID"], false), (&["-eo", "comm"], true)] {
             assert_eq!(check(args).is_ok(), want, "{args:?}");
         }

@@ -15,13 +15,13 @@ use shoal_protocol::units::bytes_size;
 use super::lifecycle::{KILLED_CODE, kill};
 use crate::driver::DriverError;
 use crate::driver::volumes::tree_bytes;
-use crate::embedded::bundle::{Bundle, BundleDir, State};
+use crate::embedded::bundle::{Bundle, BundleDir, ProcessState};
 use crate::embedded::error::blocking;
 
 /// Shortest pause between two measurements.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// A pause is at least this many times as long as the last measurement, so that many files cost no more than few.
-const PAUSE_FACTOR: u32 = 50;
+const INTERVAL_FACTOR: u32 = 50;
 
 /// Returns once the files of a container take more than `limit_bytes`; never if that is 0.
 pub async fn exceeded(directory: &BundleDir, limit_bytes: u64) {
@@ -30,15 +30,15 @@ pub async fn exceeded(directory: &BundleDir, limit_bytes: u64) {
     }
     let mut took = Duration::ZERO;
     loop {
-        tokio::time::sleep(PAUSE_MIN.max(took * PAUSE_FACTOR)).await;
+        tokio::time::sleep(INTERVAL_MIN.max(took * INTERVAL_FACTOR)).await;
         let files = directory.path("upper");
-        let began = Instant::now();
+        let started = Instant::now();
         match blocking("failed to measure the files of a container", move || tree_bytes(&files)).await {
             Ok(bytes) if bytes > limit_bytes => return,
             Ok(_) => {}
             Err(error) => tracing::debug!(?error, "the files of a container are measured again later"),
         }
-        took = began.elapsed();
+        took = started.elapsed();
     }
 }
 
@@ -47,7 +47,7 @@ pub async fn exceeded(directory: &BundleDir, limit_bytes: u64) {
 pub async fn enforce(
     directory: &BundleDir,
     bundle: &Bundle,
-    state: &State,
+    state: &ProcessState,
     limit_bytes: u64,
 ) -> Result<(), DriverError> {
     kill(bundle, state).await?;

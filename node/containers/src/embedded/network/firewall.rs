@@ -11,7 +11,7 @@ const FIREWALLD: &str = "inet firewalld";
 const TABLES_MAX: usize = 4;
 
 /// Returns a text for the operator if a firewall seems to keep containers from other machines.
-pub(super) async fn obstacle() -> Option<String> {
+pub(super) async fn find_problem() -> Option<String> {
     let chains = nft("list chains\n").await.ok()?;
     for table in strict_tables(&chains).into_iter().take(TABLES_MAX) {
         let rules = nft(&format!("list table {table}\n")).await.ok();
@@ -42,11 +42,11 @@ fn strict_tables(chains: &str) -> Vec<String> {
 
 /// Returns the remedy for a strict table, unless its rules name the node's bridge or let packets out by an interface.
 fn advice(table: &str, rules: &str) -> Option<String> {
-    let lets_out = |rule: &str| {
+    let allows_egress = |rule: &str| {
         let rule = rule.split(" # handle ").next().unwrap_or(rule).trim();
         rule.starts_with("oifname ") && rule.ends_with(" accept") && !rule.starts_with("oifname \"lo\"")
     };
-    if rules.contains("\"shl-") || rules.lines().any(lets_out) {
+    if rules.contains("\"shl-") || rules.lines().any(allows_egress) {
         return None;
     }
     let remedy = match table {
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_named_until_it_lets_containers_out() {
+    fn a_strict_table_is_reported_unless_it_allows_egress() {
         for (table, rules, want) in [
             ("inet filter", "ct state established accept # handle 2", Some("add the rules")),
             ("inet filter", "iifname \"shl-*\" accept # handle 2", None),

@@ -38,20 +38,20 @@ use super::{Addresses, NODE_PREFIX, Network, bridge_name, firewall, table_name};
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 
 /// Interval at which the packet rules are checked even if nobody has told of a change.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Number of the routing table for all packets.
-const MAIN_ROUTES: u32 = 254;
+const MAIN_TABLE: u32 = 254;
 
 /// Number of the routing table for packets of the host itself. It is arbitrary, but the same for all nodes of a host.
-const OWN_ROUTES: u32 = 2377;
+const HOST_ONLY_TABLE: u32 = 2377;
 
 /// Pause after the rules could not be set.
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 
 /// Mark of the packets by which containers answer clients on other machines, and number of the routing table for these.
 /// It is arbitrary, but the same for all nodes of a host.
-const ANSWERS: u32 = 2378;
+const REPLY_MARK: u32 = 2378;
 
 /// Whose packets the machine forwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,16 +59,16 @@ pub(super) enum Forwarding {
     /// Those of containers: the machine did not forward any before.
     ContainersOnly,
     /// Those that other programs allow.
-    Anyone,
+    Unrestricted,
 }
 
 /// The state of the machine as far as containers need it to reach other networks.
-struct Machine {
+struct HostState {
     is_forwarding: bool,
     forwarding: Forwarding,
     has_own_rules: bool,
     /// The bridges of Docker Engine.
-    engine_bridges: Vec<String>,
+    docker_bridges: Vec<String>,
     /// The commands that add what is missing in the chain `FORWARD`.
     shared_rules: String,
 }
@@ -76,21 +76,21 @@ struct Machine {
 impl Network {
     /// Connects the containers to other networks if packet rules can be set, and isolates them if not. Returns the
     /// reason for isolating them.
-    pub(super) async fn connect_to_world(&self) -> io::Result<Option<String>> {
+    pub(super) async fn set_up_nat(&self) -> io::Result<Option<String>> {
         let mut forwarding = self.forwarding.lock().await;
-        let forwarded = async { self.forward(self.inspect_machine(*forwarding).await?).await };
+        let forwarded = async { self.forward(self.inspect_host(*forwarding).await?).await };
         let Err(error) = forwarded.await.map(|now| *forwarding = Some(now)) else {
-            self.move_route(OWN_ROUTES, MAIN_ROUTES).await?;
-            return Ok(firewall::obstacle().await);
+            self.move_route(HOST_ONLY_TABLE, MAIN_TABLE).await?;
+            return Ok(firewall::find_problem().await);
         };
-        let cut_off = async {
-            let rule = self.handle.rule().add().v4().input_interface("lo".to_owned()).table_id(OWN_ROUTES);
-            unless(EEXIST, rule.priority(OWN_ROUTES).action(RuleAction::ToTable).execute().await)?;
-            self.move_route(MAIN_ROUTES, OWN_ROUTES).await
+        let isolate = async {
+            let rule = self.handle.rule().add().v4().input_interface("lo".to_owned()).table_id(HOST_ONLY_TABLE);
+            unless(EEXIST, rule.priority(HOST_ONLY_TABLE).action(RuleAction::ToTable).execute().await)?;
+            self.move_route(MAIN_TABLE, HOST_ONLY_TABLE).await
         };
         let both =
             |other| format!("neither packet rules ({error}) nor routes ({other}) keep other machines from containers");
-        cut_off.await.map_err(|other| io::Error::other(both(other)))?;
+        isolate.await.map_err(|other| io::Error::other(both(other)))?;
         Ok(Some(format!("containers of this node reach no other networks: {error}")))
     }
 
@@ -101,22 +101,22 @@ impl Network {
         let mut rules = RuleChanges::of_packet_rules();
         let mut routing = RuleChanges::of_routing();
         tokio::spawn(async move {
-            let mut due = Instant::now() + LOOK_EVERY;
-            let mut is_well = true;
+            let mut due = Instant::now() + CHECK_INTERVAL;
+            let mut is_healthy = true;
             loop {
                 // An attempt that fails half way is a change too, and must not cause the next one at once.
-                let needs_look = tokio::select! {
+                let needs_check = tokio::select! {
                     () = sleep_until(due) => true,
-                    () = rules.changed(), if is_well => true,
-                    () = routing.changed(), if is_well => !is_forwarding().unwrap_or(true),
+                    () = rules.changed(), if is_healthy => true,
+                    () = routing.changed(), if is_healthy => !is_forwarding().unwrap_or(true),
                 };
                 let Some(network) = network.upgrade() else { return };
-                if needs_look {
-                    is_well = network.restore_rules().await;
-                    due = Instant::now() + if is_well { LOOK_EVERY } else { RETRY_AFTER };
+                if needs_check {
+                    is_healthy = network.restore_rules().await;
+                    due = Instant::now() + if is_healthy { CHECK_INTERVAL } else { RETRY_AFTER };
                 }
                 // Setting the routing rule again costs less than a look at it.
-                if network.returns_answers.load(Ordering::Relaxed) && network.keep_way_back().await.is_err() {
+                if network.is_transparent.load(Ordering::Relaxed) && network.add_return_route().await.is_err() {
                     due = due.min(Instant::now() + RETRY_AFTER);
                 }
             }
@@ -132,57 +132,57 @@ impl Network {
         let failure = self.restore(&mut forwarding).await.err();
         let failure =
             failure.map(|error| format!("containers of this node may be cut off, or open to other machines: {error}"));
-        let is_well = failure.is_none();
-        let failure = if is_well { firewall::obstacle().await } else { failure };
+        let is_healthy = failure.is_none();
+        let failure = if is_healthy { firewall::find_problem().await } else { failure };
         if let Some(failure) = failure.as_ref().filter(|failure| self.cut_off().as_ref() != Some(*failure)) {
             tracing::warn!("{failure}");
         }
-        self.set_cut_off(failure);
-        is_well
+        self.set_egress_problem(failure);
+        is_healthy
     }
 
     async fn restore(&self, forwarding: &mut Option<Forwarding>) -> io::Result<()> {
-        let machine = self.inspect_machine(*forwarding).await?;
+        let host = self.inspect_host(*forwarding).await?;
         let faults = [
-            (!machine.has_own_rules, "the packet rules of containers were removed"),
-            (!machine.shared_rules.is_empty(), "the chain FORWARD refuses packets of containers"),
-            (!machine.is_forwarding, "forwarding was turned off"),
+            (!host.has_own_rules, "the packet rules of containers were removed"),
+            (!host.shared_rules.is_empty(), "the chain FORWARD refuses packets of containers"),
+            (!host.is_forwarding, "forwarding was turned off"),
         ];
         let faults: Vec<&str> = faults.iter().filter(|(is_there, _)| *is_there).map(|(_, fault)| *fault).collect();
         if !faults.is_empty() {
             let faults = faults.join(", ");
             tracing::warn!("another program has cut off containers: {faults}; connecting them again");
-            *forwarding = Some(self.forward(machine).await?);
+            *forwarding = Some(self.forward(host).await?);
         }
         Ok(())
     }
 
     /// Has packets with the mark of answers delivered on this machine, wherever they are for. Other programs may have
     /// changed that.
-    async fn keep_way_back(&self) -> io::Result<()> {
-        let rule = self.handle.rule().add().v4().fw_mark(ANSWERS).table_id(ANSWERS).priority(ANSWERS);
+    async fn add_return_route(&self) -> io::Result<()> {
+        let rule = self.handle.rule().add().v4().fw_mark(REPLY_MARK).table_id(REPLY_MARK).priority(REPLY_MARK);
         unless(EEXIST, rule.action(RuleAction::ToTable).execute().await)?;
-        unless(EEXIST, self.handle.route().add(way_back()).execute().await)
+        unless(EEXIST, self.handle.route().add(return_route()).execute().await)
     }
 
-    /// Removes what [`Network::keep_way_back`] has set up.
-    pub(super) async fn remove_way_back(&self) {
+    /// Removes what [`Network::add_return_route`] has set up.
+    pub(super) async fn remove_return_route(&self) {
         let rules = self.handle.rule().get(IpVersion::V4).execute().try_collect::<Vec<_>>().await.unwrap_or_default();
-        for rule in rules.into_iter().filter(|rule| rule.attributes.contains(&RuleAttribute::FwMark(ANSWERS))) {
+        for rule in rules.into_iter().filter(|rule| rule.attributes.contains(&RuleAttribute::FwMark(REPLY_MARK))) {
             let _ = self.handle.rule().del(rule).execute().await; // harmless if it stays
         }
-        let _ = self.handle.route().del(way_back()).execute().await;
+        let _ = self.handle.route().del(return_route()).execute().await;
     }
 
     /// Removes the node's packet rules.
     pub(super) async fn remove_rules(&self) -> io::Result<()> {
         *self.forwarding.lock().await = None;
-        self.returns_answers.store(false, Ordering::Relaxed);
-        nft(&without_table(&table_name(self.node))).await.map(|_| ())
+        self.is_transparent.store(false, Ordering::Relaxed);
+        nft(&delete_table(&table_name(self.node))).await.map(|_| ())
     }
 
     /// Looks at the machine. `before` is whose packets it forwarded when this was last known.
-    async fn inspect_machine(&self, before: Option<Forwarding>) -> io::Result<Machine> {
+    async fn inspect_host(&self, before: Option<Forwarding>) -> io::Result<HostState> {
         let is_forwarding = is_forwarding()?;
         let own = listing(nft(&format!("list table {} {}\n", family(), table_name(self.node))).await)?;
         let chain = Chain::read(&listing(nft("list chain ip filter FORWARD\n").await)?);
@@ -190,41 +190,41 @@ impl Network {
             _ if !is_forwarding => Forwarding::ContainersOnly,
             Some(before) => before,
             None if chain.drops && chain.has_ours => Forwarding::ContainersOnly,
-            None => Forwarding::Anyone,
+            None => Forwarding::Unrestricted,
         };
         let bridges = self.other_bridges().await?;
         let shared_rules = shared_rules(&chain, is_forwarding, forwarding, &bridges);
-        let engine_bridges: Vec<String> = bridges.into_iter().filter(|name| is_of_engine(name)).collect();
-        let has_own_rules = own.contains("masquerade") && engine_bridges.iter().all(|name| own.contains(name));
-        Ok(Machine { is_forwarding, forwarding, has_own_rules, engine_bridges, shared_rules })
+        let docker_bridges: Vec<String> = bridges.into_iter().filter(|name| is_docker_bridge(name)).collect();
+        let has_own_rules = own.contains("masquerade") && docker_bridges.iter().all(|name| own.contains(name));
+        Ok(HostState { is_forwarding, forwarding, has_own_rules, docker_bridges, shared_rules })
     }
 
     /// Sets the packet rules, and only then turns on forwarding.
-    async fn forward(&self, machine: Machine) -> io::Result<Forwarding> {
-        let rules = |answers: &str| {
+    async fn forward(&self, host: HostState) -> io::Result<Forwarding> {
+        let rules = |extra_chain: &str| {
             let table = table_name(self.node);
             let bridge = bridge_name(self.node);
-            own_rules(&table, &bridge, self.subnet, answers, &machine.engine_bridges) + &machine.shared_rules
+            own_rules(&table, &bridge, self.subnet, extra_chain, &host.docker_bridges) + &host.shared_rules
         };
-        let returned = async {
-            nft(&rules(&returned_answers(&bridge_name(self.node)))).await?;
-            self.keep_way_back().await
+        let transparent = async {
+            nft(&rules(&reply_chain(&bridge_name(self.node)))).await?;
+            self.add_return_route().await
         };
         // The routing rule slows down every packet of the machine, so it is set only where it is of use.
-        let returned = if self.has_host_ports { Some(returned.await) } else { None };
-        if let Some(Err(error)) = &returned {
+        let transparent = if self.has_host_ports { Some(transparent.await) } else { None };
+        if let Some(Err(error)) = &transparent {
             tracing::warn!(%error, "tasks do not see the clients of their ports in host mode: the kernel lacks something for it");
         }
-        let returns_answers = matches!(returned, Some(Ok(())));
-        if !returns_answers {
+        let is_transparent = matches!(transparent, Some(Ok(())));
+        if !is_transparent {
             nft(&rules("")).await?;
         }
-        self.returns_answers.store(returns_answers, Ordering::Relaxed);
-        if !machine.is_forwarding {
+        self.is_transparent.store(is_transparent, Ordering::Relaxed);
+        if !host.is_forwarding {
             fs::write(FORWARDING, "1")
                 .map_err(|error| io::Error::new(error.kind(), format!("failed to turn on {FORWARDING}: {error}")))?;
         }
-        Ok(machine.forwarding)
+        Ok(host.forwarding)
     }
 
     async fn other_bridges(&self) -> io::Result<Vec<String>> {
@@ -255,9 +255,9 @@ impl Network {
 }
 
 /// Returns the route by which packets for any address stay on this machine.
-fn way_back() -> RouteMessage {
+fn return_route() -> RouteMessage {
     const LOOPBACK: u32 = 1;
-    let route = RouteMessageBuilder::<Ipv4Addr>::new().table_id(ANSWERS).output_interface(LOOPBACK);
+    let route = RouteMessageBuilder::<Ipv4Addr>::new().table_id(REPLY_MARK).output_interface(LOOPBACK);
     route.kind(RouteType::Local).scope(RouteScope::Host).build()
 }
 
@@ -278,31 +278,31 @@ fn family() -> &'static str {
 }
 
 /// Returns the commands that remove a table, even if it does not exist. Earlier versions created it for IPv4 alone.
-fn without_table(table: &str) -> String {
+fn delete_table(table: &str) -> String {
     let families: &[&str] = if family() == "ip" { &["ip"] } else { &["ip", "inet"] };
     families.iter().map(|family| format!("table {family} {table}\ndelete table {family} {table}\n")).collect()
 }
 
 /// Returns the chain that marks what containers answer to connections of the ingress from other machines' addresses.
-fn returned_answers(bridge: &str) -> String {
+fn reply_chain(bridge: &str) -> String {
     format!(
         "chain answers {{ type filter hook prerouting priority -150; policy accept;\n\
-         iifname \"{bridge}\" socket transparent 1 meta mark set {ANSWERS} accept\n}}\n"
+         iifname \"{bridge}\" socket transparent 1 meta mark set {REPLY_MARK} accept\n}}\n"
     )
 }
 
 /// Returns true if Docker Engine made the bridge: by default, or for a network, with a part of its identifier.
-fn is_of_engine(bridge: &str) -> bool {
+fn is_docker_bridge(bridge: &str) -> bool {
     let is_part = |part: &str| part.len() == 12 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
     ["docker0", "docker_gwbridge"].contains(&bridge) || bridge.strip_prefix("br-").is_some_and(is_part)
 }
 
-/// Returns the commands that replace the node's own rules. `answers` is a further chain.
-fn own_rules(table: &str, bridge: &str, subnet: Subnet, answers: &str, engine_bridges: &[String]) -> String {
-    let before = without_table(table);
+/// Returns the commands that replace the node's own rules. `extra_chain` is a further chain.
+fn own_rules(table: &str, bridge: &str, subnet: Subnet, extra_chain: &str, docker_bridges: &[String]) -> String {
+    let before = delete_table(table);
     let family = family();
     // The engine leads what comes for a published port to its container.
-    let to_engine: String = engine_bridges
+    let to_docker: String = docker_bridges
         .iter()
         .map(|other| {
             let pair = format!("iifname \"{bridge}\" oifname \"{other}\"");
@@ -311,10 +311,10 @@ fn own_rules(table: &str, bridge: &str, subnet: Subnet, answers: &str, engine_br
         .collect();
     format!(
         "{before}table {family} {table} {{\n\
-         {answers}chain postrouting {{ type nat hook postrouting priority 100; policy accept;\n\
+         {extra_chain}chain postrouting {{ type nat hook postrouting priority 100; policy accept;\n\
          ip saddr {subnet} oifname != \"{bridge}\" masquerade\n}}\n\
          chain forward {{ type filter hook forward priority 0; policy accept;\n\
-         oifname \"{bridge}\" iifname != \"{bridge}\" ct state != {{ established, related }} drop\n{to_engine}}}\n}}\n"
+         oifname \"{bridge}\" iifname != \"{bridge}\" ct state != {{ established, related }} drop\n{to_docker}}}\n}}\n"
     )
 }
 
@@ -324,7 +324,7 @@ struct Chain {
     /// True if it drops what no rule accepts.
     drops: bool,
     /// Handle of the first rule that refuses all packets that come to it.
-    refusal: Option<u32>,
+    reject_all: Option<u32>,
     /// True if it has the rules that accept packets of containers, with no such refusal before them.
     has_ours: bool,
 }
@@ -335,7 +335,7 @@ impl Chain {
         let mut chain = Self::default();
         for line in listed.lines().map(str::trim) {
             chain.drops |= line.ends_with("policy drop;");
-            chain.has_ours |= line.contains("\"shl-*\"") && chain.refusal.is_none();
+            chain.has_ours |= line.contains("\"shl-*\"") && chain.reject_all.is_none();
             let Some((rule, handle)) = line.split_once(" # handle ") else { continue };
             let words: Vec<&str> = rule.split(' ').collect();
             let verdict = match &words[..] {
@@ -343,7 +343,7 @@ impl Chain {
                 verdict => verdict,
             };
             if matches!(verdict, ["drop" | "reject", ..] | ["xt", "target", "\"REJECT\"", ..]) {
-                chain.refusal = chain.refusal.or(handle.parse().ok());
+                chain.reject_all = chain.reject_all.or(handle.parse().ok());
             }
         }
         chain
@@ -363,14 +363,14 @@ fn shared_rules(chain: &Chain, is_forwarding: bool, forwarding: Forwarding, brid
             rules += &format!("add rule ip filter FORWARD iifname \"{bridge}\" oifname \"{bridge}\" accept\n");
         }
     }
-    if (is_closed || chain.drops || chain.refusal.is_some()) && !chain.has_ours {
+    if (is_closed || chain.drops || chain.reject_all.is_some()) && !chain.has_ours {
         // These come last, so that packets that other rules forbid stay forbidden. A rule that refuses all the rest is
         // like a policy.
-        let place = chain.refusal.map_or_else(
+        let command = chain.reject_all.map_or_else(
             || "add rule ip filter FORWARD".to_owned(),
             |handle| format!("insert rule ip filter FORWARD position {handle}"),
         );
-        rules += &format!("{place} iifname \"shl-*\" accept\n{place} oifname \"shl-*\" accept\n");
+        rules += &format!("{command} iifname \"shl-*\" accept\n{command} oifname \"shl-*\" accept\n");
     }
     rules
 }
@@ -390,12 +390,12 @@ mod tests {
             ("virbr0", false),
             ("docker1", false),
         ] {
-            assert_eq!(is_of_engine(name), want, "{name}");
+            assert_eq!(is_docker_bridge(name), want, "{name}");
         }
     }
 
     #[test]
-    fn a_slow_machine_is_not_taken_for_one_without_rules() {
+    fn an_nft_timeout_is_not_an_empty_rule_set() {
         assert_eq!(listing(Err(io::Error::other("nft: No such file or directory"))).unwrap(), "");
         assert_eq!(listing(Err(io::ErrorKind::TimedOut.into())).unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
@@ -415,20 +415,34 @@ mod tests {
         let reject = "counter packets 7 bytes 9 reject with icmp type host-prohibited";
         let last = Some("add rule ip filter FORWARD");
         let before_3 = Some("insert rule ip filter FORWARD position 3");
-        use Forwarding::{Anyone, ContainersOnly};
+        use Forwarding::{ContainersOnly, Unrestricted};
         for (name, chain, is_forwarding, forwarding, drops, accepts) in [
             ("nobody forwards", String::new(), false, ContainersOnly, true, last),
             ("a firewall without forwarding", chain("accept", &[]), false, ContainersOnly, true, last),
-            ("a router without a firewall", String::new(), true, Anyone, false, None),
-            ("a router with a firewall", chain("accept", &[docker]), true, Anyone, false, None),
-            ("Docker Engine", chain("drop", &[docker]), true, Anyone, false, last),
-            ("another node was first", chain("drop", &ours), true, Anyone, false, None),
+            ("a router without a firewall", String::new(), true, Unrestricted, false, None),
+            ("a router with a firewall", chain("accept", &[docker]), true, Unrestricted, false, None),
+            ("Docker Engine", chain("drop", &[docker]), true, Unrestricted, false, last),
+            ("another node was first", chain("drop", &ours), true, Unrestricted, false, None),
             ("another node is just about to forward", chain("drop", &ours), false, ContainersOnly, true, None),
-            ("a firewall that ends with a refusal", chain("accept", &[docker, reject]), true, Anyone, false, before_3),
-            ("the same without a reason", chain("accept", &[docker, drop]), true, Anyone, false, before_3),
-            ("our rules before it", chain("accept", &[ours[0], ours[1], drop]), true, Anyone, false, None),
-            ("our rules after it", chain("drop", &[docker, drop, ours[0], ours[1]]), true, Anyone, false, before_3),
-            ("a refusal of some", chain("accept", &["ip saddr 10.0.0.1 drop"]), true, Anyone, false, None),
+            (
+                "a firewall that ends with a refusal",
+                chain("accept", &[docker, reject]),
+                true,
+                Unrestricted,
+                false,
+                before_3,
+            ),
+            ("the same without a reason", chain("accept", &[docker, drop]), true, Unrestricted, false, before_3),
+            ("our rules before it", chain("accept", &[ours[0], ours[1], drop]), true, Unrestricted, false, None),
+            (
+                "our rules after it",
+                chain("drop", &[docker, drop, ours[0], ours[1]]),
+                true,
+                Unrestricted,
+                false,
+                before_3,
+            ),
+            ("a refusal of some", chain("accept", &["ip saddr 10.0.0.1 drop"]), true, Unrestricted, false, None),
             ("a firewall was loaded later", chain("accept", &[docker]), true, ContainersOnly, true, last),
             ("all rules were flushed", String::new(), true, ContainersOnly, true, last),
             ("the operator changed the policy", chain("accept", &ours), true, ContainersOnly, false, None),

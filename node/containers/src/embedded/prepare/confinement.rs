@@ -24,7 +24,7 @@ const NAME: &str = "shoal-container";
 const PROFILE: &str = include_str!("confinement/profile");
 
 /// Timeout for compiling the profile.
-const LOAD_MAX: Duration = Duration::from_secs(30);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Files with the machine's limits on processes.
 const LIMITS: [&str; 2] = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
@@ -41,8 +41,8 @@ pub struct Confinement {
 impl Confinement {
     /// Loads the profile into the kernel. `processes` is the limit that the operator chose; 0 means half of what the
     /// machine can have.
-    pub async fn of_machine(data_dir: &Path, processes: u64) -> Self {
-        let profile = match load(data_dir).await {
+    pub async fn load(data_dir: &Path, processes: u64) -> Self {
+        let profile = match load_profile(data_dir).await {
             Ok(is_loaded) => is_loaded.then(|| NAME.to_owned()),
             Err(error) => {
                 tracing::warn!(%error, "containers run without a profile of AppArmor; install the package apparmor");
@@ -50,26 +50,26 @@ impl Confinement {
             }
         };
         let limits = LIMITS.map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
-        Self { profile, processes: if processes > 0 { processes } else { half(limits) } }
+        Self { profile, processes: if processes > 0 { processes } else { default_pids_limit(limits) } }
     }
 
     /// Returns the container with these restrictions.
     pub fn apply(&self, bundle: Bundle) -> Bundle {
         let spec = &bundle.plan.spec;
-        let is_free = capabilities::granted(spec, false).contains(&"CAP_SYS_ADMIN")
+        let is_unconfined = capabilities::granted(spec, false).contains(&"CAP_SYS_ADMIN")
             || spec.privileges.is_some_and(|privileges| privileges.is_without_app_armor());
-        let profile = self.profile.clone().filter(|_| !is_free);
+        let profile = self.profile.clone().filter(|_| !is_unconfined);
         Bundle { profile, processes: self.processes, ..bundle }
     }
 }
 
 /// Returns half of the smallest limit, so that one container cannot keep others from starting a process.
-fn half(limits: [Option<u64>; 2]) -> u64 {
+fn default_pids_limit(limits: [Option<u64>; 2]) -> u64 {
     limits.into_iter().flatten().min().map_or(0, |limit| (limit / 2).max(1))
 }
 
 /// Replaces the profile in the kernel by this version's. Returns false if the kernel has no AppArmor.
-async fn load(data_dir: &Path) -> io::Result<bool> {
+async fn load_profile(data_dir: &Path) -> io::Result<bool> {
     if !apparmor::is_enabled().unwrap_or(false) {
         return Ok(false);
     }
@@ -77,7 +77,7 @@ async fn load(data_dir: &Path) -> io::Result<bool> {
     fs::write(&file, PROFILE)?;
     let mut command = Command::new("apparmor_parser");
     command.args(["--replace", "--skip-cache"]).arg(&file).kill_on_drop(true);
-    let output = timeout(LOAD_MAX, command.output()).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    let output = timeout(LOAD_TIMEOUT, command.output()).await.map_err(|_| io::ErrorKind::TimedOut)??;
     if output.status.success() {
         return Ok(true);
     }
@@ -89,14 +89,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_takes_half_of_the_processes() {
+    fn the_default_pids_limit_is_half_of_the_hosts() {
         for (limits, want) in [
             ([Some(4_194_304), Some(7_000)], 3_500),
             ([Some(32_768), None], 16_384),
             ([Some(1), Some(9)], 1),
             ([None, None], 0),
         ] {
-            assert_eq!(half(limits), want, "{limits:?}");
+            assert_eq!(default_pids_limit(limits), want, "{limits:?}");
         }
     }
 }

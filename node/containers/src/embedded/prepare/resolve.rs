@@ -38,29 +38,29 @@ pub fn resolve(
     let architecture = image.config.architecture.as_str();
     // Tools that put images together from archives name neither.
     if !["", "linux"].contains(&os) || !["", platform_architecture()].contains(&architecture) {
-        let own = platform_architecture();
+        let native = platform_architecture();
         return Err(DriverError::Refused(format!(
-            "image {} is for {os}/{architecture}, this node is linux/{own}",
+            "image {} is for {os}/{architecture}, this node is linux/{native}",
             plan.spec.image
         )));
     }
     let defaults = image.config.config.clone().unwrap_or_default();
-    let chosen = |wanted: &str, default: Option<String>, last: &str| {
-        let given = (!wanted.is_empty()).then(|| wanted.to_owned());
+    let first_set = |requested: &str, default: Option<String>, last: &str| {
+        let given = (!requested.is_empty()).then(|| requested.to_owned());
         given.or(default.filter(|text| !text.is_empty())).unwrap_or_else(|| last.to_owned())
     };
     let args = arguments(plan, defaults.entrypoint, defaults.cmd);
     if args.is_empty() {
         return Err(DriverError::Invalid("no command specified".to_owned()));
     }
-    let hostname = chosen(&plan.spec.hostname, None, &default_hostname(plan, config));
+    let hostname = first_set(&plan.spec.hostname, None, &default_hostname(plan, config));
     if hostname.len() > HOSTNAME_BYTES_MAX {
         return Err(DriverError::Invalid(format!("host name '{hostname}' exceeds {HOSTNAME_BYTES_MAX} bytes")));
     }
-    let dir = directory(&chosen(&plan.spec.dir, defaults.working_dir, "/"))?;
-    let of_terminal = plan.spec.tty.then(|| "TERM=xterm".to_owned());
-    let of_image: Vec<String> = of_terminal.into_iter().chain(defaults.env.unwrap_or_default()).collect();
-    let env = environment(&hostname, &of_image, &plan.spec.env);
+    let dir = directory(&first_set(&plan.spec.dir, defaults.working_dir, "/"))?;
+    let term = plan.spec.tty.then(|| "TERM=xterm".to_owned());
+    let from_image: Vec<String> = term.into_iter().chain(defaults.env.unwrap_or_default()).collect();
+    let env = environment(&hostname, &from_image, &plan.spec.env);
     let image_check: Option<Healthcheck> = match defaults.healthcheck {
         Some(check) => serde_json::from_value(check)
             .map_err(|error| DriverError::Invalid(format!("cannot read the health check of the image: {error}")))?,
@@ -88,7 +88,7 @@ pub fn resolve(
         args,
         env,
         dir,
-        user: chosen(&plan.spec.user, defaults.user, ""),
+        user: first_set(&plan.spec.user, defaults.user, ""),
         hostname,
         exposed: exposed(defaults.exposed_ports.as_ref()),
         health,
@@ -102,17 +102,17 @@ pub fn resolve(
         cgroup: format!("{}/{}", node_group(config.node), plan.task),
         profile: None,
         processes: 0,
-        standing: None,
+        standalone: None,
         plan,
     })
 }
 
 /// Returns the number of the signal that asks the container to end. As with Docker, one of the image that does not
 /// exist is passed over.
-fn stop_signal(wanted: &str, of_image: Option<&str>) -> Result<i32, DriverError> {
-    match wanted {
-        "" => Ok(of_image.and_then(parse_signal).unwrap_or(libc::SIGTERM)),
-        _ => parse_signal(wanted).ok_or_else(|| DriverError::Invalid(format!("invalid signal: {wanted}"))),
+fn stop_signal(requested: &str, from_image: Option<&str>) -> Result<i32, DriverError> {
+    match requested {
+        "" => Ok(from_image.and_then(parse_signal).unwrap_or(libc::SIGTERM)),
+        _ => parse_signal(requested).ok_or_else(|| DriverError::Invalid(format!("invalid signal: {requested}"))),
     }
 }
 
@@ -122,7 +122,7 @@ fn directory(dir: &str) -> Result<String, DriverError> {
         let text = format!("the working directory '{dir}' is invalid, it needs to be an absolute path");
         return Err(DriverError::Invalid(text));
     }
-    Ok(cleaned(dir).to_string_lossy().into_owned())
+    Ok(clean_path(dir).to_string_lossy().into_owned())
 }
 
 /// Returns mounts of unnamed volumes for the directories that an image declares as such.
@@ -133,7 +133,7 @@ fn directory(dir: &str) -> Result<String, DriverError> {
 fn image_volumes(declared: impl Iterator<Item = String>, mounts: &[Mount]) -> Vec<Mount> {
     let targets = mounts.iter().map(|mount| mount.target.as_str()).chain(["/dev", "/proc", "/sys"]);
     let is_covered = |path: &Path| targets.clone().any(|target| path.starts_with(target));
-    let mut paths: Vec<PathBuf> = declared.map(|path| cleaned(&path)).filter(|path| !is_covered(path)).collect();
+    let mut paths: Vec<PathBuf> = declared.map(|path| clean_path(&path)).filter(|path| !is_covered(path)).collect();
     paths.sort_unstable();
     paths.dedup();
     let volume = |path: PathBuf| Mount {
@@ -145,7 +145,7 @@ fn image_volumes(declared: impl Iterator<Item = String>, mounts: &[Mount]) -> Ve
 }
 
 /// Returns a path as an absolute one, without `.`, `..` and doubled slashes.
-pub(crate) fn cleaned(path: &str) -> PathBuf {
+pub(crate) fn clean_path(path: &str) -> PathBuf {
     let mut clean = PathBuf::from("/");
     for part in Path::new(path).components() {
         match part {
@@ -189,26 +189,26 @@ fn default_hostname(plan: &ContainerPlan, config: &EmbeddedConfig) -> String {
 
 /// Returns the environment. The service's variables replace the image's, and both replace the first two. Of equal names
 /// the last one counts. A name without a value removes what it would replace. Source: moby, `ReplaceOrAppendEnvValues`.
-fn environment(hostname: &str, image: &[String], wanted: &[String]) -> Vec<String> {
+fn environment(hostname: &str, image: &[String], requested: &[String]) -> Vec<String> {
     fn name(variable: &str) -> &str {
         variable.split('=').next().unwrap_or_default()
     }
     let mut env = vec![Some(format!("PATH={PATH_DEFAULT}")), Some(format!("HOSTNAME={hostname}"))];
-    let mut places = BTreeMap::from([("PATH", 0), ("HOSTNAME", 1)]);
-    let replaced: BTreeSet<&str> = wanted.iter().map(|variable| name(variable)).collect();
-    let of_image = image.iter().filter(|variable| !replaced.contains(name(variable)));
-    for variable in of_image.chain(wanted).filter(|variable| !name(variable).is_empty()) {
+    let mut indexes = BTreeMap::from([("PATH", 0), ("HOSTNAME", 1)]);
+    let replaced: BTreeSet<&str> = requested.iter().map(|variable| name(variable)).collect();
+    let from_image = image.iter().filter(|variable| !replaced.contains(name(variable)));
+    for variable in from_image.chain(requested).filter(|variable| !name(variable).is_empty()) {
         let name = name(variable);
         if variable.contains('=') {
-            match places.get(name) {
-                Some(&place) => env[place] = Some(variable.clone()),
+            match indexes.get(name) {
+                Some(&index) => env[index] = Some(variable.clone()),
                 None => {
-                    places.insert(name, env.len());
+                    indexes.insert(name, env.len());
                     env.push(Some(variable.clone()));
                 }
             }
         } else if ["PATH", "HOSTNAME"].contains(&name) {
-            places.remove(name).into_iter().for_each(|place| env[place] = None);
+            indexes.remove(name).into_iter().for_each(|index| env[index] = None);
         }
     }
     let mut env: Vec<String> = env.into_iter().flatten().collect();
@@ -229,7 +229,7 @@ mod tests {
     ///
     /// Guards against CVE-2026-47262: an image's text costs the daemon its time.
     #[test]
-    fn many_variables_take_no_longer_than_they_are() {
+    fn merging_many_variables_is_not_quadratic() {
         let image: Vec<String> = (0..200_000).map(|number| format!("V{number}=")).collect();
         assert_eq!(environment("web", &image, &image).len(), image.len() + 2);
     }
@@ -244,15 +244,15 @@ mod tests {
     }
 
     #[test]
-    fn a_signal_that_does_not_exist_is_only_refused_to_the_service() {
-        for (wanted, of_image, want) in [
+    fn an_invalid_stop_signal_fails_a_service_but_not_an_image() {
+        for (requested, from_image, want) in [
             ("", None, Some(15)),
             ("", Some("SIGQUIT"), Some(3)),
             ("", Some("SIGBYE"), Some(15)),
             ("INT", Some("SIGQUIT"), Some(2)),
             ("SIGBYE", Some("SIGQUIT"), None),
         ] {
-            assert_eq!(stop_signal(wanted, of_image).ok(), want, "{wanted:?} {of_image:?}");
+            assert_eq!(stop_signal(requested, from_image).ok(), want, "{requested:?} {from_image:?}");
         }
     }
 

@@ -50,8 +50,8 @@ impl Default for LogLimits {
 /// Refuses settings that this driver or this node does not support.
 pub fn check(plan: &ContainerPlan, is_privileged: bool) -> Result<(), DriverError> {
     let settings = &plan.spec;
-    let of_network = settings.sysctls.keys().find(|name| name.starts_with("net."));
-    if let Some(name) = of_network.filter(|_| plan.network == NodeNetwork::Host) {
+    let network_sysctl = settings.sysctls.keys().find(|name| name.starts_with("net."));
+    if let Some(name) = network_sysctl.filter(|_| plan.network == NodeNetwork::Host) {
         return Err(DriverError::Invalid(format!("sysctl \"{name}\" is not allowed in the network of the host")));
     }
     if settings.mounts.iter().any(Mount::needs_engine) {
@@ -104,8 +104,8 @@ fn is_static(path: &Path) -> bool {
     let table = u32_at(32) as usize;
     let size = u16_at(54);
     let count = u16_at(56);
-    let asks_for_loader = (0..count).any(|index| u32_at(table.saturating_add(index * size)) == INTERPRETER);
-    program.starts_with(b"\x7fELF\x02\x01") && !asks_for_loader
+    let has_interpreter = (0..count).any(|index| u32_at(table.saturating_add(index * size)) == INTERPRETER);
+    program.starts_with(b"\x7fELF\x02\x01") && !has_interpreter
 }
 
 /// Returns the limits for a container's stored output. Source: Docker, logging drivers `json-file` and `none`.
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn only_parameters_of_own_namespaces_are_set() {
+    fn only_namespaced_sysctls_are_allowed() {
         for (name, want) in [
             ("net.ipv4.ip_forward", true),
             ("fs.mqueue.msg_max", true),

@@ -26,19 +26,19 @@ const MODE: Mode = Mode::RUSR.union(Mode::XUSR);
 const SEALS: SealFlags = SealFlags::WRITE.union(SealFlags::SHRINK).union(SealFlags::GROW).union(SealFlags::SEAL);
 
 /// Number of bytes that are compared at a time.
-const COMPARED_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// A program in memory that cannot be changed.
 #[derive(Debug)]
-pub struct SealedProgram(File);
+pub struct SealedExe(File);
 
-impl SealedProgram {
+impl SealedExe {
     /// Returns a copy of a program: the one that a process in `running` runs from if there is any, else a new one.
     pub fn copy_of(program: &Path, running: impl IntoIterator<Item = u32>) -> io::Result<Self> {
         let file = File::open(program)?;
         for pid in running {
             if let Ok(copy) = Self::of_process(&pid.to_string())
-                && is_same(&file, &copy.0)?
+                && has_same_content(&file, &copy.0)?
             {
                 return Ok(copy);
             }
@@ -73,31 +73,31 @@ impl SealedProgram {
         let _ = fcntl_add_seals(&copy, SealFlags::EXEC);
         fcntl_add_seals(&copy, SEALS)?;
         // A file that is open for writing cannot be executed, so it is opened again.
-        File::open(path_of(&copy)).map(Self)
+        File::open(fd_path(&copy)).map(Self)
     }
 
     /// Returns the path by which child processes of this one can execute the program.
     pub fn path(&self) -> PathBuf {
         // If the kernel has no seal for the right to execute, a container may have taken that away.
         let _ = fchmod(&self.0, MODE);
-        path_of(&self.0)
+        fd_path(&self.0)
     }
 }
 
-fn path_of(file: &File) -> PathBuf {
+fn fd_path(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
-fn is_same(one: &File, other: &File) -> io::Result<bool> {
+fn has_same_content(one: &File, other: &File) -> io::Result<bool> {
     let bytes = one.metadata()?.len();
     if other.metadata()?.len() != bytes {
         return Ok(false);
     }
-    let mut left = vec![0; COMPARED_BYTES];
-    let mut right = vec![0; COMPARED_BYTES];
+    let mut left = vec![0; CHUNK_BYTES];
+    let mut right = vec![0; CHUNK_BYTES];
     let mut at = 0;
     while at < bytes {
-        let count = usize::try_from(bytes - at).unwrap_or(COMPARED_BYTES).min(COMPARED_BYTES);
+        let count = usize::try_from(bytes - at).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
         one.read_exact_at(&mut left[..count], at)?;
         other.read_exact_at(&mut right[..count], at)?;
         if left[..count] != right[..count] {
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn a_copy_is_executed_and_never_changed() {
-        let program = SealedProgram::copy_of(Path::new("/bin/sh"), []).unwrap();
+        let program = SealedExe::copy_of(Path::new("/bin/sh"), []).unwrap();
         let output = Command::new(program.path()).args(["-c", "echo works"]).output().unwrap();
         assert_eq!(output.stdout, b"works\n");
         let before = fs::read(program.path()).unwrap();
@@ -132,20 +132,20 @@ mod tests {
     fn a_running_copy_is_used_again_if_it_is_the_same_program() {
         let sleep = Path::new("/bin/sleep");
         let other = Path::new("/bin/sh");
-        let first = SealedProgram::copy_of(sleep, []).unwrap();
-        let inode = |program: &SealedProgram| rustix::fs::fstat(&program.0).unwrap().st_ino;
+        let first = SealedExe::copy_of(sleep, []).unwrap();
+        let inode = |program: &SealedExe| rustix::fs::fstat(&program.0).unwrap().st_ino;
         let start = |program: &Path| Command::new(program).arg("1000").stdin(Stdio::null()).spawn().unwrap();
         let mut sealed = start(&first.path());
         let mut plain = start(sleep);
         let running = [plain.id(), sealed.id()];
-        let again = SealedProgram::copy_of(sleep, running);
-        let different = SealedProgram::copy_of(other, running);
+        let again = SealedExe::copy_of(sleep, running);
+        let different = SealedExe::copy_of(other, running);
         for child in [&mut sealed, &mut plain] {
             child.kill().unwrap();
             child.wait().unwrap();
         }
         assert_eq!(inode(&again.unwrap()), inode(&first));
         assert_ne!(inode(&different.unwrap()), inode(&first));
-        assert!(SealedProgram::current().is_err(), "tests are run from a file");
+        assert!(SealedExe::current().is_err(), "tests are run from a file");
     }
 }

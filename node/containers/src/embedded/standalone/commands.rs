@@ -10,99 +10,100 @@ use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{ObjectId, TaskId};
 use tokio::sync::oneshot;
 
-use super::{Fate, Own};
+use super::{Container, Fate};
 use crate::driver::by_hand::{Attached, ByHand, Wish};
 use crate::driver::keeper::{Condition, Keeper, LocalNetwork, Move, NewContainer, Stopping, Surroundings, Update};
 use crate::driver::{DriverError, Exit};
 use crate::embedded::EmbeddedDriver;
-use crate::embedded::bundle::{Bundle, State};
-use crate::embedded::cgroup::Bounds;
+use crate::embedded::bundle::{Bundle, ProcessState};
+use crate::embedded::cgroup::CgroupLimits;
 use crate::embedded::container::attach;
-use crate::embedded::container::lifecycle::{self, Life};
-use crate::embedded::container::ops::number_of;
+use crate::embedded::container::lifecycle::{self, RunState};
+use crate::embedded::container::ops::signal_number;
 use crate::embedded::error::blocking;
 
 /// Upper bound on the clients that wait for the start of a container.
-const EARLY_MAX: usize = 16;
+const PENDING_ATTACHES_MAX: usize = 16;
 
 #[async_trait]
 impl Keeper for EmbeddedDriver {
-    fn serve(self: Arc<Self>, surroundings: Surroundings) -> BoxFuture<'static, ()> {
-        self.watch_all(surroundings).boxed()
+    fn serve(self: Arc<Self>, hooks: Surroundings) -> BoxFuture<'static, ()> {
+        self.watch_all(hooks).boxed()
     }
 
     async fn create(&self, new: NewContainer) -> Result<(), DriverError> {
-        self.make(new).await
+        self.create_container(new).await
     }
 
     async fn start(&self, task: TaskId) -> Result<bool, DriverError> {
-        let own = self.kept.own(task)?;
-        let mut turn = own.turn().await?;
-        if let Life::Running(_) = self.settle(&own).await? {
+        let container = self.standalone.get(task)?;
+        let mut turn = container.lock().await?;
+        if let RunState::Running(_) = self.settle(&container).await? {
             return Ok(false);
         }
-        own.change(|_, standing| (standing.was_started, standing.is_stopped, standing.restarts) = (true, false, 0))
+        container
+            .update_bundle(|_, record| (record.was_started, record.is_stopped, record.restarts) = (true, false, 0))
             .await?;
-        let Err(error) = self.launch(&own, std::mem::take(&mut turn)).await else { return Ok(true) };
+        let Err(error) = self.launch(&container, std::mem::take(&mut turn)).await else { return Ok(true) };
         // The user sees the error, so nothing tries again behind their back.
-        own.change(|_, standing| standing.is_stopped = true).await?;
+        container.update_bundle(|_, record| record.is_stopped = true).await?;
         Err(error)
     }
 
-    async fn stop(&self, task: TaskId, how: &Stopping) -> Result<bool, DriverError> {
-        let own = self.kept.own(task)?;
-        let mut bundle = Bundle::clone(&own.bundle());
-        bundle.stop_signal = how.signal.as_deref().map_or(Ok(bundle.stop_signal), number_of)?;
-        bundle.plan.stop_grace = how.grace.unwrap_or(bundle.plan.stop_grace);
-        let Some(state) = self.mark_stopped(&own).await? else { return Ok(false) };
-        self.kept.tell_of(&own, "kill", &[("signal", bundle.stop_signal.to_string())]);
+    async fn stop(&self, task: TaskId, options: &Stopping) -> Result<bool, DriverError> {
+        let container = self.standalone.get(task)?;
+        let mut bundle = Bundle::clone(&container.bundle());
+        bundle.stop_signal = options.signal.as_deref().map_or(Ok(bundle.stop_signal), signal_number)?;
+        bundle.plan.stop_grace = options.grace.unwrap_or(bundle.plan.stop_grace);
+        let Some(state) = self.mark_stopped(&container).await? else { return Ok(false) };
+        self.standalone.emit_event(&container, "kill", &[("signal", bundle.stop_signal.to_string())]);
         // Not in its turn, so that another client can kill it during its grace.
         lifecycle::stop(&bundle, &state).await?;
-        self.await_settled(&own).await?;
-        self.kept.tell_of(&own, "stop", &[]);
+        self.await_settled(&container).await?;
+        self.standalone.emit_event(&container, "stop", &[]);
         Ok(true)
     }
 
-    async fn restart(&self, task: TaskId, how: &Stopping) -> Result<(), DriverError> {
-        let own = self.kept.own(task)?;
-        own.fate.send_modify(|fate| fate.restarting += 1);
+    async fn restart(&self, task: TaskId, options: &Stopping) -> Result<(), DriverError> {
+        let container = self.standalone.get(task)?;
+        container.fate.send_modify(|fate| fate.restarting += 1);
         let restarted = async {
-            Keeper::stop(self, task, how).await?;
+            Keeper::stop(self, task, options).await?;
             Keeper::start(self, task).await
         }
         .await;
-        own.fate.send_modify(|fate| fate.restarting -= 1);
-        own.woken.notify_one();
-        restarted.map(|_| self.kept.tell_of(&own, "restart", &[]))
+        container.fate.send_modify(|fate| fate.restarting -= 1);
+        container.wake_watcher.notify_one();
+        restarted.map(|_| self.standalone.emit_event(&container, "restart", &[]))
     }
 
     async fn kill(&self, task: TaskId, signal: &str) -> Result<(), DriverError> {
-        let own = self.kept.own(task)?;
-        let number = number_of(signal)?;
-        if [libc::SIGKILL, own.bundle().stop_signal].contains(&number) {
-            self.mark_stopped(&own).await?;
+        let container = self.standalone.get(task)?;
+        let number = signal_number(signal)?;
+        if [libc::SIGKILL, container.bundle().stop_signal].contains(&number) {
+            self.mark_stopped(&container).await?;
         }
-        if own.is_running() {
-            self.kept.tell_of(&own, "kill", &[("signal", number.to_string())]);
+        if container.is_running() {
+            self.standalone.emit_event(&container, "kill", &[("signal", number.to_string())]);
         }
         self.storage.signal(task, signal).await?;
-        if number == libc::SIGKILL { self.await_settled(&own).await } else { Ok(()) }
+        if number == libc::SIGKILL { self.await_settled(&container).await } else { Ok(()) }
     }
 
     async fn remove(&self, task: TaskId, force: bool, volumes: bool) -> Result<(), DriverError> {
-        let own = self.kept.own(task)?;
-        let mut turn = own.turn().await?;
-        let bundle = own.bundle();
-        let standing = own.standing();
-        let state = match self.settle(&own).await? {
-            Life::Running(_) if !force => Some("running"),
-            Life::Ended(record) if !force && standing.restarts_after(record.code) => Some("restarting"),
-            Life::Running(state) => {
-                self.kept.tell_of(&own, "kill", &[("signal", libc::SIGKILL.to_string())]);
+        let container = self.standalone.get(task)?;
+        let mut turn = container.lock().await?;
+        let bundle = container.bundle();
+        let record = container.record();
+        let state = match self.settle(&container).await? {
+            RunState::Running(_) if !force => Some("running"),
+            RunState::Exited(exit) if !force && record.restarts_after(exit.code) => Some("restarting"),
+            RunState::Running(state) => {
+                self.standalone.emit_event(&container, "kill", &[("signal", libc::SIGKILL.to_string())]);
                 lifecycle::kill(&bundle, &state).await?;
-                self.settle(&own).await.map(|_| None)?
+                self.settle(&container).await.map(|_| None)?
             }
-            Life::Created | Life::Ended(_) => None,
+            RunState::Created | RunState::Exited(_) => None,
         };
         if let Some(state) = state {
             return Err(DriverError::Refused(format!(
@@ -111,53 +112,53 @@ impl Keeper for EmbeddedDriver {
             )));
         }
         turn.clear();
-        self.destroy(&own, volumes).await
+        self.destroy(&container, volumes).await
     }
 
     async fn pause(&self, task: TaskId, is_paused: bool) -> Result<(), DriverError> {
-        let own = self.kept.own(task)?;
-        let _turn = own.turn().await?;
+        let container = self.standalone.get(task)?;
+        let _locked = container.lock().await?;
         self.storage.pause(task, is_paused).await?;
-        self.kept.tell_of(&own, if is_paused { "pause" } else { "unpause" }, &[]);
+        self.standalone.emit_event(&container, if is_paused { "pause" } else { "unpause" }, &[]);
         Ok(())
     }
 
     async fn update(&self, task: TaskId, change: Update) -> Result<(), DriverError> {
-        let own = self.kept.own(task)?;
-        let _turn = own.turn().await?;
-        let life = self.settle(&own).await?;
-        let before = own.bundle();
-        let mut standing = own.standing();
+        let container = self.standalone.get(task)?;
+        let _locked = container.lock().await?;
+        let life = self.settle(&container).await?;
+        let before = container.bundle();
+        let mut record = container.record();
         // A new policy holds from the next end on.
-        standing.is_stopped |= matches!(&life, Life::Ended(record) if !standing.restarts_after(record.code));
+        record.is_stopped |= matches!(&life, RunState::Exited(exit) if !record.restarts_after(exit.code));
         let mut limits = before.plan.limits.clone();
-        change(&mut limits, &mut standing.settings).map_err(DriverError::Invalid)?;
-        let old = before.bounds();
-        let new = Bounds::new(&limits, before.processes);
-        let set = async |to: Bounds, from: Bounds| {
+        change(&mut limits, &mut record.settings).map_err(DriverError::Invalid)?;
+        let old = before.cgroup_limits();
+        let new = CgroupLimits::new(&limits, before.processes);
+        let set = async |to: CgroupLimits, from: CgroupLimits| {
             let group = before.cgroup.clone();
-            let runs = matches!(life, Life::Running(_));
+            let runs = matches!(life, RunState::Running(_));
             blocking("failed to change the limits", move || if runs { to.set(&from, &group) } else { Ok(()) }).await
         };
         let changed = async {
             set(new, old).await?;
-            own.change(|bundle, stored| (bundle.plan.limits, *stored) = (limits, standing)).await
+            container.update_bundle(|bundle, stored| (bundle.plan.limits, *stored) = (limits, record)).await
         };
         if let Err(error) = changed.await {
             let _ = set(old, new).await; // the first error is the useful one
             return Err(error);
         }
-        own.woken.notify_one();
-        self.kept.tell_of(&own, "update", &[]);
+        container.wake_watcher.notify_one();
+        self.standalone.emit_event(&container, "update", &[]);
         Ok(())
     }
 
     async fn rename(&self, task: TaskId, name: &str) -> Result<(), DriverError> {
-        self.give_name(&*self.kept.own(task)?, name).await
+        self.rename_container(&*self.standalone.get(task)?, name).await
     }
 
     fn wait(&self, task: TaskId, condition: Condition) -> Result<BoxFuture<'static, Exit>, DriverError> {
-        let mut fate = self.kept.own(task)?.fate.subscribe();
+        let mut fate = self.standalone.get(task)?.fate.subscribe();
         let Fate { is_running, exits, .. } = *fate.borrow();
         let is_met = move |fate: &Fate| match condition {
             _ if fate.is_removed => true,
@@ -172,29 +173,31 @@ impl Keeper for EmbeddedDriver {
         Ok(wait.boxed())
     }
 
-    async fn attach(&self, task: TaskId, wish: Wish) -> Result<BoxFuture<'static, Option<Attached>>, DriverError> {
-        let own = self.kept.own(task)?;
-        let mut turn = own.turn().await?;
-        self.kept.tell_of(&own, "attach", &[]);
-        if let Life::Running(_) = self.settle(&own).await? {
-            let attached = self.storage.attach(task, wish).await?;
+    async fn attach(&self, task: TaskId, options: Wish) -> Result<BoxFuture<'static, Option<Attached>>, DriverError> {
+        let container = self.standalone.get(task)?;
+        let mut turn = container.lock().await?;
+        self.standalone.emit_event(&container, "attach", &[]);
+        if let RunState::Running(_) = self.settle(&container).await? {
+            let attached = self.storage.attach(task, options).await?;
             return Ok(std::future::ready(Some(attached)).boxed());
         }
         turn.retain(|(_, client)| !client.is_closed());
-        if turn.len() >= EARLY_MAX {
-            return Err(DriverError::Refused(format!("{EARLY_MAX} clients wait for the container, and no more may")));
+        if turn.len() >= PENDING_ATTACHES_MAX {
+            return Err(DriverError::Refused(format!(
+                "{PENDING_ATTACHES_MAX} clients wait for the container, and no more may"
+            )));
         }
         let (client, socket) = oneshot::channel();
-        turn.push((wish, client));
-        Ok(async move { attach::hear(socket.await.ok()?).await.ok() }.boxed())
+        turn.push((options, client));
+        Ok(async move { attach::read_reply(socket.await.ok()?).await.ok() }.boxed())
     }
 
     async fn rewire(&self, task: TaskId, change: Move) -> Result<(), DriverError> {
-        self.change_networks(&*self.kept.own(task)?, change).await
+        self.change_networks(&*self.standalone.get(task)?, change).await
     }
 
     fn networks(&self) -> Vec<LocalNetwork> {
-        self.kept.bridges.all()
+        self.standalone.networks.all()
     }
 
     async fn create_network(&self, request: NetworkRequest, taken: Vec<Subnet>) -> Result<ObjectId, DriverError> {
@@ -202,26 +205,26 @@ impl Keeper for EmbeddedDriver {
     }
 
     async fn remove_network(&self, network: ObjectId) -> Result<(), DriverError> {
-        self.drop_network(network).await
+        self.delete_network(network).await
     }
 }
 
 impl EmbeddedDriver {
     /// Keeps a container's policy from starting it again. Returns its processes if it runs.
-    async fn mark_stopped(&self, own: &Own) -> Result<Option<State>, DriverError> {
-        let _turn = own.turn().await?;
-        let life = self.settle(own).await?;
+    async fn mark_stopped(&self, container: &Container) -> Result<Option<ProcessState>, DriverError> {
+        let _locked = container.lock().await?;
+        let life = self.settle(container).await?;
         // A full disk must not keep a user from stopping a container that no policy starts again.
-        if own.standing().restarts_after(1) {
-            own.change(|_, standing| standing.is_stopped = true).await?;
+        if container.record().restarts_after(1) {
+            container.update_bundle(|_, record| record.is_stopped = true).await?;
         }
-        Ok(if let Life::Running(state) = life { Some(state) } else { None })
+        Ok(if let RunState::Running(state) = life { Some(state) } else { None })
     }
 
     /// Returns when a container that has ended has given back its ports.
-    async fn await_settled(&self, own: &Own) -> Result<(), DriverError> {
+    async fn await_settled(&self, container: &Container) -> Result<(), DriverError> {
         // One that has removed itself has done so.
-        let Ok(_turn) = own.turn().await else { return Ok(()) };
-        self.settle(own).await.map(drop)
+        let Ok(_locked) = container.lock().await else { return Ok(()) };
+        self.settle(container).await.map(drop)
     }
 }

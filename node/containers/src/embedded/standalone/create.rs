@@ -8,16 +8,16 @@ use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::spec::mount::{Mount, MountKind};
 use shoal_protocol::{ServiceId, TaskId};
 
-use super::endpoints::{SHORT_ID, arrange};
-use super::{Own, locked};
+use super::Container;
+use super::endpoints::{SHORT_ID_LENGTH, update_routing};
 use crate::driver::DriverError;
-use crate::driver::files::give_socket;
+use crate::driver::files::replace_docker_socket;
 use crate::driver::keeper::{NewContainer, Standing};
 use crate::driver::volumes::LABEL_ANONYMOUS;
 use crate::embedded::EmbeddedDriver;
 use crate::embedded::bundle::{self, Bundle, BundleDir};
 use crate::embedded::clock::wall_now;
-use crate::embedded::container::lifecycle::{Life, clear};
+use crate::embedded::container::lifecycle::{RunState, remove_container};
 use crate::embedded::error::blocking;
 use crate::embedded::volumes::{self, VolumeDir};
 
@@ -25,48 +25,48 @@ use crate::embedded::volumes::{self, VolumeDir};
 const CONTAINERS_MAX: usize = 1024;
 
 impl EmbeddedDriver {
-    pub(super) async fn make(&self, new: NewContainer) -> Result<(), DriverError> {
-        let surroundings = self.kept.surroundings()?;
+    pub(super) async fn create_container(&self, new: NewContainer) -> Result<(), DriverError> {
+        let hooks = self.standalone.hooks()?;
         if !self.config.overlay.leads_out() {
             let text = "an earlier version would remove the container: run 'shoal upgrade finish' first";
             return Err(DriverError::Refused(text.to_owned()));
         }
-        let _admission = self.kept.admit(&new.spec.mounts).await?;
-        let _naming = self.kept.choosing.lock().await;
-        if locked(&self.kept.containers).len() >= CONTAINERS_MAX {
+        let _admission = self.standalone.admit(&new.spec.mounts).await?;
+        let _guard = self.standalone.allocation_lock.lock().await;
+        if self.standalone.containers.lock().len() >= CONTAINERS_MAX {
             let text =
                 format!("this node has {CONTAINERS_MAX} containers, and may not have more: docker container prune");
             return Err(DriverError::Refused(text));
         }
         self.check_name(&new.name)?;
         let id = new.id.clone();
-        let (mut plan, mut standing) = self.plan_of(new)?;
-        give_socket(surroundings.socket.as_deref(), &mut plan.spec.mounts);
-        let choosing = self.storage.choosing.lock().await;
-        let mut bundle = Bundle { container_id: id, ..self.resolve(&plan, standing.settings.is_privileged)? };
+        let (mut plan, mut record) = self.build_plan(new)?;
+        replace_docker_socket(hooks.socket.as_deref(), &mut plan.spec.mounts);
+        let guard = self.storage.usage_lock.lock().await;
+        let mut bundle = Bundle { container_id: id, ..self.resolve(&plan, record.settings.is_privileged)? };
         let directory = BundleDir(self.storage.containers.join(plan.task.to_string()));
-        standing.anonymous = name_volumes(&mut bundle.plan.spec.mounts);
+        record.anonymous = name_anonymous_volumes(&mut bundle.plan.spec.mounts);
         bundle.volumes = volumes::resolve(&bundle.plan.spec.mounts, &self.config.data_dir, &directory.0);
-        arrange(&mut bundle, &standing);
-        bundle.standing = Some(standing);
+        update_routing(&mut bundle, &record);
+        bundle.standalone = Some(record);
         let containers = self.storage.containers.clone();
         let stored = bundle.clone();
-        let store = move || provide_volumes(&stored).and_then(|()| bundle::store(&containers, &stored));
+        let store = move || create_volumes(&stored).and_then(|()| bundle::store(&containers, &stored));
         blocking("failed to create container", store).await.map_err(|error| error.or_full(&self.config.data_dir))?;
-        drop(choosing);
-        let own = Own::new(directory, bundle, &Life::Created);
-        locked(&self.kept.containers).insert(plan.task, own.clone());
-        self.kept.publish();
-        self.kept.tell_of(&own, "create", &[]);
+        drop(guard);
+        let container = Container::new(directory, bundle, &RunState::Created);
+        self.standalone.containers.lock().insert(plan.task, container.clone());
+        self.standalone.publish();
+        self.standalone.emit_event(&container, "create", &[]);
         Ok(())
     }
 
-    fn plan_of(&self, new: NewContainer) -> Result<(ContainerPlan, Standing), DriverError> {
+    fn build_plan(&self, new: NewContainer) -> Result<(ContainerPlan, Standing), DriverError> {
         let NewContainer { id, name, mut spec, network, stop_grace, log_driver, limits, settings, endpoints } = new;
         let task = id.get(..32).and_then(|digits| u128::from_str_radix(digits, 16).ok()).map(TaskId);
         let task = task.ok_or_else(|| DriverError::Invalid(format!("{id} is no identifier of a container")))?;
         if spec.hostname.is_empty() && network != NodeNetwork::Host {
-            spec.hostname = id.chars().take(SHORT_ID).collect();
+            spec.hostname = id.chars().take(SHORT_ID_LENGTH).collect();
         }
         let (attachments, endpoints) = endpoints.into_iter().unzip();
         let plan = ContainerPlan {
@@ -92,7 +92,9 @@ impl EmbeddedDriver {
 
     /// Fails in Docker's words, which Compose looks for, if a container has this name.
     fn check_name(&self, name: &str) -> Result<(), DriverError> {
-        let Some(other) = self.kept.all().iter().map(|own| own.bundle()).find(|other| other.plan.name == name) else {
+        let Some(other) =
+            self.standalone.all().iter().map(|container| container.bundle()).find(|other| other.plan.name == name)
+        else {
             return Ok(());
         };
         Err(DriverError::Refused(format!(
@@ -102,33 +104,33 @@ impl EmbeddedDriver {
         )))
     }
 
-    pub(super) async fn give_name(&self, own: &Own, name: &str) -> Result<(), DriverError> {
-        let _turn = own.turn().await?;
-        let _naming = self.kept.choosing.lock().await;
+    pub(super) async fn rename_container(&self, container: &Container, name: &str) -> Result<(), DriverError> {
+        let _locked = container.lock().await?;
+        let _guard = self.standalone.allocation_lock.lock().await;
         self.check_name(name)?;
-        let before = format!("/{}", own.bundle().plan.name);
-        own.change(|bundle, _| name.clone_into(&mut bundle.plan.name)).await?;
-        self.kept.publish();
-        self.kept.tell_of(own, "rename", &[("oldName", before)]);
+        let before = format!("/{}", container.bundle().plan.name);
+        container.update_bundle(|bundle, _| name.clone_into(&mut bundle.plan.name)).await?;
+        self.standalone.publish();
+        self.standalone.emit_event(container, "rename", &[("oldName", before)]);
         Ok(())
     }
 
     /// Removes a container that does not run. The caller has its turn.
-    pub(super) async fn destroy(&self, own: &Own, with_volumes: bool) -> Result<(), DriverError> {
-        clear(&own.directory, &self.network, &self.remains).await?;
-        locked(&self.kept.containers).remove(&own.bundle().plan.task);
-        self.kept.publish();
-        self.storage.remove_anonymous(&own.standing(), with_volumes).await;
-        self.kept.tell_of(own, "destroy", &[]);
-        own.fate.send_modify(|fate| fate.is_removed = true);
-        own.woken.notify_one();
+    pub(super) async fn destroy(&self, container: &Container, with_volumes: bool) -> Result<(), DriverError> {
+        remove_container(&container.directory, &self.network, &self.pending_deletes).await?;
+        self.standalone.containers.lock().remove(&container.bundle().plan.task);
+        self.standalone.publish();
+        self.storage.remove_anonymous_volumes(&container.record(), with_volumes).await;
+        self.standalone.emit_event(container, "destroy", &[]);
+        container.fate.send_modify(|fate| fate.is_removed = true);
+        container.wake_watcher.notify_one();
         Ok(())
     }
 }
 
 /// Gives names to the volumes that have none, and returns them. Such a volume outlives its container, because Compose
 /// hands it to the successor.
-fn name_volumes(mounts: &mut [Mount]) -> Vec<String> {
+fn name_anonymous_volumes(mounts: &mut [Mount]) -> Vec<String> {
     let name = |mount: &mut Mount| {
         mount.source = hex::encode(rand::random::<[u8; 32]>());
         mount.volume_options.get_or_insert_default().labels.insert(LABEL_ANONYMOUS.to_owned(), String::new());
@@ -137,7 +139,7 @@ fn name_volumes(mounts: &mut [Mount]) -> Vec<String> {
     mounts.iter_mut().filter(|mount| mount.kind == MountKind::Volume && mount.source.is_empty()).map(name).collect()
 }
 
-fn provide_volumes(bundle: &Bundle) -> std::io::Result<()> {
+fn create_volumes(bundle: &Bundle) -> std::io::Result<()> {
     for mount in &bundle.plan.spec.mounts {
         // One that exists may be locked for long, while a container fills or mounts it.
         let is_missing = |volume: &&VolumeDir| matches!(volume.0.join(volumes::RECORD).try_exists(), Ok(false));

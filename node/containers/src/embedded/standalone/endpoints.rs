@@ -13,24 +13,26 @@ use crate::driver::keeper::{Endpoint, LocalNetwork, Standing};
 use crate::embedded::bundle::Bundle;
 
 /// Length of the beginning of an identifier by which other containers find a container. Source: Docker.
-pub(super) const SHORT_ID: usize = 12;
+pub(super) const SHORT_ID_LENGTH: usize = 12;
 
 /// Returns a container's places with its memberships there.
 pub(super) fn endpoints(bundle: &Bundle) -> impl Iterator<Item = (&Attachment, &Endpoint)> {
-    bundle.plan.attachments.iter().zip(bundle.standing.iter().flat_map(|standing| &standing.endpoints))
+    bundle.plan.attachments.iter().zip(bundle.standalone.iter().flat_map(|record| &record.endpoints))
 }
 
 /// Takes a container out of the networks in which it does not stay.
-pub(super) fn retain(bundle: &mut Bundle, standing: &mut Standing, stays: impl Fn(&Attachment, &Endpoint) -> bool) {
-    let both = bundle.plan.attachments.drain(..).zip(standing.endpoints.drain(..));
-    (bundle.plan.attachments, standing.endpoints) = both.filter(|(place, endpoint)| stays(place, endpoint)).unzip();
-    arrange(bundle, standing);
+pub(super) fn retain(bundle: &mut Bundle, record: &mut Standing, keep: impl Fn(&Attachment, &Endpoint) -> bool) {
+    let both = bundle.plan.attachments.drain(..).zip(record.endpoints.drain(..));
+    (bundle.plan.attachments, record.endpoints) =
+        both.filter(|(attachment, endpoint)| keep(attachment, endpoint)).unzip();
+    update_routing(bundle, record);
 }
 
 /// Derives from a container's networks how it reaches the machine.
-pub(super) fn arrange(bundle: &mut Bundle, standing: &Standing) {
-    bundle.is_behind_router = bundle.plan.network == NodeNetwork::Bridge && !standing.settings.has_bridge;
-    bundle.plan.is_isolated = bundle.is_behind_router && bundle.plan.attachments.iter().all(|place| place.is_internal);
+pub(super) fn update_routing(bundle: &mut Bundle, record: &Standing) {
+    bundle.is_behind_router = bundle.plan.network == NodeNetwork::Bridge && !record.settings.has_bridge;
+    bundle.plan.is_isolated =
+        bundle.is_behind_router && bundle.plan.attachments.iter().all(|attachment| attachment.is_internal);
 }
 
 /// Returns the first number of an interface that a container does not have.
@@ -44,7 +46,7 @@ pub(super) fn free_interface(bundle: &Bundle) -> usize {
 /// else the lowest that is free. `others` are all other containers, each with whether it runs.
 ///
 /// A network that was removed and created again is found by its name.
-pub(super) fn place(
+pub(super) fn assign_address(
     (before, endpoint): (&Attachment, &Endpoint),
     networks: &[LocalNetwork],
     others: &[(Arc<Bundle>, bool)],
@@ -55,11 +57,11 @@ pub(super) fn place(
     let gone = || DriverError::Invalid(format!("network {name} not found: create it, or disconnect the container"));
     let network = network.ok_or_else(gone)?;
     let mut used = BTreeSet::from([network.block.gateway]);
-    let mut promised = BTreeSet::new();
+    let mut reserved = BTreeSet::new();
     for (other, is_running) in others {
-        for (place, endpoint) in endpoints(other).filter(|(place, _)| place.network == network.id) {
-            used.extend(is_running.then_some(place.address));
-            promised.extend(endpoint.chosen);
+        for (attachment, endpoint) in endpoints(other).filter(|(attachment, _)| attachment.network == network.id) {
+            used.extend(is_running.then_some(attachment.address));
+            reserved.extend(endpoint.chosen);
         }
     }
     let subnet = network.block.subnet;
@@ -68,7 +70,7 @@ pub(super) fn place(
     };
     let range = network.block.range.unwrap_or(subnet);
     let all = (range.host(0).to_bits()..=range.host(u32::MAX).to_bits()).map(Ipv4Addr::from_bits);
-    let mut candidates = std::iter::once(before.address).chain(all).filter(|address| !promised.contains(address));
+    let mut candidates = std::iter::once(before.address).chain(all).filter(|address| !reserved.contains(address));
     let address = match endpoint.chosen {
         Some(chosen) => Some(chosen).filter(is_free).ok_or_else(|| format!("address {chosen} is not free")),
         None => candidates.find(is_free).ok_or_else(|| "no address is free".to_owned()),
@@ -78,8 +80,8 @@ pub(super) fn place(
 }
 
 /// Returns the names by which others find a container in a network, its own first.
-fn names(bundle: &Bundle, endpoint: &Endpoint) -> Vec<String> {
-    let short = bundle.container_id.chars().take(SHORT_ID).collect();
+fn dns_names(bundle: &Bundle, endpoint: &Endpoint) -> Vec<String> {
+    let short = bundle.container_id.chars().take(SHORT_ID_LENGTH).collect();
     let mut names = vec![bundle.plan.name.clone(), short];
     for name in endpoint.aliases.iter().chain([&bundle.hostname]) {
         if !names.contains(name) {
@@ -90,9 +92,9 @@ fn names(bundle: &Bundle, endpoint: &Endpoint) -> Vec<String> {
 }
 
 /// Returns a container's DNS servers for names that no network knows; `None` means the machine's.
-fn servers(bundle: &Bundle) -> Option<Vec<String>> {
-    let own = &bundle.plan.spec.dns.nameservers;
-    if bundle.plan.is_isolated { Some(Vec::new()) } else { Some(own.clone()).filter(|own| !own.is_empty()) }
+fn dns_servers(bundle: &Bundle) -> Option<Vec<String>> {
+    let servers = &bundle.plan.spec.dns.nameservers;
+    if bundle.plan.is_isolated { Some(Vec::new()) } else { Some(servers.clone()).filter(|servers| !servers.is_empty()) }
 }
 
 /// Returns the plan for the local networks of the containers that run.
@@ -100,23 +102,23 @@ pub(super) fn local_plan(running: &[Arc<Bundle>]) -> Plan {
     let mut plan = Plan::default();
     let local = || running.iter().flat_map(|bundle| endpoints(bundle).map(move |endpoint| (bundle, endpoint)));
     let local = || local().filter(|(_, (_, endpoint))| endpoint.is_local);
-    for (bundle, (place, endpoint)) in local() {
-        let network = plan.networks.entry(place.network).or_insert_with(|| PlannedNetwork {
-            is_internal: place.is_internal,
-            ipv6: place.ipv6,
-            mtu: place.mtu,
-            ..PlannedNetwork::new(place.name.clone(), place.subnet, place.gateway)
+    for (bundle, (attachment, endpoint)) in local() {
+        let network = plan.networks.entry(attachment.network).or_insert_with(|| PlannedNetwork {
+            is_internal: attachment.is_internal,
+            ipv6: attachment.ipv6,
+            mtu: attachment.mtu,
+            ..PlannedNetwork::new(attachment.name.clone(), attachment.subnet, attachment.gateway)
         });
-        network.here.insert(place.address, bundle.plan.task);
-        network.tasks.insert(place.address, bundle.plan.name.clone());
-        for name in names(bundle, endpoint) {
-            network.names.entry(name.to_ascii_lowercase()).or_default().insert(place.address);
+        network.here.insert(attachment.address, bundle.plan.task);
+        network.tasks.insert(attachment.address, bundle.plan.name.clone());
+        for name in dns_names(bundle, endpoint) {
+            network.names.entry(name.to_ascii_lowercase()).or_default().insert(attachment.address);
         }
-        plan.servers.extend(servers(bundle).map(|servers| (bundle.plan.task, servers)));
+        plan.servers.extend(dns_servers(bundle).map(|servers| (bundle.plan.task, servers)));
     }
     // The name of a link holds in its whole network, where no container has that name.
-    for (_, (place, endpoint)) in local() {
-        let Some(network) = plan.networks.get_mut(&place.network) else { continue };
+    for (_, (attachment, endpoint)) in local() {
+        let Some(network) = plan.networks.get_mut(&attachment.network) else { continue };
         for (alias, target) in &endpoint.links {
             let addresses = network.names.get(&target.to_ascii_lowercase()).cloned();
             network.hosts.extend(addresses.map(|addresses| (alias.to_ascii_lowercase(), addresses)));
@@ -126,13 +128,13 @@ pub(super) fn local_plan(running: &[Arc<Bundle>]) -> Plan {
 }
 
 /// Returns a container as the cluster has to know it; `None` if it is in none of the cluster's networks.
-pub(super) fn in_cluster(bundle: &Bundle, is_running: bool) -> Option<Standalone> {
-    let place = |(place, endpoint): (&Attachment, &Endpoint)| {
-        let names = if is_running { names(bundle, endpoint) } else { Vec::new() };
-        (place.network, StandalonePlace { address: place.address, names })
+pub(super) fn cluster_view(bundle: &Bundle, is_running: bool) -> Option<Standalone> {
+    let convert = |(attachment, endpoint): (&Attachment, &Endpoint)| {
+        let names = if is_running { dns_names(bundle, endpoint) } else { Vec::new() };
+        (attachment.network, StandalonePlace { address: attachment.address, names })
     };
-    let places: BTreeMap<_, _> = endpoints(bundle).filter(|(_, endpoint)| !endpoint.is_local).map(place).collect();
-    (!places.is_empty()).then(|| Standalone { places, servers: servers(bundle) })
+    let places: BTreeMap<_, _> = endpoints(bundle).filter(|(_, endpoint)| !endpoint.is_local).map(convert).collect();
+    (!places.is_empty()).then(|| Standalone { places, servers: dns_servers(bundle) })
 }
 
 #[cfg(test)]
@@ -157,7 +159,7 @@ mod tests {
         (bundle.plan.task, bundle.plan.name) = (TaskId(task), format!("C{task}"));
         bundle.plan.attachments = vec![Attachment { address: at(host), ..network(1, "172.18.0.0/29").place() }];
         let endpoints = vec![Endpoint { is_local: true, ..endpoint }];
-        Arc::new(Bundle { standing: Some(Standing { endpoints, ..Standing::default() }), ..bundle })
+        Arc::new(Bundle { standalone: Some(Standing { endpoints, ..Standing::default() }), ..bundle })
     }
 
     #[test]
@@ -169,20 +171,22 @@ mod tests {
             (member(3, 4, Endpoint::default()), false),
         ];
         let networks = [network(1, "172.18.0.0/29")];
-        let give = |last, endpoint: &Endpoint, networks: &[LocalNetwork]| {
+        let assign = |last, endpoint: &Endpoint, networks: &[LocalNetwork]| {
             let before = Attachment { address: at(last), ..network(1, "172.18.0.0/29").place() };
-            place((&before, endpoint), networks, &others).map(|place| place.address).map_err(|error| error.to_string())
+            assign_address((&before, endpoint), networks, &others)
+                .map(|attachment| attachment.address)
+                .map_err(|error| error.to_string())
         };
-        assert_eq!(give(0, &Endpoint::default(), &networks), Ok(at(4)));
-        assert_eq!(give(6, &Endpoint::default(), &networks), Ok(at(6)), "its last address");
-        assert_eq!(give(2, &Endpoint::default(), &networks), Ok(at(4)), "another one has its last address");
-        assert_eq!(give(0, &chose(3), &networks), Ok(at(3)), "its predecessor does not run");
+        assert_eq!(assign(0, &Endpoint::default(), &networks), Ok(at(4)));
+        assert_eq!(assign(6, &Endpoint::default(), &networks), Ok(at(6)), "its last address");
+        assert_eq!(assign(2, &Endpoint::default(), &networks), Ok(at(4)), "another one has its last address");
+        assert_eq!(assign(0, &chose(3), &networks), Ok(at(3)), "its predecessor does not run");
         for host in [0, 1, 2, 7, 8] {
-            assert!(give(0, &chose(host), &networks).unwrap_err().contains("is not free in network shop"), "{host}");
+            assert!(assign(0, &chose(host), &networks).unwrap_err().contains("is not free in network shop"), "{host}");
         }
-        assert!(give(0, &Endpoint::default(), &[network(1, "172.18.0.0/30")]).unwrap_err().contains("no address"));
-        assert_eq!(give(6, &Endpoint::default(), &[network(2, "10.9.0.0/24")]), Ok([10, 9, 0, 2].into()));
-        assert!(give(6, &Endpoint::default(), &[]).unwrap_err().starts_with("network shop not found"));
+        assert!(assign(0, &Endpoint::default(), &[network(1, "172.18.0.0/30")]).unwrap_err().contains("no address"));
+        assert_eq!(assign(6, &Endpoint::default(), &[network(2, "10.9.0.0/24")]), Ok([10, 9, 0, 2].into()));
+        assert!(assign(6, &Endpoint::default(), &[]).unwrap_err().starts_with("network shop not found"));
     }
 
     #[test]

@@ -11,7 +11,6 @@ use shoal_protocol::object::network::{Block, NetworkRequest, NetworkSpec};
 use shoal_protocol::subnet::Subnet;
 
 use super::endpoints::endpoints;
-use super::locked;
 use crate::driver::DriverError;
 use crate::driver::keeper::{LocalEvent, LocalNetwork};
 use crate::embedded::clock::wall_now;
@@ -25,12 +24,12 @@ const NETWORKS_MAX: usize = 256;
 const POOL: (Ipv4Addr, u8) = (Ipv4Addr::new(172, 16, 0, 0), 12);
 const FIRST_BLOCK: u32 = 2 << 8;
 
-pub(super) struct Bridges {
+pub(super) struct LocalNetworks {
     file: PathBuf,
     networks: Mutex<Vec<LocalNetwork>>,
 }
 
-impl Bridges {
+impl LocalNetworks {
     pub(super) fn open(data_dir: &Path) -> Result<Self, DriverError> {
         let file = data_dir.join("local-networks.json");
         let networks = read_json(&file).map_err(failed("failed to read this node's networks"))?.unwrap_or_default();
@@ -38,7 +37,7 @@ impl Bridges {
     }
 
     pub(super) fn all(&self) -> Vec<LocalNetwork> {
-        locked(&self.networks).clone()
+        self.networks.lock().clone()
     }
 
     async fn replace(&self, networks: Vec<LocalNetwork>) -> Result<(), DriverError> {
@@ -46,7 +45,7 @@ impl Bridges {
         let stored = networks.clone();
         let written =
             blocking("failed to store this node's networks", move || write_json_durably(&file, &stored)).await;
-        written.map(|()| *locked(&self.networks) = networks).map_err(|error| error.or_full(&self.file))
+        written.map(|()| *self.networks.lock() = networks).map_err(|error| error.or_full(&self.file))
     }
 }
 
@@ -57,8 +56,8 @@ impl EmbeddedDriver {
         mut taken: Vec<Subnet>,
     ) -> Result<ObjectId, DriverError> {
         let spec = NetworkSpec::local(&request).map_err(|error| DriverError::Invalid(error.to_string()))?;
-        let _choosing = self.kept.choosing.lock().await;
-        let mut networks = self.kept.bridges.all();
+        let _guard = self.standalone.allocation_lock.lock().await;
+        let mut networks = self.standalone.networks.all();
         if networks.iter().any(|network| network.request.name == spec.name) {
             return Err(DriverError::Refused(format!("network with name {} already exists", spec.name)));
         }
@@ -67,21 +66,21 @@ impl EmbeddedDriver {
             return Err(DriverError::Refused(text));
         }
         taken.extend(networks.iter().map(|network| network.block.subnet).chain([self.network.subnet()]));
-        let of_machine = self.network.taken(None).await.map_err(failed("failed to list this machine's routes"))?;
-        let block = choose(spec.blocks.into_iter().next(), &taken, &of_machine).map_err(DriverError::Invalid)?;
+        let host_routes = self.network.taken(None).await.map_err(failed("failed to list this machine's routes"))?;
+        let block = choose(spec.blocks.into_iter().next(), &taken, &host_routes).map_err(DriverError::Invalid)?;
         let network = LocalNetwork { id: ObjectId(rand::random()), request, block, created: wall_now() };
         networks.push(network.clone());
-        self.kept.bridges.replace(networks).await?;
-        self.kept.emit(network_event(&network, "create"));
+        self.standalone.networks.replace(networks).await?;
+        self.standalone.emit(network_event(&network, "create"));
         Ok(network.id)
     }
 
-    pub(super) async fn drop_network(&self, id: ObjectId) -> Result<(), DriverError> {
-        let _choosing = self.kept.choosing.lock().await;
-        let mut networks = self.kept.bridges.all();
+    pub(super) async fn delete_network(&self, id: ObjectId) -> Result<(), DriverError> {
+        let _guard = self.standalone.allocation_lock.lock().await;
+        let mut networks = self.standalone.networks.all();
         let Some(network) = networks.extract_if(.., |network| network.id == id).next() else { return Ok(()) };
-        let mut users = self.kept.running();
-        users.retain(|bundle| endpoints(bundle).any(|(place, _)| place.network == id));
+        let mut users = self.standalone.running();
+        users.retain(|bundle| endpoints(bundle).any(|(attachment, _)| attachment.network == id));
         if let Some(user) = users.first() {
             let name = &network.request.name;
             let user = &user.plan.name;
@@ -89,18 +88,18 @@ impl EmbeddedDriver {
                 "network {name} has active endpoints: stop the container {user}"
             )));
         }
-        self.kept.bridges.replace(networks).await?;
-        self.kept.emit(network_event(&network, "destroy"));
+        self.standalone.networks.replace(networks).await?;
+        self.standalone.emit(network_event(&network, "destroy"));
         Ok(())
     }
 }
 
 /// Returns the addresses of a new network. Those that a user asks for may hide some that the machine reaches.
-fn choose(wanted: Option<Block>, taken: &[Subnet], of_machine: &[Subnet]) -> Result<Block, String> {
+fn choose(wanted: Option<Block>, taken: &[Subnet], host_routes: &[Subnet]) -> Result<Block, String> {
     let overlapping = |subnet: Subnet| taken.iter().find(|other| other.overlaps(subnet));
     let Some(block) = wanted else {
         let pool = Subnet::new(POOL.0, POOL.1);
-        let both = [taken, of_machine].concat();
+        let both = [taken, host_routes].concat();
         let found = subnet::choose(pool, None, FIRST_BLOCK, &both).filter(|found| overlapping(*found).is_none());
         return found.map(Block::new).ok_or_else(|| format!("no subnet of {pool} is free: name one with --subnet"));
     };
@@ -125,7 +124,7 @@ mod tests {
     #[test]
     fn a_network_gets_addresses_that_no_other_has() {
         let subnets = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect::<Vec<Subnet>>();
-        for (wanted, taken, of_machine, want) in [
+        for (wanted, taken, host_routes, want) in [
             (None, &[][..], &[][..], Some("172.18.0.0/24")),
             (None, &["172.18.0.0/24"], &["172.18.1.0/24"], Some("172.18.2.0/24")),
             (None, &[], &["128.0.0.0/1"], Some("172.18.0.0/24")),
@@ -134,8 +133,8 @@ mod tests {
             (Some("10.0.0.0/16"), &["10.0.1.0/24"], &[], None),
         ] {
             let wanted = wanted.map(|text| Block::new(text.parse().unwrap()));
-            let got = choose(wanted, &subnets(taken), &subnets(of_machine)).ok().map(|block| block.subnet.to_string());
-            assert_eq!(got.as_deref(), want, "{taken:?} {of_machine:?}");
+            let got = choose(wanted, &subnets(taken), &subnets(host_routes)).ok().map(|block| block.subnet.to_string());
+            assert_eq!(got.as_deref(), want, "{taken:?} {host_routes:?}");
         }
     }
 }

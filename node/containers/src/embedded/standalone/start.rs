@@ -7,14 +7,14 @@ use std::time::Duration;
 use shoal_control::overlay::Attachment;
 use shoal_protocol::spec::{NodeNetwork, PublishedPort, Transport};
 
-use super::Own;
+use super::Container;
 use super::endpoints::{self, endpoints};
 use crate::driver::keeper::{Endpoint, HostPorts, Standing, WishedPort};
 use crate::driver::{DriverError, Exit, make_sources};
 use crate::embedded::EmbeddedDriver;
 use crate::embedded::bundle::Bundle;
-use crate::embedded::container::attach::Early;
-use crate::embedded::container::lifecycle::{self, Life};
+use crate::embedded::container::attach::PendingAttach;
+use crate::embedded::container::lifecycle::{self, RunState};
 use crate::embedded::error::failed;
 use crate::embedded::subnet::Addresses;
 
@@ -22,91 +22,96 @@ use crate::embedded::subnet::Addresses;
 const RUNNING_MAX: usize = 128;
 
 /// Number of ports that are tried for a container that takes any.
-const ATTEMPTS: usize = 8;
+const PORT_ATTEMPTS: usize = 8;
 
 /// Time limit for a supervisor to end after it has recorded its container's end.
 const ENDED_WITHIN: Duration = Duration::from_secs(10);
 
 impl EmbeddedDriver {
     /// Starts a container that does not run. A failure counts as a run that has ended.
-    pub(super) async fn launch(&self, own: &Own, clients: Vec<Early>) -> Result<(), DriverError> {
-        let surroundings = self.kept.surroundings()?;
+    pub(super) async fn launch(&self, container: &Container, clients: Vec<PendingAttach>) -> Result<(), DriverError> {
+        let hooks = self.standalone.hooks()?;
         let launch = async {
-            let _admission = self.kept.admit(&own.bundle().plan.spec.mounts).await?;
-            self.take_addresses(own).await?;
-            self.open_ports(own, surroundings.ports.as_ref()).await?;
-            let bundle = own.bundle();
+            let _admission = self.standalone.admit(&container.bundle().plan.spec.mounts).await?;
+            self.allocate_addresses(container).await?;
+            self.open_ports(container, hooks.ports.as_ref()).await?;
+            let bundle = container.bundle();
             make_sources(&bundle.plan)?;
-            own.directory.forget_run().map_err(failed("failed to start container"))?;
-            self.supervise(&own.directory, &bundle, clients).await
+            container.directory.clear_run_files().map_err(failed("failed to start container"))?;
+            self.supervise(&container.directory, &bundle, clients).await
         };
         let launched = launch.await;
         match &launched {
-            Ok(()) => self.kept.tell_of(own, "start", &[]),
+            Ok(()) => self.standalone.emit_event(container, "start", &[]),
             Err(error) => {
                 let exit = Exit { code: code_of(error), error: error.to_string() };
-                if let Ok(Life::Running(state)) = own.life() {
-                    lifecycle::kill(&own.bundle(), &state).await?;
+                if let Ok(RunState::Running(state)) = container.run_state() {
+                    lifecycle::kill(&container.bundle(), &state).await?;
                 }
-                if let Err(error) = own.directory.write_exit(exit.code, &exit.error) {
+                if let Err(error) = container.directory.write_exit(exit.code, &exit.error) {
                     tracing::warn!(%error, "failed to record why a container did not start");
                 }
-                self.release(own, exit).await;
+                self.release(container, exit).await;
             }
         }
-        own.woken.notify_one();
+        container.wake_watcher.notify_one();
         launched
     }
 
     /// Gives a container its addresses on the node's bridge and in local networks.
-    async fn take_addresses(&self, own: &Own) -> Result<(), DriverError> {
-        let _choosing = self.kept.choosing.lock().await;
-        if self.kept.running().len() >= RUNNING_MAX {
+    async fn allocate_addresses(&self, container: &Container) -> Result<(), DriverError> {
+        let _guard = self.standalone.allocation_lock.lock().await;
+        if self.standalone.running().len() >= RUNNING_MAX {
             let text = format!("{RUNNING_MAX} standalone containers run on this node, and no more may: stop one");
             return Err(DriverError::Refused(text));
         }
-        let before = own.bundle();
-        let places = endpoints(&before).map(|endpoint| self.place(own, endpoint)).collect::<Result<_, _>>()?;
-        let address = self.take_address()?;
+        let before = container.bundle();
+        let attachments =
+            endpoints(&before).map(|endpoint| self.assign_address(container, endpoint)).collect::<Result<_, _>>()?;
+        let address = self.allocate_address()?;
         let subnet = self.network.subnet();
-        let change = |bundle: &mut Bundle, standing: &mut Standing| {
-            bundle.plan.attachments = places;
+        let change = |bundle: &mut Bundle, record: &mut Standing| {
+            bundle.plan.attachments = attachments;
             (bundle.address, bundle.prefix) = (address, subnet.prefix());
             bundle.gateway = subnet.host(Addresses::GATEWAY);
-            endpoints::arrange(bundle, standing);
+            endpoints::update_routing(bundle, record);
             let numbers = usize::from(!bundle.is_behind_router)..;
-            standing.endpoints.iter_mut().zip(numbers).for_each(|(endpoint, number)| endpoint.interface = number);
-            standing.numbers.clear();
+            record.endpoints.iter_mut().zip(numbers).for_each(|(endpoint, number)| endpoint.interface = number);
+            record.numbers.clear();
             *bundle = self.confinement.apply(bundle.clone());
         };
-        own.change(change).await.inspect_err(|_| self.give_back(address))?;
-        own.fate.send_modify(|fate| fate.is_running = true);
-        self.kept.publish();
+        container.update_bundle(change).await.inspect_err(|_| self.release_address(address))?;
+        container.fate.send_modify(|fate| fate.is_running = true);
+        self.standalone.publish();
         Ok(())
     }
 
     /// Returns the place of a container that begins to run in a network. The caller has the lock for choosing.
-    pub(super) fn place(&self, own: &Own, endpoint: (&Attachment, &Endpoint)) -> Result<Attachment, DriverError> {
+    pub(super) fn assign_address(
+        &self,
+        container: &Container,
+        endpoint: (&Attachment, &Endpoint),
+    ) -> Result<Attachment, DriverError> {
         if !endpoint.1.is_local {
             return Ok(endpoint.0.clone());
         }
-        let others = self.kept.all().into_iter().filter(|other| !std::ptr::eq(Arc::as_ptr(other), own));
+        let others = self.standalone.all().into_iter().filter(|other| !std::ptr::eq(Arc::as_ptr(other), container));
         let others: Vec<_> = others.map(|other| (other.bundle(), other.is_running())).collect();
-        endpoints::place(endpoint, &self.kept.bridges.all(), &others)
+        endpoints::assign_address(endpoint, &self.standalone.networks.all(), &others)
     }
 
     /// Opens all ports of a container, or none. As with Docker, one that reaches no machine has none.
-    async fn open_ports(&self, own: &Own, ports: &dyn HostPorts) -> Result<(), DriverError> {
-        let bundle = own.bundle();
+    async fn open_ports(&self, container: &Container, ports: &dyn HostPorts) -> Result<(), DriverError> {
+        let bundle = container.bundle();
         if bundle.plan.network != NodeNetwork::Bridge || bundle.plan.is_isolated {
             return Ok(());
         }
         let mut opened = Vec::new();
         let open = async {
-            for wished in &own.standing().settings.ports {
-                opened.push(open_port(ports, wished, bundle.address).await?);
+            for binding in &container.record().settings.ports {
+                opened.push(open_port(ports, binding, bundle.address).await?);
             }
-            own.change(|_, standing| standing.numbers = opened.iter().map(|port| port.number).collect()).await
+            container.update_bundle(|_, record| record.numbers = opened.iter().map(|port| port.number).collect()).await
         };
         let Err(error) = open.await else { return Ok(()) };
         for port in opened {
@@ -116,50 +121,50 @@ impl EmbeddedDriver {
     }
 
     /// Returns the state of a container, after it has dealt with an end that nobody has dealt with yet.
-    pub(super) async fn settle(&self, own: &Own) -> Result<Life, DriverError> {
-        let life = own.life()?;
-        if let (Life::Ended(record), true) = (&life, own.is_running()) {
+    pub(super) async fn settle(&self, container: &Container) -> Result<RunState, DriverError> {
+        let life = container.run_state()?;
+        if let (RunState::Exited(exit), true) = (&life, container.is_running()) {
             // The supervisor still removes the control group, which the next run needs.
-            if let Ok(Some(state)) = own.directory.state() {
-                state.supervisor.ended_within(ENDED_WITHIN).await.map_err(failed("failed to wait for container"))?;
+            if let Ok(Some(state)) = container.directory.state() {
+                state.supervisor.exits_within(ENDED_WITHIN).await.map_err(failed("failed to wait for container"))?;
             }
-            self.kept.tell_of(own, "die", &[("exitCode", record.code.to_string())]);
-            self.release(own, Exit { code: record.code, error: record.error.clone() }).await;
+            self.standalone.emit_event(container, "die", &[("exitCode", exit.code.to_string())]);
+            self.release(container, Exit { code: exit.code, error: exit.error.clone() }).await;
         }
         Ok(life)
     }
 
     /// Takes ports and addresses from a container that has ended, and tells those who wait for that.
-    async fn release(&self, own: &Own, exit: Exit) {
-        let bundle = own.bundle();
-        let standing = own.standing();
-        let was_running = own.is_running();
+    async fn release(&self, container: &Container, exit: Exit) {
+        let bundle = container.bundle();
+        let record = container.record();
+        let was_running = container.is_running();
         let task = bundle.plan.task;
         if was_running {
-            if let Ok(surroundings) = self.kept.surroundings() {
-                for (_, port) in standing.published() {
-                    surroundings.ports.remove(port).await;
+            if let Ok(hooks) = self.standalone.hooks() {
+                for (_, port) in record.published() {
+                    hooks.ports.remove(port).await;
                 }
             }
             match self.network.disconnect(task).await.and(self.config.overlay.release(task).await) {
-                Ok(()) => self.give_back(bundle.address),
+                Ok(()) => self.release_address(bundle.address),
                 // Its address stays in use until the daemon starts again.
                 Err(error) => tracing::warn!(%task, %error, "failed to take a container out of its networks"),
             }
         }
-        own.fate.send_modify(|fate| (fate.is_running, fate.exits, fate.exit) = (false, fate.exits + 1, exit));
-        self.kept.publish();
+        container.fate.send_modify(|fate| (fate.is_running, fate.exits, fate.exit) = (false, fate.exits + 1, exit));
+        self.standalone.publish();
     }
 }
 
 async fn open_port(
     ports: &dyn HostPorts,
-    wished: &WishedPort,
+    binding: &WishedPort,
     container: Ipv4Addr,
 ) -> Result<PublishedPort, DriverError> {
-    let WishedPort { transport, target, address, numbers } = wished.clone();
+    let WishedPort { transport, target, address, numbers } = binding.clone();
     let candidates: Vec<u16> = match *numbers.start() {
-        0 => (0..ATTEMPTS).filter_map(|_| free_port(transport).ok()).collect(),
+        0 => (0..PORT_ATTEMPTS).filter_map(|_| free_port(transport).ok()).collect(),
         _ => numbers.collect(),
     };
     let mut last = 0;

@@ -26,23 +26,23 @@ use crate::embedded::error::failed;
 
 /// Upper bound on the images that are remembered as asked for between two cleanings. Further ones are only protected by
 /// their services.
-const ASKED_MAX: usize = 1024;
+const REQUESTED_MAX: usize = 1024;
 
 #[async_trait]
 impl Images for Storage {
     async fn remove_idle(&self, wanted: BTreeSet<String>, rules: Rules) -> Result<(), DriverError> {
-        let is_full = *self.needs_room.borrow();
+        let is_full = *self.needs_space.borrow();
         let removed = self.remove_each_idle(wanted, if is_full { rules.when_full() } else { rules }).await;
         if is_full {
-            self.needs_room.send_replace(false);
+            self.needs_space.send_replace(false);
         }
         removed
     }
 
     async fn short_of_room(&self, rules: Rules) {
-        let mut needs_room = self.needs_room.subscribe();
-        while !*needs_room.borrow_and_update() {
-            if needs_room.changed().await.is_err() || rules.is_short(self.images.disk_space()) {
+        let mut needs_space = self.needs_space.subscribe();
+        while !*needs_space.borrow_and_update() {
+            if needs_space.changed().await.is_err() || rules.is_short(self.images.disk_space()) {
                 return;
             }
         }
@@ -86,20 +86,20 @@ impl Images for Storage {
     async fn commit(&self, task: TaskId, image: NewImage) -> Result<String, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
         let below = bundle.layers.clone();
-        self.make_image(image, below, move |out| diff::write_layer(&directory, &bundle, out)).await
+        self.commit_image(image, below, move |out| diff::write_layer(&directory, &bundle, out)).await
     }
 
     async fn import(&self, files: Files, image: NewImage) -> Result<String, DriverError> {
         let files = blocking_reader(files);
-        self.make_image(image, Vec::new(), |out| io::copy(&mut decompress(files)?.1, out).map(drop)).await
+        self.commit_image(image, Vec::new(), |out| io::copy(&mut decompress(files)?.1, out).map(drop)).await
     }
 
     async fn tag(&self, image: &str, name: &str) -> Result<(), DriverError> {
-        let changing = self.images.lock_changes().await;
+        let store_guard = self.images.lock_changes().await;
         let images = Arc::clone(&self.images);
         let image = image.to_owned();
         let name = name.to_owned();
-        let tagged = tokio::task::spawn_blocking(move || images.tag(&image, &name, &changing)).await;
+        let tagged = tokio::task::spawn_blocking(move || images.tag(&image, &name, &store_guard)).await;
         tagged.map_err(failed("failed to tag the image"))?.map_err(|error| self.image_error(error))
     }
 
@@ -111,17 +111,17 @@ impl Images for Storage {
 impl Storage {
     async fn remove_each_idle(&self, wanted: BTreeSet<String>, rules: Rules) -> Result<(), DriverError> {
         let what = "failed to remove images that nothing needs";
-        let asked = std::mem::take(&mut *self.asked.lock());
-        let wanted = Arc::new(wanted.into_iter().chain(asked).collect::<BTreeSet<_>>());
+        let requested = std::mem::take(&mut *self.requested.lock());
+        let wanted = Arc::new(wanted.into_iter().chain(requested).collect::<BTreeSet<_>>());
         loop {
-            let changing = self.images.lock_changes().await;
-            let choosing = self.choosing.lock().await;
-            let uses = self.uses().map_err(failed("failed to list containers"))?;
+            let store_guard = self.images.lock_changes().await;
+            let usage_guard = self.usage_lock.lock().await;
+            let usage = self.usage().map_err(failed("failed to list containers"))?;
             let images = Arc::clone(&self.images);
             let wanted = Arc::clone(&wanted);
-            let remove = move || images.remove_idle(&wanted, &uses, &rules, wall_now(), &changing);
+            let remove = move || images.remove_idle(&wanted, &usage, &rules, wall_now(), &store_guard);
             let removed = tokio::task::spawn_blocking(remove).await.map_err(failed(what))?;
-            drop(choosing);
+            drop(usage_guard);
             let Some(removed) = removed.map_err(|error| self.image_error(error))? else { return Ok(()) };
             tokio::task::spawn_blocking(|| removed.layers.delete()).await.map_err(failed(what))?;
             let image = removed.name;
@@ -144,7 +144,7 @@ impl Storage {
         }
     }
 
-    async fn make_image(
+    async fn commit_image(
         &self,
         image: NewImage,
         below: Vec<PathBuf>,
@@ -158,14 +158,14 @@ impl Storage {
 
     /// Returns true if an image is there for a task, and keeps it until the next but one cleaning.
     pub(crate) fn has_for_task(&self, image: &str) -> bool {
-        self.note_asked(image);
+        self.mark_requested(image);
         self.images.has(image)
     }
 
-    pub(super) fn note_asked(&self, image: &str) {
-        let mut asked = self.asked.lock();
-        if asked.len() < ASKED_MAX {
-            asked.insert(image.to_owned());
+    pub(super) fn mark_requested(&self, image: &str) {
+        let mut requested = self.requested.lock();
+        if requested.len() < REQUESTED_MAX {
+            requested.insert(image.to_owned());
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::driver::inventory::{
 use crate::driver::volumes::tree_bytes;
 use crate::embedded::bundle::{self, Bundle, BundleDir, CheckRecord, HealthRecord};
 use crate::embedded::cgroup;
-use crate::embedded::container::lifecycle::{Life, read_state};
+use crate::embedded::container::lifecycle::{RunState, read_state};
 use crate::embedded::error::{blocking, failed};
 
 #[async_trait]
@@ -65,13 +65,13 @@ impl Inventory for Storage {
 /// are added up, too.
 fn info(directory: &BundleDir, bundle: Bundle, images: Option<&BTreeMap<String, u64>>) -> io::Result<ContainerInfo> {
     let state = match read_state(directory)? {
-        Life::Created => ContainerState::Created,
-        Life::Running(state) => ContainerState::Running { pid: state.container.pid, started: state.started },
-        Life::Ended(record) => ContainerState::Exited {
-            code: record.code,
-            error: record.error,
+        RunState::Created => ContainerState::Created,
+        RunState::Running(state) => ContainerState::Running { pid: state.container.pid, started: state.started },
+        RunState::Exited(exit) => ContainerState::Exited {
+            code: exit.code,
+            error: exit.error,
             started: directory.state().unwrap_or_default().map(|state| state.started), // it may be what was damaged
-            ended: record.ended,
+            ended: exit.ended,
         },
     };
     let sizes = images.map(|images| {
@@ -95,10 +95,10 @@ fn info(directory: &BundleDir, bundle: Bundle, images: Option<&BTreeMap<String, 
         volumes: bundle.volumes.into_iter().map(|(target, volume)| (target, volume.data())).collect(),
         // A task's file is written once, when the container is created.
         created: bundle
-            .standing
+            .standalone
             .as_ref()
-            .map_or_else(|| modified(&directory.path("bundle.json")), |own| Ok(own.created))?,
-        standing: bundle.standing,
+            .map_or_else(|| modified(&directory.path("bundle.json")), |record| Ok(record.created))?,
+        standing: bundle.standalone,
         plan: bundle.plan,
         state,
         health: health.map(health_info),

@@ -12,7 +12,7 @@ use super::Storage;
 use crate::driver::DriverError;
 use crate::driver::volumes::{VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
 use crate::embedded::bundle::{self, Bundle};
-use crate::embedded::container::lifecycle::{Life, read_state};
+use crate::embedded::container::lifecycle::{RunState, read_state};
 use crate::embedded::error::blocking;
 use crate::embedded::volumes::device::Device;
 use crate::embedded::volumes::{DIRECTORY, VolumeDir, VolumeRecord};
@@ -32,11 +32,11 @@ impl Volumes for Storage {
         let taken = {
             // With this lock, no container with the volume is prepared meanwhile. Deleting its files may take minutes,
             // so that happens later.
-            let _choosing = self.choosing.lock().await;
-            blocking(what, move || take_volume(&volumes, &containers, &name)).await?
+            let _guard = self.usage_lock.lock().await;
+            blocking(what, move || move_to_trash(&volumes, &containers, &name)).await?
         };
         match taken {
-            Ok(doomed) => blocking(what, move || Ok(discard(&doomed))).await.map(|_| VolumeRemoval::Removed),
+            Ok(trash) => blocking(what, move || Ok(discard(&trash))).await.map(|_| VolumeRemoval::Removed),
             Err(reason) => Ok(reason),
         }
     }
@@ -47,7 +47,7 @@ impl Volumes for Storage {
         let volume = VolumeDir(self.data_dir.join(DIRECTORY).join(name));
         let name = name.to_owned();
         let settings = settings.clone();
-        let _choosing = self.choosing.lock().await;
+        let _guard = self.usage_lock.lock().await;
         let create = move || {
             let (VolumeRecord { labels, created, options }, _) = volume.provide(&settings.labels, &settings.options)?;
             let settings = VolumeSettings { labels, options };
@@ -66,16 +66,16 @@ impl Volumes for Storage {
                 let named = named.filter_map(|volume| Some(volume.0.file_name()?.to_str()?.to_owned()));
                 let has_ended = match read_state(&directory) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => continue, // removed since it was listed
-                    life => match (life?, &bundle.standing) {
-                        (Life::Ended(record), Some(standing)) => !standing.restarts_after(record.code),
-                        (Life::Created, Some(_)) | (Life::Ended(_), None) => true,
-                        (Life::Created | Life::Running(_), _) => false,
+                    state => match (state?, &bundle.standalone) {
+                        (RunState::Exited(exit), Some(record)) => !record.restarts_after(exit.code),
+                        (RunState::Created, Some(_)) | (RunState::Exited(_), None) => true,
+                        (RunState::Created | RunState::Running(_), _) => false,
                     },
                 };
                 users.push(VolumeUser {
                     volumes: named.collect(),
                     container: bundle.container_id,
-                    task: bundle.standing.is_none().then_some(bundle.plan.task),
+                    task: bundle.standalone.is_none().then_some(bundle.plan.task),
                     name: bundle.plan.name,
                     has_ended,
                 });
@@ -90,22 +90,22 @@ impl Volumes for Storage {
 /// Moves a volume out of the directory of all volumes, whole or not at all. Returns the new place of its files, or the
 /// reason why it stays. Files that are not deleted there are cleaned up with leftovers of containers, at the next start
 /// at the latest.
-fn take_volume(volumes: &Path, containers: &Path, name: &str) -> io::Result<Result<PathBuf, VolumeRemoval>> {
+fn move_to_trash(volumes: &Path, containers: &Path, name: &str) -> io::Result<Result<PathBuf, VolumeRemoval>> {
     // A client's text becomes a part of a path only if it is the name of an existing volume.
     let found = list_volumes(volumes, false)?.into_iter().find(|volume| volume.name == name);
     let Some(volume) = found.map(|volume| VolumeDir(volumes.join(volume.name))) else {
         return Ok(Err(VolumeRemoval::Missing));
     };
-    let has_it = |bundle: &Bundle| bundle.volumes.values().any(|used| *used == volume);
-    let users = bundle::list_all(containers)?.into_iter().map(|(_, bundle)| bundle).filter(has_it);
+    let uses_volume = |bundle: &Bundle| bundle.volumes.values().any(|used| *used == volume);
+    let users = bundle::list_all(containers)?.into_iter().map(|(_, bundle)| bundle).filter(uses_volume);
     let users: Vec<String> = users.map(|bundle| bundle.container_id).collect();
     if !users.is_empty() {
         return Ok(Err(VolumeRemoval::InUse(users)));
     }
     let since = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
-    let doomed = containers.join(format!("removed-volume-{since}"));
-    fs::rename(&volume.0, &doomed)?;
-    Ok(Ok(doomed))
+    let trash = containers.join(format!("removed-volume-{since}"));
+    fs::rename(&volume.0, &trash)?;
+    Ok(Ok(trash))
 }
 
 fn list_volumes(directory: &Path, sizes: bool) -> io::Result<Vec<VolumeInfo>> {
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_taken_away_whole_if_it_is_one() {
+    fn only_an_existing_volume_is_moved_to_the_trash() {
         let directory = tempfile::tempdir().unwrap();
         let volumes = directory.path().join("volumes");
         let containers = directory.path().join("containers");
@@ -161,9 +161,9 @@ mod tests {
         let record = VolumeRecord { labels: BTreeMap::new(), created: WallTime(7), options: BTreeMap::new() };
         shoal_images::fs::write_json(&volumes.join("a").join(RECORD), &record).unwrap();
         for name in ["../volumes/a", "..", "b"] {
-            assert_eq!(take_volume(&volumes, &containers, name).unwrap(), Err(VolumeRemoval::Missing), "{name}");
+            assert_eq!(move_to_trash(&volumes, &containers, name).unwrap(), Err(VolumeRemoval::Missing), "{name}");
         }
-        let taken = take_volume(&volumes, &containers, "a").unwrap().unwrap();
+        let taken = move_to_trash(&volumes, &containers, "a").unwrap().unwrap();
         assert!(taken.join("_data/b").is_dir() && taken.parent() == Some(&containers));
         assert_eq!(fs::read_dir(&volumes).unwrap().count(), 0);
     }

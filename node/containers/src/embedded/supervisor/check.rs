@@ -16,12 +16,12 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};
 use shoal_control::task::health::{OUTPUT_BYTES_MAX, Policy};
 
-use super::nsenter::{Entry, enter};
+use super::nsenter::{ExecSpec, enter};
 use super::rootfs::Root;
 use super::stdio::pipe_for;
 use super::{reap, runtime_spec};
 use crate::embedded::bundle::{Bundle, BundleDir};
-use crate::embedded::process::sealed_exe::SealedProgram;
+use crate::embedded::process::sealed_exe::SealedExe;
 
 /// The hidden subcommand of `shoald`.
 pub const SUBCOMMAND: &str = "check";
@@ -42,27 +42,27 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 /// Runs the check. Returns true if it succeeded, and its output. Fails with the reason if the check could not be run.
 fn run(directory: &BundleDir) -> Result<(bool, Vec<u8>), String> {
     let text = |error: io::Error| error.to_string();
-    SealedProgram::current().map_err(text)?; // a container could change a program that is not a sealed copy
+    SealedExe::current().map_err(text)?; // a container could change a program that is not a sealed copy
     let bundle = directory.bundle().map_err(text)?;
     let policy = bundle.health.as_ref().ok_or("the container has no health check")?;
     let deadline = Instant::now() + policy.timeout;
-    let (pid, output) = begin(directory, &bundle, policy)?;
+    let (pid, output) = spawn(directory, &bundle, policy)?;
     watch(pid, output, deadline, policy.timeout).map_err(text)
 }
 
 /// Starts the check. Returns its process and the end of a pipe to which it writes.
-fn begin(directory: &BundleDir, bundle: &Bundle, policy: &Policy) -> Result<(Pid, File), String> {
+fn spawn(directory: &BundleDir, bundle: &Bundle, policy: &Policy) -> Result<(Pid, File), String> {
     let text = |error: io::Error| error.to_string();
     let mut process = runtime_spec::process(directory).map_err(|error| error.to_string())?;
     process.set_args(Some(policy.command.clone()));
-    let first = directory.state().map_err(text)?.ok_or("the container was never started")?.container;
-    let container = first.open().map_err(text)?.ok_or("the container has ended")?;
-    let null = Root::of_process(first.pid).and_then(|root| root.null()).map_err(text)?;
-    let (output, output_of_check) = pipe_for(process.user().uid()).map_err(text)?;
-    let streams = [null.into(), output_of_check.try_clone().map_err(text)?, output_of_check];
+    let init = directory.state().map_err(text)?.ok_or("the container was never started")?.container;
+    let container = init.open().map_err(text)?.ok_or("the container has ended")?;
+    let null = Root::of_process(init.pid).and_then(|root| root.null()).map_err(text)?;
+    let (output, writer) = pipe_for(process.user().uid()).map_err(text)?;
+    let streams = [null.into(), writer.try_clone().map_err(text)?, writer];
     let env = process.env().clone().unwrap_or_default();
-    let entry = Entry { program: policy.command[0].clone(), env, process, streams };
-    let pid = enter(bundle, &container, entry).map_err(|error| error.to_string())?;
+    let spec = ExecSpec { program: policy.command[0].clone(), env, process, streams };
+    let pid = enter(bundle, &container, spec).map_err(|error| error.to_string())?;
     Ok((pid, output.into()))
 }
 
@@ -70,11 +70,11 @@ fn begin(directory: &BundleDir, bundle: &Bundle, policy: &Policy) -> Result<(Pid
 fn watch(pid: Pid, mut output: File, deadline: Instant, limit: Duration) -> io::Result<(bool, Vec<u8>)> {
     let ended = pidfd_open(pid, PidfdFlags::empty())?;
     rustix::io::ioctl_fionbio(&output, true)?;
-    let mut kept = Vec::new();
+    let mut captured = Vec::new();
     let mut is_open = true;
     loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             // The check is the leader of a session. It may have ended by itself just now.
             let _ = kill_process_group(pid, Signal::KILL);
             reap(pid)?;
@@ -84,29 +84,29 @@ fn watch(pid: Pid, mut output: File, deadline: Instant, limit: Duration) -> io::
         if is_open {
             waiting.push(PollFd::from_borrowed_fd(output.as_fd(), PollFlags::IN));
         }
-        match poll(&mut waiting, Timespec::try_from(left).ok().as_ref()) {
+        match poll(&mut waiting, Timespec::try_from(remaining).ok().as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
-        let over = !waiting[0].revents().is_empty();
+        let has_exited = !waiting[0].revents().is_empty();
         drop(waiting);
-        is_open = is_open && keep(&mut output, &mut kept);
-        if over {
-            return Ok((reap(pid)? == 0, kept));
+        is_open = is_open && read_output(&mut output, &mut captured);
+        if has_exited {
+            return Ok((reap(pid)? == 0, captured));
         }
     }
 }
 
 /// Reads the output so far and keeps its beginning. Returns true if more may come.
-fn keep(output: &mut File, kept: &mut Vec<u8>) -> bool {
+fn read_output(output: &mut File, captured: &mut Vec<u8>) -> bool {
     let mut buffer = [0; 4096];
     loop {
         match output.read(&mut buffer) {
             Ok(0) => return false,
             Ok(count) => {
-                let room = OUTPUT_BYTES_MAX - kept.len();
-                kept.extend_from_slice(&buffer[..count.min(room)]);
-                if room == 0 {
+                let capacity = OUTPUT_BYTES_MAX - captured.len();
+                captured.extend_from_slice(&buffer[..count.min(capacity)]);
+                if capacity == 0 {
                     return true; // a check that writes without end must not delay its timeout
                 }
             }

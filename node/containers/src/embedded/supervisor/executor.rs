@@ -11,12 +11,12 @@ use std::sync::Arc;
 use libcontainer::oci_spec::runtime::{LinuxCapabilities, Spec};
 use libcontainer::workload::{Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError};
 
-use super::nsenter::{give_up_rights, reset_signals};
+use super::nsenter::{reset_signals, restrict};
 use super::security::seccomp::Filters;
-use super::stdio::pty::take_terminal;
+use super::stdio::pty::set_up_terminal;
 
 /// The runtime's last steps: gives up rights, and executes the program when the container is started. Errors in that
-/// are written to `report`, which is closed when the program is executed. So an end without any data means success.
+/// are written to `error_pipe`, which is closed when the program is executed. So an end without any data means success.
 #[derive(Clone)]
 pub struct FilteringExecutor {
     /// Path of the program inside the container.
@@ -28,14 +28,14 @@ pub struct FilteringExecutor {
     pub filters: Filters,
     pub capabilities: LinuxCapabilities,
     /// Receives the error if there is one; close-on-exec.
-    pub report: Arc<File>,
+    pub error_pipe: Arc<File>,
     /// Receives the controlling end of the terminal, if the program is to have one.
     pub terminal: Option<Arc<UnixStream>>,
 }
 
 impl FilteringExecutor {
     fn fail(&self, message: &str) -> ExecutorError {
-        let _ = (&*self.report).write_all(message.as_bytes());
+        let _ = (&*self.error_pipe).write_all(message.as_bytes());
         ExecutorError::Other(message.to_owned())
     }
 }
@@ -57,8 +57,8 @@ impl Executor for FilteringExecutor {
         // file.
         let _ = fs::rename("/dev/kcore", "/dev/core");
         let failed = |what, error| ExecutorValidationError::ArgValidationError(format!("failed to {what}: {error}"));
-        self.terminal.as_deref().map_or(Ok(()), take_terminal).map_err(|error| failed("open a terminal", error))?;
-        give_up_rights(&self.capabilities, &self.filters).map_err(|error| failed("give up rights", error))
+        self.terminal.as_deref().map_or(Ok(()), set_up_terminal).map_err(|error| failed("open a terminal", error))?;
+        restrict(&self.capabilities, &self.filters).map_err(|error| failed("give up rights", error))
     }
 
     /// Does nothing, because `exec` passes the whole environment.

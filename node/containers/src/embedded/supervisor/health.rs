@@ -14,33 +14,33 @@ use shoal_images::fs::write_json;
 use shoal_protocol::{Time, WallTime};
 
 use super::check;
-use crate::embedded::bundle::{BundleDir, CHECKS_KEPT, CheckRecord, HealthRecord};
+use crate::embedded::bundle::{BundleDir, CHECK_LOG_MAX, CheckRecord, HealthRecord};
 use crate::embedded::cgroup;
 use crate::embedded::clock::wall_now;
-use crate::embedded::process::sealed_exe::{self, SealedProgram};
+use crate::embedded::process::sealed_exe::{self, SealedExe};
 
 /// Time after a check's own timeout at which its process is killed. Normally the process enforces the timeout itself.
-const EXTRA: Duration = Duration::from_secs(5);
+const KILL_MARGIN: Duration = Duration::from_secs(5);
 
 /// Time between two looks at a container that is paused.
-const PAUSED_LOOK: Duration = Duration::from_secs(1);
+const PAUSED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The health checks of a running container.
 pub struct Monitor {
     directory: BundleDir,
     cgroup: String,
     /// No check begins before this time, as the container was paused.
-    put_off: Time,
+    not_before: Time,
     policy: Policy,
     checks: Checks,
     /// The instant from which [`Time`] counts here.
     origin: Instant,
-    running: Option<Running>,
+    running: Option<RunningCheck>,
     /// The results, as they are stored.
     record: HealthRecord,
 }
 
-struct Running {
+struct RunningCheck {
     child: Child,
     output: ChildStdout,
     text: Vec<u8>,
@@ -57,25 +57,25 @@ impl Monitor {
         let policy = policy.clone();
         let origin = Instant::now();
         let record = HealthRecord::starting();
-        Self { directory, cgroup, put_off: Time(0), policy, checks, origin, running: None, record }
+        Self { directory, cgroup, not_before: Time(0), policy, checks, origin, running: None, record }
     }
 
-    /// Returns a descriptor that becomes readable when [`Monitor::turn`] has something to do; `None` if no check runs.
-    pub fn waits_for(&self) -> Option<BorrowedFd<'_>> {
+    /// Returns a descriptor that becomes readable when [`Monitor::tick`] has something to do; `None` if no check runs.
+    pub fn poll_fds(&self) -> Option<BorrowedFd<'_>> {
         self.running.as_ref().map(|running| running.output.as_fd())
     }
 
-    /// Returns the time after which [`Monitor::turn`] has something to do in any case.
+    /// Returns the time after which [`Monitor::tick`] has something to do in any case.
     pub fn timeout(&self) -> Duration {
-        let due = self.running.as_ref().map_or(self.due(), |running| self.latest(running));
+        let due = self.running.as_ref().map_or(self.due(), |running| self.deadline(running));
         due.since(self.now())
     }
 
     /// Starts a check that is due, or reads the output of the running one and stores its result if it has ended.
-    pub fn turn(&mut self) {
+    pub fn tick(&mut self) {
         if let Some(mut running) = self.running.take() {
-            if running.goes_on() {
-                if self.now() < self.latest(&running) {
+            if running.read_output() {
+                if self.now() < self.deadline(&running) {
                     self.running = Some(running);
                     return;
                 }
@@ -90,11 +90,11 @@ impl Monitor {
             }
         } else if self.now() >= self.due() {
             if cgroup::is_frozen(&self.cgroup) {
-                self.put_off = self.now() + PAUSED_LOOK;
+                self.not_before = self.now() + PAUSED_POLL_INTERVAL;
                 return;
             }
             let began = self.now();
-            match Running::begin(&self.directory, began) {
+            match RunningCheck::spawn(&self.directory, began) {
                 Ok(running) => self.running = Some(running),
                 Err(error) => {
                     let output = format!("failed to run the health check: {error}");
@@ -105,15 +105,15 @@ impl Monitor {
     }
 
     fn due(&self) -> Time {
-        self.checks.due().max(self.put_off)
+        self.checks.due().max(self.not_before)
     }
 
     fn now(&self) -> Time {
         Time(u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    fn latest(&self, running: &Running) -> Time {
-        running.began + self.policy.timeout.saturating_add(EXTRA)
+    fn deadline(&self, running: &RunningCheck) -> Time {
+        running.began + self.policy.timeout.saturating_add(KILL_MARGIN)
     }
 
     fn take_result(&mut self, began: Time, check: CheckRecord) {
@@ -127,16 +127,16 @@ impl Monitor {
         self.record.totals.all += 1;
         self.record.totals.failed += u64::from(check.code != 0);
         self.record.log.push(check);
-        let beyond = self.record.log.len().saturating_sub(CHECKS_KEPT);
-        self.record.log.drain(..beyond);
+        let excess = self.record.log.len().saturating_sub(CHECK_LOG_MAX);
+        self.record.log.drain(..excess);
         // This fails on a full disk. Then the next check writes the record.
         let _ = write_json(&self.directory.path("health.json"), &self.record);
     }
 }
 
-impl Running {
-    fn begin(directory: &BundleDir, began: Time) -> io::Result<Self> {
-        let mut child = Command::new(SealedProgram::current()?.path())
+impl RunningCheck {
+    fn spawn(directory: &BundleDir, began: Time) -> io::Result<Self> {
+        let mut child = Command::new(SealedExe::current()?.path())
             .arg0(sealed_exe::NAME)
             .arg(check::SUBCOMMAND)
             .arg(&directory.0)
@@ -151,21 +151,21 @@ impl Running {
                 Ok(Self { child, output, text: Vec::new(), began, began_wall: wall_now() })
             }
             Some(_) | None => {
-                end(&mut child);
+                kill_and_reap(&mut child);
                 Err(io::ErrorKind::BrokenPipe.into())
             }
         }
     }
 
     /// Reads the output so far. Returns true if more will come: the process keeps its output open until it ends.
-    fn goes_on(&mut self) -> bool {
+    fn read_output(&mut self) -> bool {
         let mut buffer = [0; OUTPUT_BYTES_MAX];
         loop {
             match self.output.read(&mut buffer) {
                 Ok(0) => return false,
                 Ok(count) => {
-                    let room = OUTPUT_BYTES_MAX.saturating_sub(self.text.len());
-                    self.text.extend_from_slice(&buffer[..count.min(room)]);
+                    let capacity = OUTPUT_BYTES_MAX.saturating_sub(self.text.len());
+                    self.text.extend_from_slice(&buffer[..count.min(capacity)]);
                 }
                 Err(error) => return error.kind() == io::ErrorKind::WouldBlock,
             }
@@ -176,12 +176,12 @@ impl Running {
 impl Drop for Monitor {
     fn drop(&mut self) {
         if let Some(running) = &mut self.running {
-            end(&mut running.child);
+            kill_and_reap(&mut running.child);
         }
     }
 }
 
-fn end(child: &mut Child) {
+fn kill_and_reap(child: &mut Child) {
     let _ = child.kill();
     let _ = child.wait();
 }

@@ -18,44 +18,44 @@ use super::rootfs::{self, mounts};
 const DIRECTORY: &str = "trial";
 
 /// Returns why no container can start on this machine, as a text for operators; `None` if they can.
-pub fn obstacle(data_dir: &Path) -> Option<String> {
+pub fn find_problem(data_dir: &Path) -> Option<String> {
     let directory = data_dir.join(DIRECTORY);
     let path = directory.as_path();
     // The mounts are in a namespace of this thread's own, which ends with it.
-    let tried = std::thread::scope(|scope| scope.spawn(|| mount_all(path)).join());
-    let obstacle = match tried {
+    let result = std::thread::scope(|scope| scope.spawn(|| mount_all(path)).join());
+    let problem = match result {
         Ok(Ok(())) => None,
-        Ok(Err(Obstacle::Layer(error))) => Some(layer_text(data_dir, &error)),
-        Ok(Err(Obstacle::Mount(error))) if error.raw_os_error() == Some(libc::ENOSYS) => {
+        Ok(Err(Problem::Layer(error))) => Some(layer_message(data_dir, &error)),
+        Ok(Err(Problem::Mount(error))) if error.raw_os_error() == Some(libc::ENOSYS) => {
             let release = rustix::system::uname().release().to_string_lossy().into_owned();
             Some(format!("this machine runs Linux {release}: containers need Linux 5.12 or newer"))
         }
-        Ok(Err(Obstacle::Mount(error))) => Some(format!("failed to mount a directory for a container: {error}")),
+        Ok(Err(Problem::Mount(error))) => Some(format!("failed to mount a directory for a container: {error}")),
         Err(_) => Some("failed to try a container's mounts: the thread panicked".to_owned()),
     };
     if let Err(error) = remove_tree(path) {
         tracing::warn!(directory = %path.display(), %error, "failed to remove the directory of a trial");
     }
-    obstacle
+    problem
 }
 
-enum Obstacle {
+enum Problem {
     /// The writable layer of a container was refused.
     Layer(io::Error),
     /// A mount with attributes was refused.
     Mount(io::Error),
 }
 
-fn mount_all(directory: &Path) -> Result<(), Obstacle> {
+fn mount_all(directory: &Path) -> Result<(), Problem> {
     let none: [&Path; 0] = [];
     // SAFETY: only mounts are separated; file descriptor tables stay shared.
-    unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.map_err(|error| Obstacle::Mount(error.into()))?;
-    rootfs::detach_mounts().map_err(Obstacle::Mount)?;
-    rootfs::mount_layers(directory, &none).map_err(Obstacle::Layer)?;
-    mounts::try_clone(&directory.join("rootfs")).map_err(Obstacle::Mount)
+    unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.map_err(|error| Problem::Mount(error.into()))?;
+    rootfs::detach_mounts().map_err(Problem::Mount)?;
+    rootfs::mount_layers(directory, &none).map_err(Problem::Layer)?;
+    mounts::try_clone(&directory.join("rootfs")).map_err(Problem::Mount)
 }
 
-fn layer_text(data_dir: &Path, error: &io::Error) -> String {
+fn layer_message(data_dir: &Path, error: &io::Error) -> String {
     if error.raw_os_error() == Some(libc::ENODEV) {
         return "this kernel has no overlayfs, which containers need: load the module overlay".to_owned();
     }

@@ -25,8 +25,8 @@ pub fn configure(bundle: &Bundle) -> Result<(), SuperviseError> {
     let interface = if network == NodeNetwork::None { "lo" } else { INTERFACE };
     let failed = |error| SuperviseError::io("failed to set up the network", error);
     disable_ipv6(interface).map_err(failed)?;
-    for (interface, place) in bundle.interfaces() {
-        set_ipv6_of(&interface, &place).map_err(failed)?;
+    for (interface, attachment) in bundle.interfaces() {
+        set_ipv6_of(&interface, &attachment).map_err(failed)?;
     }
     // As in Docker, users other than root may listen on low ports and send pings. A kernel without these settings needs
     // no other change.
@@ -55,11 +55,11 @@ async fn bring_up(handle: &Handle, bundle: &Bundle) -> Result<(), rtnetlink::Err
     if bundle.is_on_bridge() {
         bring_up_interface(handle, INTERFACE, bundle.address, bundle.prefix).await?;
     }
-    for (interface, place) in bundle.interfaces() {
-        bring_up_attachment(handle, &interface, &place).await?;
+    for (interface, attachment) in bundle.interfaces() {
+        bring_up_attachment(handle, &interface, &attachment).await?;
     }
-    let leading_out = bundle.leading_out().map(|place| place.gateway);
-    match leading_out.or(Some(bundle.gateway).filter(|_| bundle.is_on_bridge())) {
+    let default_route = bundle.default_route().map(|attachment| attachment.gateway);
+    match default_route.or(Some(bundle.gateway).filter(|_| bundle.is_on_bridge())) {
         Some(gateway) => lead_out(handle, gateway).await,
         None => Ok(()),
     }

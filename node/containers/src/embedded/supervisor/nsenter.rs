@@ -30,7 +30,7 @@ use crate::embedded::bundle::Bundle;
 use crate::embedded::cgroup;
 
 /// A program to run in a running container.
-pub struct Entry {
+pub struct ExecSpec {
     /// Path or name of the program in the container.
     pub program: String,
     /// The whole environment, as `NAME=VALUE`.
@@ -43,8 +43,8 @@ pub struct Entry {
 
 /// Executes a program in a container and returns its process ID. The program is a child of this process, which itself
 /// is in the container's namespaces afterwards. `container` is the container's first process.
-pub fn enter(bundle: &Bundle, container: &OwnedFd, entry: Entry) -> Result<Pid, SuperviseError> {
-    let Entry { program, env, process, streams: [stdin, stdout, stderr] } = entry;
+pub fn enter(bundle: &Bundle, container: &OwnedFd, spec: ExecSpec) -> Result<Pid, SuperviseError> {
+    let ExecSpec { program, env, process, streams: [stdin, stdout, stderr] } = spec;
     let filters = filters(bundle)
         .map_err(|error| SuperviseError::Failed(format!("failed to compile the system call filter: {error}")))?;
     let args = process.args().clone().unwrap_or_default();
@@ -57,7 +57,7 @@ pub fn enter(bundle: &Bundle, container: &OwnedFd, entry: Entry) -> Result<Pid, 
         fs::write(OOM_SCORE, score.to_string())
             .map_err(|error| SuperviseError::io("failed to set the OOM score", error))?;
     }
-    let groups = cgroup::entrances(&bundle.cgroup)
+    let groups = cgroup::open_procs_files(&bundle.cgroup)
         .map_err(|error| SuperviseError::io("failed to open the container's control group", error))?;
     // Processes in the container must not see which files this process and its child have open.
     set_dumpable_behavior(DumpableBehavior::NotDumpable)
@@ -105,14 +105,15 @@ fn confine(groups: &[File], process: &Process, filters: &Filters) -> io::Result<
     }
     let uid = Uid::from_raw(process.user().uid());
     let gid = Gid::from_raw(process.user().gid());
-    let further: Vec<Gid> = process.user().additional_gids().iter().flatten().map(|gid| Gid::from_raw(*gid)).collect();
-    set_thread_groups(&further)?;
+    let supplementary: Vec<Gid> =
+        process.user().additional_gids().iter().flatten().map(|gid| Gid::from_raw(*gid)).collect();
+    set_thread_groups(&supplementary)?;
     set_keep_capabilities(true)?; // across the change of user
     set_thread_res_gid(gid, gid, gid)?;
     set_thread_res_uid(uid, uid, uid)?;
     reset_effective(&*system).map_err(io::Error::other)?;
     let capabilities = process.capabilities().as_ref().ok_or(io::ErrorKind::InvalidData)?;
-    give_up_rights(capabilities, filters)
+    restrict(capabilities, filters)
 }
 
 /// Gives every signal its usual effect. Those that the daemon's caller ignores would else be ignored by a container's
@@ -126,7 +127,7 @@ pub fn reset_signals() {
 
 /// Leaves this process only what a container's program may do. It must have its user already, and still all
 /// capabilities.
-pub fn give_up_rights(capabilities: &LinuxCapabilities, filters: &Filters) -> io::Result<()> {
+pub fn restrict(capabilities: &LinuxCapabilities, filters: &Filters) -> io::Result<()> {
     // This needs a capability that few containers have, unless programs can never gain privileges. What follows passes
     // the filter.
     filters.install()?;

@@ -2,7 +2,7 @@
 //! user and its program.
 
 use super::error::SuperviseError;
-use super::program_in;
+use super::find_program;
 use super::rootfs::{self, Root, mounts};
 use crate::embedded::bundle::{Bundle, BundleDir};
 
@@ -11,20 +11,20 @@ const DIRECTORY: &str = "rehearsal";
 
 /// Fails if the container cannot start because of its settings. Says nothing if that depends on a volume that is not
 /// here yet.
-pub fn rehearse(directory: &BundleDir, bundle: &Bundle) -> Result<(), SuperviseError> {
-    rootfs::in_own_mounts(|| check_bundle(directory, bundle))
+pub fn check_program(directory: &BundleDir, bundle: &Bundle) -> Result<(), SuperviseError> {
+    rootfs::in_mount_namespace(|| check_bundle(directory, bundle))
 }
 
 fn check_bundle(directory: &BundleDir, bundle: &Bundle) -> Result<(), SuperviseError> {
     let failed = |error| SuperviseError::io("failed to mount the layers of the image", error);
     // A writable layer of its own, as the kernel allows each for one mount only.
-    let place = BundleDir(directory.path(DIRECTORY));
-    rootfs::mount_layers(&place.0, &bundle.layers).map_err(failed)?;
-    let root = Root::open(&place.0).map_err(failed)?;
-    let is_all = mounts::mount_present(&place, bundle, &root)?;
-    let found = root.user(&bundle.user, &bundle.plan.spec.groups).and_then(|_| program_in(&root, bundle));
+    let scratch = BundleDir(directory.path(DIRECTORY));
+    rootfs::mount_layers(&scratch.0, &bundle.layers).map_err(failed)?;
+    let root = Root::open(&scratch.0).map_err(failed)?;
+    let is_complete = mounts::mount_existing(&scratch, bundle, &root)?;
+    let found = root.user(&bundle.user, &bundle.plan.spec.groups).and_then(|_| find_program(&root, bundle));
     match found {
-        Err(SuperviseError::Invalid(_)) if !is_all => Ok(()),
+        Err(SuperviseError::Invalid(_)) if !is_complete => Ok(()),
         found => found.map(drop),
     }
 }

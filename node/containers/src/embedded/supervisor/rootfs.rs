@@ -16,7 +16,7 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
-pub use self::init_layer::is_place;
+pub use self::init_layer::is_init_layer_path;
 pub use self::users::User;
 use super::error::SuperviseError;
 use crate::driver::lookup;
@@ -39,15 +39,17 @@ pub fn detach_mounts() -> io::Result<()> {
 }
 
 /// Calls `work` on a thread with a mount namespace of its own, which ends with it.
-pub fn in_own_mounts<T: Send>(work: impl FnOnce() -> Result<T, SuperviseError> + Send) -> Result<T, SuperviseError> {
-    let apart = || {
+pub fn in_mount_namespace<T: Send>(
+    work: impl FnOnce() -> Result<T, SuperviseError> + Send,
+) -> Result<T, SuperviseError> {
+    let unshared = || {
         let failed = |error| SuperviseError::io("failed to create a namespace for mounts", error);
         // SAFETY: only mounts are separated; file descriptor tables stay shared.
         unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.map_err(|error| failed(error.into()))?;
         detach_mounts().map_err(failed)?;
         work()
     };
-    let done = thread::scope(|scope| scope.spawn(apart).join());
+    let done = thread::scope(|scope| scope.spawn(unshared).join());
     done.unwrap_or_else(|_| {
         Err(SuperviseError::Failed("the thread that had the container's files panicked".to_owned()))
     })
@@ -78,7 +80,7 @@ pub fn mount_layers(directory: &Path, layers: &[impl AsRef<Path>]) -> io::Result
     // opened, none can, except those in the container's `/dev`, which is mounted over this.
     let flags = if super::limits_devices() { MountFlags::empty() } else { MountFlags::NODEV };
     mount("overlay", directory.join("rootfs"), "overlay", flags, options.as_c_str())?;
-    Ok(init_layer::make(Root::open(directory)?.0)?)
+    Ok(init_layer::create(Root::open(directory)?.0)?)
 }
 
 /// Returns the layers from the top down, each once. Builders write equal layers for instructions that change nothing,
@@ -151,23 +153,23 @@ impl Root {
                 .map(<[u8]>::to_vec)
                 .collect()
         };
-        let mut trail = vec![self.resolve("/", OFlags::PATH | OFlags::DIRECTORY)?];
-        let mut left = parts(path.as_bytes());
+        let mut ancestors = vec![self.resolve("/", OFlags::PATH | OFlags::DIRECTORY)?];
+        let mut pending = parts(path.as_bytes());
         let mut links = 0;
         let mut is_new = false;
-        while let Some(name) = left.pop() {
+        while let Some(name) = pending.pop() {
             if name == b".." {
-                trail.truncate(trail.len().saturating_sub(1).max(1));
+                ancestors.truncate(ancestors.len().saturating_sub(1).max(1));
                 continue;
             }
-            let parent = &trail[trail.len() - 1];
-            let kind = if is_directory || !left.is_empty() { OFlags::DIRECTORY } else { OFlags::empty() };
+            let parent = &ancestors[ancestors.len() - 1];
+            let kind = if is_directory || !pending.is_empty() { OFlags::DIRECTORY } else { OFlags::empty() };
             is_new = match readlinkat(parent, name.as_slice(), Vec::new()) {
                 Ok(_) if links == LINKS_MAX => return Err(Errno::LOOP),
                 Ok(target) => {
                     links += 1;
-                    left.extend(parts(target.as_bytes()));
-                    trail.truncate(if target.as_bytes().starts_with(b"/") { 1 } else { trail.len() });
+                    pending.extend(parts(target.as_bytes()));
+                    ancestors.truncate(if target.as_bytes().starts_with(b"/") { 1 } else { ancestors.len() });
                     continue;
                 }
                 Err(Errno::NOENT) if kind.is_empty() => {
@@ -183,9 +185,9 @@ impl Root {
                 Err(error) => return Err(error),
             };
             let flags = kind | OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            trail.push(openat(parent, name.as_slice(), flags, Mode::empty())?);
+            ancestors.push(openat(parent, name.as_slice(), flags, Mode::empty())?);
         }
-        let last = trail.pop().expect("the root stays");
+        let last = ancestors.pop().expect("the root stays");
         Ok((last, is_new))
     }
 

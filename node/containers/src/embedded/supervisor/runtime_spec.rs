@@ -45,10 +45,10 @@ const MASKED_PATHS: [&str; 12] = [
 
 /// Each processor has a directory here. What it tells of its heat shows what others on the machine do. Source:
 /// GHSA-6fw5-f8r9-fgfm.
-const PROCESSORS: &str = "/sys/devices/system/cpu";
+const CPU_DIRECTORY: &str = "/sys/devices/system/cpu";
 
 /// With cgroup v1, the tree of the machine's services. The runtime has no part for a container in it.
-const SERVICES: &str = "/sys/fs/cgroup/systemd";
+const SYSTEMD_CGROUPS: &str = "/sys/fs/cgroup/systemd";
 
 const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
@@ -63,7 +63,7 @@ pub struct Mounted {
     /// Targets, as paths in the container without symbolic links.
     pub targets: Vec<String>,
     /// Mounts that are left to the runtime, in the format of its specification.
-    pub left: Vec<Mount>,
+    pub deferred: Vec<Mount>,
 }
 
 /// Builds the specification. It names no network namespace, because the container uses the supervisor's.
@@ -84,7 +84,7 @@ pub fn build(bundle: &Bundle, directory: &Path, user: &User, mounted: &Mounted, 
         .no_new_privileges(settings.privileges.as_ref().is_some_and(|privileges| privileges.no_new_privileges))
         .oom_score_adj(settings.oom_score_adj) // without it, containers would be as protected as the daemon is
         .rlimits(settings.ulimits.iter().map(rlimit).collect::<Result<Vec<_>>>()?)
-        .capabilities(rights(bounding, user)?)
+        .capabilities(capability_sets(bounding, user)?)
         .build()?;
     SpecBuilder::default()
         .version("1.1.0")
@@ -116,9 +116,9 @@ pub fn process(directory: &BundleDir) -> std::result::Result<Process, SuperviseE
 }
 
 /// Returns an additional process of the container: its own, with another user, command and directory.
-pub fn further_process(mut process: Process, user: &User, args: &[String], dir: &str) -> Result<Process> {
+pub fn exec_process(mut process: Process, user: &User, args: &[String], dir: &str) -> Result<Process> {
     let bounding = process.capabilities().as_ref().and_then(|own| own.bounding().clone()).unwrap_or_default();
-    process.set_capabilities(Some(rights(bounding, user)?));
+    process.set_capabilities(Some(capability_sets(bounding, user)?));
     process.set_user(user_of(user)?);
     process.set_args(Some(args.to_vec()));
     process.set_cwd(PathBuf::from(dir));
@@ -126,7 +126,7 @@ pub fn further_process(mut process: Process, user: &User, args: &[String], dir: 
 }
 
 /// Returns the capabilities of a process. As with Docker, users other than root have the bounding set alone.
-fn rights(bounding: Capabilities, user: &User) -> Result<LinuxCapabilities> {
+fn capability_sets(bounding: Capabilities, user: &User) -> Result<LinuxCapabilities> {
     let effective = if user.uid == 0 { bounding.clone() } else { Capabilities::new() };
     LinuxCapabilitiesBuilder::default()
         .bounding(bounding)
@@ -167,12 +167,12 @@ fn linux(bundle: &Bundle, limited_devices: bool) -> Result<Linux> {
 
 /// Returns the paths that a container cannot read.
 fn masked_paths() -> Vec<String> {
-    let processors = fs::read_dir(PROCESSORS).into_iter().flatten().flatten();
-    let heat = processors.map(|processor| processor.path().join("thermal_throttle")).filter(|path| path.exists());
-    let mut heat: Vec<String> = heat.filter_map(|path| path.into_os_string().into_string().ok()).collect();
-    heat.sort_unstable();
-    let services = (!cgroup::is_unified()).then(|| SERVICES.to_owned());
-    MASKED_PATHS.map(str::to_owned).into_iter().chain(heat).chain(services).collect()
+    let processors = fs::read_dir(CPU_DIRECTORY).into_iter().flatten().flatten();
+    let thermal = processors.map(|processor| processor.path().join("thermal_throttle")).filter(|path| path.exists());
+    let mut thermal: Vec<String> = thermal.filter_map(|path| path.into_os_string().into_string().ok()).collect();
+    thermal.sort_unstable();
+    let services = (!cgroup::is_unified()).then(|| SYSTEMD_CGROUPS.to_owned());
+    MASKED_PATHS.map(str::to_owned).into_iter().chain(thermal).chain(services).collect()
 }
 
 /// Returns the paths that are read-only in a container. The hierarchies of cgroup v1 are among them, because the
@@ -188,7 +188,7 @@ fn readonly_paths() -> Vec<String> {
 /// Returns the mounts that the runtime adds to the root file system, except those whose targets the service uses
 /// itself.
 fn mounts(directory: &Path, bundle: &Bundle, mounted: &Mounted) -> Result<Vec<Mount>> {
-    let of_kernel = if bundle.is_privileged() { "rw" } else { "ro" };
+    let sysfs_access = if bundle.is_privileged() { "rw" } else { "ro" };
     let mut mounts = vec![
         mount("/proc", "proc", "proc", &["nosuid", "noexec", "nodev"])?,
         mount("/dev", "tmpfs", "tmpfs", &["nosuid", "strictatime", "mode=755", "size=65536k"])?,
@@ -198,8 +198,8 @@ fn mounts(directory: &Path, bundle: &Bundle, mounted: &Mounted) -> Result<Vec<Mo
             "devpts",
             &["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"],
         )?,
-        mount("/sys", "sysfs", "sysfs", &["nosuid", "noexec", "nodev", of_kernel])?,
-        mount(CGROUP_ROOT, "cgroup", "cgroup", &[of_kernel, "nosuid", "noexec", "nodev"])?,
+        mount("/sys", "sysfs", "sysfs", &["nosuid", "noexec", "nodev", sysfs_access])?,
+        mount(CGROUP_ROOT, "cgroup", "cgroup", &[sysfs_access, "nosuid", "noexec", "nodev"])?,
         mount("/dev/mqueue", "mqueue", "mqueue", &["nosuid", "noexec", "nodev"])?,
         mount("/dev/shm", "tmpfs", "shm", &["nosuid", "noexec", "nodev", "mode=1777", "size=67108864"])?,
     ];
@@ -211,7 +211,7 @@ fn mounts(directory: &Path, bundle: &Bundle, mounted: &Mounted) -> Result<Vec<Mo
         mounts.push(mount(INIT, "bind", init, &["bind", "ro", "nosuid", "nodev"])?);
     }
     mounts.retain(|mount| !mounted.targets.iter().any(|target| mount.destination() == Path::new(target)));
-    mounts.extend(mounted.left.iter().cloned());
+    mounts.extend(mounted.deferred.iter().cloned());
     Ok(mounts)
 }
 
@@ -230,10 +230,10 @@ fn rlimit(limit: &Ulimit) -> Result<PosixRlimit> {
 }
 
 fn resources(bundle: &Bundle) -> Result<LinuxResources> {
-    let bounds = bundle.bounds();
+    let limits = bundle.cgroup_limits();
     let devices = LinuxDeviceCgroupBuilder::default().allow(bundle.is_privileged()).access("rwm").build()?;
     let mut resources = LinuxResourcesBuilder::default().devices([devices]);
-    if let Some(limit) = bounds.memory {
+    if let Some(limit) = limits.memory {
         let mut memory = LinuxMemoryBuilder::default().limit(limit);
         if cgroup::limits_swap() {
             // This limits memory and swap together.
@@ -241,10 +241,10 @@ fn resources(bundle: &Bundle) -> Result<LinuxResources> {
         }
         resources = resources.memory(memory.build()?);
     }
-    if let Some(quota) = bounds.quota {
+    if let Some(quota) = limits.quota {
         resources = resources.cpu(LinuxCpuBuilder::default().quota(quota).period(cgroup::CPU_PERIOD_MICROS).build()?);
     }
-    if let Some(limit) = bounds.processes {
+    if let Some(limit) = limits.processes {
         resources = resources.pids(LinuxPidsBuilder::default().limit(limit).build()?);
     }
     resources.build()
@@ -283,8 +283,8 @@ mod tests {
             ..ContainerSpec::default()
         };
         let bundle = bundle(settings, Limits { nano_cpus: 500_000_000, memory_bytes: 0, pids: 9 });
-        let left = mount("/dev/shm", "tmpfs", "tmpfs", &["mode=1777"]).unwrap();
-        let mounted = Mounted { targets: vec!["/dev/shm".to_owned()], left: vec![left] };
+        let deferred = mount("/dev/shm", "tmpfs", "tmpfs", &["mode=1777"]).unwrap();
+        let mounted = Mounted { targets: vec!["/dev/shm".to_owned()], deferred: vec![deferred] };
         let spec = build(&bundle, Path::new("/c"), &user(0), &mounted, false).unwrap();
         let mut got = serde_json::to_value(&spec).unwrap();
         let mounts = got["mounts"].take();
@@ -347,22 +347,22 @@ mod tests {
     /// Guards against CVE-2022-24769, CVE-2022-29162, CVE-2025-27612: programs inherit capabilities.
     #[test]
     fn another_process_has_no_more_rights_than_the_containers_own() {
-        let rights = ["CAP_CHOWN", "CAP_KILL"];
+        let capability_sets = ["CAP_CHOWN", "CAP_KILL"];
         let process = |uid: u32, effective: &[&str], args: &[&str], dir: &str| -> Process {
             serde_json::from_value(json!({
                 "noNewPrivileges": true,
                 "rlimits": [{"type": "RLIMIT_NOFILE", "soft": 1, "hard": 2}],
                 "capabilities":
-                    {"bounding": rights, "effective": effective, "permitted": effective, "inheritable": [], "ambient": []},
+                    {"bounding": capability_sets, "effective": effective, "permitted": effective, "inheritable": [], "ambient": []},
                 "user": {"uid": uid, "gid": 7, "additionalGids": [8]},
                 "args": args,
                 "cwd": dir,
             }))
             .unwrap()
         };
-        for (uid, effective) in [(0, &rights[..]), (1000, &[])] {
-            let further = further_process(process(5, &[], &["sleep"], "/"), &user(uid), &["id".to_owned()], "/tmp");
-            assert_eq!(further.unwrap(), process(uid, effective, &["id"], "/tmp"), "{uid}");
+        for (uid, effective) in [(0, &capability_sets[..]), (1000, &[])] {
+            let exec = exec_process(process(5, &[], &["sleep"], "/"), &user(uid), &["id".to_owned()], "/tmp");
+            assert_eq!(exec.unwrap(), process(uid, effective, &["id"], "/tmp"), "{uid}");
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::embedded::{cgroup, process};
 /// Upper bound on the grace. Any init system has lost patience long before.
 const GRACE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Time after which a container that is still there is killed again.
-const AGAIN: Duration = Duration::from_secs(1);
+const KILL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A handler for SIGTERM that ends a container.
 pub struct Termination {
@@ -77,7 +77,7 @@ impl Termination {
         let now = Instant::now();
         if self.deadline.is_some_and(|deadline| deadline <= now) {
             let _ = cgroup::kill(&self.cgroup);
-            self.deadline = Some(now + AGAIN);
+            self.deadline = Some(now + KILL_INTERVAL);
         }
     }
 }

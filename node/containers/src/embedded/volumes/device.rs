@@ -72,29 +72,29 @@ impl Device {
     }
 
     /// Mounts the storage on a directory.
-    pub fn mount(self, place: &Path) -> io::Result<()> {
+    pub fn mount(self, directory: &Path) -> io::Result<()> {
         let resolved = self.with_address(|host| {
             let found = (host, 0).to_socket_addrs()?.next().map(|address| address.ip());
             found.ok_or_else(|| io::Error::other(format!("{host} has no address")))
         })?;
         let data = CString::new(resolved.data.as_str())?;
-        mount(resolved.source.as_str(), place, resolved.kind.as_str(), resolved.flags, data.as_c_str())
+        mount(resolved.source.as_str(), directory, resolved.kind.as_str(), resolved.flags, data.as_c_str())
             .and_then(|()| match resolved.flags.contains(MountFlags::BIND | MountFlags::RDONLY) {
-                true => mount_remount(place, resolved.flags, c""),
+                true => mount_remount(directory, resolved.flags, c""),
                 false => Ok(()),
             })
             .map_err(|error| io::Error::new(io::Error::from(error).kind(), format!("{resolved}: {error}")))
     }
 
     /// Replaces the name of a server by its address, because the kernel cannot look up names.
-    fn with_address(mut self, look_up: impl Fn(&str) -> io::Result<IpAddr>) -> io::Result<Self> {
+    fn with_address(mut self, resolve_host: impl Fn(&str) -> io::Result<IpAddr>) -> io::Result<Self> {
         if !["nfs", "nfs4", "cifs"].contains(&self.kind.as_str()) {
             return Ok(self);
         }
         let words = self.data.split(',').map(str::to_owned).collect::<Vec<_>>();
         let host = words.iter().find_map(|word| word.strip_prefix("addr="));
         if let Some(host) = host.filter(|host| host.parse::<IpAddr>().is_err()) {
-            let address = format!("addr={}", look_up(host)?);
+            let address = format!("addr={}", resolve_host(host)?);
             let replaced = words.iter().map(|word| if word.starts_with("addr=") { &address } else { word });
             self.data = replaced.cloned().collect::<Vec<_>>().join(",");
         } else if self.kind == "cifs"
@@ -102,7 +102,7 @@ impl Device {
             && let Some((host, share)) = self.source.strip_prefix("//").and_then(|rest| rest.split_once('/'))
             && host.parse::<IpAddr>().is_err()
         {
-            self.source = format!("//{}/{share}", look_up(host)?);
+            self.source = format!("//{}/{share}", resolve_host(host)?);
         }
         Ok(self)
     }
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn mount_options_reach_the_kernel_as_with_docker() {
-        let look_up = |host: &str| match host {
+        let resolve_host = |host: &str| match host {
             "nas" => Ok("10.0.0.9".parse().unwrap()),
             _ => Err(io::Error::other("unknown host")),
         };
@@ -148,11 +148,12 @@ mod tests {
             ("type=tmpfs device=tmpfs o=size=100m,uid=1000,noexec", ("tmpfs", "tmpfs", "NOEXEC", "size=100m,uid=1000")),
             ("type=ext4 device=/dev/sdb1", ("/dev/sdb1", "ext4", "", "")),
         ] {
-            let Device { source, kind, flags, data } = parse(options).unwrap().unwrap().with_address(look_up).unwrap();
+            let Device { source, kind, flags, data } =
+                parse(options).unwrap().unwrap().with_address(resolve_host).unwrap();
             let names = flags.iter_names().map(|(name, _)| name).collect::<Vec<_>>().join(" | ");
             assert_eq!((&*source, &*kind, &*names, &*data), want, "{options}");
         }
-        assert!(parse("type=nfs device=:/x o=addr=nowhere").unwrap().unwrap().with_address(look_up).is_err());
+        assert!(parse("type=nfs device=:/x o=addr=nowhere").unwrap().unwrap().with_address(resolve_host).is_err());
         let shown = parse("type=cifs device=//a/b o=password=secret,vers=3").unwrap().unwrap().to_string();
         assert_eq!(shown, "mount //a/b of type cifs, data: password=********,vers=3");
     }

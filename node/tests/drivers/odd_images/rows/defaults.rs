@@ -115,7 +115,7 @@ pub const USERS: &[Row] = &[
     ),
 ];
 
-pub const SURROUNDINGS: &[Row] = &[
+pub const ENVIRONMENTS: &[Row] = &[
     row(
         "Docker before 1.10",
         "variables that are null, and lists that are empty",

@@ -7,19 +7,19 @@ use tempfile::TempDir;
 use super::*;
 
 /// A machine with a file of its own, `secret`, beside the root of a container that has links towards it.
-fn machine() -> (TempDir, Root) {
-    let machine = tempfile::tempdir().unwrap();
-    let rootfs = machine.path().join("rootfs");
+fn host() -> (TempDir, Root) {
+    let host = tempfile::tempdir().unwrap();
+    let rootfs = host.path().join("rootfs");
     fs::create_dir_all(rootfs.join("srv/site/empty")).unwrap();
     fs::write(rootfs.join("srv/site/a.txt"), "inside").unwrap();
-    fs::write(machine.path().join("secret"), "outside").unwrap();
+    fs::write(host.path().join("secret"), "outside").unwrap();
     for (target, link) in [("srv/site", "site"), ("../../..", "srv/up"), ("/site/gone", "srv/site/dangling")] {
         symlink(target, rootfs.join(link)).unwrap();
     }
-    symlink(machine.path(), rootfs.join("machine")).unwrap();
+    symlink(host.path(), rootfs.join("machine")).unwrap();
     symlink("round", rootfs.join("round")).unwrap();
-    let root = Root::open(machine.path()).unwrap();
-    (machine, root)
+    let root = Root::open(host.path()).unwrap();
+    (host, root)
 }
 
 fn names(root: &Root, path: &str) -> Vec<String> {
@@ -53,8 +53,8 @@ fn unpack(root: &Root, below: &str, entries: &[(&str, &str)], keeps_kinds: bool)
 }
 
 #[test]
-fn entries_begin_with_the_last_name_of_the_path() {
-    let (machine, root) = machine();
+fn archive_entries_start_with_the_base_name() {
+    let (host, root) = host();
     for (path, want) in [
         ("/srv/site/a.txt", &["a.txt"][..]),
         ("site/a.txt", &["a.txt"]),
@@ -66,13 +66,13 @@ fn entries_begin_with_the_last_name_of_the_path() {
     }
     assert_eq!(names(&root, "/")[..3], ["/", "/machine", "/round"]);
     let long = "n".repeat(200);
-    symlink(&long, machine.path().join("rootfs/srv/site/empty").join(&long)).unwrap();
+    symlink(&long, host.path().join("rootfs/srv/site/empty").join(&long)).unwrap();
     assert_eq!(names(&root, "/site/empty/."), ["./".to_owned(), format!("./{long}")]);
 }
 
 #[test]
-fn a_link_is_described_with_where_it_leads_in_the_container() {
-    let (_machine, root) = machine();
+fn a_symlink_target_is_resolved_inside_the_container() {
+    let (_machine, root) = host();
     let target = |path: &str| status(&root, path).map(|status| status.map(|status| status.link_target));
     for (path, want) in
         [("/site", "/srv/site"), ("/site/", ""), ("/srv/up", "/"), ("/site/dangling", "/srv/site/gone"), ("/", "")]
@@ -86,22 +86,22 @@ fn a_link_is_described_with_where_it_leads_in_the_container() {
 
 #[test]
 fn no_link_leads_to_files_of_the_machine() {
-    let (machine, root) = machine();
+    let (host, root) = host();
     for path in ["/../secret", "/srv/up/secret", "/machine/secret"] {
         assert_eq!(status(&root, path).unwrap(), None, "{path}");
         assert!(write(&root, path, io::sink()).is_err(), "{path}");
     }
-    let out = format!("->{}", machine.path().display());
+    let out = format!("->{}", host.path().display());
     for entries in [&[("../../../secret", "x")][..], &[("up/secret", "x")], &[("out", &out), ("out/secret", "x")]] {
         unpack(&root, "/srv", entries, true).unwrap();
-        assert_eq!(fs::read_to_string(machine.path().join("secret")).unwrap(), "outside", "{entries:?}");
+        assert_eq!(fs::read_to_string(host.path().join("secret")).unwrap(), "outside", "{entries:?}");
     }
 }
 
 #[test]
-fn files_arrive_beside_those_that_are_there() {
-    let (machine, root) = machine();
-    let site = machine.path().join("rootfs/srv/site");
+fn copying_in_keeps_existing_files() {
+    let (host, root) = host();
+    let site = host.path().join("rootfs/srv/site");
     unpack(&root, "/site", &[("./", "/"), ("new/b", "b"), (".wh.a.txt", "kept")], true).unwrap();
     for (name, want) in [("a.txt", "inside"), ("new/b", "b"), (".wh.a.txt", "kept")] {
         assert_eq!(fs::read_to_string(site.join(name)).unwrap(), want);
@@ -111,13 +111,13 @@ fn files_arrive_beside_those_that_are_there() {
 
 #[test]
 fn a_directory_and_a_file_replace_each_other_only_if_that_is_allowed() {
-    let (machine, root) = machine();
+    let (host, root) = host();
     for (entry, want) in
         [(("a.txt", "/"), "cannot overwrite non-directory"), (("empty", "x"), "cannot overwrite directory")]
     {
         let refusal = unpack(&root, "/site", &[entry], true).unwrap_err().to_string();
         assert!(refusal.starts_with(want), "{refusal}");
         unpack(&root, "/site", &[entry], false).unwrap();
-        assert_eq!(machine.path().join("rootfs/site").join(entry.0).is_dir(), entry.1 == "/");
+        assert_eq!(host.path().join("rootfs/site").join(entry.0).is_dir(), entry.1 == "/");
     }
 }

@@ -24,7 +24,7 @@ const LOCAL_HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip
 /// Writes the files to the container's directory, from which they are mounted.
 pub fn write(directory: &Path, bundle: &Bundle) -> io::Result<()> {
     let mut hosts = match bundle.plan.network {
-        NodeNetwork::Host => machine_hosts()?,
+        NodeNetwork::Host => read_host_file()?,
         NodeNetwork::Bridge | NodeNetwork::None => LOCAL_HOSTS.to_owned(),
     };
     for entry in &bundle.plan.spec.hosts {
@@ -37,7 +37,7 @@ pub fn write(directory: &Path, bundle: &Bundle) -> io::Result<()> {
         NodeNetwork::Host | NodeNetwork::None => Some(Ipv4Addr::new(127, 0, 1, 1)),
     };
     // The addresses in the cluster's networks come first, because databases announce the first one that they find.
-    for address in bundle.plan.attachments.iter().map(|place| place.address).chain(address) {
+    for address in bundle.plan.attachments.iter().map(|attachment| attachment.address).chain(address) {
         let short = bundle.hostname.split_once('.').map_or_else(String::new, |(short, _)| format!(" {short}"));
         hosts.push_str(&format!("{address}\t{}{short}\n", bundle.hostname));
     }
@@ -53,13 +53,13 @@ pub fn write(directory: &Path, bundle: &Bundle) -> io::Result<()> {
 
 /// Returns true if a container that is in none of the cluster's networks asks the daemon for names, by the files that
 /// it was started with.
-pub fn asks_daemon(directory: &Path, plan: &ContainerPlan) -> bool {
-    let is_outsider = plan.attachments.is_empty() && plan.network == NodeNetwork::Bridge;
-    is_outsider && ResolvConf::read(&directory.join("resolv.conf")).servers == [RESOLVER.into()]
+pub fn uses_daemon_dns(directory: &Path, plan: &ContainerPlan) -> bool {
+    let is_bridge_only = plan.attachments.is_empty() && plan.network == NodeNetwork::Bridge;
+    is_bridge_only && ResolvConf::read(&directory.join("resolv.conf")).servers == [RESOLVER.into()]
 }
 
 /// Returns the machine's own entries, which Docker gives to a container in the machine's network.
-fn machine_hosts() -> io::Result<String> {
+fn read_host_file() -> io::Result<String> {
     match fs::read("/etc/hosts") {
         Ok(bytes) => Ok(format!("{}\n", String::from_utf8_lossy(&bytes).trim_end())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(LOCAL_HOSTS.to_owned()),
@@ -89,7 +89,7 @@ fn resolv_conf(plan: &ContainerPlan) -> ResolvConf {
     if !plan.attachments.is_empty() {
         // This resolver asks the container's own servers for names that no network has.
         conf.servers = vec![RESOLVER.into()];
-        conf.find_services(plan.attachments.iter().map(|place| &*place.name));
+        conf.find_services(plan.attachments.iter().map(|attachment| &*attachment.name));
     } else if conf.servers.is_empty() && plan.network == NodeNetwork::Bridge {
         // It asks the machine's servers, which only the machine reaches.
         conf.servers = vec![RESOLVER.into()];

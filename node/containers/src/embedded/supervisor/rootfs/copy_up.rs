@@ -36,7 +36,7 @@ const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::
 pub fn provide(volume: &VolumeDir, options: &VolumeOptions, target: &str, root: &Root) -> io::Result<()> {
     let device = options.driver_config.as_ref().map(|driver| driver.options.clone()).unwrap_or_default();
     let (record, _lock) = volume.provide(&options.labels, &device)?;
-    let record = volume.follow(record, &device)?;
+    let record = volume.update_options(record, &device)?;
     let device = Device::parse(&record.options).map_err(io::Error::other)?;
     let is_mounted = device.is_some();
     if let Some(device) = device {
@@ -50,24 +50,24 @@ pub fn provide(volume: &VolumeDir, options: &VolumeOptions, target: &str, root: 
     }
     let Some(source) = root.directory(target)? else { return Ok(()) };
     File::create(&filling)?;
-    let area = openat(CWD, &volume.0, DIRECTORY, Mode::empty())?;
-    let data = openat(&area, "_data", DIRECTORY, Mode::empty())?;
-    let filler = match is_mounted {
-        false => Filler { area, partial: PARTIAL.to_owned() },
+    let staging = openat(CWD, &volume.0, DIRECTORY, Mode::empty())?;
+    let data = openat(&staging, "_data", DIRECTORY, Mode::empty())?;
+    let copier = match is_mounted {
+        false => Copier { staging, partial: PARTIAL.to_owned() },
         // No file can be moved to another mount. Other nodes may fill the same storage, each with a name of its own.
-        true => Filler { area: data.try_clone()?, partial: format!(".{PARTIAL}-{}", record.created.0) },
+        true => Copier { staging: data.try_clone()?, partial: format!(".{PARTIAL}-{}", record.created.0) },
     };
-    filler.fill(&source, &data, 0)?;
+    copier.fill(&source, &data, 0)?;
     fs::remove_file(filling)
 }
 
-struct Filler {
+struct Copier {
     /// The directory in which a file is written before it is moved to its place, and its name there.
-    area: OwnedFd,
+    staging: OwnedFd,
     partial: String,
 }
 
-impl Filler {
+impl Copier {
     /// Copies the content of a directory, and then the directory's own attributes.
     fn fill(&self, source: &OwnedFd, target: &OwnedFd, depth: usize) -> io::Result<()> {
         if depth > DEPTH_MAX {
@@ -106,34 +106,34 @@ impl Filler {
                 FileType::CharacterDevice | FileType::BlockDevice | FileType::Socket | FileType::Unknown => {}
             }
         }
-        attributes(source, target, &fstat(source)?)
+        copy_attributes(source, target, &fstat(source)?)
     }
 
     fn file(&self, source: &OwnedFd, target: &OwnedFd, name: &std::ffi::CStr, status: &Stat) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let mut from = File::from(openat(source, name, flags, Mode::empty())?);
-        ignore(Errno::NOENT, unlinkat(&self.area, &self.partial, AtFlags::empty()))?;
+        ignore(Errno::NOENT, unlinkat(&self.staging, &self.partial, AtFlags::empty()))?;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let mut to = File::from(openat(&self.area, &self.partial, flags, Mode::RUSR | Mode::WUSR)?);
+        let mut to = File::from(openat(&self.staging, &self.partial, flags, Mode::RUSR | Mode::WUSR)?);
         io::copy(&mut from, &mut to)?;
-        attributes(&from, &to, status)?;
-        let moved = match renameat_with(&self.area, &self.partial, target, name, RenameFlags::NOREPLACE) {
+        copy_attributes(&from, &to, status)?;
+        let moved = match renameat_with(&self.staging, &self.partial, target, name, RenameFlags::NOREPLACE) {
             // NFS and others lack that flag.
             Err(Errno::INVAL) => match statat(target, name, AtFlags::SYMLINK_NOFOLLOW) {
-                Err(Errno::NOENT) => rustix::fs::renameat(&self.area, &self.partial, target, name),
+                Err(Errno::NOENT) => rustix::fs::renameat(&self.staging, &self.partial, target, name),
                 found => found.and(Err(Errno::EXIST)),
             },
             moved => moved,
         };
         if !ignore(Errno::EXIST, moved)? {
-            unlinkat(&self.area, &self.partial, AtFlags::empty())?;
+            unlinkat(&self.staging, &self.partial, AtFlags::empty())?;
         }
         Ok(())
     }
 }
 
 /// Copies owner, mode, extended attributes and times, in an order in which none undoes another.
-fn attributes(source: impl AsFd, target: impl AsFd, status: &Stat) -> io::Result<()> {
+fn copy_attributes(source: impl AsFd, target: impl AsFd, status: &Stat) -> io::Result<()> {
     let (uid, gid) = owner(status);
     fchown(&target, Some(uid), Some(gid))?;
     fchmod(&target, Mode::from_raw_mode(status.st_mode & 0o7777))?;

@@ -17,7 +17,7 @@ enum Kind {
     Link(&'static str),
 }
 
-const PLACES: [(&str, Kind); 8] = [
+const ENTRIES: [(&str, Kind); 8] = [
     ("dev", Kind::Directory),
     ("proc", Kind::Directory),
     ("sys", Kind::Directory),
@@ -29,13 +29,13 @@ const PLACES: [(&str, Kind); 8] = [
 ];
 
 /// Returns true if every container gets this path, so that it is no change of the container's own.
-pub fn is_place(path: &[u8]) -> bool {
-    PLACES.iter().any(|(place, _)| place.as_bytes() == path)
+pub fn is_init_layer_path(path: &[u8]) -> bool {
+    ENTRIES.iter().any(|(entry, _)| entry.as_bytes() == path)
 }
 
 /// Creates all places below a container's root. Files and links in the way are removed, but not directories.
-pub fn make(root: impl AsFd) -> Result<()> {
-    for (path, kind) in &PLACES {
+pub fn create(root: impl AsFd) -> Result<()> {
+    for (path, kind) in &ENTRIES {
         let (parent, name) = match path.split_once('/') {
             Some((parent, name)) => (make_directory(&root, parent)?, name),
             None => (open_directory(&root, ".")?, *path),
@@ -103,7 +103,7 @@ mod tests {
         fs::create_dir_all(at("sys/kept")).unwrap();
         let handle = fs::File::open(root.path()).unwrap();
         for _ in 0..2 {
-            make(&handle).unwrap();
+            create(&handle).unwrap();
             for name in ["dev", "proc", "sys/kept", "etc"] {
                 assert!(fs::symlink_metadata(at(name)).unwrap().is_dir(), "{name}");
             }

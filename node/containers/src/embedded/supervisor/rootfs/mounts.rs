@@ -30,19 +30,19 @@ pub fn mount_all(directory: &BundleDir, bundle: &Bundle, root: &Root) -> Result<
     let mounts = outer_first(bundle);
     // This comes before all mounts, so that a volume gets the image's files and not those of another volume.
     for mount in mounts.iter().filter(|mount| mount.kind == MountKind::Volume) {
-        let place = volume_of(bundle, mount)?;
+        let source = volume_of(bundle, mount)?;
         let options = mount.volume_options.clone().unwrap_or_default();
-        copy_up::provide(&place, &options, &mount.target, root)
+        copy_up::provide(&source, &options, &mount.target, root)
             .map_err(|error| SuperviseError::io(&format!("failed to provide the volume at {}", mount.target), error))?;
     }
     let mut mounted = Mounted::default();
     for mount in mounts {
-        let refused = |error: io::Error| {
+        let mount_failed = |error: io::Error| {
             SuperviseError::Invalid(format!("failed to mount {} at {}: {error}", mount.kind.name(), mount.target))
         };
         let tree = match mount.kind {
             MountKind::Bind => Some(bind(mount)?),
-            MountKind::Volume => Some(part_of_volume(&volume_of(bundle, mount)?.data(), mount).map_err(refused)?),
+            MountKind::Volume => Some(clone_volume(&volume_of(bundle, mount)?.data(), mount).map_err(mount_failed)?),
             MountKind::Tmpfs => None,
             // A version that supports these has written the spec: this one refuses them.
             kind @ (MountKind::Unset | MountKind::Npipe | MountKind::Cluster | MountKind::Image) => {
@@ -50,16 +50,17 @@ pub fn mount_all(directory: &BundleDir, bundle: &Bundle, root: &Root) -> Result<
             }
         };
         let is_directory = tree.as_ref().is_none_or(is_directory);
-        let point = root.mount_point(&mount.target, is_directory).map_err(refused)?;
+        let point = root.mount_point(&mount.target, is_directory).map_err(mount_failed)?;
         let target = real_target(directory, mount, &point)?;
         if target.starts_with("/dev/") {
-            mounted
-                .left
-                .push(leave(directory, mount, tree, &target, &Tmpfs::new(bundle, mount, &point)).map_err(refused)?);
+            mounted.deferred.push(
+                defer_to_runtime(directory, mount, tree, &target, &Tmpfs::new(bundle, mount, &point))
+                    .map_err(mount_failed)?,
+            );
         } else if let Some(tree) = tree {
-            attach(&tree, &point).map_err(refused)?;
+            attach(&tree, &point).map_err(mount_failed)?;
         } else {
-            mount_tmpfs(mount, &point, &Tmpfs::new(bundle, mount, &point)).map_err(refused)?;
+            mount_tmpfs(mount, &point, &Tmpfs::new(bundle, mount, &point)).map_err(mount_failed)?;
         }
         mounted.targets.push(target);
     }
@@ -68,30 +69,30 @@ pub fn mount_all(directory: &BundleDir, bundle: &Bundle, root: &Root) -> Result<
 
 /// Mounts what is there already, and fills and creates nothing. Returns false if a volume is missing whose files may
 /// come later.
-pub fn mount_present(directory: &BundleDir, bundle: &Bundle, root: &Root) -> Result<bool, SuperviseError> {
-    let mut is_all = true;
+pub fn mount_existing(directory: &BundleDir, bundle: &Bundle, root: &Root) -> Result<bool, SuperviseError> {
+    let mut is_complete = true;
     for mount in outer_first(bundle) {
-        let refused = |error: io::Error| {
+        let mount_failed = |error: io::Error| {
             SuperviseError::Invalid(format!("failed to mount {} at {}: {error}", mount.kind.name(), mount.target))
         };
         let tree = match mount.kind {
             MountKind::Bind => bind(mount)?,
-            MountKind::Volume => match volume_of(bundle, mount)?.content().map_err(refused)? {
-                Content::Files(data) => part_of_volume(&data, mount).map_err(refused)?,
-                Content::Nothing => continue,
+            MountKind::Volume => match volume_of(bundle, mount)?.content().map_err(mount_failed)? {
+                Content::Files(data) => clone_volume(&data, mount).map_err(mount_failed)?,
+                Content::Empty => continue,
                 Content::Unknown => {
-                    is_all &= mount.source.is_empty(); // an unnamed one gets the image's files
+                    is_complete &= mount.source.is_empty(); // an unnamed one gets the image's files
                     continue;
                 }
             },
             MountKind::Tmpfs | MountKind::Unset | MountKind::Npipe | MountKind::Cluster | MountKind::Image => continue,
         };
-        let point = root.mount_point(&mount.target, is_directory(&tree)).map_err(refused)?;
+        let point = root.mount_point(&mount.target, is_directory(&tree)).map_err(mount_failed)?;
         if !real_target(directory, mount, &point)?.starts_with("/dev/") {
-            attach(&tree, &point).map_err(refused)?;
+            attach(&tree, &point).map_err(mount_failed)?;
         }
     }
-    Ok(is_all)
+    Ok(is_complete)
 }
 
 fn outer_first(bundle: &Bundle) -> Vec<&Mount> {
@@ -106,13 +107,13 @@ fn attach(tree: &OwnedFd, point: &MountPoint) -> io::Result<()> {
 }
 
 fn volume_of(bundle: &Bundle, mount: &Mount) -> Result<VolumeDir, SuperviseError> {
-    let place = bundle.volumes.get(&mount.target);
-    place.cloned().ok_or_else(|| SuperviseError::Failed(format!("no directory for the volume at {}", mount.target)))
+    let source = bundle.volumes.get(&mount.target);
+    source.cloned().ok_or_else(|| SuperviseError::Failed(format!("no directory for the volume at {}", mount.target)))
 }
 
 /// Returns a copy of the mount of a volume, or of the part that the spec asks for. Symbolic links cannot lead out of
 /// the volume.
-fn part_of_volume(data: &Path, mount: &Mount) -> io::Result<OwnedFd> {
+fn clone_volume(data: &Path, mount: &Mount) -> io::Result<OwnedFd> {
     let subpath = mount.volume_options.as_ref().map_or("", |options| &options.subpath);
     if subpath.is_empty() {
         return clone_tree(data, false, mount.read_only, Propagation::Rprivate);
@@ -121,8 +122,8 @@ fn part_of_volume(data: &Path, mount: &Mount) -> io::Result<OwnedFd> {
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     let part = openat2(&volume, subpath, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve);
     let part = part.map_err(|error| io::Error::other(format!("cannot access {subpath} in the volume: {error}")))?;
-    let place = format!("/proc/self/fd/{}", part.as_raw_fd());
-    clone_tree(Path::new(&place), false, mount.read_only, Propagation::Rprivate)
+    let source = format!("/proc/self/fd/{}", part.as_raw_fd());
+    clone_tree(Path::new(&source), false, mount.read_only, Propagation::Rprivate)
 }
 
 fn is_directory(tree: &OwnedFd) -> bool {
@@ -230,8 +231,9 @@ impl Tmpfs {
             (mode, _) => mode,
         };
         let size = (options.size_bytes > 0).then(|| format!("size={}", options.size_bytes));
-        let further = bundle.standing.iter().filter_map(|own| own.settings.tmpfs_options.get(&mount.target)).flatten();
-        let (owner, flags): (Vec<String>, Vec<String>) = further.cloned().partition(|option| option.contains('='));
+        let extra =
+            bundle.standalone.iter().filter_map(|record| record.settings.tmpfs_options.get(&mount.target)).flatten();
+        let (owner, flags): (Vec<String>, Vec<String>) = extra.cloned().partition(|option| option.contains('='));
         let data = [format!("mode={mode:o}")].into_iter().chain(size).chain(owner).collect();
         Self { data, is_executable: flags.last().is_some_and(|flag| flag == "exec") }
     }
@@ -250,7 +252,7 @@ fn mount_tmpfs(mount: &Mount, point: &MountPoint, tmpfs: &Tmpfs) -> io::Result<(
 
 /// Returns a mount in the format of the runtime's specification. A copied mount is attached in the container's
 /// directory for the runtime.
-fn leave(
+fn defer_to_runtime(
     directory: &BundleDir,
     mount: &Mount,
     tree: Option<OwnedFd>,
@@ -264,15 +266,15 @@ fn leave(
             [access, &["nosuid", "nodev", if tmpfs.is_executable { "exec" } else { "noexec" }], &data].concat();
         return runtime_spec::mount(target, "tmpfs", "tmpfs", &options).map_err(io::Error::other);
     };
-    let parked = directory.path("mounts").join(target.replace('/', "_"));
+    let staged = directory.path("mounts").join(target.replace('/', "_"));
     let handle = if is_directory(&tree) {
-        fs::create_dir_all(&parked)?;
-        openat(CWD, &parked, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?
+        fs::create_dir_all(&staged)?;
+        openat(CWD, &staged, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?
     } else {
         fs::create_dir_all(directory.path("mounts"))?;
-        OwnedFd::from(fs::OpenOptions::new().create(true).truncate(false).write(true).open(&parked)?)
+        OwnedFd::from(fs::OpenOptions::new().create(true).truncate(false).write(true).open(&staged)?)
     };
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
     move_mount(&tree, "", &handle, "", flags)?;
-    runtime_spec::mount(target, "bind", parked, &[access, &["rbind", "nodev"]].concat()).map_err(io::Error::other)
+    runtime_spec::mount(target, "bind", staged, &[access, &["rbind", "nodev"]].concat()).map_err(io::Error::other)
 }

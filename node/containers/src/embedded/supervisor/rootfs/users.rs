@@ -36,7 +36,7 @@ struct Group<'a> {
 
 /// Resolves `user`, `uid`, `user:group` or `uid:gid`; empty means root. Adds the supplementary groups, given by name or
 /// number.
-pub fn find(wanted: &str, further: &[String], passwd: &str, group: &str) -> Result<User, SuperviseError> {
+pub fn find(wanted: &str, supplementary: &[String], passwd: &str, group: &str) -> Result<User, SuperviseError> {
     let mut parts = wanted.split(':');
     let wanted_user = parts.next().unwrap_or_default();
     let wanted_group = parts.next().unwrap_or_default();
@@ -60,7 +60,7 @@ pub fn find(wanted: &str, further: &[String], passwd: &str, group: &str) -> Resu
         let is_member = |group: &Group| group.members.split(',').any(|member| member == name);
         groups.extend(self::groups(group).filter(is_member).map(|group| group.gid));
     }
-    for name in further {
+    for name in supplementary {
         groups.push(find_group(name, group)?);
     }
     // The primary group is among them, or a program could leave it and pass rules that refuse it. Source:
@@ -167,7 +167,7 @@ mod tests {
             assert_eq!(find(wanted, &[], passwd, group).ok(), want, "{wanted:?}");
         }
         assert_eq!(find("", &[], "", "").unwrap(), user(0, 0, &[0], "/"));
-        let further = ["www", "70", "logs"].map(str::to_owned);
-        assert_eq!(find("web", &further, passwd, group).unwrap().groups, [34, 50, 60, 70]);
+        let supplementary = ["www", "70", "logs"].map(str::to_owned);
+        assert_eq!(find("web", &supplementary, passwd, group).unwrap().groups, [34, 50, 60, 70]);
     }
 }

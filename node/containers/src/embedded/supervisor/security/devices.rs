@@ -9,7 +9,7 @@ use libcontainer::oci_spec::runtime::{LinuxDevice, LinuxDeviceBuilder, LinuxDevi
 use rustix::fs::{major, minor};
 
 /// Names in `/dev` of which each container has its own.
-const OWN: [&str; 6] = ["console", "fd", "mqueue", "ptmx", "pts", "shm"];
+const PER_CONTAINER: [&str; 6] = ["console", "fd", "mqueue", "ptmx", "pts", "shm"];
 
 pub(crate) fn devices() -> Result<Vec<LinuxDevice>, OciSpecError> {
     let mut devices = Vec::new();
@@ -20,7 +20,7 @@ pub(crate) fn devices() -> Result<Vec<LinuxDevice>, OciSpecError> {
             // A device may vanish meanwhile.
             let Ok(status) = entry.metadata() else { continue };
             let kind = match status.file_type() {
-                _ if OWN.iter().any(|name| path == Path::new("/dev").join(name)) => continue,
+                _ if PER_CONTAINER.iter().any(|name| path == Path::new("/dev").join(name)) => continue,
                 kind if kind.is_char_device() => LinuxDeviceType::C,
                 kind if kind.is_block_device() => LinuxDeviceType::B,
                 kind => {

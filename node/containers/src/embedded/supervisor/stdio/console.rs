@@ -1,6 +1,6 @@
 //! Lets the daemon attach clients to the streams of a running container.
 //!
-//! The daemon connects to a socket in the container's directory and sends a [`Wish`]. The answer is a [`Grant`] with
+//! The daemon connects to a socket in the container's directory and sends a [`Wish`]. The answer is a [`AttachReply`] with
 //! open files: the container's input itself, pipes with copies of its output, and its terminal. So the supervisor
 //! carries no input, and a daemon that ends leaves nothing behind but closed pipes.
 
@@ -19,14 +19,14 @@ use crate::embedded::clock::wall_now;
 use crate::embedded::process::fd_passing;
 
 /// Time limit for the daemon's wish, which it sends at once. The container's output waits meanwhile.
-const WISH_WAIT: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Upper bound on a wish or a grant in bytes.
-pub(crate) const TEXT_BYTES_MAX: usize = 256;
+pub(crate) const MESSAGE_BYTES_MAX: usize = 256;
 
 /// The answer to a [`Wish`]. A file comes with it for each field that is true, in their order.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Grant {
+pub(crate) struct AttachReply {
     pub(crate) stdin: bool,
     pub(crate) stdout: bool,
     pub(crate) stderr: bool,
@@ -37,7 +37,7 @@ pub(crate) struct Grant {
 
 /// Returns the path of the socket by way of the container's open directory, as its own path may be longer than that of
 /// a socket can be.
-pub(crate) fn socket_in(directory: &File) -> PathBuf {
+pub(crate) fn socket_path(directory: &File) -> PathBuf {
     format!("/proc/self/fd/{}/console", directory.as_raw_fd()).into()
 }
 
@@ -61,39 +61,39 @@ impl Console {
     /// Listens in a container's directory.
     pub fn open(directory: &Path, inputs: Inputs) -> io::Result<Self> {
         let directory = File::open(directory)?;
-        let _ = fs::remove_file(socket_in(&directory)); // of an earlier attempt
-        let socket = UnixListener::bind(socket_in(&directory))?;
+        let _ = fs::remove_file(socket_path(&directory)); // of an earlier attempt
+        let socket = UnixListener::bind(socket_path(&directory))?;
         socket.set_nonblocking(true)?;
         Ok(Self { socket, inputs })
     }
 
     /// Returns what becomes readable when the daemon asks.
-    pub fn asked(&self) -> BorrowedFd<'_> {
+    pub fn listener(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 
     /// Answers the daemon. `copy` opens a pipe with the further output of stream 0 or 1, if the container has that
     /// stream.
-    pub fn answer(&mut self, mut copy: impl FnMut(usize, &Wish) -> io::Result<Option<OwnedFd>>) -> io::Result<()> {
+    pub fn accept(&mut self, mut copy: impl FnMut(usize, &Wish) -> io::Result<Option<OwnedFd>>) -> io::Result<()> {
         let (daemon, _) = self.socket.accept()?;
-        let wish = read_wish(&daemon)?;
+        let options = read_request(&daemon)?;
         let clone = |end: &Option<OwnedFd>| end.as_ref().map(OwnedFd::try_clone).transpose();
-        let stdin = match wish.stdin {
+        let stdin = match options.stdin {
             true if self.inputs.is_once => self.inputs.stdin.take(),
             true => clone(&self.inputs.stdin)?,
             false => None,
         };
-        let mut output = |stream, is_wished| if is_wished { copy(stream, &wish) } else { Ok(None) };
-        let files = [stdin, output(0, wish.stdout)?, output(1, wish.stderr)?, clone(&self.inputs.terminal)?];
+        let mut output = |stream, is_requested| if is_requested { copy(stream, &options) } else { Ok(None) };
+        let files = [stdin, output(0, options.stdout)?, output(1, options.stderr)?, clone(&self.inputs.terminal)?];
         let [stdin, stdout, stderr, terminal] = files.each_ref().map(Option::is_some);
-        let grant = serde_json::to_vec(&Grant { stdin, stdout, stderr, terminal, since: wall_now() })?;
-        fd_passing::send(&daemon, &grant, &files.into_iter().flatten().collect::<Vec<_>>())
+        let reply = serde_json::to_vec(&AttachReply { stdin, stdout, stderr, terminal, since: wall_now() })?;
+        fd_passing::send(&daemon, &reply, &files.into_iter().flatten().collect::<Vec<_>>())
     }
 }
 
-fn read_wish(mut daemon: &UnixStream) -> io::Result<Wish> {
-    daemon.set_read_timeout(Some(WISH_WAIT))?;
-    let mut text = [0; TEXT_BYTES_MAX];
+fn read_request(mut daemon: &UnixStream) -> io::Result<Wish> {
+    daemon.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+    let mut text = [0; MESSAGE_BYTES_MAX];
     let count = daemon.read(&mut text)?;
     Ok(serde_json::from_slice(&text[..count])?)
 }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::attached_clients::Audience;
+use super::attached_clients::AttachedClients;
 use super::console::Console;
 use crate::driver::by_hand::Wish;
 use crate::embedded::clock::wall_now;
@@ -26,10 +26,10 @@ use crate::embedded::supervisor::termination::Termination;
 pub const LINE_BYTES_MAX: usize = 16 * 1024;
 
 /// The start of the line that has the number of a file.
-pub const NUMBER_MARK: &str = "# ";
+pub const FILE_NUMBER_PREFIX: &str = "# ";
 
 /// Number of reads from one stream before the other has its turn. Together they are more than a pipe holds.
-const READS_PER_TURN: usize = 32;
+const READS_PER_POLL: usize = 32;
 
 /// Returns the names of a stream's files, oldest first, if it has so many.
 pub fn file_names(stream: &str, files: usize) -> Vec<String> {
@@ -47,7 +47,7 @@ struct Recorder {
     /// Number of files before the present one.
     rotations: u64,
     line: Vec<u8>,
-    audience: Audience,
+    clients: AttachedClients,
 }
 
 impl Recorder {
@@ -62,7 +62,7 @@ impl Recorder {
             bytes: 0,
             rotations: 0,
             line: Vec::new(),
-            audience: Audience::default(),
+            clients: AttachedClients::default(),
         };
         if limits.files > 0 {
             recorder.open()?;
@@ -79,8 +79,8 @@ impl Recorder {
     }
 
     /// Returns what to wait for: room for the output that clients have yet to get, or else more output.
-    fn waits_for(&self) -> Vec<PollFd<'_>> {
-        let full: Vec<_> = self.audience.full().map(|pipe| PollFd::from_borrowed_fd(pipe, PollFlags::OUT)).collect();
+    fn poll_fds(&self) -> Vec<PollFd<'_>> {
+        let full: Vec<_> = self.clients.blocked().map(|pipe| PollFd::from_borrowed_fd(pipe, PollFlags::OUT)).collect();
         if full.is_empty() { self.pipe.iter().map(|pipe| PollFd::new(pipe, PollFlags::IN)).collect() } else { full }
     }
 
@@ -88,16 +88,16 @@ impl Recorder {
     /// delayed. Drops the pipe at its end. Slow clients are waited for unless this is the last time.
     fn read(&mut self, buffer: &mut [u8], is_last: bool) {
         if is_last {
-            self.audience.widen();
+            self.clients.grow_pipes();
         }
-        self.audience.broadcast(&[]);
-        for _ in 0..READS_PER_TURN {
-            let is_held_up = !is_last && self.audience.full().next().is_some();
-            let Some(pipe) = self.pipe.as_mut().filter(|_| !is_held_up) else { return };
+        self.clients.broadcast(&[]);
+        for _ in 0..READS_PER_POLL {
+            let is_blocked = !is_last && self.clients.blocked().next().is_some();
+            let Some(pipe) = self.pipe.as_mut().filter(|_| !is_blocked) else { return };
             match pipe.read(buffer) {
                 Ok(0) => self.close(),
                 Ok(count) => {
-                    self.audience.broadcast(&buffer[..count]);
+                    self.clients.broadcast(&buffer[..count]);
                     if self.limits.files > 0 {
                         self.record(&buffer[..count]);
                     }
@@ -113,11 +113,11 @@ impl Recorder {
         let now = wall_now().0;
         let stamp = format!("{}.{:09}", now / 1_000_000_000, now % 1_000_000_000);
         let mut text = Vec::with_capacity(bytes.len() + 64);
-        for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
-            let mut rest = piece;
+        for chunk in bytes.split_inclusive(|byte| *byte == b'\n') {
+            let mut rest = chunk;
             while !rest.is_empty() {
-                let room = LINE_BYTES_MAX - self.line.len();
-                let (now, later) = rest.split_at(rest.len().min(room));
+                let capacity = LINE_BYTES_MAX - self.line.len();
+                let (now, later) = rest.split_at(rest.len().min(capacity));
                 self.line.extend_from_slice(now);
                 rest = later;
                 if self.line.ends_with(b"\n") || self.line.len() >= LINE_BYTES_MAX {
@@ -168,7 +168,7 @@ impl Recorder {
         // If no new file can be opened, output still goes to the old one.
         if self.open().is_ok() {
             self.rotations += 1;
-            self.append(format!("{NUMBER_MARK}{}\n", self.rotations).as_bytes());
+            self.append(format!("{FILE_NUMBER_PREFIX}{}\n", self.rotations).as_bytes());
         }
     }
 
@@ -217,13 +217,13 @@ impl Streams {
 
     /// Attaches the clients that wait. If that fails, the daemon sees its connection end.
     fn attach(&mut self) {
-        let mut copy = |stream: usize, wish: &Wish| {
-            let Recorder { pipe: Some(_), line, audience, .. } = &mut self.outputs[stream] else { return Ok(None) };
-            self.awaits_client_until.take_if(|_| wish.from_start);
+        let mut copy = |stream: usize, options: &Wish| {
+            let Recorder { pipe: Some(_), line, clients, .. } = &mut self.outputs[stream] else { return Ok(None) };
+            self.awaits_client_until.take_if(|_| options.from_start);
             // The begun line, such as a prompt, is not stored yet.
-            audience.add(if wish.from_start { line } else { &[] }).map(Some)
+            clients.add(if options.from_start { line } else { &[] }).map(Some)
         };
-        while self.console.answer(&mut copy).is_ok() {}
+        while self.console.accept(&mut copy).is_ok() {}
     }
 
     /// Stores output until `ended`, a handle of the container's first process, becomes readable, including everything
@@ -237,12 +237,12 @@ impl Streams {
     ) -> io::Result<()> {
         let mut buffer = vec![0; 64 * 1024];
         loop {
-            let watched = [ended, termination.requested(), self.console.asked()];
+            let watched = [ended, termination.requested(), self.console.listener()];
             let mut waiting = watched.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).to_vec();
             let held = self.awaits_client_until.and_then(|until| until.checked_duration_since(Instant::now()));
-            waiting.extend(self.outputs.iter().filter(|_| held.is_none()).flat_map(Recorder::waits_for));
+            waiting.extend(self.outputs.iter().filter(|_| held.is_none()).flat_map(Recorder::poll_fds));
             waiting.extend(
-                health.as_ref().and_then(Monitor::waits_for).map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)),
+                health.as_ref().and_then(Monitor::poll_fds).map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)),
             );
             let timeout =
                 health.as_ref().map(Monitor::timeout).into_iter().chain(termination.timeout()).chain(held).min();
@@ -251,27 +251,28 @@ impl Streams {
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
             }
-            let [over, is_asked, has_client] = [0, 1, 2].map(|index: usize| !waiting[index].revents().is_empty());
+            let [has_exited, got_sigterm, has_client] =
+                [0, 1, 2].map(|index: usize| !waiting[index].revents().is_empty());
             drop(waiting);
             if has_client {
                 self.attach();
             }
-            for recorder in self.outputs.iter_mut().filter(|_| over || held.is_none()) {
-                recorder.read(&mut buffer, over);
+            for recorder in self.outputs.iter_mut().filter(|_| has_exited || held.is_none()) {
+                recorder.read(&mut buffer, has_exited);
             }
-            if is_asked {
+            if got_sigterm {
                 // If the signal cannot be sent, the container is killed after its grace.
                 let _ = termination.begin(ended);
                 self.awaits_client_until = None;
                 health = None; // a container that is about to end fails its checks
             }
-            if over {
+            if has_exited {
                 self.outputs.iter_mut().for_each(Recorder::close);
                 return Ok(());
             }
             termination.enforce();
             if let Some(health) = &mut health {
-                health.turn();
+                health.tick();
             }
         }
     }

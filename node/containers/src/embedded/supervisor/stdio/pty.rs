@@ -12,19 +12,19 @@ use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout};
 use crate::embedded::process::fd_passing;
 
 /// The device in a container that gives the controlling end of a new terminal.
-pub(crate) const SOURCE: &str = "/dev/pts/ptmx";
+pub(crate) const PTMX: &str = "/dev/pts/ptmx";
 
 /// Opens the program's end of a terminal.
-pub(crate) fn terminal_of(controller: &OwnedFd) -> io::Result<OwnedFd> {
+pub(crate) fn open_peer(controller: &OwnedFd) -> io::Result<OwnedFd> {
     unlockpt(controller)?;
     Ok(ioctl_tiocgptpeer(controller, OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?)
 }
 
 /// Gives the first process of a container a terminal for all of its streams, and sends the controlling end to the
 /// supervisor. This runs in the container, before any program of it has.
-pub(crate) fn take_terminal(supervisor: &UnixStream) -> io::Result<()> {
-    let controller = open(SOURCE, OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty())?;
-    let terminal = terminal_of(&controller)?;
+pub(crate) fn set_up_terminal(supervisor: &UnixStream) -> io::Result<()> {
+    let controller = open(PTMX, OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty())?;
+    let terminal = open_peer(&controller)?;
     // This only fails if the process leads a session already, and then it is not needed.
     let _ = setsid();
     ioctl_tiocsctty(&terminal)?;
@@ -32,7 +32,7 @@ pub(crate) fn take_terminal(supervisor: &UnixStream) -> io::Result<()> {
     fd_passing::send(supervisor, b"t", &[controller])
 }
 
-/// Returns what [`take_terminal`] has sent.
+/// Returns what [`set_up_terminal`] has sent.
 pub(crate) fn controller(container: &UnixStream) -> io::Result<OwnedFd> {
     let (_, mut files) = fd_passing::receive(container, &mut [0])?;
     files.pop().ok_or_else(|| io::Error::other("the container has sent no terminal"))

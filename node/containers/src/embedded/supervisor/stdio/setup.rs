@@ -12,7 +12,7 @@ use super::{pipe_for, pty};
 use crate::embedded::bundle::Bundle;
 
 /// The container's ends.
-pub(crate) struct Inside {
+pub(crate) struct ContainerEnds {
     /// Its input, output and error. A terminal replaces them.
     pub(crate) streams: [OwnedFd; 3],
     /// The socket by which it sends the controlling end of its terminal, if it is to have one.
@@ -20,17 +20,20 @@ pub(crate) struct Inside {
 }
 
 /// The supervisor's ends.
-pub(crate) enum Outside {
+pub(crate) enum SupervisorEnds {
     Pipes { stdin: Option<OwnedFd>, stdout: OwnedFd, stderr: OwnedFd },
     Terminal(UnixStream),
 }
 
 /// Opens both ends for a program that runs as the user `uid`.
-pub(crate) fn open(bundle: &Bundle, uid: u32) -> io::Result<(Inside, Outside)> {
+pub(crate) fn open(bundle: &Bundle, uid: u32) -> io::Result<(ContainerEnds, SupervisorEnds)> {
     let null = || File::options().read(true).write(true).open("/dev/null").map(OwnedFd::from);
     if bundle.plan.spec.tty {
         let (ours, theirs) = UnixStream::pair()?;
-        return Ok((Inside { streams: [null()?, null()?, null()?], terminal: Some(theirs) }, Outside::Terminal(ours)));
+        return Ok((
+            ContainerEnds { streams: [null()?, null()?, null()?], terminal: Some(theirs) },
+            SupervisorEnds::Terminal(ours),
+        ));
     }
     let (input, stdin) = match bundle.plan.spec.open_stdin {
         true => pipe_for(uid).map(|(reader, writer)| (reader, Some(writer)))?,
@@ -38,10 +41,13 @@ pub(crate) fn open(bundle: &Bundle, uid: u32) -> io::Result<(Inside, Outside)> {
     };
     let (stdout, output) = pipe_for(uid)?;
     let (stderr, errors) = pipe_for(uid)?;
-    Ok((Inside { streams: [input, output, errors], terminal: None }, Outside::Pipes { stdin, stdout, stderr }))
+    Ok((
+        ContainerEnds { streams: [input, output, errors], terminal: None },
+        SupervisorEnds::Pipes { stdin, stdout, stderr },
+    ))
 }
 
-impl Outside {
+impl SupervisorEnds {
     /// Begins to serve the streams of a container that has been created.
     pub(crate) fn serve(self, directory: &Path, bundle: &Bundle) -> io::Result<Streams> {
         let spec = &bundle.plan.spec;

@@ -1,11 +1,14 @@
 //! Standalone containers of the embedded driver: see [`crate::driver::keeper`].
 //!
-//! Each is a [`Bundle`] with a [`Standing`], in the directory of all containers. What a user does to one, and what
-//! follows from its end, happens one after the other in its *turn*. They stay when the node leaves its cluster, and
-//! can start again in the next one.
+//! Each is a [`Bundle`] with a [`Standing`], in the directory of all containers. They stay when the node leaves its
+//! cluster, and can start again in the next one. The driver does not list them to the agent.
 //!
-//! The driver does not list them to the agent; a watcher applies their restart policies. A container has its ports and
-//! addresses only while it runs, so stopped ones take none from tasks. The kernel alone knows that one is paused.
+//! [`state_machine`] decides about the life of each container, and [`actions`] carries that out. Events come from
+//! users ([`commands`]) and from the container's [`watcher`]; the container's lock serializes them. A container has
+//! its ports and addresses only while it runs, so stopped ones take none from tasks. Only the kernel knows that one is
+//! paused.
+//!
+//! Locks are taken in this order: the container's, the allocation lock, the storage's usage lock.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -23,7 +26,8 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::networks::LocalNetworks;
-use super::bundle::{self, Bundle, BundleDir};
+use self::state_machine::{Action, Event, Machine, State};
+use super::bundle::{self, Bundle, BundleDir, ProcessState};
 use super::cgroup::node_group;
 use super::config::EmbeddedConfig;
 use super::container::attach::PendingAttach;
@@ -32,16 +36,21 @@ use super::error::{blocking, failed};
 use crate::driver::keeper::{LocalEvent, Standing, Surroundings};
 use crate::driver::{DriverError, Exit};
 
+mod actions;
 mod commands;
 mod connect;
 mod create;
 mod endpoints;
 mod networks;
 mod start;
+mod state_machine;
 mod watcher;
 
 /// Upper bound on the grace of a container whose node leaves its cluster.
 const CLOSE_GRACE_MAX: Duration = Duration::from_secs(30);
+
+/// The error for requests that arrive after the watchers have stopped.
+const CLOSING: &str = "this node is leaving its cluster or shutting down";
 
 /// The standalone containers and the local networks of a node.
 pub(super) struct StandaloneStore {
@@ -61,40 +70,43 @@ pub(super) struct StandaloneStore {
 /// One standalone container.
 struct Container {
     directory: BundleDir,
-    /// What its file has. Changed only in its turn.
+    /// The content of `bundle.json`. Changed only under the container's lock.
     bundle: Mutex<Arc<Bundle>>,
-    /// The clients that wait for its next start. The holder of this lock has the container's turn.
-    turn: tokio::sync::Mutex<Vec<PendingAttach>>,
-    fate: watch::Sender<Fate>,
-    /// Tells its watcher to look at it again.
+    /// The container's lock. It guards the clients that wait to attach at the next start.
+    lock: tokio::sync::Mutex<Vec<PendingAttach>>,
+    /// Changed only by [`Self::step`]. Clients that wait for an exit subscribe to it.
+    machine: watch::Sender<Machine>,
+    /// Ends the watcher's wait.
     wake_watcher: Notify,
 }
 
-/// How far a container is in its life, as far as its watcher has dealt with it.
-#[derive(Debug, Clone)]
-struct Fate {
-    /// True from when it has its addresses and ports until it has given them back.
-    is_running: bool,
-    is_removed: bool,
-    /// Number of its ends since the daemon started.
-    exits: u64,
-    /// Its last end.
-    exit: Exit,
-    /// Number of restarts by users that are in progress. It does not remove itself meanwhile.
-    restarting: usize,
+/// A container whose lock is held.
+struct Locked<'a> {
+    container: &'a Container,
+    pending_attaches: tokio::sync::MutexGuard<'a, Vec<PendingAttach>>,
+    /// Its processes, if it was running when it was last observed under this lock.
+    processes: Option<ProcessState>,
 }
 
 impl Container {
-    fn new(directory: BundleDir, bundle: Bundle, life: &RunState) -> Arc<Self> {
-        let exit = match life {
-            RunState::Exited(exit) => Exit { code: exit.code, error: exit.error.clone() },
-            RunState::Created | RunState::Running(_) => Exit { code: 0, error: String::new() },
-        };
-        let fate =
-            Fate { is_running: matches!(life, RunState::Running(_)), is_removed: false, exits: 0, exit, restarting: 0 };
+    fn new(directory: BundleDir, bundle: Bundle, run: &RunState) -> Arc<Self> {
         let bundle = Mutex::new(Arc::new(bundle));
-        let fate = watch::Sender::new(fate);
-        Arc::new(Self { directory, bundle, turn: Default::default(), fate, wake_watcher: Notify::new() })
+        let machine = watch::Sender::new(Machine::new(state_of(run)));
+        Arc::new(Self { directory, bundle, lock: Default::default(), machine, wake_watcher: Notify::new() })
+    }
+
+    /// Advances the state machine atomically. The actions have to be performed under the container's lock.
+    fn step(&self, event: Event) -> Vec<Action> {
+        let record = self.record();
+        let mut actions = Vec::new();
+        self.machine.send_modify(|machine| actions = state_machine::step(machine, &record, event));
+        actions
+    }
+
+    /// Reports an event that never leads to an action, and so needs no lock.
+    fn report(&self, event: Event) {
+        let actions = self.step(event);
+        debug_assert_eq!(actions, []);
     }
 
     fn bundle(&self) -> Arc<Bundle> {
@@ -106,22 +118,28 @@ impl Container {
     }
 
     fn is_running(&self) -> bool {
-        self.fate.borrow().is_running
+        self.machine.borrow().holds_addresses
     }
 
     fn run_state(&self) -> Result<RunState, DriverError> {
         read_state(&self.directory).map_err(failed("failed to read the container's state"))
     }
 
-    /// Waits for the container's turn. Fails if it was removed meanwhile.
-    async fn turn(&self) -> Result<tokio::sync::MutexGuard<'_, Vec<PendingAttach>>, DriverError> {
-        let turn = self.turn.lock().await;
-        let is_removed = self.fate.borrow().is_removed;
-        if is_removed { Err(DriverError::NoSuchTask(self.bundle().plan.task)) } else { Ok(turn) }
+    fn is_removed(&self) -> bool {
+        self.machine.borrow().state == State::Removed
+    }
+
+    /// Waits for the container's lock. Fails if the container was removed meanwhile.
+    async fn lock(&self) -> Result<Locked<'_>, DriverError> {
+        let pending_attaches = self.lock.lock().await;
+        if self.is_removed() {
+            return Err(DriverError::NoSuchTask(self.bundle().plan.task));
+        }
+        Ok(Locked { container: self, pending_attaches, processes: None })
     }
 
     /// Changes the bundle, on the disk first.
-    async fn update_bundle(&self, change: impl FnOnce(&mut Bundle, &mut Standing)) -> Result<Arc<Bundle>, DriverError> {
+    async fn update_bundle(&self, change: impl FnOnce(&mut Bundle, &mut Standing)) -> Result<(), DriverError> {
         let before = self.bundle();
         let mut bundle = Bundle::clone(&before);
         let mut record = bundle.standalone.take().unwrap_or_default();
@@ -132,9 +150,17 @@ impl Container {
             let stored = bundle.clone();
             let written = blocking("failed to store the container", move || write_json_durably(&path, &*stored)).await;
             written.map_err(|error| error.or_full(&self.directory.0))?;
-            *self.bundle.lock() = bundle.clone();
+            *self.bundle.lock() = bundle;
         }
-        Ok(bundle)
+        Ok(())
+    }
+}
+
+fn state_of(run: &RunState) -> State {
+    match run {
+        RunState::Created => State::Created,
+        RunState::Running(_) => State::Running,
+        RunState::Exited(exit) => State::Exited(Exit { code: exit.code, error: exit.error.clone() }),
     }
 }
 
@@ -144,13 +170,13 @@ impl StandaloneStore {
         let mut containers = BTreeMap::new();
         let bundles = bundle::list(directory).map_err(failed("failed to list containers"))?;
         for (directory, bundle) in bundles.into_iter().filter(|(_, bundle)| bundle.standalone.is_some()) {
-            let look = || read_state(&directory).map_err(failed("failed to read the container's state"));
+            let read = || read_state(&directory).map_err(failed("failed to read the container's state"));
             let task = bundle.plan.task;
             let is_foreign = !config.owns(&bundle);
-            if let (RunState::Running(state), true) = (look()?, is_foreign) {
+            if let (RunState::Running(state), true) = (read()?, is_foreign) {
                 lifecycle::stop(&bundle, &state).await?;
             }
-            let container = Container::new(directory.clone(), bundle, &look()?);
+            let container = Container::new(directory.clone(), bundle, &read()?);
             let adopt = |bundle: &mut Bundle, record: &mut Standing| {
                 (bundle.cluster, bundle.plan.node) = (config.cluster, config.node);
                 bundle.cgroup = format!("{}/{task}", node_group(config.node));
@@ -206,7 +232,7 @@ impl StandaloneStore {
 
     fn hooks(&self) -> Result<Arc<Surroundings>, DriverError> {
         let hooks = self.hooks.lock().clone().filter(|_| !self.closed.is_cancelled());
-        hooks.ok_or_else(|| DriverError::Refused("this node leaves its cluster or shuts down".to_owned()))
+        hooks.ok_or_else(|| DriverError::Refused(CLOSING.to_owned()))
     }
 
     /// Keeps the named volumes among these mounts on this node, as long as the result exists.

@@ -33,6 +33,16 @@ pub enum RunState {
     Exited(ExitRecord),
 }
 
+impl RunState {
+    /// Returns the container's processes if it runs.
+    pub fn into_running(self) -> Option<ProcessState> {
+        match self {
+            Self::Running(processes) => Some(processes),
+            Self::Created | Self::Exited(_) => None,
+        }
+    }
+}
+
 /// Returns the state of a container. If its supervisor was killed or its records are damaged, kills the container and
 /// records its end. Its files stay.
 pub fn read_state(directory: &BundleDir) -> io::Result<RunState> {

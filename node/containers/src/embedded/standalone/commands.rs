@@ -10,16 +10,16 @@ use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{ObjectId, TaskId};
 use tokio::sync::oneshot;
 
-use super::{Container, Fate};
+use super::state_machine::{Event, is_stop};
+use super::{CLOSING, Container};
 use crate::driver::by_hand::{Attached, ByHand, Wish};
 use crate::driver::keeper::{Condition, Keeper, LocalNetwork, Move, NewContainer, Stopping, Surroundings, Update};
 use crate::driver::{DriverError, Exit};
 use crate::embedded::EmbeddedDriver;
 use crate::embedded::bundle::{Bundle, ProcessState};
 use crate::embedded::cgroup::CgroupLimits;
-use crate::embedded::container::attach;
-use crate::embedded::container::lifecycle::{self, RunState};
 use crate::embedded::container::ops::signal_number;
+use crate::embedded::container::{attach, lifecycle};
 use crate::embedded::error::blocking;
 
 /// Upper bound on the clients that wait for the start of a container.
@@ -37,17 +37,10 @@ impl Keeper for EmbeddedDriver {
 
     async fn start(&self, task: TaskId) -> Result<bool, DriverError> {
         let container = self.standalone.get(task)?;
-        let mut turn = container.lock().await?;
-        if let RunState::Running(_) = self.settle(&container).await? {
-            return Ok(false);
-        }
-        container
-            .update_bundle(|_, record| (record.was_started, record.is_stopped, record.restarts) = (true, false, 0))
-            .await?;
-        let Err(error) = self.launch(&container, std::mem::take(&mut turn)).await else { return Ok(true) };
-        // The user sees the error, so nothing tries again behind their back.
-        container.update_bundle(|_, record| record.is_stopped = true).await?;
-        Err(error)
+        let mut locked = self.lock_and_observe(&container).await?;
+        let was_running = locked.processes.is_some();
+        self.handle(&mut locked, Event::Start).await?;
+        Ok(!was_running)
     }
 
     async fn stop(&self, task: TaskId, options: &Stopping) -> Result<bool, DriverError> {
@@ -55,24 +48,24 @@ impl Keeper for EmbeddedDriver {
         let mut bundle = Bundle::clone(&container.bundle());
         bundle.stop_signal = options.signal.as_deref().map_or(Ok(bundle.stop_signal), signal_number)?;
         bundle.plan.stop_grace = options.grace.unwrap_or(bundle.plan.stop_grace);
-        let Some(state) = self.mark_stopped(&container).await? else { return Ok(false) };
+        let Some(state) = self.begin_stop(&container).await? else { return Ok(false) };
         self.standalone.emit_event(&container, "kill", &[("signal", bundle.stop_signal.to_string())]);
         // Not in its turn, so that another client can kill it during its grace.
         lifecycle::stop(&bundle, &state).await?;
-        self.await_settled(&container).await?;
+        self.await_cleanup(&container).await?;
         self.standalone.emit_event(&container, "stop", &[]);
         Ok(true)
     }
 
     async fn restart(&self, task: TaskId, options: &Stopping) -> Result<(), DriverError> {
         let container = self.standalone.get(task)?;
-        container.fate.send_modify(|fate| fate.restarting += 1);
+        container.report(Event::RestartBegan);
         let restarted = async {
             Keeper::stop(self, task, options).await?;
             Keeper::start(self, task).await
         }
         .await;
-        container.fate.send_modify(|fate| fate.restarting -= 1);
+        container.report(Event::RestartEnded);
         container.wake_watcher.notify_one();
         restarted.map(|_| self.standalone.emit_event(&container, "restart", &[]))
     }
@@ -80,39 +73,20 @@ impl Keeper for EmbeddedDriver {
     async fn kill(&self, task: TaskId, signal: &str) -> Result<(), DriverError> {
         let container = self.standalone.get(task)?;
         let number = signal_number(signal)?;
-        if [libc::SIGKILL, container.bundle().stop_signal].contains(&number) {
-            self.mark_stopped(&container).await?;
+        if is_stop(number, container.bundle().stop_signal) {
+            self.begin_stop(&container).await?;
         }
         if container.is_running() {
             self.standalone.emit_event(&container, "kill", &[("signal", number.to_string())]);
         }
         self.storage.signal(task, signal).await?;
-        if number == libc::SIGKILL { self.await_settled(&container).await } else { Ok(()) }
+        if number == libc::SIGKILL { self.await_cleanup(&container).await } else { Ok(()) }
     }
 
     async fn remove(&self, task: TaskId, force: bool, volumes: bool) -> Result<(), DriverError> {
         let container = self.standalone.get(task)?;
-        let mut turn = container.lock().await?;
-        let bundle = container.bundle();
-        let record = container.record();
-        let state = match self.settle(&container).await? {
-            RunState::Running(_) if !force => Some("running"),
-            RunState::Exited(exit) if !force && record.restarts_after(exit.code) => Some("restarting"),
-            RunState::Running(state) => {
-                self.standalone.emit_event(&container, "kill", &[("signal", libc::SIGKILL.to_string())]);
-                lifecycle::kill(&bundle, &state).await?;
-                self.settle(&container).await.map(|_| None)?
-            }
-            RunState::Created | RunState::Exited(_) => None,
-        };
-        if let Some(state) = state {
-            return Err(DriverError::Refused(format!(
-                "cannot remove container \"/{}\": container is {state}: stop the container before removing or force remove",
-                bundle.plan.name
-            )));
-        }
-        turn.clear();
-        self.destroy(&container, volumes).await
+        let mut locked = self.lock_and_observe(&container).await?;
+        self.handle(&mut locked, Event::Remove { force, volumes }).await
     }
 
     async fn pause(&self, task: TaskId, is_paused: bool) -> Result<(), DriverError> {
@@ -125,19 +99,17 @@ impl Keeper for EmbeddedDriver {
 
     async fn update(&self, task: TaskId, change: Update) -> Result<(), DriverError> {
         let container = self.standalone.get(task)?;
-        let _locked = container.lock().await?;
-        let life = self.settle(&container).await?;
+        let locked = self.lock_and_observe(&container).await?;
         let before = container.bundle();
         let mut record = container.record();
-        // A new policy holds from the next end on.
-        record.is_stopped |= matches!(&life, RunState::Exited(exit) if !record.restarts_after(exit.code));
+        record.is_stopped = container.machine.borrow().is_stopped_after_update(&record);
         let mut limits = before.plan.limits.clone();
         change(&mut limits, &mut record.settings).map_err(DriverError::Invalid)?;
         let old = before.cgroup_limits();
         let new = CgroupLimits::new(&limits, before.processes);
         let set = async |to: CgroupLimits, from: CgroupLimits| {
             let group = before.cgroup.clone();
-            let runs = matches!(life, RunState::Running(_));
+            let runs = locked.processes.is_some();
             blocking("failed to change the limits", move || if runs { to.set(&from, &group) } else { Ok(()) }).await
         };
         let changed = async {
@@ -158,37 +130,32 @@ impl Keeper for EmbeddedDriver {
     }
 
     fn wait(&self, task: TaskId, condition: Condition) -> Result<BoxFuture<'static, Exit>, DriverError> {
-        let mut fate = self.standalone.get(task)?.fate.subscribe();
-        let Fate { is_running, exits, .. } = *fate.borrow();
-        let is_met = move |fate: &Fate| match condition {
-            _ if fate.is_removed => true,
-            Condition::NotRunning => !is_running || fate.exits > exits,
-            Condition::NextExit => fate.exits > exits,
-            Condition::Removed => false,
-        };
+        let mut machine = self.standalone.get(task)?.machine.subscribe();
+        let before = machine.borrow().clone();
         let wait = async move {
-            let exit = fate.wait_for(is_met).await.map(|fate| fate.exit.clone());
-            exit.unwrap_or_else(|_| Exit { code: -1, error: "this node leaves its cluster or shuts down".to_owned() })
+            let met = machine.wait_for(|machine| machine.meets(condition, &before)).await;
+            met.map_or_else(|_| Exit { code: -1, error: CLOSING.to_owned() }, |machine| machine.last_exit.clone())
         };
         Ok(wait.boxed())
     }
 
     async fn attach(&self, task: TaskId, options: Wish) -> Result<BoxFuture<'static, Option<Attached>>, DriverError> {
         let container = self.standalone.get(task)?;
-        let mut turn = container.lock().await?;
+        let mut locked = container.lock().await?;
         self.standalone.emit_event(&container, "attach", &[]);
-        if let RunState::Running(_) = self.settle(&container).await? {
+        self.observe(&mut locked).await?;
+        if locked.processes.is_some() {
             let attached = self.storage.attach(task, options).await?;
             return Ok(std::future::ready(Some(attached)).boxed());
         }
-        turn.retain(|(_, client)| !client.is_closed());
-        if turn.len() >= PENDING_ATTACHES_MAX {
+        locked.pending_attaches.retain(|(_, client)| !client.is_closed());
+        if locked.pending_attaches.len() >= PENDING_ATTACHES_MAX {
             return Err(DriverError::Refused(format!(
                 "{PENDING_ATTACHES_MAX} clients wait for the container, and no more may"
             )));
         }
         let (client, socket) = oneshot::channel();
-        turn.push((options, client));
+        locked.pending_attaches.push((options, client));
         Ok(async move { attach::read_reply(socket.await.ok()?).await.ok() }.boxed())
     }
 
@@ -210,21 +177,17 @@ impl Keeper for EmbeddedDriver {
 }
 
 impl EmbeddedDriver {
-    /// Keeps a container's policy from starting it again. Returns its processes if it runs.
-    async fn mark_stopped(&self, container: &Container) -> Result<Option<ProcessState>, DriverError> {
-        let _locked = container.lock().await?;
-        let life = self.settle(container).await?;
-        // A full disk must not keep a user from stopping a container that no policy starts again.
-        if container.record().restarts_after(1) {
-            container.update_bundle(|_, record| record.is_stopped = true).await?;
-        }
-        Ok(if let RunState::Running(state) = life { Some(state) } else { None })
+    /// Turns the restart policy of a container off. Returns its processes if it runs.
+    async fn begin_stop(&self, container: &Container) -> Result<Option<ProcessState>, DriverError> {
+        let mut locked = self.lock_and_observe(container).await?;
+        self.handle(&mut locked, Event::Stop).await?;
+        Ok(locked.processes)
     }
 
-    /// Returns when a container that has ended has given back its ports.
-    async fn await_settled(&self, container: &Container) -> Result<(), DriverError> {
-        // One that has removed itself has done so.
-        let Ok(_locked) = container.lock().await else { return Ok(()) };
-        self.settle(container).await.map(drop)
+    /// Waits until a container that has exited has released its ports.
+    async fn await_cleanup(&self, container: &Container) -> Result<(), DriverError> {
+        // A container that was removed meanwhile has released them.
+        let Ok(mut locked) = container.lock().await else { return Ok(()) };
+        self.observe(&mut locked).await
     }
 }

@@ -24,11 +24,8 @@ use crate::embedded::supervisor::network::etc_files;
 
 impl EmbeddedDriver {
     pub(super) async fn change_networks(&self, container: &Container, change: Move) -> Result<(), DriverError> {
-        let _locked = container.lock().await?;
-        let pid = match self.settle(container).await? {
-            RunState::Running(state) => Some(state.container.pid),
-            RunState::Created | RunState::Exited(_) => None,
-        };
+        let locked = self.lock_and_observe(container).await?;
+        let pid = locked.processes.as_ref().map(|processes| processes.container.pid);
         let bundle = container.bundle();
         if bundle.plan.network != NodeNetwork::Bridge {
             let mode = bundle.plan.network.name();
@@ -47,7 +44,7 @@ impl EmbeddedDriver {
                     record.settings.has_bridge = has_bridge;
                     update_routing(bundle, record);
                 };
-                container.update_bundle(change).await.map(drop)
+                container.update_bundle(change).await
             }
         }
     }

@@ -10,6 +10,7 @@ use shoal_protocol::{ServiceId, TaskId};
 
 use super::Container;
 use super::endpoints::{SHORT_ID_LENGTH, update_routing};
+use super::state_machine::Event;
 use crate::driver::DriverError;
 use crate::driver::files::replace_docker_socket;
 use crate::driver::keeper::{NewContainer, Standing};
@@ -122,7 +123,7 @@ impl EmbeddedDriver {
         self.standalone.publish();
         self.storage.remove_anonymous_volumes(&container.record(), with_volumes).await;
         self.standalone.emit_event(container, "destroy", &[]);
-        container.fate.send_modify(|fate| fate.is_removed = true);
+        container.report(Event::Destroyed);
         container.wake_watcher.notify_one();
         Ok(())
     }

@@ -2,19 +2,18 @@
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
-use std::time::Duration;
 
 use shoal_control::overlay::Attachment;
 use shoal_protocol::spec::{NodeNetwork, PublishedPort, Transport};
 
-use super::Container;
 use super::endpoints::{self, endpoints};
+use super::state_machine::Event;
+use super::{Container, Locked};
 use crate::driver::keeper::{Endpoint, HostPorts, Standing, WishedPort};
 use crate::driver::{DriverError, Exit, make_sources};
 use crate::embedded::EmbeddedDriver;
 use crate::embedded::bundle::Bundle;
-use crate::embedded::container::attach::PendingAttach;
-use crate::embedded::container::lifecycle::{self, RunState};
+use crate::embedded::container::lifecycle::RunState;
 use crate::embedded::error::failed;
 use crate::embedded::subnet::Addresses;
 
@@ -24,12 +23,11 @@ const RUNNING_MAX: usize = 128;
 /// Number of ports that are tried for a container that takes any.
 const PORT_ATTEMPTS: usize = 8;
 
-/// Time limit for a supervisor to end after it has recorded its container's end.
-const ENDED_WITHIN: Duration = Duration::from_secs(10);
-
 impl EmbeddedDriver {
-    /// Starts a container that does not run. A failure counts as a run that has ended.
-    pub(super) async fn launch(&self, container: &Container, clients: Vec<PendingAttach>) -> Result<(), DriverError> {
+    /// Starts a container that does not run, with the clients that wait to attach.
+    pub(super) async fn launch(&self, locked: &mut Locked<'_>) -> Result<(), DriverError> {
+        let container = locked.container;
+        let clients = std::mem::take(&mut *locked.pending_attaches);
         let hooks = self.standalone.hooks()?;
         let launch = async {
             let _admission = self.standalone.admit(&container.bundle().plan.spec.mounts).await?;
@@ -45,13 +43,8 @@ impl EmbeddedDriver {
             Ok(()) => self.standalone.emit_event(container, "start", &[]),
             Err(error) => {
                 let exit = Exit { code: code_of(error), error: error.to_string() };
-                if let Ok(RunState::Running(state)) = container.run_state() {
-                    lifecycle::kill(&container.bundle(), &state).await?;
-                }
-                if let Err(error) = container.directory.write_exit(exit.code, &exit.error) {
-                    tracing::warn!(%error, "failed to record why a container did not start");
-                }
-                self.release(container, exit).await;
+                locked.processes = container.run_state().ok().and_then(RunState::into_running);
+                self.handle(locked, Event::LaunchFailed(exit)).await?;
             }
         }
         container.wake_watcher.notify_one();
@@ -81,7 +74,7 @@ impl EmbeddedDriver {
             *bundle = self.confinement.apply(bundle.clone());
         };
         container.update_bundle(change).await.inspect_err(|_| self.release_address(address))?;
-        container.fate.send_modify(|fate| fate.is_running = true);
+        container.report(Event::AddressesAllocated);
         self.standalone.publish();
         Ok(())
     }
@@ -120,40 +113,20 @@ impl EmbeddedDriver {
         Err(error)
     }
 
-    /// Returns the state of a container, after it has dealt with an end that nobody has dealt with yet.
-    pub(super) async fn settle(&self, container: &Container) -> Result<RunState, DriverError> {
-        let life = container.run_state()?;
-        if let (RunState::Exited(exit), true) = (&life, container.is_running()) {
-            // The supervisor still removes the control group, which the next run needs.
-            if let Ok(Some(state)) = container.directory.state() {
-                state.supervisor.exits_within(ENDED_WITHIN).await.map_err(failed("failed to wait for container"))?;
-            }
-            self.standalone.emit_event(container, "die", &[("exitCode", exit.code.to_string())]);
-            self.release(container, Exit { code: exit.code, error: exit.error.clone() }).await;
-        }
-        Ok(life)
-    }
-
-    /// Takes ports and addresses from a container that has ended, and tells those who wait for that.
-    async fn release(&self, container: &Container, exit: Exit) {
+    /// Closes the ports of a container that has exited, and frees its addresses.
+    pub(super) async fn release_addresses(&self, container: &Container) {
         let bundle = container.bundle();
-        let record = container.record();
-        let was_running = container.is_running();
         let task = bundle.plan.task;
-        if was_running {
-            if let Ok(hooks) = self.standalone.hooks() {
-                for (_, port) in record.published() {
-                    hooks.ports.remove(port).await;
-                }
-            }
-            match self.network.disconnect(task).await.and(self.config.overlay.release(task).await) {
-                Ok(()) => self.release_address(bundle.address),
-                // Its address stays in use until the daemon starts again.
-                Err(error) => tracing::warn!(%task, %error, "failed to take a container out of its networks"),
+        if let Ok(hooks) = self.standalone.hooks() {
+            for (_, port) in container.record().published() {
+                hooks.ports.remove(port).await;
             }
         }
-        container.fate.send_modify(|fate| (fate.is_running, fate.exits, fate.exit) = (false, fate.exits + 1, exit));
-        self.standalone.publish();
+        match self.network.disconnect(task).await.and(self.config.overlay.release(task).await) {
+            Ok(()) => self.release_address(bundle.address),
+            // Its address stays in use until the daemon restarts.
+            Err(error) => tracing::warn!(%task, %error, "failed to disconnect a container from its networks"),
+        }
     }
 }
 

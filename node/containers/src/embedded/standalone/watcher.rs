@@ -8,34 +8,22 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use shoal_control::task::health::HealthStatus;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 
 use super::Container;
-use crate::driver::keeper::{Restart, Surroundings};
+use super::state_machine::{Event, Wait, starts_with_daemon};
+use crate::driver::keeper::Surroundings;
 use crate::driver::{Driver, DriverError};
 use crate::embedded::EmbeddedDriver;
 use crate::embedded::bundle::ProcessState;
-use crate::embedded::container::lifecycle::{KILLED_CODE, RunState};
+use crate::embedded::container::lifecycle::RunState;
 use crate::embedded::container::write_limit;
 use crate::embedded::error::failed;
 
-/// The pause before a new start doubles between these bounds, until a run has lasted for [`STEADY`]. Source: moby,
-/// `restartmanager`.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
-const STEADY: Duration = Duration::from_secs(10);
-
-/// Pause after a container could not be looked at or removed.
+/// Delay after a failure to observe or to remove a container.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// What the watcher of a container waits for.
-enum Next {
-    End(ProcessState),
-    Restart,
-    User,
-}
-
-/// Gives the surroundings back when the watching ends, because they keep ports open.
+/// Drops the daemon's hooks when the watchers stop, because the hooks keep ports open.
 struct HooksGuard(Arc<EmbeddedDriver>);
 
 impl Drop for HooksGuard {
@@ -61,11 +49,12 @@ impl EmbeddedDriver {
     }
 
     async fn watch_each(&self, found: Vec<Arc<Container>>) {
-        for container in found.iter().filter(|container| container.record().settings.restart == Restart::Always) {
-            let Ok(_locked) = container.lock().await else { continue };
+        // The other containers are not locked, so that a slow command does not delay all watchers.
+        for container in found.iter().filter(|container| starts_with_daemon(&container.record())) {
+            let Ok(mut locked) = container.lock().await else { continue };
             let has_run = matches!(container.directory.state(), Ok(Some(_)));
-            if let Err(error) = container.update_bundle(|_, record| record.is_stopped &= !has_run).await {
-                tracing::warn!(%error, "a container that a user has stopped stays so");
+            if let Err(error) = self.handle(&mut locked, Event::DaemonStarted { has_run }).await {
+                tracing::warn!(%error, "failed to apply the restart policy 'always'; the container stays stopped");
             }
         }
         drop(found);
@@ -91,41 +80,42 @@ impl EmbeddedDriver {
 
     /// Returns when the container is removed.
     async fn watch(&self, container: &Container) {
-        let mut pause = PAUSE_MIN;
         loop {
-            let done = match self.look_after(container).await {
-                Ok(Next::End(state)) => {
-                    let since = Instant::now();
-                    let ended = self.follow(container, &state).await;
-                    pause = if since.elapsed() < STEADY { pause } else { PAUSE_MIN };
-                    ended
-                }
-                Ok(Next::Restart) => {
-                    if tokio::time::timeout(pause, container.wake_watcher.notified()).await.is_ok() {
-                        continue;
-                    }
-                    pause = (pause * 2).min(PAUSE_MAX);
-                    self.start_again(container).await
-                }
-                Ok(Next::User) => {
-                    container.wake_watcher.notified().await;
-                    pause = PAUSE_MIN;
-                    Ok(())
-                }
-                Err(error) => Err(error),
-            };
-            match done {
-                _ if container.fate.borrow().is_removed => return,
-                Ok(()) => {}
-                Err(error) => {
-                    tracing::warn!(container = container.bundle().plan.name, %error, "failed to look after a container");
-                    tokio::select! {
-                        () = sleep(RETRY_AFTER) => {}
-                        () = container.wake_watcher.notified() => {}
-                    }
-                }
+            let result = self.watch_once(container).await;
+            if container.is_removed() {
+                return;
+            }
+            if let Err(error) = result {
+                tracing::warn!(container = container.bundle().plan.name, %error, "failed to watch a container");
+                let _ = timeout(RETRY_AFTER, container.wake_watcher.notified()).await;
             }
         }
+    }
+
+    /// Asks the state machine what to wait for, waits without the container's lock, and reports the outcome.
+    async fn watch_once(&self, container: &Container) -> Result<(), DriverError> {
+        let mut locked = self.lock_and_observe(container).await?;
+        self.handle(&mut locked, Event::Reconcile).await?;
+        let wait = container.machine.borrow().wait;
+        let processes = locked.processes.take();
+        drop(locked);
+
+        let since = Instant::now();
+        let mut result = Ok(());
+        match wait {
+            Wait::Exit => {
+                let processes = processes.expect("only a container that was observed running is waited for");
+                result = self.follow(container, &processes).await;
+            }
+            Wait::Backoff(delay) => {
+                if timeout(delay, container.wake_watcher.notified()).await.is_err() {
+                    return self.handle(&mut container.lock().await?, Event::BackoffElapsed).await;
+                }
+            }
+            Wait::Command => container.wake_watcher.notified().await,
+        }
+        container.report(Event::WaitEnded(since.elapsed()));
+        result
     }
 
     /// Returns when a run has ended, or something else has changed.
@@ -141,37 +131,6 @@ impl EmbeddedDriver {
         let _locked = container.lock().await?;
         let RunState::Running(state) = container.run_state()? else { return Ok(()) };
         write_limit::enforce(&container.directory, &container.bundle(), &state, limit).await
-    }
-
-    async fn look_after(&self, container: &Container) -> Result<Next, DriverError> {
-        let mut turn = container.lock().await?;
-        let life = self.settle(container).await?;
-        let record = container.record();
-        let is_restarting = container.fate.borrow().restarting > 0;
-        match life {
-            RunState::Running(state) => Ok(Next::End(state)),
-            _ if is_restarting => Ok(Next::User),
-            RunState::Exited(exit) if record.restarts_after(exit.code) => Ok(Next::Restart),
-            // The daemon or the machine has ended while the container started.
-            RunState::Created if record.was_started && record.restarts_after(KILLED_CODE) => Ok(Next::Restart),
-            RunState::Exited(_) if record.settings.removes_itself => {
-                turn.clear();
-                self.destroy(container, true).await.map(|()| Next::User)
-            }
-            RunState::Created | RunState::Exited(_) => Ok(Next::User),
-        }
-    }
-
-    async fn start_again(&self, container: &Container) -> Result<(), DriverError> {
-        let mut turn = container.lock().await?;
-        if container.is_running() || container.record().is_stopped {
-            return Ok(()); // a user was faster
-        }
-        container.update_bundle(|_, record| record.restarts += 1).await?;
-        if let Err(error) = self.launch(container, std::mem::take(&mut turn)).await {
-            tracing::warn!(container = container.bundle().plan.name, %error, "failed to start a container again");
-        }
-        Ok(())
     }
 
     /// Publishes each change of a running container's health. Never returns.

@@ -398,6 +398,7 @@ impl Shared {
                     | DriverError::NotPulled { .. }
                     | DriverError::Refused(_)
                     | DriverError::Invalid(_)
+                    | DriverError::CannotExecute { .. }
                     | DriverError::Full { .. }
                     | DriverError::Failed { .. }),
                 ) => {
@@ -439,9 +440,10 @@ fn failure(task: TaskId, what: &str, error: &DriverError) -> DriverReport {
         | DriverError::NotPulled { .. }
         | DriverError::Refused(_)
         | DriverError::Full { .. } => DriverReport::Rejected { error: text },
-        DriverError::Invalid(_) | DriverError::NoSuchTask(_) | DriverError::Failed { .. } => {
-            DriverReport::Failed { error: text }
-        }
+        DriverError::Invalid(_)
+        | DriverError::CannotExecute { .. }
+        | DriverError::NoSuchTask(_)
+        | DriverError::Failed { .. } => DriverReport::Failed { error: text },
     }
 }
 

@@ -290,7 +290,7 @@ impl From<DriverError> for ApiError {
                 StatusCode::NOT_FOUND
             }
             DriverError::Refused(_) => StatusCode::CONFLICT,
-            DriverError::Invalid(_) => StatusCode::BAD_REQUEST,
+            DriverError::Invalid(_) | DriverError::CannotExecute { .. } => StatusCode::BAD_REQUEST,
             DriverError::Full { .. } => StatusCode::INSUFFICIENT_STORAGE,
             DriverError::Failed { .. } => StatusCode::INTERNAL_SERVER_ERROR,
         };

@@ -400,6 +400,7 @@ fn no_task<T>(result: Result<T, DriverError>) -> Option<TaskId> {
             | DriverError::NotPulled { .. }
             | DriverError::Refused(_)
             | DriverError::Invalid(_)
+            | DriverError::CannotExecute { .. }
             | DriverError::Full { .. }
             | DriverError::Failed { .. },
         ) => None,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use shoal_control::task::health::HealthStatus;
 use shoal_control::task::life::shorten;
 use shoal_control::task::{ContainerPlan, Found, Running};
@@ -68,6 +68,9 @@ pub enum DriverError {
     /// The task's settings cannot work on any node.
     #[error("{}", shortened(.0))]
     Invalid(String),
+    /// Like [`Self::Invalid`], with a cause for which Docker has an exit code.
+    #[error("{}", shortened(.message))]
+    CannotExecute { cause: ExecFailure, message: String },
     /// A disk is full.
     #[error("no space left on device: {} (make room there)", path.display())]
     Full {
@@ -84,6 +87,16 @@ pub enum DriverError {
         what: String,
         source: Box<dyn std::error::Error + Send + Sync>,
     },
+}
+
+/// Why a program could not be executed in a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ExecFailure {
+    /// The program, or a path that its start needs, does not exist.
+    NotFound,
+    /// Access to it was denied, or it is a directory.
+    NotExecutable,
 }
 
 /// Shortens the text of an error to `ERROR_BYTES_MAX` bytes.

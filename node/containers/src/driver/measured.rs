@@ -131,7 +131,7 @@ fn outcome(error: &DriverError) -> &'static str {
         DriverError::NoSuchImage { .. } => "no_such_image",
         DriverError::NotPulled { .. } => "not_pulled",
         DriverError::Refused(_) => "refused",
-        DriverError::Invalid(_) => "invalid",
+        DriverError::Invalid(_) | DriverError::CannotExecute { .. } => "invalid",
         DriverError::Full { .. } => "full",
         DriverError::NoSuchTask(_) => "no_such_task",
         DriverError::Failed { .. } => "failed",

@@ -105,6 +105,28 @@ pub fn shortened(text: &str) -> String {
 }
 
 impl DriverError {
+    /// Returns the error for settings that cannot work, with their cause if it is known.
+    pub(crate) fn invalid(cause: Option<ExecFailure>, message: String) -> Self {
+        match cause {
+            Some(cause) => Self::CannotExecute { cause, message },
+            None => Self::Invalid(message),
+        }
+    }
+
+    /// Returns the exit code of a container that failed to start. Source: moby, `setExitCodeFromError`.
+    pub(crate) fn start_exit_code(&self) -> i32 {
+        let Self::CannotExecute { cause, .. } = self else { return 128 };
+        match cause {
+            ExecFailure::NotFound => 127,
+            ExecFailure::NotExecutable => 126,
+        }
+    }
+
+    /// Returns the exit code of an exec that failed to start. Source: moby, `translateContainerdStartErr`.
+    pub fn exec_exit_code(&self) -> i32 {
+        if matches!(self, Self::CannotExecute { cause: ExecFailure::NotFound, .. }) { 127 } else { 126 }
+    }
+
     /// Converts an error of the image store. `node` is the host name of this node.
     pub(crate) fn from_image(error: ImageError, node: &str) -> Self {
         match error {

@@ -38,7 +38,6 @@ use self::process::sealed_exe::SealedExe;
 use self::standalone::StandaloneStore;
 pub use self::storage::{Storage, StorageOnDemand};
 use self::subnet::Addresses;
-use self::supervisor::error::SuperviseError;
 use self::supervisor::host_check;
 use self::supervisor::preflight::check_program;
 use crate::driver::exec::{Launched, Program};
@@ -265,7 +264,7 @@ impl Driver for EmbeddedDriver {
         let check = move || check_program(&directory, &bundle);
         let found = tokio::task::spawn_blocking(check).await.map_err(failed("failed to look for the program"))?;
         found.map_err(|error| match error {
-            SuperviseError::Invalid(reason) => DriverError::Invalid(reason),
+            error if error.is_invalid() => DriverError::invalid(error.exec_failure(), error.to_string()),
             error => failed("failed to look for the program")(error),
         })
     }

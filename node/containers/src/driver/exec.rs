@@ -11,6 +11,8 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio_util::sync::CancellationToken;
 
+use super::ExecFailure;
+
 /// A program to run in a running container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
@@ -63,6 +65,9 @@ pub enum ExecReply {
     Failed {
         /// True if the request itself is at fault.
         invalid: bool,
+        /// Set if the cause has an exit code of its own. Earlier versions send none.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<ExecFailure>,
         /// Explanation for people.
         error: String,
     },

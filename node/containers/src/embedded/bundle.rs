@@ -33,6 +33,7 @@ use super::clock::wall_now;
 use super::prepare::settings::LogLimits;
 use super::process;
 use super::volumes::VolumeDir;
+use crate::driver::ExecFailure;
 use crate::driver::data::keeps_data;
 use crate::driver::inventory::CheckTotals;
 use crate::driver::keeper::Standing;
@@ -202,6 +203,9 @@ pub enum Progress {
     Failed {
         /// True if the task's own settings are at fault.
         invalid: bool,
+        /// Set if the cause has an exit code of its own. Earlier versions send none.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<ExecFailure>,
         /// Explanation for people.
         error: String,
     },

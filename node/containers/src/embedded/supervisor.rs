@@ -12,7 +12,7 @@
 
 use std::error::Error;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufRead, PipeReader, Read, Write, pipe};
+use std::io::{self, BufRead, PipeReader, Write, pipe};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -67,8 +67,6 @@ const OOM_SCORE: &str = "/proc/self/oom_score_adj";
 
 /// Time limit for another supervisor of the same container to end.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Upper bound on a reported error in bytes.
-const ERROR_BYTES_MAX: u64 = 4096;
 
 /// Runs the subcommand. Must be called before any other thread is started.
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
@@ -85,7 +83,8 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         }
         Err(error) => {
             send_progress(&Progress::Failed {
-                invalid: matches!(error, SuperviseError::Invalid(_)),
+                invalid: error.is_invalid(),
+                cause: error.exec_failure(),
                 error: error.to_string(),
             });
             ExitCode::FAILURE
@@ -172,7 +171,8 @@ fn start(directory: &BundleDir, bundle: &Bundle) -> Result<(Pid, output::Streams
     rootfs::detach_mounts().map_err(|error| SuperviseError::io("failed to detach the host's mounts", error))?;
     send_progress(&Progress::Waiting);
     let prepared = prepare(directory, bundle)?;
-    let Created { mut container, pid, streams, mut error_pipe } = create(directory, prepared)?;
+    let what = format!("exec {}", prepared.program);
+    let Created { mut container, pid, streams, error_pipe } = create(directory, prepared)?;
     send_progress(&Progress::Listening);
     await_connection()?;
     network::configure(bundle)?;
@@ -189,9 +189,9 @@ fn start(directory: &BundleDir, bundle: &Bundle) -> Result<(Pid, output::Streams
     write_json(&directory.path("state.json"), &state)
         .map_err(|error| SuperviseError::io("failed to record the container's processes", error))?;
     let result = container.start().map_err(|error| SuperviseError::Failed(error_chain(&error)));
-    let result = result.and_then(|()| match read_exec_error(&mut error_pipe) {
-        Some(error) => Err(SuperviseError::Invalid(error)),
-        None => Ok((pid, streams)),
+    let result = result.and_then(|()| match executor::await_exec(error_pipe) {
+        Ok(()) => Ok((pid, streams)),
+        Err(error) => Err(SuperviseError::invalid(&what, &error)),
     });
     if let Err(error) = &result {
         // Docker's exit code for a program that cannot be executed.
@@ -215,7 +215,7 @@ fn prepare(directory: &BundleDir, bundle: &Bundle) -> Result<Prepared, Supervise
     rootfs::mount_layers(&directory.0, &bundle.layers).map_err(failed("failed to mount the layers of the image"))?;
     let root = rootfs::Root::open(&directory.0).map_err(failed("failed to open the root file system"))?;
     root.create_dir_all(&bundle.dir).map_err(|error| {
-        SuperviseError::Invalid(format!("failed to create working directory {}: {error}", bundle.dir))
+        SuperviseError::invalid(&format!("failed to create working directory {}", bundle.dir), &error)
     })?;
     let mounted = mounts::mount_all(directory, bundle, &root)?;
     let user = root.user(&bundle.user, &bundle.plan.spec.groups)?;
@@ -322,16 +322,6 @@ fn await_connection() -> Result<(), SuperviseError> {
         Ok(_) if line.trim_end() == CONNECTED => Ok(()),
         Ok(_) => Err(SuperviseError::Failed("the daemon ended while the container was being started".to_owned())),
         Err(error) => Err(SuperviseError::io("failed to listen to the daemon", error)),
-    }
-}
-
-/// Returns the reason why the program could not be executed; `None` once it runs.
-fn read_exec_error(error_pipe: &mut impl Read) -> Option<String> {
-    let mut text = String::new();
-    match error_pipe.take(ERROR_BYTES_MAX).read_to_string(&mut text) {
-        Ok(0) => None,
-        Ok(_) => Some(text),
-        Err(error) => Some(error.to_string()),
     }
 }
 

@@ -55,8 +55,8 @@ impl EmbeddedDriver {
             Ok((ExecReply::Started { pid }, streams)) => {
                 return launched(pid, streams, program, child).map_err(failed(what));
             }
-            Ok((ExecReply::Failed { invalid: true, error }, _)) => DriverError::Invalid(error),
-            Ok((ExecReply::Failed { invalid: false, error }, _)) => failed(what)(error),
+            Ok((ExecReply::Failed { invalid: true, cause, error }, _)) => DriverError::invalid(cause, error),
+            Ok((ExecReply::Failed { invalid: false, error, .. }, _)) => failed(what)(error),
             Err(error) => failed(what)(error),
         };
         // If the program has started already, it ends with the process that entered the container.

@@ -97,8 +97,10 @@ impl EmbeddedDriver {
                     input.write_all(format!("{CONNECTED}\n").as_bytes()).await.map_err(failed(what))?;
                 }
                 Progress::Started => return Ok(()),
-                Progress::Failed { invalid: true, error } => return Err(DriverError::Invalid(error)),
-                Progress::Failed { invalid: false, error } => return Err(failed("failed to start container")(error)),
+                Progress::Failed { invalid: true, cause, error } => return Err(DriverError::invalid(cause, error)),
+                Progress::Failed { invalid: false, error, .. } => {
+                    return Err(failed("failed to start container")(error));
+                }
             }
         }
         let stderr = fs::read_to_string(directory.path("supervisor.log")).unwrap_or_default();
@@ -109,8 +111,8 @@ impl EmbeddedDriver {
 /// Returns the error of a supervisor that gave up, if the task's own settings are at fault.
 async fn invalid_setting(lines: &mut Lines<BufReader<ChildStdout>>) -> Option<DriverError> {
     while let Ok(Some(line)) = lines.next_line().await {
-        if let Ok(Progress::Failed { invalid: true, error }) = serde_json::from_str(&line) {
-            return Some(DriverError::Invalid(error));
+        if let Ok(Progress::Failed { invalid: true, cause, error }) = serde_json::from_str(&line) {
+            return Some(DriverError::invalid(cause, error));
         }
     }
     None

@@ -42,7 +42,7 @@ impl EmbeddedDriver {
         match &launched {
             Ok(()) => self.standalone.emit_event(container, "start", &[]),
             Err(error) => {
-                let exit = Exit { code: code_of(error), error: error.to_string() };
+                let exit = Exit { code: error.start_exit_code(), error: error.to_string() };
                 locked.processes = container.run_state().ok().and_then(RunState::into_running);
                 self.handle(locked, Event::LaunchFailed(exit)).await?;
             }
@@ -164,14 +164,4 @@ fn free_port(transport: Transport) -> std::io::Result<u16> {
         Transport::Tcp | Transport::Sctp => TcpListener::bind(any)?.local_addr(),
     };
     bound.map(|address| address.port())
-}
-
-/// Returns the exit code of a container that did not start. Source: moby, `setExitCodeFromError`.
-fn code_of(error: &DriverError) -> i32 {
-    let text = error.to_string().to_lowercase();
-    match error {
-        DriverError::Invalid(_) if text.contains("file not found") || text.contains("no such file") => 127,
-        DriverError::Invalid(_) if text.contains("permission denied") || text.contains("is a directory") => 126,
-        _ => 128,
-    }
 }

@@ -21,13 +21,17 @@ use super::error::SuperviseError;
 use super::nsenter::{ExecSpec, enter};
 use super::rootfs::{Root, User};
 use super::stdio::{pipe_for, pty};
-use super::{ERROR_BYTES_MAX, isolate_process, reap, runtime_spec};
+use super::{isolate_process, reap, runtime_spec};
+use crate::driver::ExecFailure;
 use crate::driver::exec::{ExecReply, Program};
 use crate::embedded::bundle::{Bundle, BundleDir};
 use crate::embedded::process::fd_passing;
 
 /// The hidden subcommand of `shoald`.
 pub const SUBCOMMAND: &str = "exec";
+
+/// Upper bound on a reported error in bytes.
+const ERROR_BYTES_MAX: usize = 4096;
 
 /// Runs the subcommand. Must be called before any other thread is started.
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
@@ -40,8 +44,8 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let _ = match &spawned {
         Ok((pid, streams)) => reply(&ExecReply::Started { pid: pid.as_raw_nonzero().get().unsigned_abs() }, streams),
         Err(error) => {
-            let text = shorten(&error.to_string(), ERROR_BYTES_MAX as usize);
-            reply(&ExecReply::Failed { invalid: matches!(error, SuperviseError::Invalid(_)), error: text }, &[])
+            let text = shorten(&error.to_string(), ERROR_BYTES_MAX);
+            reply(&ExecReply::Failed { invalid: error.is_invalid(), cause: error.exec_failure(), error: text }, &[])
         }
     };
     let Ok((pid, streams)) = spawned else { return ExitCode::FAILURE };
@@ -72,7 +76,7 @@ fn spawn(directory: &BundleDir) -> Result<(Pid, Vec<OwnedFd>), SuperviseError> {
     drop(root);
     match enter(&bundle, &container, spec) {
         Ok(pid) => Ok((pid, streams)),
-        Err(SuperviseError::Invalid(reason)) => Err(exec_failed(reason)),
+        Err(SuperviseError::Invalid(reason)) => Err(exec_failed(None, reason)),
         Err(error) => Err(error),
     }
 }
@@ -90,17 +94,16 @@ fn prepare(
     let user = root.user(user, &bundle.plan.spec.groups)?;
     let dir = if request.dir.is_empty() { &bundle.dir } else { &request.dir };
     if !dir.starts_with('/') {
-        return Err(exec_failed("Cwd must be an absolute path"));
+        return Err(exec_failed(None, "Cwd must be an absolute path"));
     }
     if root.directory(dir).map_err(io("failed to look at the working directory"))?.is_none() {
-        return Err(exec_failed(format!(
-            "chdir to cwd (\"{dir}\") set in config.json failed: no such file or directory"
-        )));
+        let reason = format!("chdir to cwd (\"{dir}\") set in config.json failed: no such file or directory");
+        return Err(exec_failed(Some(ExecFailure::NotFound), reason));
     }
     let env = environment(&bundle.env, &request.env, request.terminal.is_some(), &user.home);
     let search = env.iter().find_map(|variable| variable.strip_prefix("PATH=")).unwrap_or_default();
-    let name = request.args.first().ok_or_else(|| exec_failed("no command specified"))?;
-    let program = root.program(name, dir, search).map_err(exec_failed)?;
+    let name = request.args.first().ok_or_else(|| exec_failed(None, "no command specified"))?;
+    let program = root.program(name, dir, search).map_err(|error| exec_failed(error.exec_failure(), error))?;
     let process = runtime_spec::exec_process(runtime_spec::process(directory)?, &user, &request.args, dir)
         .map_err(|error| SuperviseError::Failed(format!("failed to build the program's settings: {error}")))?;
     let Streams { inside, outside } =
@@ -110,9 +113,13 @@ fn prepare(
 
 /// Returns an error in the engine's words, by which clients and people recognize it. Source: moby and runc, as
 /// captured.
-fn exec_failed(reason: impl Display) -> SuperviseError {
+fn exec_failed(cause: Option<ExecFailure>, reason: impl Display) -> SuperviseError {
     let what = "OCI runtime exec failed: exec failed: unable to start container process";
-    SuperviseError::Invalid(format!("{what}: {reason}: unknown"))
+    let message = format!("{what}: {reason}: unknown");
+    match cause {
+        Some(cause) => SuperviseError::CannotExecute(cause, message),
+        None => SuperviseError::Invalid(message),
+    }
 }
 
 /// The program's standard input, output and error.

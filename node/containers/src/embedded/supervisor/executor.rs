@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -27,16 +27,20 @@ pub struct FilteringExecutor {
     pub env: Vec<String>,
     pub filters: Filters,
     pub capabilities: LinuxCapabilities,
-    /// Receives the error if there is one; close-on-exec.
+    /// Receives the errno if the program cannot be executed; close-on-exec.
     pub error_pipe: Arc<File>,
     /// Receives the controlling end of the terminal, if the program is to have one.
     pub terminal: Option<Arc<UnixStream>>,
 }
 
-impl FilteringExecutor {
-    fn fail(&self, message: &str) -> ExecutorError {
-        let _ = (&*self.error_pipe).write_all(message.as_bytes());
-        ExecutorError::Other(message.to_owned())
+/// Reads the other end of [`FilteringExecutor::error_pipe`]. Returns when the program runs, or with the error of
+/// execve(2).
+pub fn await_exec(mut error_pipe: impl Read) -> io::Result<()> {
+    let mut errno = [0; size_of::<i32>()];
+    match error_pipe.read_exact(&mut errno) {
+        Ok(()) => Err(io::Error::from_raw_os_error(i32::from_ne_bytes(errno))),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
+        Err(error) => Err(error),
     }
 }
 
@@ -47,7 +51,8 @@ impl Executor for FilteringExecutor {
         command.args(&self.args[1..]).arg0(&self.args[0]).env_clear().envs(pairs);
         reset_signals();
         let error = command.exec();
-        Err(self.fail(&format!("exec {}: {error}", self.program)))
+        let _ = (&*self.error_pipe).write_all(&error.raw_os_error().unwrap_or(libc::EINVAL).to_ne_bytes());
+        Err(ExecutorError::Other(format!("exec {}: {error}", self.program)))
     }
 
     /// Opens the terminal and gives up rights. This is called after the change of user and before the container

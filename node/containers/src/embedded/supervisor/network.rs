@@ -35,7 +35,7 @@ pub fn configure(bundle: &Bundle) -> Result<(), SuperviseError> {
     for (name, value) in bundle.plan.spec.sysctls.iter().filter(|(name, _)| is_network(name)) {
         // The names contain no path separators: that was checked with the spec.
         let path = format!("/proc/sys/{}", name.replace('.', "/"));
-        fs::write(path, value).map_err(|error| SuperviseError::Invalid(format!("sysctl {name}={value}: {error}")))?;
+        fs::write(path, value).map_err(|error| SuperviseError::invalid(&format!("sysctl {name}={value}"), &error))?;
     }
     talk(async |handle| bring_up(&handle, bundle).await).map_err(failed)
 }

@@ -24,7 +24,7 @@ fn check_bundle(directory: &BundleDir, bundle: &Bundle) -> Result<(), SuperviseE
     let is_complete = mounts::mount_existing(&scratch, bundle, &root)?;
     let found = root.user(&bundle.user, &bundle.plan.spec.groups).and_then(|_| find_program(&root, bundle));
     match found {
-        Err(SuperviseError::Invalid(_)) if !is_complete => Ok(()),
+        Err(error) if error.is_invalid() && !is_complete => Ok(()),
         found => found.map(drop),
     }
 }

@@ -19,7 +19,7 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 pub use self::init_layer::is_init_layer_path;
 pub use self::users::User;
 use super::error::SuperviseError;
-use crate::driver::lookup;
+use crate::driver::{ExecFailure, lookup};
 
 pub mod access;
 mod copy_up;
@@ -240,10 +240,13 @@ impl Root {
             }
             found = Some(candidate);
         }
-        Err(SuperviseError::Invalid(match found {
-            Some(path) => format!("exec: \"{path}\": permission denied"),
-            None => lookup::missing_text(name),
-        }))
+        Err(match found {
+            Some(path) => SuperviseError::CannotExecute(
+                ExecFailure::NotExecutable,
+                format!("exec: \"{path}\": permission denied"),
+            ),
+            None => SuperviseError::CannotExecute(ExecFailure::NotFound, lookup::missing_text(name)),
+        })
     }
 }
 
@@ -290,6 +293,8 @@ mod tests {
         assert_eq!(root.program("./run", "/bin", "").unwrap(), "./run");
         assert!(root.program("data", "/", "/bin").unwrap_err().to_string().contains("permission denied"));
         assert!(root.program("sh", "/", "/up/bin:/up/usr/bin").unwrap_err().to_string().contains("not found in $PATH"));
+        let causes = ["data", "sh"].map(|name| root.program(name, "/", "/bin").unwrap_err().exec_failure());
+        assert_eq!(causes, [Some(ExecFailure::NotExecutable), Some(ExecFailure::NotFound)]);
         root.create_dir_all("/up/work/deep").unwrap();
         assert!(rootfs.join("work/deep").is_dir());
     }

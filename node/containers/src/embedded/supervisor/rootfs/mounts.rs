@@ -38,7 +38,7 @@ pub fn mount_all(directory: &BundleDir, bundle: &Bundle, root: &Root) -> Result<
     let mut mounted = Mounted::default();
     for mount in mounts {
         let mount_failed = |error: io::Error| {
-            SuperviseError::Invalid(format!("failed to mount {} at {}: {error}", mount.kind.name(), mount.target))
+            SuperviseError::invalid(&format!("failed to mount {} at {}", mount.kind.name(), mount.target), &error)
         };
         let tree = match mount.kind {
             MountKind::Bind => Some(bind(mount)?),
@@ -73,7 +73,7 @@ pub fn mount_existing(directory: &BundleDir, bundle: &Bundle, root: &Root) -> Re
     let mut is_complete = true;
     for mount in outer_first(bundle) {
         let mount_failed = |error: io::Error| {
-            SuperviseError::Invalid(format!("failed to mount {} at {}: {error}", mount.kind.name(), mount.target))
+            SuperviseError::invalid(&format!("failed to mount {} at {}", mount.kind.name(), mount.target), &error)
         };
         let tree = match mount.kind {
             MountKind::Bind => bind(mount)?,
@@ -121,7 +121,8 @@ fn clone_volume(data: &Path, mount: &Mount) -> io::Result<OwnedFd> {
     let volume = openat(CWD, data, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     let part = openat2(&volume, subpath, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve);
-    let part = part.map_err(|error| io::Error::other(format!("cannot access {subpath} in the volume: {error}")))?;
+    let part =
+        part.map_err(|error| io::Error::new(error.kind(), format!("cannot access {subpath} in the volume: {error}")))?;
     let source = format!("/proc/self/fd/{}", part.as_raw_fd());
     clone_tree(Path::new(&source), false, mount.read_only, Propagation::Rprivate)
 }
@@ -153,10 +154,10 @@ fn bind(mount: &Mount) -> Result<OwnedFd, SuperviseError> {
     let options = mount.bind_options.clone().unwrap_or_default();
     let source = Path::new(&mount.source);
     clone_tree(source, !options.non_recursive, mount.read_only, options.propagation).map_err(|error| {
-        SuperviseError::Invalid(match error.kind() {
-            io::ErrorKind::NotFound => crate::driver::missing_source_text(&mount.source),
-            _ => format!("failed to bind {}: {error}", mount.source),
-        })
+        match error.kind() {
+            io::ErrorKind::NotFound => SuperviseError::Invalid(crate::driver::missing_source_text(&mount.source)),
+            _ => SuperviseError::invalid(&format!("failed to bind {}", mount.source), &error),
+        }
     })
 }
 

@@ -153,11 +153,11 @@ fn is_full(error: &(dyn Error + 'static)) -> bool {
         .any(|error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
 }
 
-/// The line that stands for output which was rotated away before a slow reader came to it.
+/// The line that replaces output which was rotated away before a slow reader got to it.
 pub const LOG_GAP: &str =
     "shoal: output is missing here, as it was rotated away before it was read; raise --log-opt max-size\n";
 
-/// Creates missing sources of bind mounts where the mount asks for it. Fails in Docker's words if another source is
+/// Creates missing sources of bind mounts where the mount asks for it. Fails with Docker's message if another source is
 /// missing.
 pub fn make_sources(plan: &ContainerPlan) -> Result<(), DriverError> {
     for Mount { source, bind_options, .. } in plan.spec.mounts.iter().filter(|mount| mount.kind == MountKind::Bind) {
@@ -168,7 +168,7 @@ pub fn make_sources(plan: &ContainerPlan) -> Result<(), DriverError> {
             return Err(DriverError::Refused(missing_source_text(source)));
         }
         std::fs::create_dir_all(source).map_err(|error| {
-            DriverError::Refused(format!("failed to make the source of a bind mount, {source}: {error}"))
+            DriverError::Refused(format!("failed to create the source of a bind mount, {source}: {error}"))
         })?;
     }
     Ok(())
@@ -178,12 +178,12 @@ pub fn missing_source_text(source: &str) -> String {
     format!("invalid mount config for type \"bind\": bind source path does not exist: {source}")
 }
 
-/// The end of a container.
+/// The exit status of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exit {
     /// Exit code; 128 + signal if a signal killed it.
     pub code: i32,
-    /// Explanation for people; empty if the exit code says enough.
+    /// A message for users; empty if the exit code says enough.
     pub error: String,
 }
 
@@ -215,7 +215,7 @@ impl Capacity {
     }
 }
 
-/// Takes the bytes of a pull that have arrived, and those that it is known to need.
+/// Receives the progress of a pull: the bytes downloaded, and the total as far as it is known.
 pub type Arrived = tokio::sync::watch::Sender<(u64, u64)>;
 
 /// The stream that a line of output came from.
@@ -241,7 +241,7 @@ pub struct LogQuery {
     pub tail: Option<usize>,
     /// Earliest time of a line; `None` means no bound.
     pub since: Option<WallTime>,
-    /// True to continue with new lines until the container has ended.
+    /// True to continue with new lines until the container has exited.
     pub follow: bool,
 }
 
@@ -261,7 +261,7 @@ pub struct Processes {
 /// Implementations keep no state that a restart of the daemon would lose: [`Driver::list`] finds existing containers
 /// again. Calls for one task never overlap, except that [`Driver::wait`], [`Driver::health`], [`Driver::execute`],
 /// [`Driver::stats`] and [`Driver::processes`] may run at the same time as any other, and a user may remove a container
-/// that has ended at any time.
+/// that has exited at any time.
 #[async_trait]
 pub trait Driver: Send + Sync + 'static {
     /// Returns the name and version of the engine, such as `docker 20.10.24` or `embedded 0.1.0`.
@@ -271,8 +271,8 @@ pub trait Driver: Send + Sync + 'static {
     /// them.
     fn publishes_host_ports(&self) -> bool;
 
-    /// Returns the addresses of the node's containers if what they answer to any other address returns to this machine.
-    /// Then the ingress can connect to them from their clients' addresses.
+    /// Returns the containers' subnet if transparent proxying to it works. Then the ingress can connect to containers
+    /// with the client's address as the source.
     fn returns_answers(&self) -> Option<Subnet> {
         None
     }
@@ -306,9 +306,8 @@ pub trait Driver: Send + Sync + 'static {
     /// repeated call for the same task returns the same container.
     async fn prepare(&self, plan: &ContainerPlan) -> Result<String, DriverError>;
 
-    /// Finds out whether the program of a prepared container exists, without starting it. `volumes` are mounts that the
-    /// container does not have yet, but will. Fails only if the start would fail; a driver that cannot tell says
-    /// nothing.
+    /// Checks that the program of a prepared container exists, without starting it. `volumes` are mounts that the
+    /// container will get later. Fails only if the start would fail, so a driver that cannot tell succeeds.
     async fn find_program(&self, _task: TaskId, _volumes: &[Mount]) -> Result<(), DriverError> {
         Ok(())
     }
@@ -316,7 +315,7 @@ pub trait Driver: Send + Sync + 'static {
     /// Starts a prepared container. If it runs already, returns the running container.
     async fn start(&self, task: TaskId) -> Result<Running, DriverError>;
 
-    /// Waits until a started container has ended. Returns at once if it has ended already.
+    /// Waits until a started container has exited. Returns at once if it has exited already.
     async fn wait(&self, task: TaskId) -> Result<Exit, DriverError>;
 
     /// Returns true if the sources of a container's mounts have to stay while it runs. An engine mounts them again for
@@ -325,7 +324,7 @@ pub trait Driver: Send + Sync + 'static {
         false
     }
 
-    /// Returns true if a started container has surely ended. Says so even while its engine does not answer.
+    /// Returns true if a started container is known to have exited. Works even while the engine does not respond.
     fn has_ended(&self, _task: TaskId) -> bool {
         false
     }
@@ -335,7 +334,7 @@ pub trait Driver: Send + Sync + 'static {
     /// daemon is down.
     async fn health(&self, task: TaskId, known: Option<HealthStatus>) -> Result<Option<HealthReport>, DriverError>;
 
-    /// Sends the stop signal, and SIGKILL after the plan's grace period. Returns when the container has ended.
+    /// Sends the stop signal, and SIGKILL after the plan's grace period. Returns when the container has exited.
     async fn stop(&self, task: TaskId) -> Result<(), DriverError>;
 
     /// Kills the container if it runs, and removes it with everything that belongs to it. Succeeds if there is none.
@@ -395,7 +394,7 @@ pub trait Driver: Send + Sync + 'static {
         None
     }
 
-    /// Returns what keeps standalone containers; `None` if an engine does.
+    /// Returns the manager of standalone containers; `None` if Docker Engine manages them.
     fn keeper(self: Arc<Self>) -> Option<Arc<dyn keeper::Keeper>> {
         None
     }

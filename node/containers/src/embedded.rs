@@ -1,11 +1,11 @@
-//! A driver without an engine: it has images and containers of its own, which libcontainer runs.
+//! The embedded driver: runs OCI containers with libcontainer, so that a node needs no Docker Engine.
 //!
 //! Each container has a supervisor (see [`supervisor`]) that outlives the daemon. The state of a
 //! container is in its directory (see [`bundle`]), where a restarted daemon finds it again. The driver prepares
 //! directories, starts supervisors, connects containers to their networks, signals them and cleans up.
 //!
-//! Ports that are published on one node alone (`mode=host`) are not opened here: the daemon's ingress listens on them,
-//! as on all published ports, and connects to the container from its client's address.
+//! Ports in host mode are not opened here. The daemon's ingress listens on them, as on all published ports, and
+//! connects to the container with the client's address as the source.
 //!
 //! Differences from Docker Engine: 32-bit programs do not run, and an image's volumes are directories of the container.
 
@@ -70,7 +70,7 @@ pub mod volumes;
 /// Error text for a container whose health cannot be read.
 const HEALTH_READ_FAILED: &str = "failed to read the container's health";
 
-/// The driver without an engine. See the module's documentation.
+/// The driver that runs containers itself. See the module's documentation.
 pub struct EmbeddedDriver {
     config: EmbeddedConfig,
     storage: Arc<Storage>,
@@ -121,7 +121,8 @@ impl EmbeddedDriver {
         let addresses = Mutex::new(Addresses::new(network.subnet(), addresses));
         let data_dir = config.data_dir.clone();
         let host_problem = tokio::task::spawn_blocking(move || host_check::find_problem(&data_dir));
-        let host_problem = host_problem.await.map_err(failed("failed to try what containers need"))?;
+        let host_problem =
+            host_problem.await.map_err(failed("failed to check whether this host can run containers"))?;
         if let Some(host_problem) = &host_problem {
             tracing::error!("no container can start on this node: {host_problem}");
         }
@@ -165,9 +166,9 @@ impl EmbeddedDriver {
         resolve::resolve(plan, &image, &self.config, self.network.subnet()).map(|bundle| self.confinement.apply(bundle))
     }
 
-    /// Returns the program from which processes enter containers.
+    /// Returns the sealed copy of `shoald`, from which supervisors and exec helpers run.
     async fn sealed_exe(&self) -> Result<&SealedExe, DriverError> {
-        let what = "failed to copy this program to memory, from where it enters containers";
+        let what = "failed to create a sealed copy of shoald in memory";
         let copy = || async {
             let program = self.config.supervisor_exe.clone();
             let containers = self.storage.containers.clone();
@@ -221,7 +222,7 @@ impl Driver for EmbeddedDriver {
     }
 
     async fn close(&self) -> Result<(), DriverError> {
-        // One failure must not leave the rest on this machine.
+        // All steps run even if one fails, so that as little as possible is left on the host.
         let removed = self.standalone.close().await.and(remove_all(self).await);
         let network = self.network.remove().await.map_err(failed("failed to remove the containers' network"));
         let closed = self.config.overlay.close().await.map_err(failed("failed to remove the cluster's networks"));
@@ -274,7 +275,7 @@ impl Driver for EmbeddedDriver {
         match read_state(&directory).map_err(failed("failed to read the container's state"))? {
             RunState::Created => {}
             RunState::Running(state) => return running(&directory, &bundle, &state),
-            RunState::Exited(_) => return Err(DriverError::Invalid("the container has ended already".to_owned())),
+            RunState::Exited(_) => return Err(DriverError::Invalid("the container has already exited".to_owned())),
         }
         if !Subnet::new(bundle.address, bundle.prefix).is_within(self.network.subnet()) {
             return Err(DriverError::Refused(

@@ -44,7 +44,7 @@ mod overlay;
 mod supervision;
 mod volumes;
 
-/// Time limit for waiting, far longer than anything here takes.
+/// Timeout for waiting, far longer than anything here takes.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs a test in a network namespace of its own. Threads that are started from this one are in it, too.

@@ -30,7 +30,7 @@ use self::rows::{End, Row};
 mod image;
 mod rows;
 
-/// Time limit for a call of a driver, far longer than any takes.
+/// Timeout for a call of a driver, far longer than any takes.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of images that are tried at the same time, each on both drivers.
 const CONCURRENT_ROWS: usize = 4;

@@ -1,7 +1,7 @@
-//! What users do to a task's container by hand, where the driver has no engine: copy and compare files, attach,
-//! send signals, pause and wait. An engine has an API of its own for that.
+//! The interface for operations on one container of the embedded driver: copy and compare files, attach, signal, pause
+//! and wait. Docker Engine has its own API for that.
 //!
-//! The task's agent learns of a container that was ended so as of any other end.
+//! If one of them stops a task's container, the agent sees an ordinary exit.
 
 use std::os::fd::OwnedFd;
 use std::time::Duration;
@@ -18,20 +18,20 @@ use super::{DriverError, Exit};
 /// A file of a container, or a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathStatus {
-    /// The last name of the path as it was given.
+    /// The last component of the requested path.
     pub name: String,
     pub bytes: u64,
     /// Type and permissions, as stat(2) has them.
     pub mode: u32,
     pub modified: WallTime,
-    /// The path to which a symbolic link leads in the end; empty for everything else.
+    /// The fully resolved target of a symbolic link; empty for everything else.
     pub link_target: String,
 }
 
-/// How files are put into a container.
+/// Options for copying files into a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Placing {
-    /// True to refuse a directory in the place of something else, and the other way round.
+    /// True to refuse replacing a directory by a file, or a file by a directory.
     pub keeps_kinds: bool,
     /// True to give the files to the container's user. Otherwise the archive names their owners.
     pub is_for_user: bool,
@@ -43,17 +43,17 @@ pub struct Wish {
     pub stdin: bool,
     pub stdout: bool,
     pub stderr: bool,
-    /// True if the client reads the stored lines first, so that the output has to go on where they end.
+    /// True if the client reads the logs first, so that the output has to continue where they end.
     pub from_start: bool,
 }
 
-/// The daemon's ends of the wished streams, as far as the container has them.
+/// The daemon's ends of the requested streams, as far as the container has them.
 pub struct Attached {
     pub stdin: Option<End>,
     /// A terminal has all output here.
     pub stdout: Option<End>,
     pub stderr: Option<End>,
-    /// The controlling end of the container's terminal.
+    /// The master side of the container's terminal.
     pub terminal: Option<OwnedFd>,
     /// The time of the last stored line that is not in these streams.
     pub since: WallTime,
@@ -82,19 +82,19 @@ pub trait ByHand: Send + Sync {
     /// Connects to the streams of a running container's own program.
     async fn attach(&self, task: TaskId, options: Wish) -> Result<Attached, DriverError>;
 
-    /// Sends a signal to a running container. For SIGKILL it returns when the container has ended.
+    /// Sends a signal to a running container. For SIGKILL it returns when the container has exited.
     async fn signal(&self, task: TaskId, signal: &str) -> Result<(), DriverError>;
 
-    /// Pauses all processes of a running container, or lets them go on. Fails if it is in that state already.
+    /// Pauses or unpauses a running container. Fails if it is in that state already.
     async fn pause(&self, task: TaskId, is_paused: bool) -> Result<(), DriverError>;
 
-    /// Ends a container: by a signal, and by SIGKILL after a grace. `None` stands for what its service says.
+    /// Stops a container with a signal, and with SIGKILL after a timeout. `None` means the service's setting.
     async fn end(&self, task: TaskId, signal: Option<&str>, grace: Option<Duration>) -> Result<(), DriverError>;
 
-    /// Removes a standalone container from a node that is in no cluster, where nothing keeps or starts it. With
-    /// `volumes` its anonymous volumes go too.
+    /// Removes a standalone container while the node is in no cluster, and so runs no watchers. With `volumes`, also
+    /// removes its anonymous volumes.
     async fn remove_left(&self, task: TaskId, volumes: bool) -> Result<(), DriverError>;
 
-    /// Waits until a container has ended, also if it has yet to start. With `is_removed`, until it is gone.
+    /// Waits until a container has exited, also if it has yet to start. With `is_removed`, until it is gone.
     async fn wait(&self, task: TaskId, is_removed: bool) -> Result<Exit, DriverError>;
 }

@@ -1,4 +1,4 @@
-//! Finds out if a container keeps data on this machine. If the machine is then lost, it is worth waiting for its
+//! Detects whether a container has persistent data on this host. If the host is lost, such a task should wait for its
 //! return.
 //!
 //! The kernel's list of mounts decides, not the container's settings: those do not tell a directory from a file or a
@@ -14,8 +14,8 @@ use std::path::PathBuf;
 const WITHOUT_DEVICE: [&str; 2] = ["overlay", "zfs"];
 
 /// Returns true if a container can write to a directory of this machine that outlives the container: a volume or a bind
-/// mount. `pid` is any process of the container. Volumes in a directory with a name in `ephemeral` end with the container. If
-/// the mounts cannot be read, returns false.
+/// mount. `pid` is any process of the container. Volumes in a directory with a name in `ephemeral` end with the
+/// container. If the mounts cannot be read, returns false.
 pub fn keeps_data(pid: u32, ephemeral: &[String]) -> bool {
     let (Ok(mounts), Ok(kinds)) =
         (fs::read_to_string(format!("/proc/{pid}/mountinfo")), fs::read_to_string("/proc/filesystems"))

@@ -1,5 +1,4 @@
-//! Additional programs in running containers, as by `docker exec`: the request, the answer, and the daemon's ends of
-//! the program's streams.
+//! The types for `docker exec`: the request, the reply, and the daemon's ends of the program's streams.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -52,7 +51,7 @@ impl Size {
     }
 }
 
-/// The only answer of the process that enters a container. The daemon's ends of the program's streams come with it.
+/// The reply of the exec helper. The daemon's ends of the program's streams come with it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ExecReply {
@@ -68,7 +67,7 @@ pub enum ExecReply {
         /// Set if the cause has an exit code of its own. Earlier versions send none.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         cause: Option<ExecFailure>,
-        /// Explanation for people.
+        /// A message for users.
         error: String,
     },
 }
@@ -86,9 +85,9 @@ pub struct Launched {
     pub stdout: Option<End>,
     /// The daemon's end of its standard error, if the client receives it. Always `None` with a terminal.
     pub stderr: Option<End>,
-    /// The controlling end of its terminal, if it has one.
+    /// The master side of its terminal, if it has one.
     pub terminal: Option<OwnedFd>,
-    /// Resolves to the program's exit code when it has ended: 128 + signal if a signal killed it.
+    /// Resolves to the program's exit code when it has exited: 128 + signal if a signal killed it.
     pub ended: BoxFuture<'static, i32>,
 }
 

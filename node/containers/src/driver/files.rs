@@ -2,7 +2,7 @@
 //!
 //! A task's files are in a directory of their own in a tmpfs, from before its container is created until it has
 //! started. Then they can be removed: the container's mounts keep the content, which disappears with the container.
-//! With a Docker Engine they stay until it has ended. Nothing is ever written to a disk. The directory has a new name
+//! With a Docker Engine they stay until it has exited. Nothing is ever written to a disk. The directory has a new name
 //! with each daemon, so that other users, who may write there too, cannot create it first.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -102,7 +102,7 @@ pub struct TaskFiles {
 /// Paths at which programs expect Docker's API.
 const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
-/// Replaces the socket of an engine by the node's own in mounts.
+/// Redirects mounts of Docker's socket to the node's own API socket.
 pub(crate) fn replace_docker_socket(socket: Option<&Path>, mounts: &mut [Mount]) {
     let Some(socket) = socket else { return };
     for mount in mounts.iter_mut().filter(|mount| ENGINE_SOCKETS.contains(&mount.source.as_str())) {
@@ -140,8 +140,8 @@ impl TaskFiles {
         Self { source, node, fetches, directory: Mutex::default(), socket: None }
     }
 
-    /// Sets the node's own API socket. Tasks that mount an engine's socket get this one, because the cluster is not
-    /// behind the engine.
+    /// Sets the node's own API socket. Tasks that mount Docker's socket get this one, because Docker Engine does not
+    /// know the cluster.
     pub fn with_socket(mut self, socket: Option<PathBuf>) -> Self {
         self.socket = socket;
         self
@@ -197,7 +197,7 @@ impl TaskFiles {
             Some(_) | None => path.insert(create_directory(self.node)?),
         };
         let failed = |error: io::Error| {
-            DriverError::Failed { what: format!("failed to keep files in {}", root.display()), source: error.into() }
+            DriverError::Failed { what: format!("failed to store files in {}", root.display()), source: error.into() }
                 .or_full(root)
         };
         let directory = root.join(plan.task.to_string());
@@ -219,7 +219,7 @@ impl TaskFiles {
     }
 }
 
-/// Expands the contents that are templates. A template sees the others as they were before that, as with Swarm.
+/// Expands the contents that are templates. As with Swarm, a template sees the other files unexpanded.
 fn expand_templates(plan: &ContainerPlan, contents: Vec<FileContent>) -> Result<Vec<Zeroizing<Vec<u8>>>, Withheld> {
     let of = |kind| {
         let files = plan.files.iter().zip(&contents).filter(move |(file, _)| file.kind == kind);

@@ -1,5 +1,4 @@
-//! What a driver without an engine does for images and registries besides running containers. An engine has an API of
-//! its own for that.
+//! The interface for the images and registries of the embedded driver. Docker Engine has its own API for that.
 
 use std::collections::BTreeSet;
 
@@ -17,22 +16,22 @@ use tokio::sync::watch;
 
 use super::DriverError;
 
-/// A pull in progress. It ends early if everybody drops this who waits for it.
+/// A pull in progress. It is cancelled when all callers have dropped their handles.
 pub struct Pull {
-    /// Tells what it has done so far.
+    /// Its progress.
     pub state: watch::Receiver<PullState>,
-    /// Its result. The image is there then, or nothing of it.
+    /// Its result. A failed pull leaves nothing behind.
     pub end: BoxFuture<'static, Result<(), DriverError>>,
 }
 
-/// Keeps the images of a node in order, and knows its registries.
+/// Manages the images of a node, and talks to registries.
 #[async_trait]
 pub trait Images: Send + Sync {
     /// Removes the images that nothing needs any more, as the rules say. `wanted` are references of images that
     /// services need. Pulls and new containers go on meanwhile.
     async fn remove_idle(&self, wanted: BTreeSet<String>, rules: Rules) -> Result<(), DriverError>;
 
-    /// Returns when a pull has left less room than the rules want, or waits for room.
+    /// Waits until a pull has left less free space than the rules demand, or has filled the disk.
     async fn short_of_room(&self, rules: Rules);
 
     /// Begins to pull an image that a user asks for, with the user's credentials if there are any.
@@ -51,8 +50,8 @@ pub trait Images: Send + Sync {
     /// Returns images as an archive, as `docker save` does.
     async fn save(&self, images: Vec<String>) -> Result<Files, DriverError>;
 
-    /// Returns the layer whose content has this digest for another node, compressed in any way; also one that is still
-    /// arriving here. `None` if this node lacks it, or sends too many.
+    /// Streams a layer to another node, in any compression, even while it is still being downloaded. `None` if this
+    /// node lacks it, or is at its limit of uploads.
     async fn layer(&self, diff_id: &str, to: NodeId) -> Option<Files>;
 
     /// Stores the layers of a container's image and its own changes as an image. Returns the identifier.
@@ -61,9 +60,9 @@ pub trait Images: Send + Sync {
     /// Stores a tar archive, compressed or not, as an image of one layer. Returns the identifier.
     async fn import(&self, files: Files, image: NewImage) -> Result<String, DriverError>;
 
-    /// Gives an image another name, which no other image has afterwards.
+    /// Tags an image. An image that had this tag loses it.
     async fn tag(&self, image: &str, name: &str) -> Result<(), DriverError>;
 
-    /// Asks a registry whether it accepts a user's credentials, which name it. Takes a bounded time.
+    /// Checks a user's credentials at the registry that they name. Takes a bounded time.
     async fn log_in(&self, auth: &RegistryAuth) -> Result<(), RegistryError>;
 }

@@ -1,5 +1,5 @@
-//! Access to the containers, images and volumes of a driver without an engine. An engine has an API of its own for
-//! that.
+//! The interface for listing and inspecting the containers and images of the embedded driver. Docker Engine has its own
+//! API for that.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -43,7 +43,7 @@ pub trait Inventory: Volumes + Images + ByHand {
 pub struct ContainerInfo {
     /// Identifier of 64 hexadecimal digits.
     pub id: String,
-    /// The plan from which the agent had it created.
+    /// The plan from which it was created.
     pub plan: ContainerPlan,
     /// `None` for the container of a task.
     pub standing: Option<Standing>,
@@ -126,7 +126,7 @@ pub enum ContainerState {
     Exited {
         /// Exit code; 128 + signal if a signal killed it.
         code: i32,
-        /// Explanation for people; empty if the exit code says enough.
+        /// A message for users; empty if the exit code says enough.
         error: String,
         /// Start time; `None` if it was never started.
         started: Option<WallTime>,

@@ -1,5 +1,5 @@
-//! Standalone containers and the networks of one node, where the driver has no engine: what `docker run` and Compose
-//! ask for. An engine has an API of its own for that.
+//! The interface for managing standalone containers and local networks, which `docker run` and Compose use on a node
+//! without Docker Engine.
 //!
 //! A standalone container has an identifier like a task's, by which the driver's other calls find it. No manager knows
 //! it, so its node starts it again if its policy says so.
@@ -24,7 +24,7 @@ use shoal_protocol::{ObjectId, TaskId, WallTime};
 use super::by_hand::{Attached, Wish};
 use super::{DriverError, Exit};
 
-/// A standalone container as a user asks for it.
+/// A request to create a standalone container.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NewContainer {
     /// Identifier of 64 hexadecimal digits.
@@ -46,7 +46,7 @@ pub struct NewContainer {
 #[serde(default)]
 pub struct OwnSettings {
     pub restart: Restart,
-    /// True if it is removed when it has ended.
+    /// True if it is removed after its exit (`--rm`).
     pub removes_itself: bool,
     /// True if it has the machine's devices, and may change the kernel's settings.
     pub is_privileged: bool,
@@ -60,20 +60,20 @@ pub struct OwnSettings {
     pub tmpfs_options: BTreeMap<String, Vec<String>>,
 }
 
-/// When a container that has ended starts again. Source: Docker Engine API v1.50, `RestartPolicy`.
+/// Decides whether a container restarts after an exit. Source: Docker Engine API v1.50, `RestartPolicy`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Restart {
     #[default]
     Never,
-    /// Also when the daemon starts after a user has stopped the container.
+    /// After every exit. A container that a user has stopped starts again with the daemon.
     Always,
     UnlessStopped,
-    /// So many times; 0 means without a limit.
+    /// After an exit code other than 0, at most this many times; 0 means no limit.
     OnFailure(u64),
 }
 
-/// A port of a container that its node is to open.
+/// A request to publish a port of a container on its node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WishedPort {
     pub transport: Transport,
@@ -81,21 +81,21 @@ pub struct WishedPort {
     pub target: u16,
     /// The node's address; `None` means all.
     pub address: Option<IpAddr>,
-    /// The numbers on the node, of which it gets the first free one; 0 means any.
+    /// The range of host ports, of which it gets the first free one; 0 means an ephemeral port.
     pub numbers: RangeInclusive<u16>,
 }
 
-/// A container's membership in a network.
+/// A container's settings in one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Endpoint {
     /// True for a network of this node, in which the container has an address only while it runs.
     pub is_local: bool,
-    /// The address that the user chose.
+    /// The static address, if the user set one.
     pub chosen: Option<Ipv4Addr>,
-    /// Further names by which others find the container.
+    /// Additional DNS names of the container.
     pub aliases: Vec<String>,
-    /// Further names for other containers, each with the name of that container.
+    /// The names of linked containers, by alias.
     pub links: BTreeMap<String, String>,
     /// The number in the name of its interface.
     pub interface: usize,
@@ -107,22 +107,22 @@ pub struct Endpoint {
 pub struct Standing {
     pub settings: OwnSettings,
     pub created: WallTime,
-    /// Its memberships, in the order of its plan's attachments.
+    /// Its endpoints, in the order of its plan's attachments.
     pub endpoints: Vec<Endpoint>,
-    /// The number that each port of its settings got at its last start.
+    /// The host port that each binding got at the last start.
     pub numbers: Vec<u16>,
-    /// The volumes that were made for it alone.
+    /// The names of its anonymous volumes.
     pub anonymous: Vec<String>,
     /// True once a user has started it.
     pub was_started: bool,
-    /// True if a user has ended its last run.
+    /// True if a user has stopped it, which turns its restart policy off.
     pub is_stopped: bool,
     /// Number of starts by its policy since a user started it.
     pub restarts: u64,
 }
 
 impl Standing {
-    /// Returns true if the container starts again after a run that has ended with this code.
+    /// Returns true if the container starts again after a run that has exited with this code.
     pub fn restarts_after(&self, code: i32) -> bool {
         match self.settings.restart {
             _ if self.is_stopped => false,
@@ -132,7 +132,7 @@ impl Standing {
         }
     }
 
-    /// Returns the ports of its last start, each with its number on the node.
+    /// Returns the port bindings, each with the host port that it got at the last start.
     pub fn published(&self) -> impl Iterator<Item = (&WishedPort, PublishedPort)> {
         let ports = self.settings.ports.iter().zip(&self.numbers);
         ports.map(|(port, number)| (port, PublishedPort { transport: port.transport, number: *number }))
@@ -149,9 +149,9 @@ pub struct LocalNetwork {
 }
 
 impl LocalNetwork {
-    /// Returns the place of a container that has no address there yet.
+    /// Returns an attachment to this network, without an address yet.
     pub fn place(&self) -> Attachment {
-        /// No tunnel takes a part of its packets.
+        /// Local networks have no tunnel overhead.
         const MTU: u16 = 1500;
         Attachment {
             network: self.id,
@@ -175,7 +175,7 @@ pub enum Move {
     Bridge(bool),
 }
 
-/// Changes what a container has at that moment, or says why it does not.
+/// Edits the current limits and settings of a container, or returns why the update is invalid.
 pub type Update = Box<dyn FnOnce(&mut Limits, &mut OwnSettings) -> Result<(), String> + Send>;
 
 /// What a client waits for. Source: Docker Engine API v1.50, `ContainerWait`.
@@ -186,7 +186,7 @@ pub enum Condition {
     Removed,
 }
 
-/// How a container is asked to end. `None` stands for what its settings say.
+/// The signal and the timeout for stopping a container. `None` means the container's own setting.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stopping {
     pub signal: Option<String>,
@@ -209,7 +209,7 @@ pub trait HostPorts: Send + Sync {
     /// Begins to open a port on an address, or on all. Returns false if a container or a service has it.
     fn add(&self, port: PublishedPort, address: Option<IpAddr>, target: SocketAddr) -> bool;
 
-    /// Opens the port of a container that was running before the daemon was, even if a service wants it by now.
+    /// Reopens the port of a container that has outlived the previous daemon, even if a service wants it by now.
     fn keep(&self, port: PublishedPort, address: Option<IpAddr>, target: SocketAddr);
 
     /// Returns the result of the first attempt to open a port that was added.
@@ -219,7 +219,7 @@ pub trait HostPorts: Send + Sync {
     async fn remove(&self, port: PublishedPort);
 }
 
-/// The wait for the permission to use volumes.
+/// Resolves to a guard once volumes may be used.
 pub type Admitting = BoxFuture<'static, Result<Box<dyn Send>, String>>;
 
 /// What standalone containers need from the daemon.
@@ -233,20 +233,20 @@ pub struct Surroundings {
     pub socket: Option<PathBuf>,
 }
 
-/// Keeps the standalone containers and the local networks of a node. Callers let every call run to its end.
+/// Manages the standalone containers and the local networks of a node. The calls are not cancel safe.
 #[async_trait]
 pub trait Keeper: Send + Sync {
-    /// Returns the work that watches the containers, and starts them again or removes them. Other calls fail once it is
+    /// Returns the future that watches the containers, and restarts or removes them. Other calls fail once it is
     /// dropped.
     fn serve(self: Arc<Self>, hooks: Surroundings) -> BoxFuture<'static, ()>;
 
     /// Creates a container, and the volumes that it names.
     async fn create(&self, new: NewContainer) -> Result<(), DriverError>;
 
-    /// Starts a container, also one that has ended. Returns false if it runs already.
+    /// Starts a container, also one that has exited. Returns false if it runs already.
     async fn start(&self, task: TaskId) -> Result<bool, DriverError>;
 
-    /// Ends a container, which its policy then leaves alone. Returns false if it has ended already.
+    /// Stops a container, and turns its restart policy off. Returns false if it was not running.
     async fn stop(&self, task: TaskId, options: &Stopping) -> Result<bool, DriverError>;
 
     /// Stops a container if it runs, and starts it.
@@ -258,7 +258,7 @@ pub trait Keeper: Send + Sync {
     /// Removes a container, with `force` also a running one, and with `volumes` also its anonymous volumes.
     async fn remove(&self, task: TaskId, force: bool, volumes: bool) -> Result<(), DriverError>;
 
-    /// Pauses a running container, or lets it go on.
+    /// Pauses or unpauses a running container.
     async fn pause(&self, task: TaskId, is_paused: bool) -> Result<(), DriverError>;
 
     /// Changes the limits and the settings of a container, also while it runs.
@@ -266,11 +266,11 @@ pub trait Keeper: Send + Sync {
 
     async fn rename(&self, task: TaskId, name: &str) -> Result<(), DriverError>;
 
-    /// Returns what waits for a condition, counted from this call on.
+    /// Returns a future that waits for a condition. It sees every exit after this call.
     fn wait(&self, task: TaskId, condition: Condition) -> Result<BoxFuture<'static, Exit>, DriverError>;
 
-    /// Connects to the streams of a container: now if it runs, or else from its next start on. The future has `None`
-    /// if there is no such start.
+    /// Attaches to a container: now if it runs, or else at its next start. The future resolves to `None` if that start
+    /// fails or the container is removed.
     async fn attach(&self, task: TaskId, options: Wish) -> Result<BoxFuture<'static, Option<Attached>>, DriverError>;
 
     /// Changes the networks of a container, also while it runs.

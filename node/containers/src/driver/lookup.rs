@@ -1,10 +1,10 @@
-//! Where a container looks for its program, as Docker's runtime does.
+//! Looks up a container's program in `PATH`, as runc does.
 
 /// The search path of containers whose image sets none. Source: Docker Engine.
 pub const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Returns the places of a program, the first one first. `directory` is the working directory, `search` the value of
-/// `PATH`.
+/// Returns the candidate paths of a program in search order. `directory` is the working directory, `search` the value
+/// of `PATH`.
 pub fn places(name: &str, directory: &str, search: &str) -> Vec<String> {
     let within = |path: &str| if path.starts_with('/') { path.to_owned() } else { format!("{directory}/{path}") };
     match name.contains('/') {
@@ -13,7 +13,7 @@ pub fn places(name: &str, directory: &str, search: &str) -> Vec<String> {
     }
 }
 
-/// Returns the runtime's error for a program that is in none of its places.
+/// Returns runc's message for a program that was not found.
 pub fn missing_text(name: &str) -> String {
     match name.contains('/') {
         true => format!("exec: \"{name}\": stat {name}: no such file or directory"),

@@ -24,10 +24,10 @@ pub trait Volumes: Send + Sync + 'static {
     /// Creates an empty volume and returns it. If there is one of that name, returns that unchanged.
     async fn create_volume(&self, name: &str, settings: &VolumeSettings) -> Result<VolumeInfo, DriverError>;
 
-    /// Removes a volume with its data, unless a container uses it. Ended containers count, too.
+    /// Removes a volume with its data, unless a container uses it. Exited containers count, too.
     async fn remove_volume(&self, name: &str) -> Result<VolumeRemoval, DriverError>;
 
-    /// Lists the containers that use named volumes, including those that have ended.
+    /// Lists the containers that use named volumes, including those that have exited.
     async fn volume_users(&self) -> Result<Vec<VolumeUser>, DriverError>;
 }
 
@@ -71,7 +71,7 @@ pub struct VolumeUser {
     pub task: Option<TaskId>,
     /// Name of the container. For a task it is the task's name, which includes its identifier.
     pub name: String,
-    /// True if the container has ended.
+    /// True if the container has exited.
     pub has_ended: bool,
     /// Names of the volumes that it uses.
     pub volumes: BTreeSet<String>,
@@ -88,7 +88,7 @@ pub enum VolumeRemoval {
     InUse(Vec<String>),
 }
 
-/// What a directory takes, and when something in it was last changed.
+/// The disk usage of a directory, and the latest modification time in it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct DiskUsage {
     bytes: u64,

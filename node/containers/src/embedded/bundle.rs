@@ -1,4 +1,4 @@
-//! The files of a container, which the driver and the container's supervisor share.
+//! The bundle of a container: the directory and the files that the driver shares with the container's supervisor.
 //!
 //! The directory `containers/<task id>/` has:
 //! - `bundle.json`: what to run. The driver writes that of a task once, and that of a standalone container at each
@@ -9,8 +9,7 @@
 //! - `console`: the socket at which the supervisor attaches clients.
 //! - the logs and the file systems.
 //!
-//! Each file is replaced as a whole, so a reader sees either the old content or the new one. A directory with another
-//! name is incomplete or half removed.
+//! Each file is replaced atomically. A directory whose name is not a task ID is incomplete or half removed.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -41,7 +40,7 @@ use crate::driver::keeper::Standing;
 /// A container to run: its plan, and everything that the image decides.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bundle {
-    /// The plan from which the agent had it created.
+    /// The plan from which it was created.
     pub plan: ContainerPlan,
     /// The cluster that the node was in.
     pub cluster: ClusterId,
@@ -76,8 +75,8 @@ pub struct Bundle {
     pub log: LogLimits,
     /// Number of its stop signal.
     pub stop_signal: i32,
-    /// True if it has the interfaces of its networks alone, and the router leads it to the machine. Containers of
-    /// earlier versions have an interface of their own for that.
+    /// True if it has interfaces only in its networks, and reaches the host through the router. Containers of earlier
+    /// versions have an extra interface on the bridge.
     #[serde(default)]
     pub is_behind_router: bool,
     /// Its address in the node's own container network.
@@ -86,9 +85,9 @@ pub struct Bundle {
     pub gateway: Ipv4Addr,
     /// Prefix length of both addresses in bits.
     pub prefix: u8,
-    /// Path of its control group below the root of every hierarchy, such as `shoal/<node id>/<task id>`.
+    /// Path of its cgroup below the root of every hierarchy, such as `shoal/<node id>/<task id>`.
     pub cgroup: String,
-    /// Its profile of AppArmor; `None` if it has none.
+    /// Its AppArmor profile; `None` if it has none.
     #[serde(default)]
     pub profile: Option<String>,
     /// Limit on its processes if its service sets none; 0 means no limit.
@@ -99,12 +98,12 @@ pub struct Bundle {
     pub standalone: Option<Standing>,
 }
 
-/// Creates the directory of a container among the others, whole or not at all.
+/// Creates the directory of a container atomically.
 pub fn store(containers: &Path, bundle: &Bundle) -> io::Result<()> {
     let partial = containers.join(format!("partial-{}", bundle.plan.task));
     remove_tree(&partial)?;
     fs::create_dir(&partial)?;
-    // Nobody would make a standalone container again after a power loss.
+    // Unlike a task's container, a standalone one is not recreated after a power loss.
     let is_durable = bundle.standalone.is_some();
     let write = if is_durable { write_json_durably } else { write_json };
     write(&partial.join("bundle.json"), bundle)?;
@@ -130,10 +129,10 @@ pub const SIGSYS_CODE: i32 = 159;
 /// The text of [`ExitRecord::error`] with this code.
 pub const SIGSYS_MESSAGE: &str = "killed by SIGSYS: 32-bit programs need a node with Docker Engine";
 
-/// The text of [`ExitRecord::error`] if the container was asked to end because its machine was about to.
+/// The text of [`ExitRecord::error`] if the container was stopped for a shutdown of the host.
 pub const SHUT_DOWN: &str = "the machine was shut down";
-/// Exit code of such a container if its program ended with success: 128 + SIGTERM. Else the task would count as
-/// complete, and would not begin again after the boot if its service restarts failed tasks alone.
+/// Exit code of such a container if its program exited with 0: 128 + SIGTERM. Otherwise the task would count as
+/// complete, and the restart condition `on-failure` would not restart it after the boot.
 const SHUT_DOWN_CODE: i32 = 143;
 
 /// The results of a container's health checks.
@@ -178,12 +177,12 @@ impl HealthRecord {
     }
 }
 
-/// The end of a container.
+/// The exit status of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitRecord {
     /// Exit code; 128 + signal if a signal killed it.
     pub code: i32,
-    /// Explanation for people; empty if the exit code says enough.
+    /// A message for users; empty if the exit code says enough.
     pub error: String,
     pub ended: WallTime,
 }
@@ -199,14 +198,14 @@ pub enum Progress {
     Listening,
     /// The program runs, and `state.json` is written.
     Started,
-    /// Nothing runs, and the supervisor has ended.
+    /// Nothing runs, and the supervisor has exited.
     Failed {
         /// True if the task's own settings are at fault.
         invalid: bool,
         /// Set if the cause has an exit code of its own. Earlier versions send none.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         cause: Option<ExecFailure>,
-        /// Explanation for people.
+        /// A message for users.
         error: String,
     },
 }
@@ -239,7 +238,7 @@ impl BundleDir {
         self.read_run_file("state.json")
     }
 
-    /// Reads the results of the health checks. Before the first check has ended, the status is `Starting`.
+    /// Reads the results of the health checks. Before the first check has finished, the status is `Starting`.
     pub fn health(&self) -> io::Result<HealthRecord> {
         match self.read_run_file("health.json") {
             Err(error) if is_corrupt(&error) => Ok(HealthRecord::starting()), // the next check replaces it
@@ -247,7 +246,7 @@ impl BundleDir {
         }
     }
 
-    /// Reads how the container ended; `None` if it has not.
+    /// Reads how the container exited; `None` if it has not.
     pub fn exit(&self) -> io::Result<Option<ExitRecord>> {
         self.read_run_file("exit.json")
     }
@@ -258,9 +257,10 @@ impl BundleDir {
         read_json(&path).or_else(|error| if path.metadata()?.len() == 0 { Ok(None) } else { Err(error) })
     }
 
-    /// Forgets the last run of a container that has ended, so that it can start again. Its files and its output stay.
+    /// Removes the records of the last run, so that the container can start again. Its writable layer and its logs
+    /// stay.
     pub fn clear_run_files(&self) -> io::Result<()> {
-        // With an end but no processes, a container still counts as ended.
+        // `exit.json` goes last, so that the container still counts as exited after a crash in between.
         for name in ["state.json", "health.json", "exit.json"] {
             match fs::remove_file(self.path(name)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -270,23 +270,22 @@ impl BundleDir {
         Ok(())
     }
 
-    /// Records how the container ended.
+    /// Records how the container exited.
     pub fn write_exit(&self, code: i32, error: &str) -> io::Result<ExitRecord> {
         let record = ExitRecord { code, error: error.to_owned(), ended: wall_now() };
         write_json(&self.path("exit.json"), &record)?;
         Ok(record)
     }
 
-    /// Records the end of a container that was asked to end because its machine was about to. `code` is its program's
-    /// own.
+    /// Records the exit of a container that was stopped for a shutdown of the host. `code` is its program's exit code.
     pub fn write_shutdown_exit(&self, code: i32) -> io::Result<ExitRecord> {
         self.write_exit(if code == 0 { SHUT_DOWN_CODE } else { code }, SHUT_DOWN)
     }
 }
 
 impl Bundle {
-    /// Returns the container's address on the node's bridge, or else one in the cluster's networks. One without an
-    /// address serves nobody.
+    /// Returns the container's address on the node's bridge, or else one in an overlay network. Without an address it
+    /// gets no traffic.
     fn reachable_address(&self) -> Option<IpAddr> {
         let in_networks = self.plan.attachments.iter().map(|attachment| attachment.address).min();
         let is_outside = self.is_on_bridge() || self.default_route().is_some();
@@ -299,14 +298,14 @@ impl Bundle {
         self.plan.network == NodeNetwork::Bridge && !self.plan.is_isolated && !self.is_behind_router
     }
 
-    /// Returns the container's place in the network that has its default route, if the router leads it out.
+    /// Returns the attachment with the container's default route, if its egress goes through the router.
     pub fn default_route(&self) -> Option<&Attachment> {
         let attachments = &self.plan.attachments;
         let external = attachments.iter().find(|attachment| !attachment.is_internal).or(attachments.first());
         external.filter(|_| self.is_behind_router && !self.plan.is_isolated)
     }
 
-    /// Returns the container's places in networks, each with the name of the interface there.
+    /// Returns the container's attachments, each with the name of its interface.
     pub fn interfaces(&self) -> Vec<(String, Attachment)> {
         let first = usize::from(!self.is_behind_router);
         let number = |index: usize| {
@@ -322,7 +321,7 @@ impl Bundle {
         self.standalone.as_ref().is_some_and(|record| record.settings.is_privileged)
     }
 
-    /// Returns the limits of the container's control group.
+    /// Returns the limits of the container's cgroup.
     pub fn cgroup_limits(&self) -> CgroupLimits {
         CgroupLimits::new(&self.plan.limits, self.processes)
     }
@@ -341,7 +340,7 @@ impl Bundle {
     }
 }
 
-/// Converts a bundle to the present format. In an earlier one, the container's settings were beside those of the task.
+/// Converts a bundle to the current format. In an earlier one, the container's settings were beside those of the task.
 fn upgrade_format(mut bundle: Value) -> Value {
     const NAMES: [(&str, &str); 12] = [
         ("image", "Image"),

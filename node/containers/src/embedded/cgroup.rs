@@ -1,5 +1,4 @@
-//! The control groups of containers, in every hierarchy: reading their files, killing their processes, and removing
-//! them.
+//! The cgroups of containers, in every hierarchy: reading their files, killing their processes, and removing them.
 //!
 //! libcontainer creates the groups. They are removed here, because that must also work after a crash, and for the
 //! parents, which libcontainer leaves behind.
@@ -20,7 +19,7 @@ mod limits;
 pub use freezer::{freeze, is_frozen, thaw};
 pub use limits::{CPU_PERIOD_MICROS, CgroupLimits};
 
-/// Time limit for the kernel to empty a group whose processes were killed.
+/// Timeout for the kernel to empty a group whose processes were killed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the path of the cgroup that contains those of a node's containers.
@@ -111,8 +110,8 @@ pub fn open_procs_files(group: &str) -> io::Result<Vec<File>> {
     if files.is_empty() { Err(io::ErrorKind::NotFound.into()) } else { Ok(files) }
 }
 
-/// This process in a container's group, in the hierarchies that have no controllers. It goes back to its own groups
-/// when this is dropped.
+/// A guard that keeps this process in a container's cgroup, in the hierarchies without controllers. Dropping it moves
+/// the process back.
 ///
 /// libcontainer leaves these hierarchies out. Without a group there, a container would see the machine's whole tree,
 /// with the names of all units.
@@ -130,7 +129,7 @@ impl TemporaryMembership {
         let mounts = fs::read_to_string("/proc/self/mountinfo")?;
         let own = fs::read_to_string("/proc/self/cgroup")?;
         for (root, own) in without_controllers(&mounts, &own) {
-            // A process whose own group is out of sight could not go back.
+            // If the original cgroup is not visible, this process could not return to it.
             let Ok(original) = OpenOptions::new().write(true).open(root.join(own).join("cgroup.procs")) else {
                 continue;
             };
@@ -175,7 +174,7 @@ fn without_controllers<'a>(mounts: &'a str, groups: &'a str) -> Vec<(&'a Path, &
     mounts.lines().filter_map(hierarchy).collect()
 }
 
-/// Kills every process of a group. A process cannot opt out of this, unlike the signal at the death of its parent.
+/// Kills every process of a group. Unlike the parent-death signal, a process cannot opt out of this.
 pub fn kill(group: &str) -> io::Result<()> {
     let groups = hierarchies()?.into_iter().map(|root| root.join(group));
     groups.filter(|path| path.exists()).try_for_each(|path| kill_all(&path))

@@ -34,7 +34,7 @@ pub struct EmbeddedConfig {
 }
 
 impl EmbeddedConfig {
-    /// Returns true if a container was made by this node in its present cluster.
+    /// Returns true if a container was made by this node in its current cluster.
     pub(super) fn owns(&self, bundle: &Bundle) -> bool {
         bundle.plan.node == self.node && bundle.cluster == self.cluster
     }

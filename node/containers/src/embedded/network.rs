@@ -1,8 +1,7 @@
-//! The node's side of its containers' network: a bridge, a pair of virtual interfaces for each container, and the
-//! connection to other networks (see [`nat`]).
+//! The host's side of the container network: a bridge, a veth pair for each container, and [`nat`] to other networks.
 //!
-//! From outside of this host only answers reach containers: published ports are served by the daemon's ingress. Several
-//! nodes may share a host, so every name includes the node's identifier.
+//! Only replies reach containers from outside of this host: published ports are served by the daemon's ingress. Several
+//! nodes may share a host, so every name includes the node's ID.
 //!
 //! The bridge has no IPv6, or a container could become the router of its host.
 
@@ -43,10 +42,10 @@ pub mod dns;
 mod firewall;
 mod nat;
 
-/// Time limit for other nodes of this host to choose their blocks of addresses.
+/// Timeout for other nodes of this host to choose their blocks of addresses.
 const POOL_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The beginning of the names of all nodes' bridges.
+/// The prefix of the names of all nodes' bridges.
 const BRIDGE_PREFIX: &str = "shl-";
 
 /// The bridge of a node.
@@ -58,11 +57,11 @@ pub struct Network {
     subnet: Subnet,
     /// The reason why containers cannot reach other networks; `None` if they can.
     egress_problem: parking_lot::Mutex<Option<String>>,
-    /// Whose packets the machine forwards; `None` if the node has no packet rules. Locked while they are changed.
+    /// Whose packets the machine forwards; `None` if the node has no nftables rules. Locked while they are changed.
     forwarding: Mutex<Option<nat::Forwarding>>,
     /// True if the ingress opens the ports in host mode.
     has_host_ports: bool,
-    /// True if what containers answer to any address returns to this machine.
+    /// True if the replies of containers to transparent sockets are delivered locally.
     is_transparent: AtomicBool,
 }
 
@@ -73,8 +72,8 @@ impl Drop for Network {
 }
 
 impl Network {
-    /// Creates the bridge, or takes over the one of an earlier daemon of this node.
-    /// `has_host_ports` is true if the ingress opens the ports in host mode, and so needs the answers of containers.
+    /// Creates the bridge, or takes over the one of an earlier daemon of this node. `has_host_ports` is true if the
+    /// ingress serves the ports in host mode, for which it needs transparent proxying.
     pub async fn open(data_dir: &Path, node: NodeId, pool: Subnet, has_host_ports: bool) -> io::Result<Self> {
         let (connection, handle, _) = rtnetlink::new_connection()?;
         let connection = tokio::spawn(connection);
@@ -94,7 +93,7 @@ impl Network {
         {
             let pool_lock = lock_pool().await;
             if let Err(error) = &pool_lock {
-                tracing::warn!(%error, "failed to lock the choice of container addresses; another node of this machine may choose the same");
+                tracing::warn!(%error, "failed to lock the container pool; another node of this host may choose the same subnet");
             }
             let own_index = link_index(&network.handle, &bridge_name(node)).await?;
             let taken = network.taken(own_index).await?;
@@ -123,7 +122,7 @@ impl Network {
         self.subnet
     }
 
-    /// Returns the addresses of containers if their answers to any other address return to this machine: see [`nat`].
+    /// Returns the containers' subnet if transparent proxying to it works: see [`nat`].
     pub fn returns_answers(&self) -> Option<Subnet> {
         self.is_transparent.load(Ordering::Relaxed).then_some(self.subnet)
     }
@@ -137,8 +136,8 @@ impl Network {
         *self.egress_problem.lock() = reason;
     }
 
-    /// Returns the way by which the router leads a container to this machine. `outside` is its address in the node's
-    /// block, and `inside` that in the network where it has its default route.
+    /// Returns a container's egress through the router. `outside` is its address in the node's subnet, and `inside` its
+    /// address in the network that has its default route.
     pub fn way_out(&self, outside: Ipv4Addr, inside: Ipv4Addr) -> WayOut {
         let machine = self.subnet.host(Addresses::GATEWAY);
         WayOut { bridge: bridge_name(self.node), machine, outside, inside }
@@ -150,11 +149,11 @@ impl Network {
         self.add_egress(overlay, bundle).await
     }
 
-    /// Has the router take over a container that an earlier daemon has connected.
+    /// Registers a container with the router that an earlier daemon has connected.
     pub async fn adopt(&self, overlay: &Overlay, bundle: &Bundle, pid: u32) {
         let task = bundle.plan.task;
         if let Err(error) = self.add_egress(overlay, bundle).await {
-            tracing::warn!(%task, %error, "failed to lead a container to this machine");
+            tracing::warn!(%task, %error, "failed to restore the egress of a container");
         }
         overlay.adopt(task, pid, bundle.interfaces()).await;
     }
@@ -164,15 +163,14 @@ impl Network {
         overlay.lead_out(bundle.plan.task, egress).await
     }
 
-    /// Returns the way of a container to this machine, if it leads through the router.
+    /// Returns a container's egress, if that goes through the router.
     pub fn egress_of(&self, bundle: &Bundle) -> Option<WayOut> {
         bundle.default_route().map(|inside| self.way_out(bundle.address, inside.address))
     }
 
-    /// Creates an interface with the container's hardware address in the network namespace of a process.
+    /// Creates a veth pair between the bridge and the network namespace of a process.
     ///
-    /// The hardware address is derived from the IP address, so that it stays right for neighbours that remember an
-    /// earlier container.
+    /// The MAC address is derived from the IP address, so that ARP caches stay valid when the address is reused.
     pub async fn connect(&self, task: TaskId, address: Ipv4Addr, pid: u32) -> io::Result<()> {
         let [a, b, c, d] = address.octets();
         let peer = LinkUnspec::new_with_name(INTERFACE).address(vec![0x02, 0x42, a, b, c, d]).setns_by_pid(pid).build();
@@ -205,12 +203,12 @@ impl Network {
     }
 
     /// Removes a container's interface at once. Without this, the kernel removes it some time after the container's
-    /// end.
+    /// exit.
     pub async fn disconnect(&self, task: TaskId) -> io::Result<()> {
         delete_link(&self.handle, &link_name(self.node, task)).await
     }
 
-    /// Removes the bridge and the packet rules.
+    /// Removes the bridge and the nftables rules.
     pub async fn remove(&self) -> io::Result<()> {
         if let Err(error) = self.remove_rules().await
             && error.kind() != io::ErrorKind::NotFound
@@ -227,8 +225,7 @@ impl Network {
         let name = bridge_name(self.node);
         let links = self.handle.link();
         if own_index.is_none() {
-            // Without an address of its own, the bridge takes that of a container, and changes it when containers come
-            // and go.
+            // Without a fixed MAC address, the bridge takes that of a port, and changes it when containers come and go.
             let mut mac = Sha256::digest(&name)[..6].to_vec();
             mac[0] = 0x02;
             links.add(LinkBridge::new(&name).address(mac).build()).execute().await.map_err(io::Error::other)?;
@@ -308,8 +305,7 @@ fn link_name(node: NodeId, task: TaskId) -> String {
     format!("shv{}", &hex::encode(Sha256::digest(format!("{node} {task}")))[..12])
 }
 
-/// Keeps other nodes of this machine from choosing at the same time. The kernel releases the lock when the process
-/// ends.
+/// Locks the address pool against other nodes of this host. The kernel releases the lock when the process exits.
 async fn lock_pool() -> io::Result<File> {
     create_runtime_dir()?;
     let mut options = File::options();

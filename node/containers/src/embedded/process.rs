@@ -1,5 +1,5 @@
-//! Processes that may outlive the daemon: identifying them although process IDs are reused, waiting for their end
-//! although they are no children of the daemon, and signalling them.
+//! Tracks processes that outlive the daemon by pidfd: identifies them despite PID reuse, signals them, and waits for
+//! their exit although they are not its children.
 
 use std::fs;
 use std::io;
@@ -15,7 +15,7 @@ use tokio::io::{Interest, Ready};
 pub(super) mod fd_passing;
 pub mod sealed_exe;
 
-/// A process, identified so that no other one is ever taken for it.
+/// The identity of a process, which stays unique when its PID is reused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessId {
     /// Process ID, as the node sees it.
@@ -32,7 +32,7 @@ impl ProcessId {
         Ok(Self { pid, start_ticks: start_ticks(pid)?, boot: boot_id()? })
     }
 
-    /// Opens the process; `None` if it has ended.
+    /// Opens the process; `None` if it has exited.
     pub fn open(&self) -> io::Result<Option<OwnedFd>> {
         let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) else { return Ok(None) };
         let handle = match pidfd_open(pid, PidfdFlags::empty()) {
@@ -51,7 +51,7 @@ impl ProcessId {
         Ok(self.open()?.is_some() && !is_zombie(self.pid))
     }
 
-    /// Sends a signal. Returns false if the process has ended.
+    /// Sends a signal. Returns false if the process has exited.
     pub fn signal(&self, signal: Signal) -> io::Result<bool> {
         let Some(handle) = self.open()? else { return Ok(false) };
         match pidfd_send_signal(&handle, signal) {
@@ -61,7 +61,7 @@ impl ProcessId {
         }
     }
 
-    /// Waits until the process has ended.
+    /// Waits until the process has exited.
     pub async fn exited(&self) -> io::Result<()> {
         let Some(handle) = self.open()? else { return Ok(()) };
         // SAFETY: the descriptor is owned, so it stays open and the same for as long as it is registered.
@@ -75,7 +75,7 @@ impl ProcessId {
         }
     }
 
-    /// Waits until the process has ended, but not longer than `limit`. Returns true if it has ended.
+    /// Waits until the process has exited, but not longer than `limit`. Returns true if it has exited.
     pub async fn exits_within(&self, limit: Duration) -> io::Result<bool> {
         match tokio::time::timeout(limit, self.exited()).await {
             Ok(result) => result.map(|()| true),

@@ -1,8 +1,7 @@
-//! Sorts the directories of containers when the daemon starts: removes what is left over, and sets aside what is
-//! damaged.
+//! Crash recovery at the daemon's start: removes leftover container directories, and sets damaged ones aside.
 //!
-//! Only a directory that is known to be no container is removed. One whose bundle cannot be read may have the only copy
-//! of somebody's files, so it moves to `damaged/`, where it stays until a user removes it.
+//! Only a proven leftover is removed. A directory with an unreadable bundle may have the only copy of a user's files,
+//! so it moves to `damaged/`, where it stays until a user removes it.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
@@ -22,7 +21,7 @@ use crate::driver::DriverError;
 /// Name of the directory for damaged containers, below the node's data directory.
 const DAMAGED: &str = "damaged";
 
-/// Removes or sets aside all that is no container of this node in its present cluster.
+/// Removes or sets aside every directory that is neither a standalone container nor a task of the current cluster.
 pub(super) async fn recover(
     containers: &Path,
     config: &EmbeddedConfig,
@@ -43,7 +42,7 @@ pub(super) async fn recover(
                         remove_container(&directory, network, pending_deletes).await.map(drop)
                     }
                     Ok(()) => set_aside(&directory, task, &config.data_dir, &error),
-                    // The directory stays, because nothing else leads to processes that may still run.
+                    // The directory stays, because it is the only trace of processes that may still run.
                     Err(error) => Err(error),
                 }
             }
@@ -73,10 +72,9 @@ pub(super) fn damage_warnings(data_dir: &Path) -> Vec<String> {
     }
 }
 
-/// Kills the processes of a container without its bundle. Its control group is below that of the node and has the
-/// task's name.
+/// Kills the processes of a container without its bundle. Its cgroup is below that of the node and has the task's name.
 async fn kill_without_bundle(task: TaskId, config: &EmbeddedConfig, network: &Network) -> Result<(), DriverError> {
-    let what = "failed to end a container that cannot be read";
+    let what = "failed to kill a container with an unreadable bundle";
     network.disconnect(task).await.map_err(failed(what))?;
     let group = format!("{}/{task}", node_group(config.node));
     let removed = tokio::task::spawn_blocking(move || cgroup::kill(&group).and_then(|()| cgroup::remove(&group)));

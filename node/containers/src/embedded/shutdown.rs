@@ -1,4 +1,4 @@
-//! Ends all containers of a node without its daemon, as at a shutdown of the machine.
+//! Stops all containers of a node without its daemon, for a shutdown of the host.
 //!
 //! A systemd unit does this before the containers lose their disks and networks.
 
@@ -12,10 +12,10 @@ use super::container::lifecycle::{RunState, read_state, stop};
 use super::error::failed;
 use crate::driver::DriverError;
 
-/// Asks all containers in a data directory to end, each with its own stop signal, and kills those whose grace is over.
-/// Returns how many there were. After the boot, their tasks begin again as after a failure.
+/// Sends each container in a data directory its stop signal, and kills it after its stop timeout. Returns their number.
+/// After the boot, their tasks restart as after a failure.
 ///
-/// The daemon must have ended before: it would start the tasks again.
+/// The daemon must have exited before: it would start the tasks again.
 pub async fn end_all(data_dir: &Path) -> Result<usize, DriverError> {
     let what = "failed to list containers";
     let bundles = match bundle::list(&data_dir.join("containers")) {
@@ -35,7 +35,7 @@ pub async fn end_all(data_dir: &Path) -> Result<usize, DriverError> {
 
 async fn stop_for_shutdown(directory: &BundleDir, bundle: &Bundle, state: &ProcessState) -> Result<(), DriverError> {
     stop(bundle, state).await?;
-    let what = "failed to record the end of a container";
+    let what = "failed to record the exit of a container";
     if let Some(exit) = directory.exit().map_err(failed(what))? {
         directory.write_shutdown_exit(exit.code).map_err(failed(what))?;
     }

@@ -46,7 +46,7 @@ mod start;
 mod state_machine;
 mod watcher;
 
-/// Upper bound on the grace of a container whose node leaves its cluster.
+/// Upper bound on the stop timeout of a container whose node leaves its cluster.
 const CLOSE_GRACE_MAX: Duration = Duration::from_secs(30);
 
 /// The error for requests that arrive after the watchers have stopped.
@@ -57,11 +57,11 @@ pub(super) struct StandaloneStore {
     containers: Mutex<BTreeMap<TaskId, Arc<Container>>>,
     networks: LocalNetworks,
     overlay: Overlay,
-    /// `None` while nobody watches the containers.
+    /// `None` unless the watchers run.
     hooks: Mutex<Option<Arc<Surroundings>>>,
     /// Held while a name or an address in a local network is chosen and stored.
     allocation_lock: tokio::sync::Mutex<()>,
-    /// Tells that containers, or their names or addresses, have changed.
+    /// Signals a change of the containers, their names or their addresses.
     changed: watch::Sender<()>,
     /// Cancelled when the node leaves its cluster.
     closed: CancellationToken,
@@ -138,7 +138,7 @@ impl Container {
         Ok(Locked { container: self, pending_attaches, processes: None })
     }
 
-    /// Changes the bundle, on the disk first.
+    /// Changes the bundle on disk and then in memory. The caller holds the container's lock.
     async fn update_bundle(&self, change: impl FnOnce(&mut Bundle, &mut Standing)) -> Result<(), DriverError> {
         let before = self.bundle();
         let mut bundle = Bundle::clone(&before);
@@ -165,7 +165,8 @@ fn state_of(run: &RunState) -> State {
 }
 
 impl StandaloneStore {
-    /// Finds the containers and networks. Containers from the node's time in another cluster lose that one's networks.
+    /// Loads the containers and networks. Containers from a previous cluster are stopped, and lose its overlay
+    /// networks.
     pub(super) async fn open(config: &EmbeddedConfig, directory: &Path) -> Result<Self, DriverError> {
         let mut containers = BTreeMap::new();
         let bundles = bundle::list(directory).map_err(failed("failed to list containers"))?;
@@ -235,16 +236,16 @@ impl StandaloneStore {
         hooks.ok_or_else(|| DriverError::Refused(CLOSING.to_owned()))
     }
 
-    /// Keeps the named volumes among these mounts on this node, as long as the result exists.
+    /// Prevents the named volumes of these mounts from moving to another node until the result is dropped.
     async fn admit(&self, mounts: &[Mount]) -> Result<Box<dyn Send>, DriverError> {
         let volumes = mounts.iter().filter(|mount| mount.is_named_volume()).map(|mount| mount.source.clone());
         let admitting = (self.hooks()?.admit)(volumes.collect());
         admitting.await.map_err(DriverError::Refused)
     }
 
-    /// Tells the router and the cluster which containers have which names and addresses.
+    /// Publishes the names and addresses of the containers to the router and the cluster.
     fn publish(&self) {
-        // Under the lock of the channel, so that no older plan overtakes a newer one.
+        // The channel's lock keeps an older plan from overwriting a newer one.
         self.changed.send_modify(|()| self.overlay.apply_local(endpoints::local_plan(&self.running())));
     }
 
@@ -254,7 +255,7 @@ impl StandaloneStore {
         }
     }
 
-    /// Publishes an event of a container, with further attributes.
+    /// Emits a container event with its labels, its name, its image and the `extra` attributes.
     fn emit_event(&self, container: &Container, action: &'static str, extra: &[(&str, String)]) {
         let bundle = container.bundle();
         let mut attributes = bundle.plan.spec.labels.clone();

@@ -29,7 +29,7 @@ mod images;
 mod inventory;
 mod volumes;
 
-/// Time that a pull waits for room. Nobody may be there to make any.
+/// How long a pull waits for garbage collection, which may not be running.
 const GC_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The images and volumes of a node, and the directory of its containers.
@@ -41,9 +41,9 @@ pub struct Storage {
     /// Locked while a container is prepared, and while an image or a volume is removed, so that no container gets one
     /// that is being removed.
     pub(super) usage_lock: tokio::sync::Mutex<()>,
-    /// Images that tasks have asked for since images were last cleaned up. They count as needed then.
+    /// Images that tasks have requested since the last garbage collection. The next one spares them.
     requested: Mutex<BTreeSet<String>>,
-    /// Tells that a pull for a task has ended. True while one that did not fit waits for a cleaning.
+    /// Notified after each pull for a task. True while a pull waits for garbage collection because the disk is full.
     needs_space: watch::Sender<bool>,
     /// Host name of the node, for messages.
     hostname: String,
@@ -59,7 +59,7 @@ pub struct StorageOnDemand {
 }
 
 impl StorageOnDemand {
-    /// Keeps the arguments for [`Storage::open`]. Without `neighbours`, the node neither takes nor gives layers.
+    /// Stores the arguments for [`Storage::open`]. Without `neighbours`, the node shares no layers with other nodes.
     pub fn new(
         data_dir: &Path,
         hostname: &str,
@@ -139,7 +139,8 @@ impl Storage {
     /// Removes an image. Fails if a running container was created from it and, unless `force` is set, if any container
     /// was.
     pub async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {
-        // In this order: while an image is unpacked, which may take minutes, containers of others can be created.
+        // The store's lock comes first: unpacking may hold it for minutes, which must not block the creation of
+        // containers.
         let store_guard = self.images.lock_changes().await;
         let usage_guard = self.usage_lock.lock().await;
         let usage = self.usage().map_err(failed("failed to list containers"))?;
@@ -159,7 +160,7 @@ impl Storage {
     fn usage(&self) -> io::Result<ContainerUsage> {
         let mut usage = ContainerUsage::default();
         for (directory, bundle) in bundle::list_all(&self.containers)? {
-            // One whose state cannot be read may run.
+            // A container with an unreadable state counts as running.
             let runs = !matches!(read_state(&directory), Ok(RunState::Created | RunState::Exited(_)));
             *usage.images.entry(bundle.image_id).or_default() |= runs;
             usage.layers.extend(bundle.layers);
@@ -191,7 +192,7 @@ impl Storage {
         loaded.await.map_err(failed("failed to load the image"))?.map_err(|error| self.image_error(error))
     }
 
-    /// Pulls an image from its registry for a task. If it does not fit, tries once more after a cleaning.
+    /// Pulls an image for a task. If the disk is full, retries once after garbage collection.
     pub(super) async fn pull_image(
         &self,
         image: &str,
@@ -221,7 +222,7 @@ impl Storage {
         pulled
     }
 
-    /// Returns what converts errors of pulling an image for callers of the driver.
+    /// Returns a function that converts pull errors to driver errors.
     fn pull_errors(&self, image: &str) -> impl Fn(PullError) -> DriverError + Send + 'static {
         let image = image.to_owned();
         let node = self.hostname.clone();

@@ -1,5 +1,5 @@
-//! The addresses of containers: a /24 of the pool that nothing else on this machine uses, and one address of it for
-//! each container.
+//! Allocates the IP addresses of containers: a /24 of the pool that nothing else on this host uses, and one address in
+//! it for each container.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -46,8 +46,7 @@ impl Addresses {
         Self { subnet, used, last: Self::GATEWAY }
     }
 
-    /// Takes the next free address in turn, so that one that was given back is used again as late as possible; `None`
-    /// if all are in use.
+    /// Allocates round-robin, so that a released address is reused as late as possible; `None` if all are in use.
     pub fn allocate(&mut self) -> Option<Ipv4Addr> {
         let last_host = (1u32 << (32 - u32::from(self.subnet.prefix()))) - 2;
         let count = last_host - Self::GATEWAY;

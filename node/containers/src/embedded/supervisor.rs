@@ -1,14 +1,14 @@
 //! `shoald supervise <directory>`: the supervisor of one container of the embedded driver, as conmon is for Podman.
 //!
-//! It creates the container, stores its output, attaches clients, waits for its end and records how it ended, across
+//! It creates the container, stores its output, attaches clients, waits for its exit and records the status, across
 //! restarts of the daemon. It is a process of its own with one thread, because libcontainer forks, which is dangerous
 //! with several threads, and because a container has to outlive the daemon. It decides nothing: `bundle.json` says what
 //! to run, and the driver sends signals directly to the container's process.
 //!
 //! It has mount and network namespaces of its own. So if it and the container are killed, only files and an empty
-//! control group are left. When it is asked to end, the container is asked first, and has its grace. If it is killed,
-//! the kernel kills the container. If the container's program has opted out of that signal, the driver kills the
-//! container when it next looks at it.
+//! cgroup are left. On SIGTERM it stops the container gracefully first. If it is killed, the parent-death signal kills
+//! the container. If the container's program has disabled that signal, the driver kills it when it next reads its
+//! state.
 
 use std::error::Error;
 use std::fs::{self, File, OpenOptions};
@@ -62,10 +62,10 @@ pub const SUBCOMMAND: &str = "supervise";
 /// directory.
 const CONTAINER_NAME: &str = "container";
 
-/// Setting that decides how soon the kernel kills this process when memory runs out.
+/// The file with the OOM score adjustment of this process.
 const OOM_SCORE: &str = "/proc/self/oom_score_adj";
 
-/// Time limit for another supervisor of the same container to end.
+/// Timeout for another supervisor of the same container to end.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the subcommand. Must be called before any other thread is started.
@@ -92,7 +92,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-/// Sends a message to the driver. If the driver has ended, the next one finds everything in the files.
+/// Sends a message to the driver. If the driver has exited, the next one finds everything in the files.
 fn send_progress(progress: &Progress) {
     if let Ok(mut line) = serde_json::to_string(progress) {
         line.push('\n');
@@ -105,8 +105,8 @@ fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
     let _lock = lock(directory, || Ok(directory.state()?.is_some()))?;
     let bundle =
         directory.bundle().map_err(|error| SuperviseError::io("failed to read the container's bundle", error))?;
-    let mut termination =
-        Termination::new(&bundle).map_err(|error| SuperviseError::io("failed to prepare for a shutdown", error))?;
+    let mut termination = Termination::new(&bundle)
+        .map_err(|error| SuperviseError::io("failed to install the handler for SIGTERM", error))?;
     let started = start(directory, &bundle);
     let (pid, streams) = match started {
         Ok(started) => started,
@@ -137,8 +137,9 @@ fn isolate_process() -> Result<(), SuperviseError> {
     // This only fails if the process leads a session already, and then it is not needed.
     let _ = setsid();
     umask(Mode::from_raw_mode(0o022));
-    // If the container's user is to have no groups, the runtime leaves those of this process.
-    set_thread_groups(&[]).map_err(|error| SuperviseError::io("failed to give up the daemon's groups", error))
+    // If the container's user has no supplementary groups, the runtime keeps those of this process.
+    set_thread_groups(&[])
+        .map_err(|error| SuperviseError::io("failed to drop the daemon's supplementary groups", error))
 }
 
 /// Ensures that a container has only one supervisor, and that nobody else has mounted its writable layer. The kernel
@@ -240,7 +241,7 @@ fn find_program(root: &rootfs::Root, bundle: &Bundle) -> Result<String, Supervis
     root.program(&bundle.args[0], &bundle.dir, search)
 }
 
-/// Compiles a container's filters for system calls.
+/// Compiles a container's seccomp filters.
 fn filters(bundle: &Bundle) -> Result<seccomp::Filters, seccompiler::BackendError> {
     if bundle.plan.spec.privileges.is_some_and(|privileges| privileges.allows_all_calls()) {
         return Ok(seccomp::Filters::default());
@@ -248,7 +249,7 @@ fn filters(bundle: &Bundle) -> Result<seccomp::Filters, seccompiler::BackendErro
     seccomp::Filters::compile(&capabilities::granted(&bundle.plan.spec, limits_devices()))
 }
 
-/// Returns true if the control groups of containers limit which devices they can open.
+/// Returns true if the cgroups of containers limit which devices they can open.
 fn limits_devices() -> bool {
     !cgroup::is_unified()
 }
@@ -264,7 +265,7 @@ struct Created {
 fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, SuperviseError> {
     let failed = |error: io::Error| SuperviseError::io("failed to open the container's streams", error);
     let filters = filters(&prepared.bundle)
-        .map_err(|error| SuperviseError::Failed(format!("failed to compile the system call filter: {error}")))?;
+        .map_err(|error| SuperviseError::Failed(format!("failed to compile the seccomp filter: {error}")))?;
     let (error_pipe, error_writer) = pipe().map_err(failed)?;
     let bundle = prepared.bundle;
     let (container_ends, supervisor_ends) = setup::open(&bundle, prepared.uid).map_err(failed)?;
@@ -310,7 +311,7 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
     let pid = container
         .pid()
         .and_then(|pid| Pid::from_raw(pid.as_raw()))
-        .ok_or_else(|| SuperviseError::Failed("the runtime did not say which process it created".to_owned()))?;
+        .ok_or_else(|| SuperviseError::Failed("the runtime reported no process ID".to_owned()))?;
     let streams = supervisor_ends.serve(&directory.0, &bundle).map_err(failed)?;
     Ok(Created { container, pid, streams, error_pipe })
 }
@@ -321,7 +322,7 @@ fn await_connection() -> Result<(), SuperviseError> {
     match io::stdin().lock().read_line(&mut line) {
         Ok(_) if line.trim_end() == CONNECTED => Ok(()),
         Ok(_) => Err(SuperviseError::Failed("the daemon ended while the container was being started".to_owned())),
-        Err(error) => Err(SuperviseError::io("failed to listen to the daemon", error)),
+        Err(error) => Err(SuperviseError::io("failed to read from the daemon", error)),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Named volumes. `volumes/<name>/` has `_data`, which is mounted, and `volume.json` with the volume's settings.
 //!
-//! The first container that names a volume creates it, unless a user did. It is kept until a user removes it. Volumes
-//! without a name have the same form in their container's directory, and are removed with it.
+//! The first container that names a volume creates it, unless a user did. It is kept until a user removes it. Anonymous
+//! volumes have the same form in their container's directory, and are removed with it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -44,13 +44,13 @@ pub struct VolumeRecord {
     pub options: BTreeMap<String, String>,
 }
 
-/// What a volume has, as far as this node knows without mounting anything.
+/// The content of a volume, as far as it is known without mounting anything.
 pub enum Content {
     /// Files, in this directory.
     Files(PathBuf),
-    /// Nothing, so that the next container puts its image's files there.
+    /// No files, so the next container copies those of its image there.
     Empty,
-    /// The volume is on its way, or on other storage.
+    /// The volume has not arrived yet, or is on other storage.
     Unknown,
 }
 
@@ -60,7 +60,7 @@ impl VolumeDir {
         self.0.join("_data")
     }
 
-    /// Returns what the volume has, and creates nothing.
+    /// Returns the content of the volume, and creates nothing.
     pub fn content(&self) -> io::Result<Content> {
         Ok(match self.record()? {
             Some(record) if record.options.is_empty() => match fs::read_dir(self.data())?.next() {
@@ -94,7 +94,7 @@ impl VolumeDir {
         Ok((record, lock))
     }
 
-    /// Gives the volume the options that a mount names, if it has others. Fails if that would hide files of this node.
+    /// Replaces the volume's options by those of a mount. Fails if that would hide local files.
     pub fn update_options(&self, record: VolumeRecord, options: &BTreeMap<String, String>) -> io::Result<VolumeRecord> {
         if options.is_empty() || record.options == *options {
             return Ok(record);
@@ -107,8 +107,8 @@ impl VolumeDir {
         write_json_durably(&self.0.join(RECORD), &record).map(|()| record)
     }
 
-    /// Reads the settings; `None` for a volume that is incomplete, and that no container uses yet. One with files is a
-    /// directory of this node, whatever has become of its record.
+    /// Reads the settings; `None` for an incomplete volume, which no container uses yet. A volume with files counts as
+    /// a local directory even if its record is missing or corrupt.
     pub(super) fn record(&self) -> io::Result<Option<VolumeRecord>> {
         match read_json(&self.0.join(RECORD)) {
             Ok(None) if self.has_files()? => Ok(Some(VolumeRecord::default())),
@@ -161,7 +161,7 @@ pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
         match mount.bind_options.clone().unwrap_or_default().propagation {
             Propagation::Shared | Propagation::Rshared => {
                 return Err(DriverError::Refused(format!(
-                    "a bind mount that passes mounts back to the node (at {}) is not supported by the embedded driver yet",
+                    "a bind mount with shared propagation (at {}) is not supported by the embedded driver yet",
                     mount.target
                 )));
             }

@@ -1,4 +1,4 @@
-//! Additional programs in containers: they have the restrictions of the container's own program, and end with it.
+//! Exec: programs have the restrictions of their container, and exit with it.
 
 use shoal_containers::driver::exec::{End, Program, Size};
 use tokio_util::sync::CancellationToken;

@@ -10,7 +10,7 @@ use super::machine::{Engine, enter};
 use super::network::{Neighbour, run};
 use super::*;
 
-/// Time limit for a repair.
+/// Timeout for a repair.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// When the commands of a condition are run.
@@ -157,8 +157,7 @@ fn try_engine(conditions: &[&Condition]) -> anyhow::Result<Vec<bool>> {
     Ok(results)
 }
 
-/// Returns another machine, which knows no way to containers: it answers only what comes from this machine's own
-/// address.
+/// Returns another host. It has no route to containers, so it answers only masqueraded traffic.
 fn remote_host() -> anyhow::Result<Neighbour> {
     let neighbour = Neighbour::new(1)?;
     neighbour.run("ip route delete default")?;

@@ -1,4 +1,4 @@
-//! Machines on which no container can start.
+//! The check for hosts on which no container can start.
 
 use shoal_containers::embedded::EmbeddedDriver;
 

@@ -1,5 +1,4 @@
-//! Ports that a task publishes on its node alone: the task sees who calls, also by datagrams, and the rules for that
-//! stay.
+//! Ports in host mode: the task sees the client's address, over TCP and UDP, and flushed rules are restored.
 
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsFd;

@@ -119,7 +119,7 @@ impl Engine {
         lines_of(self.client(arguments))
     }
 
-    /// Does the same without blocking what runs beside it.
+    /// Like [`Self::docker`], without blocking the runtime.
     pub(crate) async fn docker_async(&self, arguments: &[&str]) -> anyhow::Result<Vec<String>> {
         let client = self.client(arguments);
         tokio::task::spawn_blocking(|| lines_of(client)).await?

@@ -1,4 +1,4 @@
-//! Small DNS servers (RFC 1035) on the test's own machine, each with one habit.
+//! Small DNS servers (RFC 1035) on the test's own machine, each with one behaviour.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
@@ -9,7 +9,7 @@ use anyhow::Context;
 /// The one host that they know: an address for documentation (RFC 5737).
 pub(crate) const HOST: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 10);
 
-/// What a wildcard record leads to.
+/// The address of the wildcard record.
 pub(crate) const WILDCARD_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 99);
 
 const PORT: u16 = 53;

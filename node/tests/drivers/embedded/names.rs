@@ -1,4 +1,5 @@
-//! Names under many conditions of a machine: its resolv.conf(5), its DNS servers, and what a service says of them.
+//! DNS resolution in containers, with many variants of the host's resolv.conf(5), its DNS servers and the service's DNS
+//! settings.
 //!
 //! A container looks up names with glibc and with musl. The result has to be the same with both drivers, and the same
 //! as with Docker Engine alone, where a container called `web` stands for the service. A difference is part of the
@@ -16,7 +17,7 @@ use super::network::run;
 use super::overlay::{NETWORK, address, attachment, plan};
 use super::*;
 
-/// The DNS servers of the machine and of its network. Each has a habit of its own.
+/// The DNS servers of the machine and of its network, each with its behaviour.
 const SERVERS: [(&str, Behaviour); 9] = [
     ("192.168.53.1", Behaviour::Answers),
     ("192.168.53.2", Behaviour::Wildcard),
@@ -55,7 +56,7 @@ struct Condition {
     in_network: bool,
     /// First argument of the program.
     before: &'static str,
-    /// False if musl does without: it knows no TCP before version 1.2.4, and waits in vain after a refusal.
+    /// False if musl is left out: it has no TCP before version 1.2.4, and times out after a refusal.
     musl: bool,
     found: Found,
     with_engine: WithEngine,

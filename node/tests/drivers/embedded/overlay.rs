@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 
 pub(crate) const NETWORK: ObjectId = ObjectId(5);
 
-/// Time limit for a repair: the router is looked at every 30 s.
+/// Timeout for a repair: the router is looked at every 30 s.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// Runs a test like [`isolated`], and with mounts of its own, since the router is kept by one.
@@ -187,7 +187,7 @@ fn a_container_in_a_network_reaches_others_through_the_router() {
         within(&closed, &format!("ip route add default via {}", address(1)))?;
         ensure!(within(&closed, &ping).is_err(), "the router leads out who must not leave");
 
-        // Another program removes the way, and a new daemon finds it.
+        // Another program removes the egress, and a new daemon restores it.
         in_router(node.identity.id, "ip link delete machine")?;
         ensure!(within(&open, &ping).is_err(), "nothing was removed");
         drop(driver);
@@ -287,7 +287,7 @@ fn a_client_that_only_reads_learns_that_its_server_is_gone() {
             let mut reading = until("the server is called", connect).await?;
             let _connection = listener.accept()?;
             reading.set_read_timeout(Some(TIMEOUT))?;
-            // As if the server's node had died: nothing of it says anything any more.
+            // The server's node goes silent, as if it had died.
             run(&format!("nsenter --net --target {} nft add table ip silent", server.pid))?;
             run(&format!(
                 "nsenter --net --target {} nft add chain ip silent output {{ type filter hook output priority 0 ; policy drop ; }}",

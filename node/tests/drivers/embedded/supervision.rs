@@ -69,7 +69,7 @@ fn no_container_outlives_its_supervisor() {
         let (node, mut driver) = Node::new().await?;
         let (_, state) = start_ignoring_signals(&node, &driver, 1).await?;
         drop(driver);
-        // This is what a shutdown does after the daemon has ended, where nothing else has ended the container.
+        // This is what a shutdown does after the daemon has exited, where nothing else has exited the container.
         ensure!(state.supervisor.signal(rustix::process::Signal::TERM)?);
         ensure!(state.container.exits_within(TIMEOUT).await?, "the container outlived its supervisor");
 
@@ -115,7 +115,7 @@ fn a_shutdown_uses_the_containers_stop_signal() {
                 // Source: systemd, `broadcast_signal`.
                 let inside = cgroup::processes(&format!("shoal/{}/{}", node.identity.id, plan.task))?;
                 for pid in inside.into_iter().chain([state.supervisor.pid]) {
-                    // A process that has ended meanwhile needs no signal.
+                    // A process that has exited meanwhile needs no signal.
                     let _ = ProcessId::from_pid(pid).and_then(|process| process.signal(rustix::process::Signal::TERM));
                 }
             }
@@ -146,7 +146,7 @@ fn programs(node: &Node) -> anyhow::Result<Vec<fs::File>> {
     let processes = fs::read_dir("/proc")?.flatten().map(|entry| entry.path()).filter(|process| {
         fs::read(process.join("cmdline")).is_ok_and(|line| String::from_utf8_lossy(&line).contains(&data))
     });
-    // A process that has ended meanwhile has no program.
+    // A process that has exited meanwhile has no program.
     Ok(processes.filter_map(|process| fs::File::open(process.join("exe")).ok()).collect())
 }
 

@@ -12,7 +12,7 @@ pub enum End {
     ByItself,
     /// It is asked to end as soon as it is ready.
     Stopped,
-    /// It is removed when its first health check has ended.
+    /// It is removed when its first health check has finished.
     Checked,
 }
 

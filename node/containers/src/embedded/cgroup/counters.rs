@@ -7,7 +7,7 @@ use shoal_protocol::docker_api::{
     BlockIo, BlockIoStats, ContainerStats, CpuStats, CpuUsage, InterfaceStats, MemoryStats, PidsStats, Throttling,
 };
 
-/// A function that returns the content of a file of a control group; `None` if there is none.
+/// A function that returns the content of a file of a cgroup; `None` if there is none.
 type ReadFile<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Unit of the kernel's older counters: a hundredth of a second, independent of the kernel's timer. Source: time(7),
@@ -18,8 +18,8 @@ const TICK_NS: u64 = 10_000_000;
 /// pages.
 const UNLIMITED_MIN: u64 = 1 << 62;
 
-/// Reads the counters of a control group, of version 1 if there are any, else of version 2. `None` if neither counts
-/// processor time.
+/// Reads the counters of a cgroup, of version 1 if there are any, else of version 2. `None` if neither counts processor
+/// time.
 pub(crate) fn stats(file: ReadFile<'_>) -> Option<ContainerStats> {
     let number = |name: &str| file(name)?.trim().parse::<u64>().ok();
     let mut stats = parse_v1(file).or_else(|| parse_v2(file))?;

@@ -1,5 +1,5 @@
-//! Pauses the processes of a control group. The kernel alone knows that, so it holds across restarts of the daemon and
-//! ends with a boot. Sources: Linux, `cgroup-v2.rst`, "Core Interface Files", and `freezer-subsystem.rst`.
+//! The cgroup freezer, which pauses containers. Only the kernel has this state, so it survives a restart of the daemon
+//! but not a reboot. Sources: Linux, `cgroup-v2.rst`, "Core Interface Files", and `freezer-subsystem.rst`.
 
 use std::fs;
 use std::io;
@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use super::{is_unified, write};
 
-/// Time limit for all processes to stand still. One that waits for a disk may take long.
+/// Timeout for freezing all processes. One that waits for a disk may take long.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The file that pauses a group, and its words for that and for the opposite.
+/// Returns the freezer's control file, and the values that freeze and thaw the group.
 fn control_file(group: &str) -> (PathBuf, &'static str, &'static str) {
     if is_unified() {
         (Path::new("/sys/fs/cgroup").join(group).join("cgroup.freeze"), "1", "0")
@@ -26,7 +26,7 @@ pub fn is_frozen(group: &str) -> bool {
     fs::read_to_string(path).is_ok_and(|state| state.trim() != off)
 }
 
-/// Pauses a group, and blocks until all its processes stand still. After an error they run.
+/// Freezes a group, and blocks until all its processes are frozen. After a timeout it thaws them.
 pub fn freeze(group: &str) -> io::Result<()> {
     let (path, on, _) = control_file(group);
     let deadline = Instant::now() + FREEZE_TIMEOUT;
@@ -43,7 +43,7 @@ pub fn freeze(group: &str) -> io::Result<()> {
     thaw(group).and(Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// Lets the processes of a group run. Succeeds if they do so already, or if there is no such group.
+/// Thaws a group. Succeeds if it is not frozen or does not exist.
 pub fn thaw(group: &str) -> io::Result<()> {
     let (path, _, off) = control_file(group);
     write(&path, off).or_else(|error| if path.exists() { Err(error) } else { Ok(()) })

@@ -1,5 +1,5 @@
-//! A container's limits as its control group has them. Sources: Linux, `cgroup-v2.rst`, "Controllers", and
-//! `cgroup-v1/memory.rst`.
+//! Converts a container's limits on memory, CPU and processes to cgroup values, and updates them. Sources: Linux,
+//! `cgroup-v2.rst`, "Controllers", and `cgroup-v1/memory.rst`.
 
 use std::io;
 use std::path::Path;
@@ -8,7 +8,7 @@ use shoal_protocol::spec::Limits;
 
 use super::{is_unified, write};
 
-/// The time of which a container gets a quota, in microseconds.
+/// The CFS period to which a CPU quota refers, in microseconds.
 pub const CPU_PERIOD_MICROS: u64 = 100_000;
 
 /// Limits in the kernel's units; `None` stands for no limit.
@@ -22,7 +22,7 @@ pub struct CgroupLimits {
 }
 
 impl CgroupLimits {
-    /// Converts limits. `processes` holds if they have none for processes; 0 means no limit.
+    /// Converts limits. `processes` is the default for the pids limit; 0 means no limit.
     pub fn new(limits: &Limits, processes: u64) -> Self {
         let bound = |value: u128| (value > 0).then(|| i64::try_from(value).unwrap_or(i64::MAX));
         // The kernel refuses quotas under a millisecond.
@@ -34,7 +34,7 @@ impl CgroupLimits {
         }
     }
 
-    /// Changes the limits of a group that has `before`. After an error it has some of the new ones.
+    /// Changes the limits of a group from `before` to these. After an error, some of them may be applied.
     pub fn set(&self, before: &Self, group: &str) -> io::Result<()> {
         for (controller, file, value) in self.writes_from(before, is_unified()) {
             let path = Path::new("/sys/fs/cgroup").join(controller).join(group).join(file);
@@ -55,7 +55,7 @@ impl CgroupLimits {
         } else if self.memory != before.memory {
             writes.push(("memory", "memory.limit_in_bytes", text(self.memory, "-1")));
             writes.push(("memory", MEMORY_AND_SWAP, text(self.memory.map(|bytes| bytes.saturating_mul(2)), "-1")));
-            // The first limit may at no time be above the second.
+            // The memory limit must never exceed the limit on memory plus swap.
             if self.memory.unwrap_or(i64::MAX) > before.memory.unwrap_or(i64::MAX) {
                 writes.reverse();
             }

@@ -1,4 +1,4 @@
-//! Asks the supervisor of a container for its streams: the daemon's side of [`crate::embedded::supervisor::stdio::console`].
+//! Attaches to the streams of a container: the daemon's side of [`crate::embedded::supervisor::stdio::console`].
 
 use std::fs::File;
 use std::io;
@@ -15,17 +15,17 @@ use crate::embedded::bundle::BundleDir;
 use crate::embedded::process::fd_passing;
 use crate::embedded::supervisor::stdio::console::{AttachReply, MESSAGE_BYTES_MAX, socket_path};
 
-/// Time limit for the supervisor's answer.
+/// Timeout for the supervisor's reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A client that waits for a container to start: its wish, and where the supervisor's socket goes.
+/// A client that waits for a container to start: its options, and the channel for the socket to the supervisor.
 pub(crate) type PendingAttach = (Wish, oneshot::Sender<UnixStream>);
 
 pub(crate) async fn connect(directory: &BundleDir, options: Wish) -> io::Result<Attached> {
     read_reply(send_request(directory, options).await?).await
 }
 
-/// Sends a wish. A supervisor that has yet to start its container answers it before it reads any output.
+/// Sends an attach request. A supervisor that has not started its container yet replies before it reads any output.
 pub(crate) async fn send_request(directory: &BundleDir, options: Wish) -> io::Result<UnixStream> {
     let directory = File::open(&directory.0)?;
     let mut socket = UnixStream::connect(socket_path(&directory)).await?;
@@ -33,7 +33,7 @@ pub(crate) async fn send_request(directory: &BundleDir, options: Wish) -> io::Re
     Ok(socket)
 }
 
-/// Receives the answer to a wish.
+/// Reads the supervisor's reply to an attach request.
 pub(crate) async fn read_reply(socket: UnixStream) -> io::Result<Attached> {
     let mut text = [0; MESSAGE_BYTES_MAX];
     let reply = socket.async_io(Interest::READABLE, || fd_passing::receive(&socket, &mut text));

@@ -22,18 +22,18 @@ use crate::embedded::error::failed;
 use crate::embedded::prepare::resolve::clean_path;
 use crate::embedded::supervisor::rootfs::access::Root;
 
-/// Upper bound on the symbolic links on the way to a file. Source: Linux.
+/// Upper bound on the symbolic links in one path lookup. Source: Linux.
 const LINKS_MAX: usize = 40;
 
 const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY);
 const NO_FOLLOW: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW);
 
-/// A path as a user gives it.
+/// A path from a user's request.
 #[derive(Debug, PartialEq, Eq)]
 struct UserPath {
-    /// From the root on, without `.` and `..`.
+    /// Absolute, without `.` and `..`.
     path: PathBuf,
-    /// Its last name. `.` stands for the content of a directory.
+    /// Its last component. `.` stands for the content of a directory.
     name: String,
     /// True if it has to be a directory, or a link to one, which is followed.
     is_directory: bool,

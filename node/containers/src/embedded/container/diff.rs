@@ -1,8 +1,8 @@
-//! Reads a container's own files, for `docker diff`, `commit` and `export`.
+//! Compares a container's files with its image and archives them, for `docker diff`, `commit` and `export`.
 //!
-//! To find changes, this compares what the container sees with what it saw at first. Its writable layer alone would not
-//! tell: kernels note renamed directories and changed owners there in different ways. A file that nobody has changed is
-//! the same one in both views, with the same change time.
+//! Changes are found by comparing two overlay mounts, with and without the writable layer. Reading that layer alone is
+//! not enough, because kernels differ in how they record renamed directories and changed owners. An unchanged file has
+//! the same ctime in both mounts.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -22,12 +22,12 @@ const ENTRIES_MAX: usize = 1_000_000;
 /// Upper bound on the bytes of all paths that have changed.
 const PATHS_BYTES_MAX: usize = 128 << 20;
 
-/// What tells a file from another one, and from itself before a change.
+/// The metadata by which a changed file is detected.
 #[derive(Debug, PartialEq, Eq)]
 struct Fingerprint {
     mode: u32,
     owner: (u32, u32),
-    /// Its size, and the times of its last changes in nanoseconds.
+    /// Its size, and its ctime and mtime in nanoseconds.
     version: (i64, i64, i64),
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn write_all(directory: &BundleDir, bundle: &Bundle, out: impl Write)
     pack_directory(current_files(directory, bundle)?, Vec::new(), out).and_then(|()| ensure_not_removed(directory))
 }
 
-/// Fails if the container was removed, whose files vanish then as if it had deleted them.
+/// Fails if the container was removed meanwhile, which would look as if it had deleted its files.
 fn ensure_not_removed(directory: &BundleDir) -> io::Result<()> {
     if directory.0.exists() { Ok(()) } else { Err(io::Error::other("the container was removed meanwhile")) }
 }
@@ -97,7 +97,7 @@ fn change(path: &[u8], before: Option<&Fingerprint>, after: Option<&Fingerprint>
         (None, _) => Some(ChangeKind::Added),
         (_, None) => Some(ChangeKind::Deleted),
         (Some(before), Some(after)) => {
-            // Places are made in `/etc`, whose times so differ in every container.
+            // The init layer writes to `/etc`, so its times differ in every container.
             let is_same_version = before.version == after.version || path == b"etc";
             let is_same = is_same_version && (before.mode, before.owner) == (after.mode, after.owner);
             (!is_same).then_some(ChangeKind::Modified)
@@ -105,7 +105,7 @@ fn change(path: &[u8], before: Option<&Fingerprint>, after: Option<&Fingerprint>
     }
 }
 
-/// Returns the entries of a directory by name; none if something else has this path, or nothing.
+/// Returns the entries of a directory by name; none if the path is missing or is not a directory.
 fn entries(root: &OwnedFd, path: &[u8]) -> io::Result<BTreeMap<Vec<u8>, Fingerprint>> {
     let mut entries = BTreeMap::new();
     let directory = match open_beneath(root, path) {

@@ -1,5 +1,5 @@
-//! Runs additional programs in containers. For each one a process enters the container (see
-//! [`crate::embedded::supervisor::exec`]). It lives as long as the program does, and ends with the same exit code.
+//! The daemon's side of `docker exec`. For each program a helper process enters the container (see
+//! [`crate::embedded::supervisor::exec`]). It lives as long as the program, and exits with the same code.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -21,7 +21,7 @@ use crate::embedded::process::{fd_passing, sealed_exe};
 use crate::embedded::supervisor::exec::SUBCOMMAND;
 use crate::embedded::{EmbeddedDriver, cgroup};
 
-/// Exit code of a program whose own one is unknown: that of a killed process.
+/// Exit code if the real one is unknown: 128 + SIGKILL.
 const UNKNOWN_CODE: i32 = 137;
 
 impl EmbeddedDriver {
@@ -75,7 +75,7 @@ async fn handshake(socket: std::os::unix::net::UnixStream, program: &Program) ->
     let mut text = vec![0; REPLY_BYTES_MAX];
     let (count, streams) = socket.async_io(Interest::READABLE, || fd_passing::receive(&socket, &mut text)).await?;
     if count == 0 {
-        return Err(io::Error::other("the process that enters the container has ended"));
+        return Err(io::Error::other("the exec helper exited without a reply"));
     }
     Ok((serde_json::from_slice(&text[..count])?, streams))
 }

@@ -8,7 +8,7 @@ use shoal_control::task::health::{HealthStatus, Policy};
 use crate::driver::HealthReport;
 use crate::embedded::bundle::{BundleDir, HealthRecord};
 
-/// Number of times that the results are read between two checks, with bounds on the pause between two reads.
+/// Number of polls between two checks, and the bounds on the polling interval.
 const POLLS_PER_CHECK: u32 = 8;
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);

@@ -20,7 +20,7 @@ use crate::embedded::process::sealed_exe;
 use crate::embedded::supervisor::SUBCOMMAND;
 use crate::embedded::supervisor::network::etc_files;
 
-/// Time limit for a supervisor to start its container.
+/// Timeout for a supervisor to start its container.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl EmbeddedDriver {
@@ -53,7 +53,7 @@ impl EmbeddedDriver {
         if result.is_err() {
             let _ = child.start_kill();
         }
-        // This collects its exit status while the daemon lives. After that, the init system does.
+        // This reaps the supervisor while the daemon runs. Afterwards the init system does.
         tokio::spawn(async move { child.wait().await });
         result
     }

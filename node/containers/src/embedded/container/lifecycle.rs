@@ -1,4 +1,4 @@
-//! The life cycle of a container: its present state, and how it is killed and removed.
+//! Reads the run state of a container from its files, and stops, kills and removes it.
 
 use std::fs;
 use std::io;
@@ -18,7 +18,7 @@ use crate::embedded::error::failed;
 use crate::embedded::network::Network;
 use crate::embedded::{cgroup, process};
 
-/// Time limit for the kernel to end killed processes.
+/// Timeout for the kernel to end killed processes.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Exit code of a container that was killed: 128 + SIGKILL.
 pub const KILLED_CODE: i32 = 137;
@@ -27,9 +27,9 @@ pub const KILLED_CODE: i32 = 137;
 pub enum RunState {
     /// The container was never started.
     Created,
-    /// Started, and its supervisor lives.
+    /// Started, and its supervisor runs.
     Running(ProcessState),
-    /// Ended, with the recorded result.
+    /// Exited, with the recorded result.
     Exited(ExitRecord),
 }
 
@@ -44,11 +44,11 @@ impl RunState {
 }
 
 /// Returns the state of a container. If its supervisor was killed or its records are damaged, kills the container and
-/// records its end. Its files stay.
+/// records its exit. Its files stay.
 pub fn read_state(directory: &BundleDir) -> io::Result<RunState> {
     match read_records(directory) {
         Err(error) if is_corrupt(&error) => {
-            tracing::error!(%error, "a record of a container is damaged; the container is ended");
+            tracing::error!(%error, "failed to read the state of a container; killing it");
             kill_unsupervised(directory, &format!("a record of the container was damaged: {error}"))
         }
         state => state,
@@ -63,7 +63,7 @@ fn read_records(directory: &BundleDir) -> io::Result<RunState> {
     if state.supervisor.is_alive()? {
         return Ok(RunState::Running(state));
     }
-    // The supervisor may have recorded the end after the first look.
+    // The supervisor may have recorded the exit since the first read.
     if let Some(exit) = directory.exit()? {
         return Ok(RunState::Exited(exit));
     }
@@ -73,17 +73,17 @@ fn read_records(directory: &BundleDir) -> io::Result<RunState> {
 
 fn kill_unsupervised(directory: &BundleDir, reason: &str) -> io::Result<RunState> {
     cgroup::kill(&directory.bundle()?.cgroup)?;
-    // A container that has filled the disk has to be removable all the more.
+    // A container must stay removable when the disk is full.
     let unrecorded = |error| ExitRecord {
         code: KILLED_CODE,
-        error: format!("its end was not recorded: {error}"),
+        error: format!("failed to record the exit: {error}"),
         ended: wall_now(),
     };
     let record = directory.write_exit(KILLED_CODE, reason);
     Ok(RunState::Exited(record.unwrap_or_else(unrecorded)))
 }
 
-/// Asks a running container to end with its stop signal, and kills it when its grace is over.
+/// Sends a running container its stop signal, and kills it after its stop timeout.
 pub async fn stop(bundle: &Bundle, state: &ProcessState) -> Result<(), DriverError> {
     let what = "failed to stop container";
     state.container.signal(process::signal(bundle.stop_signal)).map_err(failed(what))?;
@@ -94,7 +94,7 @@ pub async fn stop(bundle: &Bundle, state: &ProcessState) -> Result<(), DriverErr
     kill(bundle, state).await
 }
 
-/// Kills a running container, and waits until its supervisor has recorded the end.
+/// Kills a running container, and waits until its supervisor has recorded the exit.
 pub async fn kill(bundle: &Bundle, state: &ProcessState) -> Result<(), DriverError> {
     let what = "failed to kill container";
     cgroup::kill(&bundle.cgroup).map_err(failed(what))?;
@@ -113,7 +113,7 @@ pub async fn remove_container(
 ) -> Result<bool, DriverError> {
     let what = "failed to remove container";
     if let Ok(bundle) = directory.bundle() {
-        // An unreadable state does not matter, because every process is in the control group.
+        // An unreadable state does not matter, because every process is in the cgroup.
         if let Ok(RunState::Running(state)) = read_state(directory) {
             kill(&bundle, &state).await?;
         }
@@ -130,7 +130,7 @@ pub async fn remove_files(directory: &BundleDir, pending_deletes: &PendingDelete
     let what = "failed to remove container";
     let path = &directory.0;
     let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-    // The directory is renamed first, so that half a container is not taken for a whole one.
+    // The directory is renamed first, so that a partly deleted container is never listed.
     let trash = path.with_file_name(format!("removed-{}", name.trim_start_matches("removed-")));
     match fs::rename(path, &trash) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -139,7 +139,7 @@ pub async fn remove_files(directory: &BundleDir, pending_deletes: &PendingDelete
     }
 }
 
-/// Directories of removed containers that could not be deleted with them. No caller waits for that.
+/// Directories of removed containers whose deletion failed and is retried later.
 #[derive(Clone, Default)]
 pub struct PendingDeletes(Arc<Mutex<Vec<PathBuf>>>);
 
@@ -162,7 +162,7 @@ impl PendingDeletes {
     }
 }
 
-/// Returns the process IDs of the supervisors that live.
+/// Returns the process IDs of the running supervisors.
 pub fn supervisors(containers: &Path) -> io::Result<Vec<u32>> {
     let states = bundle::list(containers)?.into_iter().filter_map(|(directory, _)| directory.state().ok()?);
     Ok(states.filter(|state| state.supervisor.is_alive().unwrap_or(false)).map(|state| state.supervisor.pid).collect())

@@ -1,4 +1,4 @@
-//! Reads a container's output, which its supervisor has stored, and follows it while more is written.
+//! Reads and follows the log files that a container's supervisor writes.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -21,7 +21,7 @@ const STAMPED_BYTES_MAX: usize = LINE_BYTES_MAX + 40;
 /// Number of lines that are read at a time.
 const BATCH_LINES: usize = 256;
 
-/// Interval between two looks for new lines in files that are followed.
+/// Polling interval for new lines in files that are followed.
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Streams the output in `directory`. A stream that follows ends after everything was read that was written before
@@ -44,7 +44,7 @@ pub async fn stream(
                 return Some((Ok(line), state));
             }
             let mut reader = state.reader.take()?;
-            // Asked before reading, so that everything written before the end is read after it.
+            // This is checked before reading, so that no line written before the exit is missed.
             let is_last = !query.follow || (state.has_ended)();
             let read = tokio::task::spawn_blocking(move || reader.batch().map(|lines| (lines, reader))).await;
             match read.map_err(io::Error::from).flatten() {
@@ -192,8 +192,8 @@ impl Lines {
         }
     }
 
-    /// Opens the files that were begun since the newest known one. Returns true if there are any. The present file may
-    /// then have grown until it was renamed, and has to be read once more.
+    /// Opens the files that were created after the newest known one, and returns true if there are any. The current
+    /// file may then have grown before its rotation, and has to be read once more.
     fn open_newer(&mut self) -> io::Result<bool> {
         let mut newer: VecDeque<(u64, File)> = VecDeque::new();
         // Newest first: a file that is renamed meanwhile is then met twice instead of missed.

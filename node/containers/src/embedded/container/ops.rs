@@ -1,4 +1,4 @@
-//! Carries out what users do to a container by hand.
+//! Implements [`ByHand`]: `cp`, `diff`, `export`, `attach`, `kill`, `pause`, `stop` and `wait` for one container.
 
 use std::io;
 use std::time::Duration;
@@ -20,10 +20,10 @@ use crate::embedded::process::{self, parse_signal};
 use crate::embedded::storage::Storage;
 use crate::embedded::supervisor::rootfs::access::{Root, with_root, with_writable_root};
 
-/// Time between two looks at a container that has yet to start, or to be removed.
+/// Polling interval while a client waits for a container to start or to be removed.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Time in which a supervisor that is ending does so.
+/// Timeout for a supervisor to exit.
 const SUPERVISOR_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[async_trait]
@@ -75,7 +75,7 @@ impl ByHand for Storage {
         match attach::connect(&container.0, options).await {
             Ok(attached) => Ok(attached),
             Err(error) => {
-                // The supervisor stops answering a moment before it records the container's end.
+                // The supervisor stops answering a moment before it records the container's exit.
                 state.supervisor.exits_within(SUPERVISOR_EXIT_TIMEOUT).await.map_err(failed(what))?;
                 require_running(&container)?;
                 let too_old = "an earlier version of shoal has started this container: restart its service";
@@ -118,7 +118,7 @@ impl ByHand for Storage {
         else {
             return Ok(());
         };
-        // The container is killed after its grace, even if the client no longer waits.
+        // The container is killed after its stop timeout even if the client has disconnected.
         tokio::spawn(async move { lifecycle::stop(&bundle, &state).await })
             .await
             .map_err(failed("failed to stop container"))?
@@ -126,7 +126,8 @@ impl ByHand for Storage {
 
     async fn remove_left(&self, task: TaskId, volumes: bool) -> Result<(), DriverError> {
         let container = self.bundle(task)?;
-        // Leaving the cluster has stopped all. So the daemon is ending, and the container goes on without it.
+        // Leaving a cluster stops all containers. If this one runs, the daemon is shutting down and the container
+        // outlives it.
         if require_running(&container).is_ok() {
             return Err(DriverError::Refused(
                 "the container is running, and the daemon is not ready: try again".into(),
@@ -163,10 +164,10 @@ impl ByHand for Storage {
 }
 
 impl Storage {
-    /// Removes the anonymous volumes of a container that is gone, if a user asks for it or it removes itself.
+    /// Removes the anonymous volumes of a removed container, on request or if it was created with `--rm`.
     pub(crate) async fn remove_anonymous_volumes(&self, record: &Standing, is_requested: bool) {
         for volume in record.anonymous.iter().filter(|_| is_requested || record.settings.removes_itself) {
-            // One that another container has stays.
+            // A volume that another container uses stays.
             if let Err(error) = self.remove_volume(volume).await {
                 tracing::warn!(volume, %error, "failed to remove the volume of a container");
             }

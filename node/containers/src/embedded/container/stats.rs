@@ -57,7 +57,7 @@ impl EmbeddedDriver {
     }
 }
 
-/// Returns the error for a container that does not run, in Docker's words.
+/// Returns the error for a container that does not run, with Docker's message.
 fn not_running(container: &str) -> DriverError {
     DriverError::Refused(format!("Container {container} is not running"))
 }

@@ -1,4 +1,4 @@
-//! Lists the processes of a container by the machine's `ps`. Source: moby, `daemon/top_unix.go`.
+//! Implements `docker top` with the host's `ps`. Source: moby, `daemon/top_unix.go`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use crate::driver::{DriverError, Processes};
 use crate::embedded::error::failed;
 
-/// Time limit for `ps`.
+/// Timeout for `ps`.
 const PS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default arguments of `ps`.
 const PS_ARGS: &str = "-ef";

@@ -1,5 +1,4 @@
-//! Ends a container that has written more than the operator allows, so that it does not fill the disk of its
-//! neighbours.
+//! Enforces the limit on a container's writable layer, so that one container cannot fill the node's disk.
 //!
 //! Its own files count, not its volumes or its output. File systems enforce such a limit only if they were made and
 //! mounted for it, so the files are measured again and again, as Kubernetes does for ephemeral storage. A container can
@@ -18,9 +17,9 @@ use crate::driver::volumes::tree_bytes;
 use crate::embedded::bundle::{Bundle, BundleDir, ProcessState};
 use crate::embedded::error::blocking;
 
-/// Shortest pause between two measurements.
+/// Shortest interval between two measurements.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// A pause is at least this many times as long as the last measurement, so that many files cost no more than few.
+/// The interval is at least this multiple of the last measurement's duration, which bounds the load.
 const INTERVAL_FACTOR: u32 = 50;
 
 /// Returns once the files of a container take more than `limit_bytes`; never if that is 0.
@@ -36,14 +35,14 @@ pub async fn exceeded(directory: &BundleDir, limit_bytes: u64) {
         match blocking("failed to measure the files of a container", move || tree_bytes(&files)).await {
             Ok(bytes) if bytes > limit_bytes => return,
             Ok(_) => {}
-            Err(error) => tracing::debug!(?error, "the files of a container are measured again later"),
+            Err(error) => tracing::debug!(?error, "failed to measure a writable layer; retrying later"),
         }
         took = started.elapsed();
     }
 }
 
-/// Kills a container, removes what it has written, and records why it ended. Ended containers are kept for their
-/// output, so the files of several would else add up to more than the limit.
+/// Kills a container, empties its writable layer, and records why. Exited containers are kept for their logs, so their
+/// layers would otherwise add up to more than the limit.
 pub async fn enforce(
     directory: &BundleDir,
     bundle: &Bundle,

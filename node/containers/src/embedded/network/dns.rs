@@ -1,5 +1,5 @@
-//! Names for containers in none of the cluster's networks, where only the machine itself reaches its DNS servers: on
-//! its loopback interface, as with dnsmasq or unbound, or at IPv6 addresses.
+//! A DNS forwarder for containers that are in no network, on hosts whose DNS servers containers cannot reach: those on
+//! the loopback interface, such as dnsmasq or unbound, or at IPv6 addresses.
 
 use shoal_network::overlay::answer_outsider;
 use std::io;
@@ -8,8 +8,8 @@ use crate::embedded::bundle::{Bundle, BundleDir};
 use crate::embedded::process::ProcessId;
 use crate::embedded::supervisor::network::etc_files::uses_daemon_dns;
 
-/// Starts a DNS server in the network namespace of a container if the container asks there. The server ends with the
-/// container's supervisor.
+/// Starts a DNS server in the network namespace of a container if its `resolv.conf` points there. The server stops when
+/// the container's supervisor exits.
 pub async fn serve(directory: &BundleDir, bundle: &Bundle, supervisor: u32) -> io::Result<()> {
     if !uses_daemon_dns(&directory.0, &bundle.plan) {
         return Ok(());
@@ -17,7 +17,7 @@ pub async fn serve(directory: &BundleDir, bundle: &Bundle, supervisor: u32) -> i
     let (supervisor, server) = (ProcessId::from_pid(supervisor)?, answer_outsider(supervisor).await?);
     tokio::spawn(async move {
         if let Err(error) = supervisor.exited().await {
-            tracing::warn!(%error, "failed to wait for the end of a container; it finds no names any more");
+            tracing::warn!(%error, "failed to wait for a container to exit; stopping its DNS server");
         }
         drop(server);
     });

@@ -1,7 +1,7 @@
-//! Finds a firewall that refuses the packets of containers in a table of its own.
+//! Detects a host firewall that drops the packets of containers in its own nftables table.
 //!
-//! A packet has to pass every table of nftables, so no rule of this node helps there. Such a table is the operator's or
-//! firewalld's, which takes no changes from others. So it is named, with the remedy, and left as it is.
+//! A packet has to pass every table, so no rule of this node can override it. Such a table belongs to the operator, or
+//! to firewalld, which accepts no changes from others. So it is only reported, with a remedy.
 
 use shoal_network::kernel::nft;
 
@@ -10,7 +10,7 @@ const FIREWALLD: &str = "inet firewalld";
 /// Upper bound on the tables whose rules are read.
 const TABLES_MAX: usize = 4;
 
-/// Returns a text for the operator if a firewall seems to keep containers from other machines.
+/// Returns a warning if a firewall seems to block traffic from containers to other hosts.
 pub(super) async fn find_problem() -> Option<String> {
     let chains = nft("list chains\n").await.ok()?;
     for table in strict_tables(&chains).into_iter().take(TABLES_MAX) {

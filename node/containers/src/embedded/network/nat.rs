@@ -1,19 +1,17 @@
-//! The connection between a node's containers and other machines.
+//! NAT and forwarding between a node's containers and other hosts, with nftables.
 //!
-//! With packet rules, containers reach other networks under the host's address, and only answers reach them. For that
-//! the host has to forward packets. If it did not forward any before, it then forwards only those of containers, unless
-//! other programs add rules for theirs: the chain `FORWARD`, where iptables and other engines put their rules, gets the
-//! policy `drop`, as Docker Engine sets it.
+//! Outgoing traffic is masqueraded, and only replies come back in. This needs IP forwarding. If that was off before,
+//! the shared chain `FORWARD` gets the policy `drop`, as with Docker Engine. The host then forwards only the packets of
+//! containers, and those for which other programs add rules.
 //!
 //! Containers of Docker Engine on this machine have bridges of their own. As between the engine's own networks, only
 //! their published ports are reached.
 //!
-//! The ingress may connect to a container from the address of a client on another machine. What the container answers
-//! would leave this machine; a mark leads it to the ingress. The kernel finds by itself which packets belong to such
-//! connections.
+//! As a transparent proxy, the ingress connects to a container from the address of a remote client. The replies would
+//! leave this host, so a firewall mark routes them to the ingress. The kernel's socket match finds these packets.
 //!
-//! If packet rules cannot be set, the host does not forward packets of containers. They reach the host and each other,
-//! and only the host has a route to them.
+//! If nftables rules cannot be set, the host does not forward packets of containers. They reach the host and each
+//! other, and only the host has a route to them.
 
 use std::fs;
 use std::io;
@@ -37,7 +35,7 @@ use super::{Addresses, NODE_PREFIX, Network, bridge_name, firewall, table_name};
 /// The kernel's setting for forwarding packets between networks.
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 
-/// Interval at which the packet rules are checked even if nobody has told of a change.
+/// Interval at which the rules are checked even without a change notification.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Number of the routing table for all packets.
@@ -46,11 +44,11 @@ const MAIN_TABLE: u32 = 254;
 /// Number of the routing table for packets of the host itself. It is arbitrary, but the same for all nodes of a host.
 const HOST_ONLY_TABLE: u32 = 2377;
 
-/// Pause after the rules could not be set.
+/// Delay after a failure to set the rules.
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 
-/// Mark of the packets by which containers answer clients on other machines, and number of the routing table for these.
-/// It is arbitrary, but the same for all nodes of a host.
+/// Firewall mark of replies to transparent sockets, and the number of their routing table. It is arbitrary, but the
+/// same for all nodes of a host.
 const REPLY_MARK: u32 = 2378;
 
 /// Whose packets the machine forwards.
@@ -62,7 +60,7 @@ pub(super) enum Forwarding {
     Unrestricted,
 }
 
-/// The state of the machine as far as containers need it to reach other networks.
+/// The forwarding setting and the rules that were found on the host.
 struct HostState {
     is_forwarding: bool,
     forwarding: Forwarding,
@@ -74,7 +72,7 @@ struct HostState {
 }
 
 impl Network {
-    /// Connects the containers to other networks if packet rules can be set, and isolates them if not. Returns the
+    /// Connects the containers to other networks if nftables rules can be set, and isolates them if not. Returns the
     /// reason for isolating them.
     pub(super) async fn set_up_nat(&self) -> io::Result<Option<String>> {
         let mut forwarding = self.forwarding.lock().await;
@@ -88,14 +86,15 @@ impl Network {
             unless(EEXIST, rule.priority(HOST_ONLY_TABLE).action(RuleAction::ToTable).execute().await)?;
             self.move_route(MAIN_TABLE, HOST_ONLY_TABLE).await
         };
-        let both =
-            |other| format!("neither packet rules ({error}) nor routes ({other}) keep other machines from containers");
+        let both = |other| {
+            format!("failed to isolate containers from other hosts with nftables ({error}) or routes ({other})")
+        };
         isolate.await.map_err(|other| io::Error::other(both(other)))?;
         Ok(Some(format!("containers of this node reach no other networks: {error}")))
     }
 
-    /// Connects the containers to other networks again whenever another program has cut them off, for example by
-    /// loading the machine's firewall. Ends with the network.
+    /// Restores the rules whenever another program removes them, for example by reloading the firewall. Stops when the
+    /// network is dropped.
     pub(crate) fn keep_rules(network: &Arc<Self>) {
         let network = Arc::downgrade(network);
         let mut rules = RuleChanges::of_packet_rules();
@@ -104,7 +103,7 @@ impl Network {
             let mut due = Instant::now() + CHECK_INTERVAL;
             let mut is_healthy = true;
             loop {
-                // An attempt that fails half way is a change too, and must not cause the next one at once.
+                // A failed attempt causes notifications too, which must not trigger a retry at once.
                 let needs_check = tokio::select! {
                     () = sleep_until(due) => true,
                     () = rules.changed(), if is_healthy => true,
@@ -115,7 +114,7 @@ impl Network {
                     is_healthy = network.restore_rules().await;
                     due = Instant::now() + if is_healthy { CHECK_INTERVAL } else { RETRY_AFTER };
                 }
-                // Setting the routing rule again costs less than a look at it.
+                // Adding the routing rule again is cheaper than checking for it.
                 if network.is_transparent.load(Ordering::Relaxed) && network.add_return_route().await.is_err() {
                     due = due.min(Instant::now() + RETRY_AFTER);
                 }
@@ -123,7 +122,7 @@ impl Network {
         });
     }
 
-    /// Sets the packet rules again that are missing. Returns whether all are there.
+    /// Restores missing rules. Returns false if that failed.
     async fn restore_rules(&self) -> bool {
         let mut forwarding = self.forwarding.lock().await;
         if forwarding.is_none() {
@@ -157,8 +156,8 @@ impl Network {
         Ok(())
     }
 
-    /// Has packets with the mark of answers delivered on this machine, wherever they are for. Other programs may have
-    /// changed that.
+    /// Routes packets with [`REPLY_MARK`] to this host, whatever their destination. Idempotent, because other programs
+    /// may remove the route.
     async fn add_return_route(&self) -> io::Result<()> {
         let rule = self.handle.rule().add().v4().fw_mark(REPLY_MARK).table_id(REPLY_MARK).priority(REPLY_MARK);
         unless(EEXIST, rule.action(RuleAction::ToTable).execute().await)?;
@@ -174,14 +173,14 @@ impl Network {
         let _ = self.handle.route().del(return_route()).execute().await;
     }
 
-    /// Removes the node's packet rules.
+    /// Removes the node's nftables rules.
     pub(super) async fn remove_rules(&self) -> io::Result<()> {
         *self.forwarding.lock().await = None;
         self.is_transparent.store(false, Ordering::Relaxed);
         nft(&delete_table(&table_name(self.node))).await.map(|_| ())
     }
 
-    /// Looks at the machine. `before` is whose packets it forwarded when this was last known.
+    /// Reads the state of the host. `before` is the last known forwarding mode.
     async fn inspect_host(&self, before: Option<Forwarding>) -> io::Result<HostState> {
         let is_forwarding = is_forwarding()?;
         let own = listing(nft(&format!("list table {} {}\n", family(), table_name(self.node))).await)?;
@@ -199,7 +198,7 @@ impl Network {
         Ok(HostState { is_forwarding, forwarding, has_own_rules, docker_bridges, shared_rules })
     }
 
-    /// Sets the packet rules, and only then turns on forwarding.
+    /// Sets the nftables rules, and only then turns on forwarding.
     async fn forward(&self, host: HostState) -> io::Result<Forwarding> {
         let rules = |extra_chain: &str| {
             let table = table_name(self.node);
@@ -213,7 +212,7 @@ impl Network {
         // The routing rule slows down every packet of the machine, so it is set only where it is of use.
         let transparent = if self.has_host_ports { Some(transparent.await) } else { None };
         if let Some(Err(error)) = &transparent {
-            tracing::warn!(%error, "tasks do not see the clients of their ports in host mode: the kernel lacks something for it");
+            tracing::warn!(%error, "failed to set up transparent proxying; tasks will not see client addresses on ports in host mode");
         }
         let is_transparent = matches!(transparent, Some(Ok(())));
         if !is_transparent {
@@ -254,7 +253,7 @@ impl Network {
     }
 }
 
-/// Returns the route by which packets for any address stay on this machine.
+/// Returns the route that delivers packets for any address locally.
 fn return_route() -> RouteMessage {
     const LOOPBACK: u32 = 1;
     let route = RouteMessageBuilder::<Ipv4Addr>::new().table_id(REPLY_MARK).output_interface(LOOPBACK);
@@ -272,7 +271,7 @@ fn is_forwarding() -> io::Result<bool> {
     Ok(fs::read_to_string(FORWARDING)?.trim() != "0")
 }
 
-/// Returns the family of packet rules that covers everything that this kernel forwards: `inet` needs IPv6.
+/// Returns the family of nftables rules that covers everything that this kernel forwards: `inet` needs IPv6.
 fn family() -> &'static str {
     if has_ipv6() { "inet" } else { "ip" }
 }
@@ -283,7 +282,7 @@ fn delete_table(table: &str) -> String {
     families.iter().map(|family| format!("table {family} {table}\ndelete table {family} {table}\n")).collect()
 }
 
-/// Returns the chain that marks what containers answer to connections of the ingress from other machines' addresses.
+/// Returns the chain that marks the replies of containers to the transparent sockets of the ingress.
 fn reply_chain(bridge: &str) -> String {
     format!(
         "chain answers {{ type filter hook prerouting priority -150; policy accept;\n\
@@ -291,17 +290,17 @@ fn reply_chain(bridge: &str) -> String {
     )
 }
 
-/// Returns true if Docker Engine made the bridge: by default, or for a network, with a part of its identifier.
+/// Returns true for the bridges of Docker Engine: the default ones, and those named after a network's short ID.
 fn is_docker_bridge(bridge: &str) -> bool {
     let is_part = |part: &str| part.len() == 12 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
     ["docker0", "docker_gwbridge"].contains(&bridge) || bridge.strip_prefix("br-").is_some_and(is_part)
 }
 
-/// Returns the commands that replace the node's own rules. `extra_chain` is a further chain.
+/// Returns the commands that replace the node's own table.
 fn own_rules(table: &str, bridge: &str, subnet: Subnet, extra_chain: &str, docker_bridges: &[String]) -> String {
     let before = delete_table(table);
     let family = family();
-    // The engine leads what comes for a published port to its container.
+    // Docker Engine forwards its published ports by DNAT.
     let to_docker: String = docker_bridges
         .iter()
         .map(|other| {

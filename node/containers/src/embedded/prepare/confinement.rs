@@ -1,8 +1,7 @@
-//! What this machine adds to the restrictions of every container: its profile of AppArmor, where the kernel has that,
-//! and a limit on processes.
+//! The restrictions that the host adds to every container: an AppArmor profile, if the kernel supports it, and a
+//! default pids limit.
 //!
-//! A container that may administer the system (`CAP_SYS_ADMIN`) has no profile, as that would refuse the mounts for
-//! which it has the capability.
+//! A container with `CAP_SYS_ADMIN` gets no profile, because the profile would deny its mounts.
 
 use std::fs;
 use std::io;
@@ -19,8 +18,8 @@ use crate::embedded::supervisor::security::capabilities;
 /// Name of the profile, as `/proc/PID/attr/current` shows it.
 const NAME: &str = "shoal-container";
 
-/// The profile. The kernel's files are named by what may be written: those of processes, and control groups, which some
-/// containers are given.
+/// The profile. Of the kernel's files it allows writes only to those of processes and to cgroups, which some containers
+/// mount.
 const PROFILE: &str = include_str!("confinement/profile");
 
 /// Timeout for compiling the profile.
@@ -45,7 +44,7 @@ impl Confinement {
         let profile = match load_profile(data_dir).await {
             Ok(is_loaded) => is_loaded.then(|| NAME.to_owned()),
             Err(error) => {
-                tracing::warn!(%error, "containers run without a profile of AppArmor; install the package apparmor");
+                tracing::warn!(%error, "failed to load the AppArmor profile, so containers run without it; install the package apparmor");
                 None
             }
         };

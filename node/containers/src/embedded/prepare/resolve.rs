@@ -26,8 +26,8 @@ use crate::embedded::volumes;
 /// Upper bound on a host name in bytes, set by the kernel.
 const HOSTNAME_BYTES_MAX: usize = 64;
 
-/// Resolves a plan, but for the address. Fails with `Refused` if the image is not for this node, and with `Invalid` if
-/// the settings cannot work on any node.
+/// Resolves everything in a plan except the address. Fails with `Refused` if the image is for another platform, and
+/// with `Invalid` if the settings cannot work on any node.
 pub fn resolve(
     plan: &ContainerPlan,
     image: &Image,
@@ -36,7 +36,7 @@ pub fn resolve(
 ) -> Result<Bundle, DriverError> {
     let os = image.config.os.as_str();
     let architecture = image.config.architecture.as_str();
-    // Tools that put images together from archives name neither.
+    // Tools that build images from archives leave both empty.
     if !["", "linux"].contains(&os) || !["", platform_architecture()].contains(&architecture) {
         let native = platform_architecture();
         return Err(DriverError::Refused(format!(
@@ -107,8 +107,7 @@ pub fn resolve(
     })
 }
 
-/// Returns the number of the signal that asks the container to end. As with Docker, one of the image that does not
-/// exist is passed over.
+/// Returns the number of the stop signal. As with Docker, an invalid one in the image is ignored.
 fn stop_signal(requested: &str, from_image: Option<&str>) -> Result<i32, DriverError> {
     match requested {
         "" => Ok(from_image.and_then(parse_signal).unwrap_or(libc::SIGTERM)),
@@ -125,11 +124,10 @@ fn directory(dir: &str) -> Result<String, DriverError> {
     Ok(clean_path(dir).to_string_lossy().into_owned())
 }
 
-/// Returns mounts of unnamed volumes for the directories that an image declares as such.
+/// Returns anonymous volumes for the image's `VOLUME` directories.
 ///
-/// Directories below a mount of the service have none, unlike with Docker, which hides this part of the service's
-/// volume behind an unnamed one that ends with the task. Data would be lost with each update. The container's own file
-/// systems have none either.
+/// Directories below a mount of the service get none. Docker hides that part of the service's volume behind an
+/// anonymous one, so its data is lost with each update. `/dev`, `/proc` and `/sys` get none either.
 fn image_volumes(declared: impl Iterator<Item = String>, mounts: &[Mount]) -> Vec<Mount> {
     let targets = mounts.iter().map(|mount| mount.target.as_str()).chain(["/dev", "/proc", "/sys"]);
     let is_covered = |path: &Path| targets.clone().any(|target| path.starts_with(target));
@@ -177,7 +175,7 @@ fn arguments(plan: &ContainerPlan, entrypoint: Option<Vec<String>>, cmd: Option<
         (plan.spec.command.clone(), Vec::new())
     };
     let args = if plan.spec.args.is_empty() { default_args } else { plan.spec.args.clone() };
-    // An empty word in place of the program removes the image's.
+    // An empty string as the command clears the image's entrypoint.
     let program = if program == [""] { Vec::new() } else { program };
     program.into_iter().chain(args).collect()
 }
@@ -212,7 +210,7 @@ fn environment(hostname: &str, image: &[String], requested: &[String]) -> Vec<St
         }
     }
     let mut env: Vec<String> = env.into_iter().flatten().collect();
-    // The supervisor sets it where it is missing, to what the container's database of users says.
+    // The supervisor takes a missing `HOME` from the container's `/etc/passwd`.
     env.retain(|variable| variable != "HOME=");
     env
 }
@@ -225,7 +223,7 @@ mod tests {
         texts.iter().map(|text| (*text).to_owned()).collect()
     }
 
-    /// An image may have as many as fit into its configuration, and other containers of the node wait meanwhile.
+    /// An image may have as many variables as fit into its configuration, and they are merged under a node-wide lock.
     ///
     /// Guards against CVE-2026-47262: an image's text costs the daemon its time.
     #[test]

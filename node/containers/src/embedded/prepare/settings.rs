@@ -35,9 +35,9 @@ pub const LOG_FILES_MAX: usize = 100;
 /// The limits for a container's stored output. They apply to each of its streams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLimits {
-    /// Size in bytes from which the next file is begun.
+    /// Size in bytes at which the file is rotated.
     pub file_bytes: u64,
-    /// Number of files, including the present one; the oldest is removed. With 0, no output is stored.
+    /// Number of files, including the current one; the oldest is removed. With 0, no output is stored.
     pub files: usize,
 }
 
@@ -94,7 +94,7 @@ pub fn init(plan: &ContainerPlan) -> Result<Option<PathBuf>, DriverError> {
     }
 }
 
-/// Returns true if a file is a program that needs no loader, because a container may lack that. Source: elf(5).
+/// Returns true for a statically linked program. A container may have no dynamic loader. Source: elf(5).
 fn is_static(path: &Path) -> bool {
     const INTERPRETER: u32 = 3;
     let Ok(program) = fs::read(path) else { return false };

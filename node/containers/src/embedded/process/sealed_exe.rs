@@ -1,9 +1,9 @@
-//! The program from which processes enter containers: a copy of `shoald` in memory that cannot be changed.
+//! A sealed copy of `shoald` in a memfd, from which all processes run that enter containers.
 //!
 //! A container can open the program of every process that it sees (`/proc/PID/exe`), and write to it once no process
 //! executes it (CVE-2019-5736). So supervisors and health checks never run from the file on disk.
 //!
-//! One copy serves all containers. Supervisors run health checks from their own copy, even if the daemon has ended or
+//! One copy serves all containers. Supervisors run health checks from their own copy, even if the daemon has exited or
 //! its file has changed. A restarted daemon uses the copy of a supervisor if that is the same program.
 
 use std::fs::File;

@@ -1,4 +1,4 @@
-//! Carries out what users ask of standalone containers.
+//! The commands for standalone containers: start, stop, restart, kill, remove, update, wait and attach.
 
 use std::sync::Arc;
 
@@ -50,7 +50,7 @@ impl Keeper for EmbeddedDriver {
         bundle.plan.stop_grace = options.grace.unwrap_or(bundle.plan.stop_grace);
         let Some(state) = self.begin_stop(&container).await? else { return Ok(false) };
         self.standalone.emit_event(&container, "kill", &[("signal", bundle.stop_signal.to_string())]);
-        // Not in its turn, so that another client can kill it during its grace.
+        // The container's lock is not held, so that `kill` works during the stop timeout.
         lifecycle::stop(&bundle, &state).await?;
         self.await_cleanup(&container).await?;
         self.standalone.emit_event(&container, "stop", &[]);
@@ -151,7 +151,7 @@ impl Keeper for EmbeddedDriver {
         locked.pending_attaches.retain(|(_, client)| !client.is_closed());
         if locked.pending_attaches.len() >= PENDING_ATTACHES_MAX {
             return Err(DriverError::Refused(format!(
-                "{PENDING_ATTACHES_MAX} clients wait for the container, and no more may"
+                "failed to attach: {PENDING_ATTACHES_MAX} clients are already waiting for the container to start"
             )));
         }
         let (client, socket) = oneshot::channel();

@@ -1,4 +1,5 @@
-//! Connects standalone containers to networks and disconnects them, and tells the cluster of those in its networks.
+//! Connects standalone containers to networks and disconnects them, and reports those in overlay networks to the
+//! cluster.
 
 use std::collections::BTreeMap;
 
@@ -71,7 +72,7 @@ impl EmbeddedDriver {
         }
         let event = network_event(&before, (&attachment, &endpoint), "connect");
         let add = |bundle: &mut Bundle, record: &mut Standing| {
-            // The network of this name that it was in has been removed.
+            // An attachment to a local network of the same name is stale: that network was removed.
             retain(bundle, record, |existing, membership| !membership.is_local || existing.name != attachment.name);
             bundle.plan.attachments.push(attachment);
             record.endpoints.push(endpoint);
@@ -101,7 +102,7 @@ impl EmbeddedDriver {
         let rewired = self.apply_networks(container, pid, Some(detached.0.clone())).await;
         self.standalone.publish();
         self.standalone.emit(network_event(&before, detached, "disconnect"));
-        // The router's DNS server leaves a container with its last network.
+        // A container without networks loses the router's DNS server, so the daemon starts another one.
         if let RunState::Running(state) = container.run_state()?
             && let Err(error) = dns::serve(&container.directory, &container.bundle(), state.supervisor.pid).await
         {
@@ -110,7 +111,7 @@ impl EmbeddedDriver {
         rewired
     }
 
-    /// Gives a running container the interfaces, routes and names that its bundle says.
+    /// Applies the bundle's interfaces, routes and `/etc/hosts` to a running container.
     async fn apply_networks(
         &self,
         container: &Container,
@@ -153,7 +154,7 @@ impl StandaloneContainers for EmbeddedDriver {
         stream::unfold(self.standalone.changed.subscribe(), next).boxed()
     }
 
-    /// The router has all that a network needs.
+    /// Does nothing, because the router sets networks up by itself.
     async fn open_network(&self, attachment: &Attachment) -> Result<String, DriverError> {
         Ok(attachment.name.clone())
     }

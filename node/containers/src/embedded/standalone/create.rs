@@ -29,14 +29,14 @@ impl EmbeddedDriver {
     pub(super) async fn create_container(&self, new: NewContainer) -> Result<(), DriverError> {
         let hooks = self.standalone.hooks()?;
         if !self.config.overlay.leads_out() {
-            let text = "an earlier version would remove the container: run 'shoal upgrade finish' first";
+            let text = "standalone containers need a finished upgrade: run 'shoal upgrade finish' first";
             return Err(DriverError::Refused(text.to_owned()));
         }
         let _admission = self.standalone.admit(&new.spec.mounts).await?;
         let _guard = self.standalone.allocation_lock.lock().await;
         if self.standalone.containers.lock().len() >= CONTAINERS_MAX {
             let text =
-                format!("this node has {CONTAINERS_MAX} containers, and may not have more: docker container prune");
+                format!("this node is at its limit of {CONTAINERS_MAX} containers; run 'docker container prune'");
             return Err(DriverError::Refused(text));
         }
         self.check_name(&new.name)?;
@@ -65,7 +65,7 @@ impl EmbeddedDriver {
     fn build_plan(&self, new: NewContainer) -> Result<(ContainerPlan, Standing), DriverError> {
         let NewContainer { id, name, mut spec, network, stop_grace, log_driver, limits, settings, endpoints } = new;
         let task = id.get(..32).and_then(|digits| u128::from_str_radix(digits, 16).ok()).map(TaskId);
-        let task = task.ok_or_else(|| DriverError::Invalid(format!("{id} is no identifier of a container")))?;
+        let task = task.ok_or_else(|| DriverError::Invalid(format!("invalid container ID: {id}")))?;
         if spec.hostname.is_empty() && network != NodeNetwork::Host {
             spec.hostname = id.chars().take(SHORT_ID_LENGTH).collect();
         }
@@ -91,7 +91,7 @@ impl EmbeddedDriver {
         Ok((plan, Standing { settings, endpoints, created: wall_now(), ..Standing::default() }))
     }
 
-    /// Fails in Docker's words, which Compose looks for, if a container has this name.
+    /// Fails if a container has this name. The message is Docker's, because Compose matches it.
     fn check_name(&self, name: &str) -> Result<(), DriverError> {
         let Some(other) =
             self.standalone.all().iter().map(|container| container.bundle()).find(|other| other.plan.name == name)
@@ -116,7 +116,7 @@ impl EmbeddedDriver {
         Ok(())
     }
 
-    /// Removes a container that does not run. The caller has its turn.
+    /// Removes a container that does not run. The caller holds its lock.
     pub(super) async fn destroy(&self, container: &Container, with_volumes: bool) -> Result<(), DriverError> {
         remove_container(&container.directory, &self.network, &self.pending_deletes).await?;
         self.standalone.containers.lock().remove(&container.bundle().plan.task);
@@ -129,8 +129,8 @@ impl EmbeddedDriver {
     }
 }
 
-/// Gives names to the volumes that have none, and returns them. Such a volume outlives its container, because Compose
-/// hands it to the successor.
+/// Generates names for anonymous volumes, and returns them. Such a volume outlives its container, because Compose
+/// passes it on when it recreates the container.
 fn name_anonymous_volumes(mounts: &mut [Mount]) -> Vec<String> {
     let name = |mount: &mut Mount| {
         mount.source = hex::encode(rand::random::<[u8; 32]>());
@@ -142,7 +142,7 @@ fn name_anonymous_volumes(mounts: &mut [Mount]) -> Vec<String> {
 
 fn create_volumes(bundle: &Bundle) -> std::io::Result<()> {
     for mount in &bundle.plan.spec.mounts {
-        // One that exists may be locked for long, while a container fills or mounts it.
+        // Existing volumes are skipped: a container holds their lock while it fills or mounts them.
         let is_missing = |volume: &&VolumeDir| matches!(volume.0.join(volumes::RECORD).try_exists(), Ok(false));
         let Some(volume) = bundle.volumes.get(&mount.target).filter(is_missing) else { continue };
         let options = mount.volume_options.clone().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Decides which addresses, interfaces and names standalone containers have in their networks. Pure.
+//! The network endpoints of standalone containers: assigns their addresses, interfaces and DNS names. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -12,15 +12,15 @@ use crate::driver::DriverError;
 use crate::driver::keeper::{Endpoint, LocalNetwork, Standing};
 use crate::embedded::bundle::Bundle;
 
-/// Length of the beginning of an identifier by which other containers find a container. Source: Docker.
+/// Length of the short ID, which is one of a container's DNS names. Source: Docker.
 pub(super) const SHORT_ID_LENGTH: usize = 12;
 
-/// Returns a container's places with its memberships there.
+/// Returns a container's network attachments, each with its endpoint settings.
 pub(super) fn endpoints(bundle: &Bundle) -> impl Iterator<Item = (&Attachment, &Endpoint)> {
     bundle.plan.attachments.iter().zip(bundle.standalone.iter().flat_map(|record| &record.endpoints))
 }
 
-/// Takes a container out of the networks in which it does not stay.
+/// Removes the attachments for which `keep` returns false.
 pub(super) fn retain(bundle: &mut Bundle, record: &mut Standing, keep: impl Fn(&Attachment, &Endpoint) -> bool) {
     let both = bundle.plan.attachments.drain(..).zip(record.endpoints.drain(..));
     (bundle.plan.attachments, record.endpoints) =
@@ -28,22 +28,22 @@ pub(super) fn retain(bundle: &mut Bundle, record: &mut Standing, keep: impl Fn(&
     update_routing(bundle, record);
 }
 
-/// Derives from a container's networks how it reaches the machine.
+/// Derives from a container's networks whether it is behind the router, and whether it is isolated.
 pub(super) fn update_routing(bundle: &mut Bundle, record: &Standing) {
     bundle.is_behind_router = bundle.plan.network == NodeNetwork::Bridge && !record.settings.has_bridge;
     bundle.plan.is_isolated =
         bundle.is_behind_router && bundle.plan.attachments.iter().all(|attachment| attachment.is_internal);
 }
 
-/// Returns the first number of an interface that a container does not have.
+/// Returns the lowest interface number that the container does not use.
 pub(super) fn free_interface(bundle: &Bundle) -> usize {
     let used: BTreeSet<usize> = endpoints(bundle).map(|(_, endpoint)| endpoint.interface).collect();
     let first = usize::from(!bundle.is_behind_router);
     (first..=first + used.len()).find(|number| !used.contains(number)).unwrap_or(first)
 }
 
-/// Gives a container that begins to run in a local network its place there: the chosen address, else its last one,
-/// else the lowest that is free. `others` are all other containers, each with whether it runs.
+/// Assigns an address in a local network: the static one if the user set it, else the container's previous one, else
+/// the lowest free one. `others` are all other containers, each with whether it runs.
 ///
 /// A network that was removed and created again is found by its name.
 pub(super) fn assign_address(
@@ -79,7 +79,7 @@ pub(super) fn assign_address(
     Ok(Attachment { address, ..network.place() })
 }
 
-/// Returns the names by which others find a container in a network, its own first.
+/// Returns the DNS names of a container in a network, beginning with the container's name.
 fn dns_names(bundle: &Bundle, endpoint: &Endpoint) -> Vec<String> {
     let short = bundle.container_id.chars().take(SHORT_ID_LENGTH).collect();
     let mut names = vec![bundle.plan.name.clone(), short];
@@ -91,7 +91,7 @@ fn dns_names(bundle: &Bundle, endpoint: &Endpoint) -> Vec<String> {
     names
 }
 
-/// Returns a container's DNS servers for names that no network knows; `None` means the machine's.
+/// Returns a container's upstream DNS servers; `None` means those of the host.
 fn dns_servers(bundle: &Bundle) -> Option<Vec<String>> {
     let servers = &bundle.plan.spec.dns.nameservers;
     if bundle.plan.is_isolated { Some(Vec::new()) } else { Some(servers.clone()).filter(|servers| !servers.is_empty()) }
@@ -116,7 +116,7 @@ pub(super) fn local_plan(running: &[Arc<Bundle>]) -> Plan {
         }
         plan.servers.extend(dns_servers(bundle).map(|servers| (bundle.plan.task, servers)));
     }
-    // The name of a link holds in its whole network, where no container has that name.
+    // A link's alias resolves in the whole network, unless a container has that name.
     for (_, (attachment, endpoint)) in local() {
         let Some(network) = plan.networks.get_mut(&attachment.network) else { continue };
         for (alias, target) in &endpoint.links {
@@ -127,7 +127,7 @@ pub(super) fn local_plan(running: &[Arc<Bundle>]) -> Plan {
     plan
 }
 
-/// Returns a container as the cluster has to know it; `None` if it is in none of the cluster's networks.
+/// Returns a container's addresses and names in overlay networks; `None` if it is in none.
 pub(super) fn cluster_view(bundle: &Bundle, is_running: bool) -> Option<Standalone> {
     let convert = |(attachment, endpoint): (&Attachment, &Endpoint)| {
         let names = if is_running { dns_names(bundle, endpoint) } else { Vec::new() };

@@ -1,5 +1,5 @@
-//! The local networks of a node, in `local-networks.json` of its data directory. The router has one only while
-//! containers run in it.
+//! Creates and removes the local (bridge) networks of a node, which are stored in `local-networks.json`. A network
+//! exists in the router only while containers run in it.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use crate::embedded::{EmbeddedDriver, subnet};
 /// Upper bound on the local networks of a node.
 const NETWORKS_MAX: usize = 256;
 
-/// The range of which a network gets a /24, and the number of the first one that is tried: 172.18.0.0, as with Docker.
+/// The pool from which each network gets a /24. The search begins at 172.18.0.0, as with Docker.
 const POOL: (Ipv4Addr, u8) = (Ipv4Addr::new(172, 16, 0, 0), 12);
 const FIRST_BLOCK: u32 = 2 << 8;
 
@@ -62,7 +62,7 @@ impl EmbeddedDriver {
             return Err(DriverError::Refused(format!("network with name {} already exists", spec.name)));
         }
         if networks.len() >= NETWORKS_MAX {
-            let text = format!("this node has {NETWORKS_MAX} networks, and may not have more: docker network prune");
+            let text = format!("this node is at its limit of {NETWORKS_MAX} networks; run 'docker network prune'");
             return Err(DriverError::Refused(text));
         }
         taken.extend(networks.iter().map(|network| network.block.subnet).chain([self.network.subnet()]));
@@ -94,7 +94,7 @@ impl EmbeddedDriver {
     }
 }
 
-/// Returns the addresses of a new network. Those that a user asks for may hide some that the machine reaches.
+/// Chooses the subnet of a new network. One that the user requests may overlap routes of the host.
 fn choose(wanted: Option<Block>, taken: &[Subnet], host_routes: &[Subnet]) -> Result<Block, String> {
     let overlapping = |subnet: Subnet| taken.iter().find(|other| other.overlaps(subnet));
     let Some(block) = wanted else {

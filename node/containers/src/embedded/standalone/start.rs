@@ -1,4 +1,5 @@
-//! Begins a run of a standalone container, and cleans up after one. Callers have the container's turn.
+//! Starts a standalone container with its addresses and ports, and releases them after its exit. Callers hold the
+//! container's lock.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use crate::embedded::subnet::Addresses;
 /// Upper bound on the standalone containers that run on a node. The other half of its addresses is for tasks.
 const RUNNING_MAX: usize = 128;
 
-/// Number of ports that are tried for a container that takes any.
+/// Number of ephemeral ports that are tried for a binding without a host port.
 const PORT_ATTEMPTS: usize = 8;
 
 impl EmbeddedDriver {
@@ -55,7 +56,7 @@ impl EmbeddedDriver {
     async fn allocate_addresses(&self, container: &Container) -> Result<(), DriverError> {
         let _guard = self.standalone.allocation_lock.lock().await;
         if self.standalone.running().len() >= RUNNING_MAX {
-            let text = format!("{RUNNING_MAX} standalone containers run on this node, and no more may: stop one");
+            let text = format!("this node is at its limit of {RUNNING_MAX} running standalone containers; stop one");
             return Err(DriverError::Refused(text));
         }
         let before = container.bundle();
@@ -79,7 +80,7 @@ impl EmbeddedDriver {
         Ok(())
     }
 
-    /// Returns the place of a container that begins to run in a network. The caller has the lock for choosing.
+    /// Returns an attachment with the address that the container gets there. The caller holds the allocation lock.
     pub(super) fn assign_address(
         &self,
         container: &Container,
@@ -93,7 +94,7 @@ impl EmbeddedDriver {
         endpoints::assign_address(endpoint, &self.standalone.networks.all(), &others)
     }
 
-    /// Opens all ports of a container, or none. As with Docker, one that reaches no machine has none.
+    /// Opens all published ports of a container, or none. As with Docker, an isolated container publishes nothing.
     async fn open_ports(&self, container: &Container, ports: &dyn HostPorts) -> Result<(), DriverError> {
         let bundle = container.bundle();
         if bundle.plan.network != NodeNetwork::Bridge || bundle.plan.is_isolated {
@@ -151,12 +152,12 @@ async fn open_port(
             reason = error.to_lowercase();
         }
     }
-    // Clients know this by its words, and by the status of a failure.
+    // Clients recognize this error by its text and by the HTTP status 500.
     let address = SocketAddr::new(address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), last);
     Err(failed(&format!("Bind for {address} failed"))(reason))
 }
 
-/// Asks the kernel for a port that nobody has at this moment.
+/// Asks the kernel for an ephemeral port that is free at this moment.
 fn free_port(transport: Transport) -> std::io::Result<u16> {
     let any = (Ipv4Addr::UNSPECIFIED, 0);
     let bound = match transport {

@@ -78,7 +78,7 @@ pub(super) enum Event {
     RestartEnded,
     /// The watcher asks what to wait for.
     Reconcile,
-    /// The watcher's wait has ended after this time, and not because the backoff has elapsed.
+    /// The watcher's wait has exited after this time, and not because the backoff has elapsed.
     WaitEnded(Duration),
     BackoffElapsed,
     /// A launch has given the container its addresses.

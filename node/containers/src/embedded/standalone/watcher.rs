@@ -1,4 +1,5 @@
-//! Watches each standalone container: reports its health, and starts it again or removes it when it has ended.
+//! The watcher of each standalone container: waits for its exit or for its restart backoff, and emits its health
+//! events.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -118,7 +119,7 @@ impl EmbeddedDriver {
         result
     }
 
-    /// Returns when a run has ended, or something else has changed.
+    /// Waits until the container exits or the watcher is woken, and enforces the write limit meanwhile.
     async fn follow(&self, container: &Container, state: &ProcessState) -> Result<(), DriverError> {
         let limit = self.config.write_limit_bytes;
         tokio::select! {
@@ -127,7 +128,7 @@ impl EmbeddedDriver {
             () = container.wake_watcher.notified() => return Ok(()),
             () = write_limit::exceeded(&container.directory, limit) => {}
         }
-        // In its turn, so that no new run has the files while they are removed.
+        // The lock prevents a new start while the files are removed.
         let _locked = container.lock().await?;
         let RunState::Running(state) = container.run_state()? else { return Ok(()) };
         write_limit::enforce(&container.directory, &container.bundle(), &state, limit).await

@@ -1,5 +1,5 @@
-//! The upkeep of images, with as short locks as possible: neither a pull nor a new container waits until files are
-//! removed.
+//! Implements [`Images`]: pull, push, save, commit and garbage collection. Files are deleted outside of the locks, so
+//! that neither a pull nor a new container waits for that.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -24,8 +24,8 @@ use crate::embedded::clock::wall_now;
 use crate::embedded::container::diff;
 use crate::embedded::error::failed;
 
-/// Upper bound on the images that are remembered as asked for between two cleanings. Further ones are only protected by
-/// their services.
+/// Upper bound on the requested images that are remembered between two garbage collections. Further ones are protected
+/// only by their services.
 const REQUESTED_MAX: usize = 1024;
 
 #[async_trait]
@@ -110,7 +110,7 @@ impl Images for Storage {
 
 impl Storage {
     async fn remove_each_idle(&self, wanted: BTreeSet<String>, rules: Rules) -> Result<(), DriverError> {
-        let what = "failed to remove images that nothing needs";
+        let what = "failed to remove unused images";
         let requested = std::mem::take(&mut *self.requested.lock());
         let wanted = Arc::new(wanted.into_iter().chain(requested).collect::<BTreeSet<_>>());
         loop {
@@ -130,15 +130,11 @@ impl Storage {
                     tracing::info!(
                         image,
                         unused_hours = time.as_secs() / 3600,
-                        "removed an image that nothing has needed for long"
+                        "removed an image that has long been unused"
                     );
                 }
                 Reason::Room(free_percent) => {
-                    tracing::info!(
-                        image,
-                        free_percent,
-                        "removed an image that nothing needs, as the disk is short of room"
-                    );
+                    tracing::info!(image, free_percent, "removed an unused image to free disk space");
                 }
             }
         }
@@ -152,11 +148,11 @@ impl Storage {
     ) -> Result<String, DriverError> {
         let images = Arc::clone(&self.images);
         let made = tokio::task::spawn_blocking(move || images.commit(image, &below, write)).await;
-        made.map_err(failed("failed to make the image"))?
+        made.map_err(failed("failed to create the image"))?
             .map_err(|error| self.image_error(error).or_full(&self.data_dir))
     }
 
-    /// Returns true if an image is there for a task, and keeps it until the next but one cleaning.
+    /// Returns true if an image is present, and protects it from the next garbage collection.
     pub(crate) fn has_for_task(&self, image: &str) -> bool {
         self.mark_requested(image);
         self.images.has(image)

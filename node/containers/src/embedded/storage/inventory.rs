@@ -1,4 +1,4 @@
-//! Details of containers and images, as the API shows them.
+//! Implements [`Inventory`]: lists and inspects containers and images for the API.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -87,9 +87,8 @@ impl Volumes for Storage {
     }
 }
 
-/// Moves a volume out of the directory of all volumes, whole or not at all. Returns the new place of its files, or the
-/// reason why it stays. Files that are not deleted there are cleaned up with leftovers of containers, at the next start
-/// at the latest.
+/// Moves a volume out of the directory of all volumes, atomically. Returns its new path, or the reason why it stays. If
+/// the files are not deleted there, the next start of the daemon removes them as a leftover.
 fn move_to_trash(volumes: &Path, containers: &Path, name: &str) -> io::Result<Result<PathBuf, VolumeRemoval>> {
     // A client's text becomes a part of a path only if it is the name of an existing volume.
     let found = list_volumes(volumes, false)?.into_iter().find(|volume| volume.name == name);

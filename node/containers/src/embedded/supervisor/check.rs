@@ -1,8 +1,7 @@
 //! `shoald check <directory>`: runs the health check of a container once, inside the container and with the same
-//! restrictions as its own program: namespaces, control group, user, capabilities, environment and the filter of system
-//! calls.
+//! restrictions as its own program: namespaces, cgroup, user, capabilities, environment and the seccomp filter.
 //!
-//! Ends with 0 if the check succeeded, and writes the check's output. This is a process of its own, because entering a
+//! Exits with 0 if the check succeeded, and writes the check's output. This is a process of its own, because entering a
 //! container changes the process's namespaces, and because the supervisor has to read the container's output meanwhile.
 
 use std::fs::File;
@@ -34,7 +33,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     };
     let (succeeded, output) =
         run(&BundleDir(PathBuf::from(directory))).unwrap_or_else(|error| (false, error.into_bytes()));
-    // The supervisor may have ended with the container.
+    // The supervisor may have exited with the container.
     let _ = io::stdout().write_all(&output);
     if succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -75,7 +74,7 @@ fn watch(pid: Pid, mut output: File, deadline: Instant, limit: Duration) -> io::
     loop {
         let remaining = deadline.saturating_duration_since(Instant::now());
         if remaining.is_zero() {
-            // The check is the leader of a session. It may have ended by itself just now.
+            // The check is the leader of a session. It may have exited by itself just now.
             let _ = kill_process_group(pid, Signal::KILL);
             reap(pid)?;
             return Ok((false, format!("Health check exceeded timeout ({limit:?})").into_bytes()));

@@ -2,8 +2,8 @@
 //! program.
 //!
 //! The daemon sends the request on standard input, which is a socket. It gets back the process ID and its own ends of
-//! the program's streams, or an error. Then this process waits for the program's end, and ends with the same exit code.
-//! It reads and writes no stream, which could delay that: a container cannot end before its processes have been waited
+//! the program's streams, or an error. Then this process waits for the program's exit, and exits with the same code. It
+//! reads and writes no stream, which could delay that: a container cannot end before its processes have been waited
 //! for.
 
 use std::collections::BTreeMap;
@@ -96,7 +96,7 @@ fn prepare(
     if !dir.starts_with('/') {
         return Err(exec_failed(None, "Cwd must be an absolute path"));
     }
-    if root.directory(dir).map_err(io("failed to look at the working directory"))?.is_none() {
+    if root.directory(dir).map_err(io("failed to open the working directory"))?.is_none() {
         let reason = format!("chdir to cwd (\"{dir}\") set in config.json failed: no such file or directory");
         return Err(exec_failed(Some(ExecFailure::NotFound), reason));
     }
@@ -111,8 +111,7 @@ fn prepare(
     Ok((ExecSpec { program, env, process, streams: inside }, outside))
 }
 
-/// Returns an error in the engine's words, by which clients and people recognize it. Source: moby and runc, as
-/// captured.
+/// Returns an error with Docker's text, which clients match. Source: moby and runc, as captured.
 fn exec_failed(cause: Option<ExecFailure>, reason: impl Display) -> SuperviseError {
     let what = "OCI runtime exec failed: exec failed: unable to start container process";
     let message = format!("{what}: {reason}: unknown");

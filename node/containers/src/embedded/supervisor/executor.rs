@@ -1,4 +1,4 @@
-//! The last steps in a container before its program is executed.
+//! The executor for libcontainer: installs the seccomp filter, drops capabilities and executes the container's program.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -15,8 +15,8 @@ use super::nsenter::{reset_signals, restrict};
 use super::security::seccomp::Filters;
 use super::stdio::pty::set_up_terminal;
 
-/// The runtime's last steps: gives up rights, and executes the program when the container is started. Errors in that
-/// are written to `error_pipe`, which is closed when the program is executed. So an end without any data means success.
+/// Drops privileges, and executes the program when the container is started. A successful exec closes `error_pipe`
+/// without writing to it.
 #[derive(Clone)]
 pub struct FilteringExecutor {
     /// Path of the program inside the container.
@@ -29,7 +29,7 @@ pub struct FilteringExecutor {
     pub capabilities: LinuxCapabilities,
     /// Receives the errno if the program cannot be executed; close-on-exec.
     pub error_pipe: Arc<File>,
-    /// Receives the controlling end of the terminal, if the program is to have one.
+    /// Receives the master side of the terminal, if the program is to have one.
     pub terminal: Option<Arc<UnixStream>>,
 }
 
@@ -55,15 +55,14 @@ impl Executor for FilteringExecutor {
         Err(ExecutorError::Other(format!("exec {}: {error}", self.program)))
     }
 
-    /// Opens the terminal and gives up rights. This is called after the change of user and before the container
-    /// counts as created.
+    /// Opens the terminal and drops privileges. This is called after the change of user and before the container counts
+    /// as created.
     fn validate(&self, _spec: &Spec) -> Result<(), ExecutorValidationError> {
-        // The runtime gives the link to the kernel's memory another name than runc does. Some kernels have no such
-        // file.
+        // libcontainer calls this link `/dev/kcore`, and runc `/dev/core`. Some kernels have no such file.
         let _ = fs::rename("/dev/kcore", "/dev/core");
         let failed = |what, error| ExecutorValidationError::ArgValidationError(format!("failed to {what}: {error}"));
         self.terminal.as_deref().map_or(Ok(()), set_up_terminal).map_err(|error| failed("open a terminal", error))?;
-        restrict(&self.capabilities, &self.filters).map_err(|error| failed("give up rights", error))
+        restrict(&self.capabilities, &self.filters).map_err(|error| failed("drop privileges", error))
     }
 
     /// Does nothing, because `exec` passes the whole environment.

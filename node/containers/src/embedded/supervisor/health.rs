@@ -22,7 +22,7 @@ use crate::embedded::process::sealed_exe::{self, SealedExe};
 /// Time after a check's own timeout at which its process is killed. Normally the process enforces the timeout itself.
 const KILL_MARGIN: Duration = Duration::from_secs(5);
 
-/// Time between two looks at a container that is paused.
+/// Polling interval while the container is paused.
 const PAUSED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The health checks of a running container.
@@ -71,7 +71,7 @@ impl Monitor {
         due.since(self.now())
     }
 
-    /// Starts a check that is due, or reads the output of the running one and stores its result if it has ended.
+    /// Starts a check that is due, or reads the output of the running one and stores its result if it has exited.
     pub fn tick(&mut self) {
         if let Some(mut running) = self.running.take() {
             if running.read_output() {

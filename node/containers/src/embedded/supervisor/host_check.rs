@@ -1,8 +1,8 @@
-//! Tries once what every container needs of its machine: a data directory that can hold its writable layer, and mounts
-//! of Linux 5.12.
+//! Checks once that the host can run containers: overlayfs must work in the data directory, and the kernel must have
+//! the mount API of Linux 5.12.
 //!
-//! This is tried, not derived from a version or from the name of a file system: distributions backport system calls,
-//! and file systems learn.
+//! The check mounts instead of comparing versions or file system types, because distributions backport system calls and
+//! file systems gain features.
 
 use std::fs;
 use std::io;
@@ -14,7 +14,7 @@ use shoal_images::fs::remove_tree;
 
 use super::rootfs::{self, mounts};
 
-/// Name of the directory in which it is tried.
+/// Name of the scratch directory, below the data directory.
 const DIRECTORY: &str = "trial";
 
 /// Returns why no container can start on this machine, as a text for operators; `None` if they can.
@@ -34,7 +34,7 @@ pub fn find_problem(data_dir: &Path) -> Option<String> {
         Err(_) => Some("failed to try a container's mounts: the thread panicked".to_owned()),
     };
     if let Err(error) = remove_tree(path) {
-        tracing::warn!(directory = %path.display(), %error, "failed to remove the directory of a trial");
+        tracing::warn!(directory = %path.display(), %error, "failed to clean up after the host check");
     }
     problem
 }

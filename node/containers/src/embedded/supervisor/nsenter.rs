@@ -1,5 +1,5 @@
-//! Enters a running container, with the same restrictions as the container's own program: namespaces, control group,
-//! limits, user, capabilities and the filter of system calls.
+//! Enters a running container, with the same restrictions as the container's own program: namespaces, cgroup, limits,
+//! user, capabilities and the seccomp filter.
 //!
 //! The runtime could do this, too, but not safely: its process is visible in the container while it still has the
 //! host's files, and a container that may trace (`SYS_PTRACE`) reaches them by `/proc/PID/root`.
@@ -46,7 +46,7 @@ pub struct ExecSpec {
 pub fn enter(bundle: &Bundle, container: &OwnedFd, spec: ExecSpec) -> Result<Pid, SuperviseError> {
     let ExecSpec { program, env, process, streams: [stdin, stdout, stderr] } = spec;
     let filters = filters(bundle)
-        .map_err(|error| SuperviseError::Failed(format!("failed to compile the system call filter: {error}")))?;
+        .map_err(|error| SuperviseError::Failed(format!("failed to compile the seccomp filter: {error}")))?;
     let args = process.args().clone().unwrap_or_default();
     let mut command = Command::new(&program);
     command.arg0(args.first().unwrap_or(&program)).args(args.iter().skip(1)).current_dir(process.cwd());
@@ -63,13 +63,11 @@ pub fn enter(bundle: &Bundle, container: &OwnedFd, spec: ExecSpec) -> Result<Pid
     set_dumpable_behavior(DumpableBehavior::NotDumpable)
         .map_err(|error| SuperviseError::io("failed to protect this process from the container", error))?;
     if let Some(profile) = process.apparmor_profile() {
-        // It is for the next program that this process or its child executes. The container's own /proc cannot be
-        // trusted with it.
+        // The profile applies at the next exec. It is set now, because the container's `/proc` cannot be trusted.
         apparmor::apply_profile(profile)
-            .map_err(|error| SuperviseError::Failed(format!("failed to choose the profile of AppArmor: {error}")))?;
+            .map_err(|error| SuperviseError::Failed(format!("failed to apply the AppArmor profile: {error}")))?;
     }
-    // Enter all at once, before the container can see a process. Use a handle, because another process may have the
-    // process ID by now.
+    // All namespaces are entered at once, before the container can see a process. The pidfd guards against PID reuse.
     let namespaces = ThreadNameSpaceType::MOUNT
         | ThreadNameSpaceType::PROCESS_ID
         | ThreadNameSpaceType::NETWORK
@@ -116,8 +114,8 @@ fn confine(groups: &[File], process: &Process, filters: &Filters) -> io::Result<
     restrict(capabilities, filters)
 }
 
-/// Gives every signal its usual effect. Those that the daemon's caller ignores would else be ignored by a container's
-/// programs, and a shell cannot change that. Source: execve(2), and `trap` in POSIX.
+/// Resets all signal dispositions. Otherwise a container would inherit those that the daemon's parent ignores, and a
+/// shell cannot undo that. Source: execve(2), and `trap` in POSIX.
 pub fn reset_signals() {
     for signal in 1..=libc::SIGRTMAX() {
         // SAFETY: this sets no handler. It fails for a few signals, whose effect cannot be changed.
@@ -125,14 +123,13 @@ pub fn reset_signals() {
     }
 }
 
-/// Leaves this process only what a container's program may do. It must have its user already, and still all
-/// capabilities.
+/// Installs the seccomp filter and drops capabilities. The process must have changed its user already, and still have
+/// all capabilities.
 pub fn restrict(capabilities: &LinuxCapabilities, filters: &Filters) -> io::Result<()> {
-    // This needs a capability that few containers have, unless programs can never gain privileges. What follows passes
-    // the filter.
+    // Without `no_new_privs` this needs `CAP_SYS_ADMIN`, so it comes first. The filter allows the calls below.
     filters.install()?;
     drop_privileges(capabilities, &*create_syscall()).map_err(io::Error::other)?;
     // Without its parent, no process would read the program's output or record its exit code. The program can undo this
-    // setting, and so does a set-user-ID program. So containers are killed by their control groups.
+    // setting, and so does a set-user-ID program. So containers are killed by their cgroups.
     Ok(set_parent_process_death_signal(Some(Signal::KILL))?)
 }

@@ -1,7 +1,7 @@
 //! The root file system of a container: the layers of its image below a writable one, and lookups in it.
 //!
 //! It is mounted in the supervisor's own mount namespace, so no mount is left when the last process of the container
-//! has ended. Every path is looked up below the container's root, wherever the image's symbolic links point.
+//! has exited. Every path is looked up below the container's root, wherever the image's symbolic links point.
 
 use std::collections::BTreeSet;
 use std::ffi::CString;
@@ -27,7 +27,7 @@ mod init_layer;
 pub(super) mod mounts;
 mod users;
 
-/// Upper bound on the symbolic links on the way to a file. Source: Linux.
+/// Upper bound on the symbolic links in one path lookup. Source: Linux.
 const LINKS_MAX: usize = 40;
 
 /// Upper bound on the part of `/etc/passwd` or `/etc/group` that is read, in bytes. Entries after it are not found.
@@ -43,7 +43,7 @@ pub fn in_mount_namespace<T: Send>(
     work: impl FnOnce() -> Result<T, SuperviseError> + Send,
 ) -> Result<T, SuperviseError> {
     let unshared = || {
-        let failed = |error| SuperviseError::io("failed to create a namespace for mounts", error);
+        let failed = |error| SuperviseError::io("failed to create a mount namespace", error);
         // SAFETY: only mounts are separated; file descriptor tables stay shared.
         unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.map_err(|error| failed(error.into()))?;
         detach_mounts().map_err(failed)?;
@@ -51,7 +51,7 @@ pub fn in_mount_namespace<T: Send>(
     };
     let done = thread::scope(|scope| scope.spawn(unshared).join());
     done.unwrap_or_else(|_| {
-        Err(SuperviseError::Failed("the thread that had the container's files panicked".to_owned()))
+        Err(SuperviseError::Failed("failed to access the container's files: the thread panicked".to_owned()))
     })
 }
 
@@ -76,16 +76,16 @@ pub fn mount_layers(directory: &Path, layers: &[impl AsRef<Path>]) -> io::Result
     let lower_names: Vec<String> = lower.iter().map(name).collect();
     let options = format!("lowerdir={},upperdir={},workdir={}", lower_names.join(":"), name(&upper), name(&work));
     let options = CString::new(options)?;
-    // Programs in a jail write to its own `/dev/null`. Where the control group does not say which devices can be
-    // opened, none can, except those in the container's `/dev`, which is mounted over this.
+    // Programs in a chroot need their own `/dev/null`, so devices are allowed if the cgroup limits them. Otherwise only
+    // those in the container's `/dev` work, which is a separate mount.
     let flags = if super::limits_devices() { MountFlags::empty() } else { MountFlags::NODEV };
     mount("overlay", directory.join("rootfs"), "overlay", flags, options.as_c_str())?;
     Ok(init_layer::create(Root::open(directory)?.0)?)
 }
 
-/// Returns the layers from the top down, each once. Builders write equal layers for instructions that change nothing,
-/// and overlayfs refuses a directory that it has already. The highest place is enough: there a layer adds and hides
-/// again all that it does below.
+/// Returns the layers from the top down, without duplicates. Builders write equal layers for instructions that change
+/// nothing, and overlayfs refuses a repeated directory. The topmost copy is enough, because it repeats every change of
+/// the lower ones.
 fn highest_first(layers: &[impl AsRef<Path>]) -> Vec<&Path> {
     let mut seen = BTreeSet::new();
     layers.iter().rev().map(AsRef::as_ref).filter(|layer| seen.insert(*layer)).collect()
@@ -207,8 +207,8 @@ impl Root {
         Ok(MountPoint { handle, mode })
     }
 
-    /// Reads the beginning of a file; empty if there is none. Nothing else is opened: an image may have a device there,
-    /// which this process could open, unlike the container.
+    /// Reads the beginning of a regular file; empty if there is none. An image may have a device at the path, which
+    /// must not be opened with the privileges of this process.
     fn read(&self, path: &str) -> String {
         let mut text = Vec::new();
         let is_file = |handle: &OwnedFd| {
@@ -233,7 +233,7 @@ impl Root {
         let mut found = None;
         for candidate in lookup::places(name, directory, search) {
             let Ok(file) = self.resolve(&candidate, OFlags::PATH) else { continue };
-            let status = fstat(&file).map_err(|error| SuperviseError::io("failed to look at the program", error))?;
+            let status = fstat(&file).map_err(|error| SuperviseError::io("failed to stat the program", error))?;
             let regular = FileType::from_raw_mode(status.st_mode) == FileType::RegularFile;
             if regular && status.st_mode & 0o111 != 0 {
                 return Ok(if name.contains('/') { name.to_owned() } else { candidate });

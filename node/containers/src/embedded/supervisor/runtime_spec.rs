@@ -43,11 +43,11 @@ const MASKED_PATHS: [&str; 12] = [
     "/sys/devices/virtual/powercap",
 ];
 
-/// Each processor has a directory here. What it tells of its heat shows what others on the machine do. Source:
+/// Each CPU has a directory here. Its thermal counters leak what other processes on the host do. Source:
 /// GHSA-6fw5-f8r9-fgfm.
 const CPU_DIRECTORY: &str = "/sys/devices/system/cpu";
 
-/// With cgroup v1, the tree of the machine's services. The runtime has no part for a container in it.
+/// With cgroup v1, the hierarchy of the host's systemd units. The runtime creates no cgroup for a container there.
 const SYSTEMD_CGROUPS: &str = "/sys/fs/cgroup/systemd";
 
 const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
@@ -96,9 +96,8 @@ pub fn build(bundle: &Bundle, directory: &Path, user: &User, mounted: &Mounted, 
         .build()
 }
 
-/// Returns the specification for the runtime, and the capabilities of the container's process, which it lacks. The
-/// runtime would give them up too early: a process that may gain privileges by a set-user-ID program needs
-/// `CAP_SYS_ADMIN` to install a filter of system calls. Source: seccomp(2).
+/// Takes the capabilities out of the specification, and returns both. The runtime would drop them too early: without
+/// `no_new_privs`, installing a seccomp filter needs `CAP_SYS_ADMIN`. Source: seccomp(2).
 pub fn without_capabilities(mut spec: Spec) -> Option<(Spec, LinuxCapabilities)> {
     let mut process = spec.process().clone()?;
     let capabilities = process.capabilities().clone()?;
@@ -115,7 +114,7 @@ pub fn process(directory: &BundleDir) -> std::result::Result<Process, SuperviseE
         .ok_or_else(|| SuperviseError::Failed("the container has no specification".to_owned()))
 }
 
-/// Returns an additional process of the container: its own, with another user, command and directory.
+/// Returns the process for an exec: the container's own, with another user, command and directory.
 pub fn exec_process(mut process: Process, user: &User, args: &[String], dir: &str) -> Result<Process> {
     let bounding = process.capabilities().as_ref().and_then(|own| own.bounding().clone()).unwrap_or_default();
     process.set_capabilities(Some(capability_sets(bounding, user)?));

@@ -1,8 +1,7 @@
-//! Handles a request to end the supervisor, as at a shutdown of the machine: the container is asked to end first, and
-//! has its grace for that.
+//! Handles SIGTERM for the supervisor, as at a shutdown of the host: stops the container gracefully first.
 //!
-//! Init systems ask every process at once, also those in the container, and kill what is left after a while: systemd
-//! after 90 s. Where the unit `shoal-containers` is installed, containers have ended before that.
+//! Init systems signal all processes at once, also those in the container, and kill the rest after a timeout (systemd:
+//! 90 s). If the unit `shoal-containers` is installed, it has stopped the containers before.
 
 use std::io::{self, PipeReader, Read, pipe};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -13,7 +12,7 @@ use rustix::process::{Signal, pidfd_send_signal};
 use crate::embedded::bundle::Bundle;
 use crate::embedded::{cgroup, process};
 
-/// Upper bound on the grace. Any init system has lost patience long before.
+/// Upper bound on the stop timeout. Every init system times out much earlier.
 const GRACE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Time after which a container that is still there is killed again.
 const KILL_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,7 +24,7 @@ pub struct Termination {
     cgroup: String,
     stop_signal: Signal,
     stop_grace: Duration,
-    /// When the container is killed; `None` as long as nobody has asked this process to end.
+    /// When the container is killed; `None` before SIGTERM.
     deadline: Option<Instant>,
 }
 
@@ -43,24 +42,22 @@ impl Termination {
         })
     }
 
-    /// Returns a descriptor that becomes readable when this process is asked to end.
+    /// Returns a descriptor that becomes readable on SIGTERM.
     pub fn requested(&self) -> BorrowedFd<'_> {
         self.signals.as_fd()
     }
 
-    /// Returns true if this process was asked to end.
+    /// Returns true after SIGTERM.
     pub fn has_begun(&self) -> bool {
         self.deadline.is_some()
     }
 
-    /// Returns the time after which [`Termination::enforce`] has something to do; `None` if nobody has asked this
-    /// process to end.
+    /// Returns the time until [`Termination::enforce`] is due; `None` before SIGTERM.
     pub fn timeout(&self) -> Option<Duration> {
         self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()))
     }
 
-    /// Takes a request, and passes it on to the container with the container's own stop signal. `container` is a handle
-    /// of its first process.
+    /// Consumes one SIGTERM, and sends the container its stop signal. `container` is the pidfd of its first process.
     pub fn begin(&mut self, container: BorrowedFd<'_>) -> io::Result<()> {
         self.signals.read_exact(&mut [0])?;
         if self.deadline.is_none() {
@@ -71,8 +68,8 @@ impl Termination {
         Ok(())
     }
 
-    /// Kills the container if its grace is over. This uses the control group, because a process can ignore signals,
-    /// even the one at the death of its parent.
+    /// Kills the container after its stop timeout. This uses the cgroup, because a process can disable the parent-death
+    /// signal.
     pub fn enforce(&mut self) {
         let now = Instant::now();
         if self.deadline.is_some_and(|deadline| deadline <= now) {

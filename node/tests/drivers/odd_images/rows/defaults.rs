@@ -1,4 +1,4 @@
-//! What images say about their containers.
+//! Images with unusual defaults: command, user, environment, stop signal and health check.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! What images have where a container's own files and mounts go.
+//! Images with unusual files at the paths of mount points and of the init layer.
 
 use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::mount::MountKind;

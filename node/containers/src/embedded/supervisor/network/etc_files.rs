@@ -1,4 +1,4 @@
-//! Writes the files by which a container resolves names: hosts(5), hostname(5) and resolv.conf(5).
+//! Writes a container's `/etc/hosts`, `/etc/hostname` and `/etc/resolv.conf`.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -45,14 +45,13 @@ pub fn write(directory: &Path, bundle: &Bundle) -> io::Result<()> {
     for (name, text) in NETWORK_FILES.iter().zip([hosts, format!("{}\n", bundle.hostname), resolv]) {
         let path = directory.join(name);
         fs::write(&path, text)?;
-        // Other users than root read them, whatever the daemon's own files are like.
+        // They must be world-readable, whatever the daemon's umask is.
         fs::set_permissions(&path, Permissions::from_mode(0o644))?;
     }
     Ok(())
 }
 
-/// Returns true if a container that is in none of the cluster's networks asks the daemon for names, by the files that
-/// it was started with.
+/// Returns true if a container is in no network, and its `resolv.conf` points to the daemon's DNS server.
 pub fn uses_daemon_dns(directory: &Path, plan: &ContainerPlan) -> bool {
     let is_bridge_only = plan.attachments.is_empty() && plan.network == NodeNetwork::Bridge;
     is_bridge_only && ResolvConf::read(&directory.join("resolv.conf")).servers == [RESOLVER.into()]
@@ -91,7 +90,7 @@ fn resolv_conf(plan: &ContainerPlan) -> ResolvConf {
         conf.servers = vec![RESOLVER.into()];
         conf.find_services(plan.attachments.iter().map(|attachment| &*attachment.name));
     } else if conf.servers.is_empty() && plan.network == NodeNetwork::Bridge {
-        // It asks the machine's servers, which only the machine reaches.
+        // This resolver forwards to the host's servers, which the container cannot reach.
         conf.servers = vec![RESOLVER.into()];
     }
     conf

@@ -16,7 +16,7 @@ use crate::embedded::bundle::{Bundle, BundleDir};
 use crate::embedded::supervisor::error::SuperviseError;
 use crate::embedded::supervisor::lock;
 
-/// Name of the directory in the container's own on which its files are put together.
+/// Name of the scratch mount point in the container's directory.
 const DIRECTORY: &str = "outside";
 
 /// Calls `work` with the root of a container. If the container does not run, what `work` changes there is lost, except
@@ -64,7 +64,7 @@ pub fn with_writable_root<T: Send>(
             root.create_dir_all(&bundle.dir).map_err(failed)?;
             mounts::mount_all(directory, bundle, &root).map(|_| work(&root))
         });
-        // The end of this thread would do it, but perhaps after the next mount.
+        // The thread's exit would unmount it too, but possibly only after the next mount.
         let _ = unmount(directory.path("rootfs"), UnmountFlags::DETACH);
         done
     })
@@ -82,12 +82,12 @@ pub fn current_files(directory: &BundleDir, bundle: &Bundle) -> io::Result<Owned
     })
 }
 
-/// Opens the files with which a container began, in the same way.
+/// Like [`current_files`], without the writable layer.
 pub fn image_files(directory: &BundleDir, bundle: &Bundle) -> io::Result<OwnedFd> {
     detached_mount(|| mount_scratch_overlay(directory, bundle.layers.iter().cloned()))
 }
 
-/// Returns a copy of one mount that belongs to no namespace. `find` returns its path, in a namespace of its own.
+/// Returns a detached copy of one mount. `find` runs in a new mount namespace, and returns the mount's path.
 fn detached_mount(find: impl FnOnce() -> io::Result<PathBuf> + Send) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     let open = || {

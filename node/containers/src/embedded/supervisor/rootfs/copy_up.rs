@@ -54,7 +54,7 @@ pub fn provide(volume: &VolumeDir, options: &VolumeOptions, target: &str, root: 
     let data = openat(&staging, "_data", DIRECTORY, Mode::empty())?;
     let copier = match is_mounted {
         false => Copier { staging, partial: PARTIAL.to_owned() },
-        // No file can be moved to another mount. Other nodes may fill the same storage, each with a name of its own.
+        // A rename cannot cross mounts. The name is unique, because other nodes may fill the same storage.
         true => Copier { staging: data.try_clone()?, partial: format!(".{PARTIAL}-{}", record.created.0) },
     };
     copier.fill(&source, &data, 0)?;
@@ -71,7 +71,7 @@ impl Copier {
     /// Copies the content of a directory, and then the directory's own attributes.
     fn fill(&self, source: &OwnedFd, target: &OwnedFd, depth: usize) -> io::Result<()> {
         if depth > DEPTH_MAX {
-            return Err(io::Error::other(format!("the image has more than {DEPTH_MAX} directories within each other")));
+            return Err(io::Error::other(format!("the image has directories nested deeper than {DEPTH_MAX} levels")));
         }
         for entry in Dir::read_from(source)? {
             let entry = entry?;

@@ -1,15 +1,15 @@
-//! The files and directories that each container has, whatever its image has in their places.
+//! The init layer: the files and directories that every container gets, whatever its image has at these paths.
 //!
-//! Images have links, files or nothing there: `/etc/resolv.conf` leads to a service that does not run, or `/proc` to
-//! nowhere. Docker replaces them in a layer between the image and the container. So does this, in the writable layer.
-//! Source: moby, `daemon/initlayer`.
+//! In an image they may be missing, of the wrong type, or dangling links, as `/etc/resolv.conf` often is. Docker
+//! replaces them in a layer between the image and the container; this does so in the writable layer. Source: moby,
+//! `daemon/initlayer`.
 
 use std::os::fd::{AsFd, OwnedFd};
 
 use rustix::fs::{AtFlags, Mode, OFlags, mkdirat, openat, symlinkat, unlinkat};
 use rustix::io::{Errno, Result};
 
-/// What is in a place.
+/// The type of an entry.
 enum Kind {
     Directory,
     File,
@@ -28,12 +28,12 @@ const ENTRIES: [(&str, Kind); 8] = [
     ("etc/mtab", Kind::Link("/proc/mounts")),
 ];
 
-/// Returns true if every container gets this path, so that it is no change of the container's own.
+/// Returns true for a path of the init layer, which does not count as a change by the container.
 pub fn is_init_layer_path(path: &[u8]) -> bool {
     ENTRIES.iter().any(|(entry, _)| entry.as_bytes() == path)
 }
 
-/// Creates all places below a container's root. Files and links in the way are removed, but not directories.
+/// Creates all entries below a container's root. Conflicting files and links are removed, but not directories.
 pub fn create(root: impl AsFd) -> Result<()> {
     for (path, kind) in &ENTRIES {
         let (parent, name) = match path.split_once('/') {

@@ -1,9 +1,8 @@
 //! Mounts a service's volumes, directories and tmpfs on the root file system, before the runtime adds its own mounts.
 //!
-//! Every target is looked up below the container's root, whatever symbolic links the image or a volume has, and mounted
-//! on by descriptor, so that it cannot be exchanged in between. Mounts below `/dev` are left to the runtime, because it
-//! mounts a new `/dev`. No device in a mount can be opened, as in the rest of the container, but one that it has
-//! anyway.
+//! Every target is resolved inside the container's root, whatever symbolic links the image or a volume has. It is
+//! mounted on by descriptor, so that it cannot be swapped in between. Mounts below `/dev` are left to the runtime,
+//! which mounts a new `/dev`. All mounts are `nodev`, except for devices that every container has.
 
 use std::fs;
 use std::io;
@@ -44,7 +43,7 @@ pub fn mount_all(directory: &BundleDir, bundle: &Bundle, root: &Root) -> Result<
             MountKind::Bind => Some(bind(mount)?),
             MountKind::Volume => Some(clone_volume(&volume_of(bundle, mount)?.data(), mount).map_err(mount_failed)?),
             MountKind::Tmpfs => None,
-            // A version that supports these has written the spec: this one refuses them.
+            // Only a newer version can have accepted these kinds.
             kind @ (MountKind::Unset | MountKind::Npipe | MountKind::Cluster | MountKind::Image) => {
                 return Err(SuperviseError::Invalid(format!("mounts of type '{}' are not supported yet", kind.name())));
             }
@@ -67,8 +66,8 @@ pub fn mount_all(directory: &BundleDir, bundle: &Bundle, root: &Root) -> Result<
     Ok(mounted)
 }
 
-/// Mounts what is there already, and fills and creates nothing. Returns false if a volume is missing whose files may
-/// come later.
+/// Mounts the existing sources, and neither creates nor fills a volume. Returns false if a volume is missing whose
+/// files may arrive later.
 pub fn mount_existing(directory: &BundleDir, bundle: &Bundle, root: &Root) -> Result<bool, SuperviseError> {
     let mut is_complete = true;
     for mount in outer_first(bundle) {
@@ -135,7 +134,7 @@ fn is_directory(tree: &OwnedFd) -> bool {
 /// and the runtime itself trust what they read there.
 fn real_target(directory: &BundleDir, mount: &Mount, point: &MountPoint) -> Result<String, SuperviseError> {
     let path = fs::read_link(format!("/proc/self/fd/{}", point.handle.as_raw_fd()));
-    let path = path.map_err(|error| SuperviseError::io("failed to look at a mount's target", error))?;
+    let path = path.map_err(|error| SuperviseError::io("failed to resolve a mount's target", error))?;
     let below = path.strip_prefix(directory.path("rootfs")).map_err(|_| {
         SuperviseError::Failed(format!("the target {} is outside of the container: {}", mount.target, path.display()))
     })?;
@@ -161,7 +160,7 @@ fn bind(mount: &Mount) -> Result<OwnedFd, SuperviseError> {
     })
 }
 
-/// Tries the system calls by which directories of the host get into a container.
+/// Tries the system calls that bind mounts need.
 pub(crate) fn try_clone(source: &Path) -> io::Result<()> {
     clone_tree(source, false, true, Propagation::Unset).map(drop)
 }
@@ -177,7 +176,7 @@ fn clone_tree(source: &Path, recursive: bool, read_only: bool, propagation: Prop
     if read_only {
         attributes |= libc::MOUNT_ATTR_RDONLY;
     }
-    // All mounts here follow those of the host, since the supervisor has detached itself.
+    // All mounts in the supervisor's namespace are slaves of the host's already.
     let (all, top) = match propagation {
         Propagation::Unset | Propagation::Rprivate => (libc::MS_PRIVATE, 0),
         Propagation::Private => (0, libc::MS_PRIVATE),
@@ -218,7 +217,7 @@ pub(crate) fn set_attributes(tree: &OwnedFd, set: u64, propagation: u64, flags: 
 
 /// The options of a tmpfs.
 struct Tmpfs {
-    /// Those that the file system reads.
+    /// The data argument of mount(2).
     data: Vec<String>,
     is_executable: bool,
 }

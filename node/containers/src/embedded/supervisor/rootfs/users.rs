@@ -1,4 +1,4 @@
-//! Finds the user and the groups of a program in the container's own databases, as Docker does.
+//! Resolves a user and its groups in the container's `/etc/passwd` and `/etc/group`, as Docker does.
 //!
 //! Images have databases of all kinds: lines with few fields, blanks or comments, or none at all. Missing fields are
 //! empty or 0 then. Sources: passwd(5), group(5); moby, `sys/user`.
@@ -63,15 +63,15 @@ pub fn find(wanted: &str, supplementary: &[String], passwd: &str, group: &str) -
     for name in supplementary {
         groups.push(find_group(name, group)?);
     }
-    // The primary group is among them, or a program could leave it and pass rules that refuse it. Source:
-    // CVE-2022-36109.
+    // The primary group is a supplementary one too. Otherwise a set-group-ID program could drop it, and bypass
+    // permissions that deny this group. Source: CVE-2022-36109.
     let mut all = vec![gid];
     for gid in groups {
         if !all.contains(&gid) {
             all.push(gid);
         }
     }
-    // The image's own databases may have any number, and the kernel takes the greatest one for "as it is": root.
+    // The image's files may have any ID. The kernel reads `u32::MAX` as "unchanged", which would mean root.
     if let Some(id) = all.iter().chain([&uid]).find(|id| **id > ID_MAX) {
         return Err(out_of_range(&id.to_string()));
     }

@@ -5,8 +5,7 @@ use std::fs;
 use shoal_protocol::spec::ContainerSpec;
 use shoal_protocol::spec::container::{CAPABILITIES, CAPABILITY_ALL, capability};
 
-/// Docker's default capabilities, except `MKNOD`, which is granted only if the container's control group limits its
-/// devices.
+/// Docker's default capabilities, except `MKNOD`, which is granted only if the container's cgroup limits its devices.
 const DEFAULT: [&str; 13] = [
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
@@ -23,7 +22,7 @@ const DEFAULT: [&str; 13] = [
     "CAP_AUDIT_WRITE",
 ];
 
-/// With these, a container could open any device of the machine if its control group does not limit devices.
+/// With these, a container could open any device of the machine if its cgroup does not limit devices.
 const OPENS_DEVICES: [&str; 3] = ["CAP_MKNOD", "CAP_SYS_ADMIN", CAPABILITY_ALL];
 
 /// Returns the first capability to be added that is unsafe if devices are not limited.
@@ -31,7 +30,7 @@ pub fn unsafe_without_device_limits(settings: &ContainerSpec) -> Option<&'static
     settings.capability_add.iter().filter_map(|name| capability(name)).find(|name| OPENS_DEVICES.contains(name))
 }
 
-/// Returns the capabilities of a container. `limited_devices` is true if its control group limits devices.
+/// Returns the capabilities of a container. `limited_devices` is true if its cgroup limits devices.
 pub fn granted(settings: &ContainerSpec, limited_devices: bool) -> Vec<&'static str> {
     let mut default: Vec<&str> = DEFAULT.to_vec();
     if limited_devices {

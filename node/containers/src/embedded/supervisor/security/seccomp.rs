@@ -1,4 +1,4 @@
-//! The filter for the system calls of a container: Docker's default profile for the container's capabilities.
+//! The seccomp filter of a container: Docker's default profile for the container's capabilities.
 //!
 //! Source: github.com/moby/profiles, `seccomp`, of November 2026. A test compares the two call by call. 32-bit programs
 //! are killed here, because their way to a socket (`socketcall`) hides its family from filters, so that `AF_ALG` would
@@ -24,7 +24,7 @@ const FAMILIES: [u64; 32] = [
     0, 1, 2, 7, 8, 9, 10, 13, 14, 15, 16, 17, 18, 21, 22, 24, 26, 27, 28, 29, 30, 31, 32, 33, 35, 36, 39, 41, 42, 43,
     44, 45,
 ];
-/// Allowed arguments of `personality`: Linux, 32-bit, both with `UNAME26`, and the query for the present one.
+/// Allowed arguments of `personality`: Linux, 32-bit, both with `UNAME26`, and the query for the current one.
 const PERSONALITIES: [u64; 5] = [0, 8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 
 /// The filters of a container, in the order in which they are installed. A container that may use every call has none.
@@ -61,7 +61,7 @@ impl Filters {
     }
 }
 
-/// Installs one filter. The library's function would also make set-user-ID programs powerless.
+/// Installs one filter. The library's function would also set `no_new_privs`.
 fn install(filter: &BpfProgram) -> io::Result<()> {
     let length = u16::try_from(filter.len()).map_err(io::Error::other)?;
     let program = libc::sock_fprog { len: length, filter: filter.as_ptr().cast_mut().cast() };

@@ -1,7 +1,7 @@
 //! Copies a stream of a container to the clients that are attached to it.
 //!
-//! As with Docker, a client loses nothing: the container waits while one of them does not read. The daemon drops those
-//! that only watch and hold it up for long.
+//! As with Docker, no output is dropped: a client that does not read blocks the container. The daemon disconnects
+//! read-only clients that block it for long.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, PipeWriter, Write, pipe};
@@ -10,10 +10,10 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::pipe::fcntl_setpipe_size;
 
-/// Upper bound on the clients of a stream. A further one takes the place of the oldest.
+/// Upper bound on the clients of a stream. A further one evicts the oldest.
 const CLIENTS_MAX: usize = 16;
 
-/// Size in bytes to which a client's pipe grows for the last output of a container, so that nobody has to wait for it.
+/// Size in bytes to which a client's pipe grows at the container's exit, so that the last write does not block.
 const FINAL_PIPE_BYTES: usize = 1 << 20;
 
 struct Client {
@@ -58,7 +58,7 @@ impl AttachedClients {
         Ok(reader.into())
     }
 
-    /// Gives further output to all clients, after what still waits for them.
+    /// Appends output to the pending bytes of each client, and flushes them.
     pub(crate) fn broadcast(&mut self, bytes: &[u8]) {
         self.0.retain_mut(|client| {
             client.pending.extend_from_slice(bytes);
@@ -71,7 +71,7 @@ impl AttachedClients {
         self.0.iter().filter(|client| !client.pending.is_empty()).map(|client| client.pipe.as_fd())
     }
 
-    /// Makes room for all that a container which has ended can have written.
+    /// Enlarges the pipes for the remaining output of a container that has exited.
     pub(crate) fn grow_pipes(&self) {
         for client in &self.0 {
             let _ = fcntl_setpipe_size(&client.pipe, FINAL_PIPE_BYTES); // else a slow client loses the end

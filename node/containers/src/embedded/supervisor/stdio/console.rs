@@ -1,8 +1,8 @@
-//! Lets the daemon attach clients to the streams of a running container.
+//! The console socket, at which the daemon attaches clients to the streams of a running container.
 //!
-//! The daemon connects to a socket in the container's directory and sends a [`Wish`]. The answer is a [`AttachReply`] with
-//! open files: the container's input itself, pipes with copies of its output, and its terminal. So the supervisor
-//! carries no input, and a daemon that ends leaves nothing behind but closed pipes.
+//! The daemon connects to the socket in the container's directory and sends [`Wish`]. It gets an [`AttachReply`] with
+//! file descriptors: the container's stdin itself, pipes with copies of its output, and its terminal. So the supervisor
+//! relays no input, and a daemon that exits leaves only closed pipes behind.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -18,13 +18,13 @@ use crate::driver::by_hand::Wish;
 use crate::embedded::clock::wall_now;
 use crate::embedded::process::fd_passing;
 
-/// Time limit for the daemon's wish, which it sends at once. The container's output waits meanwhile.
+/// Timeout for the daemon's request, which it sends at once. The container's output is not read meanwhile.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Upper bound on a wish or a grant in bytes.
+/// Upper bound on a request or a reply in bytes.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 256;
 
-/// The answer to a [`Wish`]. A file comes with it for each field that is true, in their order.
+/// The reply to an attach request. A file descriptor comes with it for each field that is true, in their order.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct AttachReply {
     pub(crate) stdin: bool,
@@ -35,19 +35,18 @@ pub(crate) struct AttachReply {
     pub(crate) since: WallTime,
 }
 
-/// Returns the path of the socket by way of the container's open directory, as its own path may be longer than that of
-/// a socket can be.
+/// Returns the socket's path through `/proc/self/fd`, because the real path may be too long for a Unix socket.
 pub(crate) fn socket_path(directory: &File) -> PathBuf {
     format!("/proc/self/fd/{}/console", directory.as_raw_fd()).into()
 }
 
-/// The container's ends of what clients may use.
+/// The descriptors by which clients write to the container.
 pub struct Inputs {
     /// The writing end of its input; `None` if that is not open.
     pub stdin: Option<OwnedFd>,
-    /// True if the first client takes the input with it, so that the program sees its end.
+    /// True if only the first client gets stdin, so that the program sees EOF when that client leaves.
     pub is_once: bool,
-    /// The controlling end of its terminal.
+    /// The master side of its terminal.
     pub terminal: Option<OwnedFd>,
 }
 
@@ -67,13 +66,13 @@ impl Console {
         Ok(Self { socket, inputs })
     }
 
-    /// Returns what becomes readable when the daemon asks.
+    /// Returns the socket, which becomes readable when the daemon connects.
     pub fn listener(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 
-    /// Answers the daemon. `copy` opens a pipe with the further output of stream 0 or 1, if the container has that
-    /// stream.
+    /// Serves one attach request. `copy` opens a pipe with the further output of stdout (0) or stderr (1), if the
+    /// container has that stream.
     pub fn accept(&mut self, mut copy: impl FnMut(usize, &Wish) -> io::Result<Option<OwnedFd>>) -> io::Result<()> {
         let (daemon, _) = self.socket.accept()?;
         let options = read_request(&daemon)?;

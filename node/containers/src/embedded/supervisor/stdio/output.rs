@@ -1,4 +1,4 @@
-//! Stores the output of a container: reads it from pipes and writes it to files, which are rotated.
+//! Reads the output of a container from its pipes, and writes it to rotated log files and to attached clients.
 //!
 //! A line of a file is `<seconds>.<nanoseconds> <F or P> <bytes>`. F means that a line feed ended the line. P means
 //! that this is only a part of a line, because the line was too long or was never ended. Output that cannot be written,
@@ -28,7 +28,7 @@ pub const LINE_BYTES_MAX: usize = 16 * 1024;
 /// The start of the line that has the number of a file.
 pub const FILE_NUMBER_PREFIX: &str = "# ";
 
-/// Number of reads from one stream before the other has its turn. Together they are more than a pipe holds.
+/// Number of reads from one stream before the other is served. Together they are more than a pipe holds.
 const READS_PER_POLL: usize = 32;
 
 /// Returns the names of a stream's files, oldest first, if it has so many.
@@ -44,7 +44,7 @@ struct Recorder {
     limits: LogLimits,
     file: Option<File>,
     bytes: u64,
-    /// Number of files before the present one.
+    /// Number of files before the current one.
     rotations: u64,
     line: Vec<u8>,
     clients: AttachedClients,
@@ -78,7 +78,7 @@ impl Recorder {
         Ok(())
     }
 
-    /// Returns what to wait for: room for the output that clients have yet to get, or else more output.
+    /// Returns the descriptors to poll: the pipes of blocked clients, or else the container's output.
     fn poll_fds(&self) -> Vec<PollFd<'_>> {
         let full: Vec<_> = self.clients.blocked().map(|pipe| PollFd::from_borrowed_fd(pipe, PollFlags::OUT)).collect();
         if full.is_empty() { self.pipe.iter().map(|pipe| PollFd::new(pipe, PollFlags::IN)).collect() } else { full }
@@ -220,15 +220,15 @@ impl Streams {
         let mut copy = |stream: usize, options: &Wish| {
             let Recorder { pipe: Some(_), line, clients, .. } = &mut self.outputs[stream] else { return Ok(None) };
             self.awaits_client_until.take_if(|_| options.from_start);
-            // The begun line, such as a prompt, is not stored yet.
+            // An incomplete line, such as a prompt, is not in the log yet.
             clients.add(if options.from_start { line } else { &[] }).map(Some)
         };
         while self.console.accept(&mut copy).is_ok() {}
     }
 
-    /// Stores output until `ended`, a handle of the container's first process, becomes readable, including everything
-    /// written until then. Meanwhile, runs the container's health checks, and ends the container if this process is
-    /// asked to end.
+    /// Stores output until `ended`, the pidfd of the container's first process, becomes readable, including everything
+    /// written until then. Meanwhile, runs the container's health checks, and ends the container if this process gets
+    /// SIGTERM.
     pub fn record_until(
         mut self,
         ended: BorrowedFd<'_>,
@@ -261,7 +261,7 @@ impl Streams {
                 recorder.read(&mut buffer, has_exited);
             }
             if got_sigterm {
-                // If the signal cannot be sent, the container is killed after its grace.
+                // If the signal cannot be sent, the container is killed after its stop timeout.
                 let _ = termination.begin(ended);
                 self.awaits_client_until = None;
                 health = None; // a container that is about to end fails its checks

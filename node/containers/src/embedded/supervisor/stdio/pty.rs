@@ -1,4 +1,5 @@
-//! Terminals of containers. Each is one of the container's own, so that its programs find it by name. Source: pty(7).
+//! Pseudoterminals of containers. Each comes from the container's own devpts, so that its programs find it by name.
+//! Source: pty(7).
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -11,7 +12,7 @@ use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout};
 
 use crate::embedded::process::fd_passing;
 
-/// The device in a container that gives the controlling end of a new terminal.
+/// The device in a container that creates a pseudoterminal.
 pub(crate) const PTMX: &str = "/dev/pts/ptmx";
 
 /// Opens the program's end of a terminal.
@@ -20,8 +21,8 @@ pub(crate) fn open_peer(controller: &OwnedFd) -> io::Result<OwnedFd> {
     Ok(ioctl_tiocgptpeer(controller, OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?)
 }
 
-/// Gives the first process of a container a terminal for all of its streams, and sends the controlling end to the
-/// supervisor. This runs in the container, before any program of it has.
+/// Connects all streams of a container's first process to a new terminal, and sends the master to the supervisor. This
+/// runs in the container, before any code of the image.
 pub(crate) fn set_up_terminal(supervisor: &UnixStream) -> io::Result<()> {
     let controller = open(PTMX, OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty())?;
     let terminal = open_peer(&controller)?;

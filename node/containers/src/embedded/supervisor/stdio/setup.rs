@@ -15,7 +15,7 @@ use crate::embedded::bundle::Bundle;
 pub(crate) struct ContainerEnds {
     /// Its input, output and error. A terminal replaces them.
     pub(crate) streams: [OwnedFd; 3],
-    /// The socket by which it sends the controlling end of its terminal, if it is to have one.
+    /// The socket over which it sends the master of its terminal, if it has one.
     pub(crate) terminal: Option<UnixStream>,
 }
 
@@ -59,7 +59,7 @@ impl SupervisorEnds {
                 (stdin, (controller.try_clone()?, None), Some(controller))
             }
         };
-        // The input of a terminal has no end.
+        // A terminal cannot be half-closed.
         let inputs = Inputs { stdin, is_once: spec.is_stdin_once() && terminal.is_none(), terminal };
         let mut streams = Streams::new(directory, outputs, bundle.log, Console::open(directory, inputs)?)?;
         if spec.awaits_client() {

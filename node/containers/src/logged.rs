@@ -3,8 +3,9 @@
 #![expect(clippy::unwrap_used, reason = "what helps tests may fail as tests do")]
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde_json::Value;
 use tracing::Level;
 use tracing::subscriber::DefaultGuard;
@@ -27,14 +28,14 @@ impl Logged {
     }
 
     pub fn lines(&self) -> Vec<Value> {
-        let text = String::from_utf8(self.bytes.0.lock().unwrap().clone()).unwrap();
+        let text = String::from_utf8(self.bytes.0.lock().clone()).unwrap();
         text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 }
 
 impl io::Write for Bytes {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().unwrap().extend_from_slice(bytes);
+        self.0.lock().extend_from_slice(bytes);
         Ok(bytes.len())
     }
 

@@ -22,5 +22,5 @@ pub trait StandaloneContainers: Send + Sync + 'static {
 
     /// Prepares a network for a standalone container and returns the engine's name for it. A repeated call restores
     /// missing parts.
-    async fn open_network(&self, place: &Attachment) -> Result<String, DriverError>;
+    async fn open_network(&self, attachment: &Attachment) -> Result<String, DriverError>;
 }

@@ -93,7 +93,7 @@ fn is_blank(directory: &BundleDir) -> bool {
 
 fn set_aside(directory: &BundleDir, task: TaskId, data_dir: &Path, error: &io::Error) -> Result<(), DriverError> {
     let target = data_dir.join(DAMAGED).join(task.to_string());
-    tracing::error!(%error, place = %target.display(), "a container is damaged: it was ended, and is set aside with its files");
+    tracing::error!(%error, place = %target.display(), "a container is damaged: it was killed, and is set aside with its files");
     let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir.join(DAMAGED));
     created.and_then(|()| fs::rename(&directory.0, target)).map_err(failed("failed to set a damaged container aside"))
 }

@@ -174,12 +174,15 @@ impl StandaloneStore {
             let read = || read_state(&directory).map_err(failed("failed to read the container's state"));
             let task = bundle.plan.task;
             let is_foreign = !config.owns(&bundle);
-            if let (RunState::Running(state), true) = (read()?, is_foreign) {
+            if let RunState::Running(state) = read()?
+                && is_foreign
+            {
                 lifecycle::stop(&bundle, &state).await?;
             }
             let container = Container::new(directory.clone(), bundle, &read()?);
             let adopt = |bundle: &mut Bundle, record: &mut Standing| {
-                (bundle.cluster, bundle.plan.node) = (config.cluster, config.node);
+                bundle.cluster = config.cluster;
+                bundle.plan.node = config.node;
                 bundle.cgroup = format!("{}/{task}", node_group(config.node));
                 endpoints::retain(bundle, record, |_, endpoint| endpoint.is_local);
             };

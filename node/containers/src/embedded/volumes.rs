@@ -208,14 +208,14 @@ mod tests {
             ..Mount::default()
         };
         let mounts = [volume("", "/a"), volume("shared", "/b"), volume("", "/c")];
-        let places = resolve(&mounts, Path::new("/data"), Path::new("/data/containers/1"));
-        let places: Vec<_> =
-            places.iter().map(|(target, directory)| (target.as_str(), directory.0.to_str().unwrap())).collect();
+        let directories = resolve(&mounts, Path::new("/data"), Path::new("/data/containers/1"));
+        let directories: Vec<_> =
+            directories.iter().map(|(target, directory)| (target.as_str(), directory.0.to_str().unwrap())).collect();
         let want = [
             ("/a", "/data/containers/1/volumes/0"),
             ("/b", "/data/volumes/shared"),
             ("/c", "/data/containers/1/volumes/2"),
         ];
-        assert_eq!(places, want);
+        assert_eq!(directories, want);
     }
 }

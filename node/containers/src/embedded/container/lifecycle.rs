@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::task::JoinError;
 
 use shoal_images::fs::{discard, is_corrupt};
@@ -149,16 +149,12 @@ impl PendingDeletes {
     async fn remove(&self, directory: PathBuf) -> Result<(), JoinError> {
         let pending_deletes = self.clone();
         let remove = move || {
-            let mut directories = std::mem::take(&mut *pending_deletes.lock());
+            let mut directories = std::mem::take(&mut *pending_deletes.0.lock());
             directories.push(directory);
             directories.retain(|path| !discard(path));
-            pending_deletes.lock().extend(directories);
+            pending_deletes.0.lock().extend(directories);
         };
         tokio::task::spawn_blocking(remove).await
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<PathBuf>> {
-        self.0.lock()
     }
 }
 

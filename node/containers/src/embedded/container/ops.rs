@@ -109,10 +109,10 @@ impl ByHand for Storage {
         }
     }
 
-    async fn end(&self, task: TaskId, signal: Option<&str>, grace: Option<Duration>) -> Result<(), DriverError> {
+    async fn end(&self, task: TaskId, signal: Option<&str>, timeout: Option<Duration>) -> Result<(), DriverError> {
         let (directory, mut bundle) = self.bundle(task)?;
         bundle.stop_signal = signal.map_or(Ok(bundle.stop_signal), signal_number)?;
-        bundle.plan.stop_grace = grace.unwrap_or(bundle.plan.stop_grace);
+        bundle.plan.stop_grace = timeout.unwrap_or(bundle.plan.stop_grace);
         let RunState::Running(state) =
             read_state(&directory).map_err(failed("failed to read the container's state"))?
         else {

@@ -114,7 +114,12 @@ impl Keeper for EmbeddedDriver {
         };
         let changed = async {
             set(new, old).await?;
-            container.update_bundle(|bundle, stored| (bundle.plan.limits, *stored) = (limits, record)).await
+            container
+                .update_bundle(|bundle, stored| {
+                    bundle.plan.limits = limits;
+                    *stored = record;
+                })
+                .await
         };
         if let Err(error) = changed.await {
             let _ = set(old, new).await; // the first error is the useful one

@@ -67,8 +67,8 @@ impl EmbeddedDriver {
         }
         let guard = self.standalone.allocation_lock.lock().await;
         if pid.is_some() {
-            (attachment, endpoint.interface) =
-                (self.assign_address(container, (&attachment, &endpoint))?, free_interface(&before));
+            attachment = self.assign_address(container, (&attachment, &endpoint))?;
+            endpoint.interface = free_interface(&before);
         }
         let event = network_event(&before, (&attachment, &endpoint), "connect");
         let add = |bundle: &mut Bundle, record: &mut Standing| {
@@ -118,7 +118,8 @@ impl EmbeddedDriver {
         pid: Option<u32>,
         detached: Option<Attachment>,
     ) -> Result<(), DriverError> {
-        let (Some(pid), bundle) = (pid, container.bundle()) else { return Ok(()) };
+        let Some(pid) = pid else { return Ok(()) };
+        let bundle = container.bundle();
         let attachments = bundle.interfaces();
         let egress = self.network.egress_of(&bundle);
         let rewired = self.config.overlay.rewire(bundle.plan.task, pid, attachments, detached, egress).await;

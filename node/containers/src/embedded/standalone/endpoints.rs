@@ -156,7 +156,8 @@ mod tests {
 
     fn member(task: u128, host: u8, endpoint: Endpoint) -> Arc<Bundle> {
         let mut bundle = Bundle::for_test(Default::default());
-        (bundle.plan.task, bundle.plan.name) = (TaskId(task), format!("C{task}"));
+        bundle.plan.task = TaskId(task);
+        bundle.plan.name = format!("C{task}");
         bundle.plan.attachments = vec![Attachment { address: at(host), ..network(1, "172.18.0.0/29").place() }];
         let endpoints = vec![Endpoint { is_local: true, ..endpoint }];
         Arc::new(Bundle { standalone: Some(Standing { endpoints, ..Standing::default() }), ..bundle })

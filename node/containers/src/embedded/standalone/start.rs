@@ -66,7 +66,8 @@ impl EmbeddedDriver {
         let subnet = self.network.subnet();
         let change = |bundle: &mut Bundle, record: &mut Standing| {
             bundle.plan.attachments = attachments;
-            (bundle.address, bundle.prefix) = (address, subnet.prefix());
+            bundle.address = address;
+            bundle.prefix = subnet.prefix();
             bundle.gateway = subnet.host(Addresses::GATEWAY);
             endpoints::update_routing(bundle, record);
             let numbers = usize::from(!bundle.is_behind_router)..;
@@ -145,7 +146,8 @@ async fn open_port(
     let mut reason = "no port is free".to_owned();
     for number in candidates {
         let port = PublishedPort { transport, number };
-        (last, reason) = (number, "port is already allocated".to_owned());
+        last = number;
+        reason = "port is already allocated".to_owned();
         if ports.add(port, address, (container, target).into()) {
             let Err(error) = ports.opened(port).await else { return Ok(port) };
             ports.remove(port).await;

@@ -123,7 +123,7 @@ pub(super) enum Action {
     PublishExit(Exit),
     /// Delete the container, with `volumes` also its anonymous volumes.
     Destroy { volumes: bool },
-    /// Fail the removal, because the container is in the state that Docker calls so.
+    /// Fail the removal, with Docker's name for the container's state.
     RefuseRemoval(&'static str),
 }
 

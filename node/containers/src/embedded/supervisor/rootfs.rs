@@ -144,7 +144,7 @@ impl Root {
     }
 
     /// Opens a path, and creates what is missing of it: directories, and a file at the end unless `is_directory`. A
-    /// link that leads nowhere is followed, too, and its target created. Returns whether the last part was created.
+    /// dangling link is followed, too, and its target created. Returns whether the last part was created.
     fn open_or_create(&self, path: &str, is_directory: bool) -> rustix::io::Result<(OwnedFd, bool)> {
         let parts = |path: &[u8]| -> Vec<Vec<u8>> {
             path.split(|byte| *byte == b'/')

@@ -20,17 +20,17 @@ use shoal_protocol::{ClusterId, NodeId, ServiceId, TaskId, TaskState, WallTime};
 
 use crate::driver::{Driver, DriverError, LogLine, LogQuery, LogStream};
 
-mod files;
-mod further;
 mod health;
+mod image_removal;
 mod mounts;
 mod network;
-mod programs;
-mod removal;
+mod process_environment;
+mod secrets;
+mod settings;
 mod stats;
 
 /// Time limit for a call. Also enough for a script that only prints.
-const CALL_MAX: Duration = Duration::from_secs(60);
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Grace period of containers that ignore their stop signal.
 const SHORT_GRACE: Duration = Duration::from_secs(1);
@@ -56,21 +56,21 @@ pub async fn run(driver: &dyn Driver, node: &NodeIdentity, image: &TestImage) ->
     let suite = Suite { driver, node, image };
     suite.images().await.context("images")?;
     suite.missing_image().await.context("a missing image")?;
-    suite.preparing().await.context("preparing")?;
+    suite.prepare_is_idempotent().await.context("preparing")?;
     suite.missing_sources().await.context("missing sources of mounts")?;
-    suite.running().await.context("running")?;
-    suite.ends().await.context("ends")?;
-    suite.stopping().await.context("stopping")?;
-    suite.force().await.context("stopping by force")?;
-    suite.removing().await.context("removing")?;
+    suite.start_is_idempotent().await.context("running")?;
+    suite.exit_codes().await.context("ends")?;
+    suite.stop_signals().await.context("stopping")?;
+    suite.kill_after_grace().await.context("stopping by force")?;
+    suite.remove_is_idempotent().await.context("removing")?;
     suite.output().await.context("output")?;
-    suite.following().await.context("following")?;
+    suite.follow_logs().await.context("following")?;
     suite.environment().await.context("environment")?;
     suite.limits().await.context("limits")?;
     suite.health().await.context("health")?;
     suite.leftovers().await.context("what is left")?;
-    suite.removing_images().await.context("removing images")?;
-    suite.removing_used_images().await.context("removing images that containers use")
+    suite.remove_images().await.context("removing images")?;
+    suite.remove_used_images().await.context("removing images that containers use")
 }
 
 /// Checks the requirements that only real containers can meet: user, directory, host name, a read-only root and other
@@ -80,10 +80,10 @@ pub async fn run_isolated(driver: &dyn Driver, node: &NodeIdentity, image: &Test
     let suite = Suite { driver, node, image };
     suite.images().await.context("images")?;
     suite.settings().await.context("settings")?;
-    suite.further_settings().await.context("further settings")?;
+    suite.advanced_settings().await.context("further settings")?;
     suite.missing_program().await.context("a missing program")?;
-    suite.programs().await.context("programs")?;
-    suite.own_networks().await.context("networks of the node")?;
+    suite.process_environment().await.context("programs")?;
+    suite.node_networks().await.context("networks of the node")?;
     suite.mounts().await.context("mounts")?;
     suite.files().await.context("secrets and configs")?;
     suite.health_inside().await.context("health inside")?;
@@ -99,17 +99,17 @@ struct Suite<'a> {
 
 impl Suite<'_> {
     async fn images(&self) -> anyhow::Result<()> {
-        let capacity = within(self.driver.capacity()).await?;
+        let capacity = with_timeout(self.driver.capacity()).await?;
         ensure!(capacity.nano_cpus > 0 && capacity.memory_bytes > 0, "a node has something: {capacity:?}");
         ensure!(!self.driver.engine().is_empty());
         for _ in 0..2 {
-            let references = within(self.driver.load_image(&mut &self.image.archive[..])).await?;
+            let references = with_timeout(self.driver.load_image(&mut &self.image.archive[..])).await?;
             ensure!(references == [self.image.reference.clone()], "loading names the image: {references:?}");
         }
         let garbage = vec![7u8; 4096];
-        ensure!(within(self.driver.load_image(&mut &garbage[..])).await.is_err(), "garbage is no image");
+        ensure!(with_timeout(self.driver.load_image(&mut &garbage[..])).await.is_err(), "garbage is no image");
 
-        let images = within(self.driver.images()).await?;
+        let images = with_timeout(self.driver.images()).await?;
         let image = images.iter().find(|image| image.tags.contains(&self.image.reference));
         let image = image.context("a loaded image is listed")?;
         let digits = image.id.strip_prefix("sha256:").unwrap_or_default();
@@ -121,7 +121,7 @@ impl Suite<'_> {
     async fn missing_image(&self) -> anyhow::Result<()> {
         let mut plan = self.plan("exit 0");
         plan.spec.image = "shoal-test/no-such-image:1".to_owned();
-        match tokio::time::timeout(CALL_MAX * 4, self.driver.prepare(&plan)).await? {
+        match tokio::time::timeout(CALL_TIMEOUT * 4, self.driver.prepare(&plan)).await? {
             Err(error @ DriverError::NoSuchImage { .. }) => {
                 let want = format!("No such image: {} on {}", plan.spec.image, self.node.hostname);
                 ensure!(error.to_string() == want, "{error}");
@@ -132,10 +132,10 @@ impl Suite<'_> {
         Ok(())
     }
 
-    async fn preparing(&self) -> anyhow::Result<()> {
+    async fn prepare_is_idempotent(&self) -> anyhow::Result<()> {
         let plan = self.plan("exit 0");
-        let first = within(self.driver.prepare(&plan)).await?;
-        let second = within(self.driver.prepare(&plan)).await?;
+        let first = with_timeout(self.driver.prepare(&plan)).await?;
+        let second = with_timeout(self.driver.prepare(&plan)).await?;
         ensure!(first == second, "preparing twice makes one container");
         ensure!(first.len() == 64 && first.bytes().all(|byte| byte.is_ascii_hexdigit()), "{first}");
         let found = self.find(plan.task).await?.context("a prepared container is listed")?;
@@ -144,51 +144,51 @@ impl Suite<'_> {
         self.remove(&plan).await
     }
 
-    async fn running(&self) -> anyhow::Result<()> {
+    async fn start_is_idempotent(&self) -> anyhow::Result<()> {
         let plan = self.plan(&format!("trap 'exit 0' TERM; echo up; {SLEEP}"));
         let running = self.start(&plan).await?;
         ensure!(running.pid > 1, "{running:?}");
         ensure!(running.address.is_some_and(|address| !address.is_loopback()), "{running:?}");
         let age = wall_now().0.abs_diff(running.started.0);
-        ensure!(age < CALL_MAX.as_nanos() as u64, "started just now: {running:?}");
-        ensure!(within(self.driver.start(plan.task)).await? == running, "starting twice starts once");
+        ensure!(age < CALL_TIMEOUT.as_nanos() as u64, "started just now: {running:?}");
+        ensure!(with_timeout(self.driver.start(plan.task)).await? == running, "starting twice starts once");
 
         let found = self.find(plan.task).await?.context("a running container is listed")?;
         ensure!(found.state == FoundState::Running(running), "{found:?}");
         self.wait_for_line(&plan, "up").await?;
-        within(self.driver.stop(plan.task)).await?;
+        with_timeout(self.driver.stop(plan.task)).await?;
         self.remove(&plan).await
     }
 
-    async fn ends(&self) -> anyhow::Result<()> {
+    async fn exit_codes(&self) -> anyhow::Result<()> {
         for code in [0, 3, 255] {
             let plan = self.plan(&format!("exit {code}"));
             self.start(&plan).await?;
             for _ in 0..2 {
-                let exit = within(self.driver.wait(plan.task)).await?;
+                let exit = with_timeout(self.driver.wait(plan.task)).await?;
                 ensure!(exit.code == code, "{exit:?} and not {code}");
             }
             let found = self.find(plan.task).await?.context("an ended container is listed")?;
             ensure!(matches!(found.state, FoundState::Exited { code: got, .. } if got == code), "{found:?}");
-            within(self.driver.stop(plan.task)).await.context("stopping what has ended")?;
+            with_timeout(self.driver.stop(plan.task)).await.context("stopping what has ended")?;
             self.remove(&plan).await?;
         }
         Ok(())
     }
 
-    async fn stopping(&self) -> anyhow::Result<()> {
+    async fn stop_signals(&self) -> anyhow::Result<()> {
         for (signal, trap) in [("", "TERM"), ("SIGTERM", "TERM"), ("SIGUSR1", "USR1"), ("INT", "INT")] {
             let mut plan = self.plan(&format!("trap 'echo asked; exit 5' {trap}; echo up; {SLEEP}"));
             plan.spec.stop_signal = signal.to_owned();
-            plan.stop_grace = CALL_MAX;
+            plan.stop_grace = CALL_TIMEOUT;
             self.start(&plan).await?;
             self.wait_for_line(&plan, "up").await?;
             let started = Instant::now();
             let (exit, stopped) =
-                tokio::join!(within(self.driver.wait(plan.task)), within(self.driver.stop(plan.task)));
+                tokio::join!(with_timeout(self.driver.wait(plan.task)), with_timeout(self.driver.stop(plan.task)));
             stopped.with_context(|| format!("stop by {signal:?}"))?;
             ensure!(exit?.code == 5, "the trap decides how it ends");
-            ensure!(started.elapsed() < CALL_MAX / 2, "it did not wait for the grace to pass");
+            ensure!(started.elapsed() < CALL_TIMEOUT / 2, "it did not wait for the grace to pass");
             let lines = self.lines(&plan, LogQuery::default()).await?;
             ensure!(text(&lines, LogStream::Stdout) == ["up", "asked"], "{lines:?}");
             self.remove(&plan).await?;
@@ -196,33 +196,33 @@ impl Suite<'_> {
         Ok(())
     }
 
-    async fn force(&self) -> anyhow::Result<()> {
+    async fn kill_after_grace(&self) -> anyhow::Result<()> {
         let mut plan = self.plan("echo up; sleep 1000");
         plan.stop_grace = SHORT_GRACE;
         self.start(&plan).await?;
         self.wait_for_line(&plan, "up").await?;
         let started = Instant::now();
-        within(self.driver.stop(plan.task)).await?;
+        with_timeout(self.driver.stop(plan.task)).await?;
         ensure!(started.elapsed() >= SHORT_GRACE, "killed before its grace was over: {:?}", started.elapsed());
-        let exit = within(self.driver.wait(plan.task)).await?;
+        let exit = with_timeout(self.driver.wait(plan.task)).await?;
         ensure!(exit.code == 137, "killed: {exit:?}");
         self.remove(&plan).await
     }
 
-    async fn removing(&self) -> anyhow::Result<()> {
+    async fn remove_is_idempotent(&self) -> anyhow::Result<()> {
         let plan = self.plan("echo up; sleep 1000");
-        within(self.driver.remove(plan.task)).await.context("what was never there")?;
+        with_timeout(self.driver.remove(plan.task)).await.context("what was never there")?;
         self.start(&plan).await?;
         self.wait_for_line(&plan, "up").await?;
         for _ in 0..2 {
-            within(self.driver.remove(plan.task)).await?;
+            with_timeout(self.driver.remove(plan.task)).await?;
             ensure!(self.find(plan.task).await?.is_none(), "what was removed is not listed");
         }
-        let wait = within(self.driver.wait(plan.task)).await;
+        let wait = with_timeout(self.driver.wait(plan.task)).await;
         ensure!(wait.is_err(), "what was removed cannot be waited for: {wait:?}");
-        let start = within(self.driver.start(plan.task)).await;
+        let start = with_timeout(self.driver.start(plan.task)).await;
         ensure!(matches!(no_task(start), Some(task) if task == plan.task), "what was removed cannot be started");
-        let logs = within(self.driver.logs(plan.task, LogQuery::default())).await.map(|_| ());
+        let logs = with_timeout(self.driver.logs(plan.task, LogQuery::default())).await.map(|_| ());
         ensure!(matches!(no_task(logs), Some(task) if task == plan.task), "what was removed has no output");
         Ok(())
     }
@@ -231,7 +231,7 @@ impl Suite<'_> {
         let plan = self.plan("echo one; echo two >&2; echo three; sleep 1.1; echo four");
         let before = wall_now();
         self.start(&plan).await?;
-        within(self.driver.wait(plan.task)).await?;
+        with_timeout(self.driver.wait(plan.task)).await?;
         let lines = self.lines(&plan, LogQuery::default()).await?;
         ensure!(text(&lines, LogStream::Stdout) == ["one", "three", "four"], "{lines:?}");
         ensure!(text(&lines, LogStream::Stderr) == ["two"], "{lines:?}");
@@ -252,19 +252,19 @@ impl Suite<'_> {
         self.remove(&plan).await
     }
 
-    async fn following(&self) -> anyhow::Result<()> {
+    async fn follow_logs(&self) -> anyhow::Result<()> {
         let plan = self.plan("echo one; sleep 1.1; echo two; sleep 600");
         self.start(&plan).await?;
         self.wait_for_line(&plan, "one").await?;
         let query = LogQuery { tail: Some(1), follow: true, ..LogQuery::default() };
-        let mut lines = within(self.driver.logs(plan.task, query)).await?;
+        let mut lines = with_timeout(self.driver.logs(plan.task, query)).await?;
         for want in ["one", "two"] {
-            let line = tokio::time::timeout(CALL_MAX, lines.next()).await?.context("the output ended early")??;
+            let line = tokio::time::timeout(CALL_TIMEOUT, lines.next()).await?.context("the output ended early")??;
             ensure!(text(std::slice::from_ref(&line), LogStream::Stdout) == [want], "{line:?} is not {want}");
         }
-        within(self.driver.stop(plan.task)).await?;
+        with_timeout(self.driver.stop(plan.task)).await?;
         let end =
-            tokio::time::timeout(CALL_MAX, lines.next()).await.context("the end of a container ends its output")?;
+            tokio::time::timeout(CALL_TIMEOUT, lines.next()).await.context("the end of a container ends its output")?;
         ensure!(end.is_none(), "{end:?} was never written");
         self.remove(&plan).await
     }
@@ -273,7 +273,7 @@ impl Suite<'_> {
         let mut plan = self.plan("env");
         plan.spec.env.push("GREETING=hello, world".to_owned());
         self.start(&plan).await?;
-        within(self.driver.wait(plan.task)).await?;
+        with_timeout(self.driver.wait(plan.task)).await?;
         let lines = self.lines(&plan, LogQuery::default()).await?;
         let got: BTreeSet<String> = text(&lines, LogStream::Stdout).into_iter().collect();
         for want in [
@@ -294,7 +294,7 @@ impl Suite<'_> {
         let mut plan = self.plan("echo fine");
         plan.limits = Limits { nano_cpus: 500_000_000, memory_bytes: 64 << 20, pids: 32 };
         self.start(&plan).await?;
-        let exit = within(self.driver.wait(plan.task)).await?;
+        let exit = with_timeout(self.driver.wait(plan.task)).await?;
         ensure!(exit.code == 0, "{exit:?}");
         self.remove(&plan).await
     }
@@ -306,7 +306,7 @@ impl Suite<'_> {
         plan.spec.hostname = "inside".to_owned();
         plan.spec.read_only = true;
         self.start(&plan).await?;
-        within(self.driver.wait(plan.task)).await?;
+        with_timeout(self.driver.wait(plan.task)).await?;
         let lines = self.lines(&plan, LogQuery::default()).await?;
         let want = ["65534", "/tmp", "inside", "read-only"];
         ensure!(text(&lines, LogStream::Stdout) == want, "{lines:?}");
@@ -323,7 +323,7 @@ impl Suite<'_> {
     }
 
     async fn leftovers(&self) -> anyhow::Result<()> {
-        let found = within(self.driver.list()).await?;
+        let found = with_timeout(self.driver.list()).await?;
         ensure!(found.is_empty(), "the suite left {found:?}");
         Ok(())
     }
@@ -342,8 +342,8 @@ impl Suite<'_> {
     }
 
     async fn start(&self, plan: &ContainerPlan) -> anyhow::Result<Running> {
-        let id = within(self.driver.prepare(plan)).await.context("prepare")?;
-        let running = within(self.driver.start(plan.task)).await.context("start")?;
+        let id = with_timeout(self.driver.prepare(plan)).await.context("prepare")?;
+        let running = with_timeout(self.driver.start(plan.task)).await.context("start")?;
         ensure!(running.container_id == id, "{running:?} is not {id}");
         Ok(running)
     }
@@ -351,28 +351,28 @@ impl Suite<'_> {
     /// Runs a container to its end, removes it and returns its standard output.
     async fn run_to_end(&self, plan: &ContainerPlan) -> anyhow::Result<Vec<String>> {
         self.start(plan).await?;
-        within(self.driver.wait(plan.task)).await?;
+        with_timeout(self.driver.wait(plan.task)).await?;
         let lines = self.lines(plan, LogQuery::default()).await?;
         self.remove(plan).await?;
         Ok(text(&lines, LogStream::Stdout))
     }
 
     async fn remove(&self, plan: &ContainerPlan) -> anyhow::Result<()> {
-        within(self.driver.remove(plan.task)).await.context("remove")
+        with_timeout(self.driver.remove(plan.task)).await.context("remove")
     }
 
     async fn find(&self, task: TaskId) -> anyhow::Result<Option<Found>> {
-        Ok(within(self.driver.list()).await?.into_iter().find(|found| found.task == task))
+        Ok(with_timeout(self.driver.list()).await?.into_iter().find(|found| found.task == task))
     }
 
     async fn lines(&self, plan: &ContainerPlan, query: LogQuery) -> anyhow::Result<Vec<LogLine>> {
-        let stream = within(self.driver.logs(plan.task, query)).await?;
-        let lines: Vec<_> = tokio::time::timeout(CALL_MAX, stream.collect()).await?;
+        let stream = with_timeout(self.driver.logs(plan.task, query)).await?;
+        let lines: Vec<_> = tokio::time::timeout(CALL_TIMEOUT, stream.collect()).await?;
         lines.into_iter().map(|line| line.map_err(anyhow::Error::from)).collect()
     }
 
     async fn wait_for_line(&self, plan: &ContainerPlan, want: &str) -> anyhow::Result<()> {
-        let deadline = Instant::now() + CALL_MAX;
+        let deadline = Instant::now() + CALL_TIMEOUT;
         loop {
             let lines = self.lines(plan, LogQuery::default()).await?;
             if text(&lines, LogStream::Stdout).iter().any(|line| line == want) {
@@ -384,8 +384,8 @@ impl Suite<'_> {
     }
 }
 
-async fn within<T>(call: impl Future<Output = Result<T, DriverError>>) -> Result<T, DriverError> {
-    match tokio::time::timeout(CALL_MAX, call).await {
+async fn with_timeout<T>(call: impl Future<Output = Result<T, DriverError>>) -> Result<T, DriverError> {
+    match tokio::time::timeout(CALL_TIMEOUT, call).await {
         Ok(result) => result,
         Err(elapsed) => Err(DriverError::Failed { what: "call".to_owned(), source: elapsed.into() }),
     }

@@ -40,22 +40,22 @@ use crate::driver::{
     Arrived, Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, RemovedImage, remove_all,
 };
 
-use self::egress::Outside;
-use self::errors::{failed, is_port_conflict, message, refusal, status};
-use self::inspected::running;
+use self::egress::NodeBridge;
+use self::errors::{bad_request, failed, is_port_conflict, message, status};
+use self::inspect::running;
 use self::volumes::EngineVolumes;
 
+mod await_attach;
 mod create;
 mod egress;
 mod errors;
-mod first_client;
+mod find_program;
 mod health;
 mod image;
-mod inspected;
+mod inspect;
 mod isolation;
+mod logs;
 pub mod network;
-mod output;
-mod search;
 mod standalone;
 mod stats;
 mod volumes;
@@ -64,18 +64,18 @@ mod volumes;
 pub const HOST_DEFAULT: &str = "unix:///var/run/docker.sock";
 
 /// Time limit for a query.
-const QUERY_MAX: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time limit for waiting, stopping and loading. These end by themselves, and their callers have time limits of their
 /// own.
-const LONG_CALL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+const LONG_REQUEST_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Upper bound on containers that are inspected at the same time when all are listed.
-const INSPECTED_AT_ONCE: usize = 8;
+const INSPECT_CONCURRENCY: usize = 8;
 
 /// Time limit for a removal that another client has begun, and the interval at which it is checked.
-const REMOVAL_MAX: Duration = Duration::from_secs(30);
-const REMOVAL_POLL: Duration = Duration::from_millis(100);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Exit code of a process that was killed, for lack of memory or otherwise.
 const KILLED_CODE: i32 = 137;
@@ -106,15 +106,15 @@ pub struct DockerDriver {
     engine: String,
     docker: Docker,
     /// The same client with a longer time limit, for calls that last.
-    patient: Docker,
+    long_timeout: Docker,
     /// Container identifiers of known tasks. Others are looked up by label.
     containers: Mutex<BTreeMap<TaskId, String>>,
     /// The directories in proc(5) of the first processes of containers that run, as far as the engine is on this
     /// machine.
     processes: Mutex<BTreeMap<TaskId, File>>,
     /// Locked while networks are made in the engine.
-    attaching: tokio::sync::Mutex<()>,
-    outside: OnceCell<Outside>,
+    network_lock: tokio::sync::Mutex<()>,
+    node_bridge: OnceCell<NodeBridge>,
 }
 
 impl DockerDriver {
@@ -122,25 +122,25 @@ impl DockerDriver {
     pub async fn connect(config: DockerConfig) -> Result<Self, DriverError> {
         let host = config.host.as_deref().unwrap_or(HOST_DEFAULT);
         let unreachable = |error| failed(&format!("failed to reach Docker Engine at {host}"), error);
-        let docker = Docker::connect_with_host(host).map_err(unreachable)?.with_timeout(QUERY_MAX);
+        let docker = Docker::connect_with_host(host).map_err(unreachable)?.with_timeout(REQUEST_TIMEOUT);
         let docker = docker.negotiate_version().await.map_err(unreachable)?;
         let version = docker.version().await.map_err(unreachable)?.version.unwrap_or_default();
         let version = version.split('+').next().unwrap_or_default(); // without Debian's suffix
-        let patient = docker.clone().with_timeout(LONG_CALL_MAX);
+        let long_timeout = docker.clone().with_timeout(LONG_REQUEST_TIMEOUT);
         let engine = format!("docker {version}");
         Ok(Self {
             config,
             engine,
             docker,
-            patient,
+            long_timeout,
             containers: Mutex::default(),
             processes: Mutex::default(),
-            attaching: tokio::sync::Mutex::default(),
-            outside: OnceCell::new(),
+            network_lock: tokio::sync::Mutex::default(),
+            node_bridge: OnceCell::new(),
         })
     }
 
-    fn known(&self) -> MutexGuard<'_, BTreeMap<TaskId, String>> {
+    fn container_ids(&self) -> MutexGuard<'_, BTreeMap<TaskId, String>> {
         self.containers.lock()
     }
 
@@ -157,13 +157,13 @@ impl DockerDriver {
     }
 
     async fn find(&self, task: TaskId) -> Result<Option<String>, DriverError> {
-        let known = self.known().get(&task).cloned();
+        let known = self.container_ids().get(&task).cloned();
         if known.is_some() {
             return Ok(known);
         }
         let id = self.summaries(Some(task)).await?.into_iter().find_map(|summary| summary.id);
         if let Some(id) = &id {
-            self.known().insert(task, id.clone());
+            self.container_ids().insert(task, id.clone());
         }
         Ok(id)
     }
@@ -175,7 +175,7 @@ impl DockerDriver {
     /// Converts the error of a call for a task's container.
     fn task_error(&self, task: TaskId, what: &str, error: Error) -> DriverError {
         if status(&error) == Some(404) {
-            self.known().remove(&task);
+            self.container_ids().remove(&task);
             return DriverError::NoSuchTask(task);
         }
         failed(what, error)
@@ -186,14 +186,14 @@ impl DockerDriver {
         inspected.map_err(|error| self.task_error(task, "failed to inspect container", error))
     }
 
-    async fn create(&self, plan: &ContainerPlan, way: Option<&WayOut>) -> Result<String, Error> {
+    async fn create(&self, plan: &ContainerPlan, egress: Option<&WayOut>) -> Result<String, Error> {
         let options = CreateContainerOptionsBuilder::new().name(&plan.name).build();
-        let mut body = create::body(plan, plan.is_isolated || way.is_some());
-        body.labels.get_or_insert_default().extend(way.map(egress::label));
+        let mut body = create::body(plan, plan.is_isolated || egress.is_some());
+        body.labels.get_or_insert_default().extend(egress.map(egress::label));
         Ok(self.docker.create_container(Some(options), body).await?.id)
     }
 
-    async fn found(&self, summary: ContainerSummary) -> Result<Option<Found>, DriverError> {
+    async fn describe_container(&self, summary: ContainerSummary) -> Result<Option<Found>, DriverError> {
         let labels = summary.labels.unwrap_or_default();
         let label = |key: &str| labels.get(key).map(String::as_str).unwrap_or_default();
         let ids = (label(LABEL_TASK).parse(), label(LABEL_SERVICE).parse(), slot(label(LABEL_SLOT)), summary.id);
@@ -201,7 +201,7 @@ impl DockerDriver {
             tracing::warn!(names = ?summary.names, "failed to read the labels of a container of this node");
             return Ok(None);
         };
-        self.known().insert(task, id.clone());
+        self.container_ids().insert(task, id.clone());
         let is_created = matches!(summary.state, Some(ContainerSummaryStateEnum::CREATED));
         let state = if is_created {
             FoundState::Created
@@ -213,7 +213,7 @@ impl DockerDriver {
             };
             let state = inspected.state.as_ref();
             if state.and_then(|state| state.running) == Some(true) {
-                FoundState::Running(self.take_up(task, &id, &inspected).await)
+                FoundState::Running(self.adopt(task, &id, &inspected).await)
             } else {
                 FoundState::exited(exit_code(state.and_then(|state| state.exit_code).unwrap_or_default()))
             }
@@ -227,7 +227,7 @@ impl DockerDriver {
 
     /// Connects a running container with the router, and notes its first process, to see its end also without the
     /// engine.
-    async fn take_up(&self, task: TaskId, id: &str, inspected: &ContainerInspectResponse) -> Running {
+    async fn adopt(&self, task: TaskId, id: &str, inspected: &ContainerInspectResponse) -> Running {
         let running = running(id, inspected);
         let process = format!("/proc/{}", running.pid);
         match self.open_in_engine(&process, OFlags::PATH | OFlags::DIRECTORY).await {
@@ -266,12 +266,12 @@ impl Driver for DockerDriver {
     }
 
     fn limitation(&self) -> Option<String> {
-        self.outside.get().and_then(|outside| outside.network.cut_off())
+        self.node_bridge.get().and_then(|node_bridge| node_bridge.network.cut_off())
     }
 
     async fn close(&self) -> Result<(), DriverError> {
         // One failure must not leave the rest on this machine.
-        let removed = remove_all(self).await.and(self.remove_outside().await);
+        let removed = remove_all(self).await.and(self.remove_node_bridge().await);
         let disconnected = self.disconnect_standalone().await;
         let closed = self.config.overlay.close().await.map_err(|error| DriverError::Failed {
             what: "failed to remove the cluster's networks".to_owned(),
@@ -287,11 +287,11 @@ impl Driver for DockerDriver {
     }
 
     async fn has_image(&self, image: &str) -> Result<bool, DriverError> {
-        image::is_there(&self.docker, image).await
+        image::exists(&self.docker, image).await
     }
 
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>, arrived: &Arrived) -> Result<(), DriverError> {
-        image::pull(&self.patient, image, auth, &self.config.hostname, arrived).await
+        image::pull(&self.long_timeout, image, auth, &self.config.hostname, arrived).await
     }
 
     async fn prepare(&self, plan: &ContainerPlan) -> Result<String, DriverError> {
@@ -306,13 +306,13 @@ impl Driver for DockerDriver {
         volumes::check_options(&self.docker, plan).await?;
         let version = self.docker.client_version();
         create::check_mounts(plan, (version.major_version, version.minor_version))?;
-        if plan.is_isolated && create::keeps_names_from_internal_networks(self.engine.trim_start_matches("docker ")) {
+        if plan.is_isolated && create::breaks_internal_dns(self.engine.trim_start_matches("docker ")) {
             let reason = "resolves no names for tasks that are only in internal networks: update it to 26.1.3 or later";
             return Err(DriverError::Refused(format!("{} {reason}", self.engine)));
         }
-        let networks = self.open_all(plan).await?;
-        let way = self.new_way(plan, &networks).await?;
-        let id = match self.create(plan, way.as_ref()).await {
+        let networks = self.ensure_networks(plan).await?;
+        let egress = self.allocate_egress(plan, &networks).await?;
+        let id = match self.create(plan, egress.as_ref()).await {
             Ok(id) => id,
             Err(error) => match status(&error) {
                 Some(404) if !self.has_image(&plan.spec.image).await? => {
@@ -320,7 +320,7 @@ impl Driver for DockerDriver {
                     let node = self.config.hostname.clone();
                     return Err(DriverError::NoSuchImage { image, node });
                 }
-                Some(400) => return Err(refusal(message(error))),
+                Some(400) => return Err(bad_request(message(error))),
                 // An earlier call was abandoned, but the engine finished it.
                 Some(409) => match self.find(plan.task).await? {
                     Some(id) => id,
@@ -329,8 +329,8 @@ impl Driver for DockerDriver {
                 Some(_) | None => return Err(failed("failed to create container", error)),
             },
         };
-        self.known().insert(plan.task, id.clone());
-        if let Err(error) = self.attach(plan, &id, &networks, way).await {
+        self.container_ids().insert(plan.task, id.clone());
+        if let Err(error) = self.attach(plan, &id, &networks, egress).await {
             // Otherwise the next attempt would take the container for complete.
             self.remove(plan.task).await?;
             return Err(error);
@@ -339,12 +339,12 @@ impl Driver for DockerDriver {
     }
 
     async fn find_program(&self, task: TaskId, volumes: &[Mount]) -> Result<(), DriverError> {
-        self.look_for_program(task, volumes).await
+        self.check_program_exists(task, volumes).await
     }
 
     async fn start(&self, task: TaskId) -> Result<Running, DriverError> {
         let id = self.container(task).await?;
-        first_client::await_client(&self.patient, &id, &self.inspect(task, &id).await?).await;
+        await_attach::await_client(&self.long_timeout, &id, &self.inspect(task, &id).await?).await;
         if let Err(error) = self.docker.start_container(&id, None).await {
             return Err(match status(&error) {
                 Some(400) => DriverError::Invalid(message(error)),
@@ -353,16 +353,16 @@ impl Driver for DockerDriver {
             });
         }
         let inspected = self.inspect(task, &id).await?;
-        Ok(self.take_up(task, &id, &inspected).await)
+        Ok(self.adopt(task, &id, &inspected).await)
     }
 
     async fn wait(&self, task: TaskId) -> Result<Exit, DriverError> {
         let id = self.container(task).await?;
-        let mut ends = Box::pin(self.patient.wait_container(&id, None));
-        match ends.next().await {
-            Some(Ok(end)) => {
-                let error = end.error.and_then(|error| error.message).unwrap_or_default();
-                Ok(self.describe_exit(task, &id, exit_code(end.status_code), error).await)
+        let mut exits = Box::pin(self.long_timeout.wait_container(&id, None));
+        match exits.next().await {
+            Some(Ok(exit)) => {
+                let error = exit.error.and_then(|error| error.message).unwrap_or_default();
+                Ok(self.describe_exit(task, &id, exit_code(exit.status_code), error).await)
             }
             Some(Err(Error::DockerContainerWaitError { error, code })) => {
                 Ok(self.describe_exit(task, &id, exit_code(code), error).await)
@@ -390,7 +390,7 @@ impl Driver for DockerDriver {
 
     async fn stop(&self, task: TaskId) -> Result<(), DriverError> {
         let id = self.container(task).await?;
-        let stopped = self.patient.stop_container(&id, None).await; // signal and grace are the container's own
+        let stopped = self.long_timeout.stop_container(&id, None).await; // signal and grace are the container's own
         stopped.map_err(|error| self.task_error(task, "failed to stop container", error))
     }
 
@@ -401,14 +401,14 @@ impl Driver for DockerDriver {
             Ok(()) => Ok(()),
             Err(error) => match status(&error) {
                 Some(404) => Ok(()),
-                Some(409) => self.removal(task, &id).await, // already in progress
+                Some(409) => self.wait_for_removal(task, &id).await, // already in progress
                 Some(_) | None => Err(failed("failed to remove container", error)),
             },
         };
         if removed.is_ok() {
-            self.known().remove(&task);
+            self.container_ids().remove(&task);
             self.processes().remove(&task);
-            self.outside.get().inspect(|outside| outside.forget(task));
+            self.node_bridge.get().inspect(|node_bridge| node_bridge.release(task));
         }
         removed
     }
@@ -416,8 +416,8 @@ impl Driver for DockerDriver {
     async fn list(&self) -> Result<Vec<Found>, DriverError> {
         let summaries = self.summaries(None).await?;
         let found: Vec<Option<Found>> = stream::iter(summaries)
-            .map(|summary| self.found(summary))
-            .buffer_unordered(INSPECTED_AT_ONCE)
+            .map(|summary| self.describe_container(summary))
+            .buffer_unordered(INSPECT_CONCURRENCY)
             .try_collect()
             .await?;
         Ok(found.into_iter().flatten().collect())
@@ -430,15 +430,15 @@ impl Driver for DockerDriver {
     ) -> Result<BoxStream<'static, Result<LogLine, DriverError>>, DriverError> {
         let id = self.container(task).await?;
         self.inspect(task, &id).await?; // a missing container is an error of the call, not of the stream
-        Ok(output::lines(self.docker.clone(), id, query))
+        Ok(logs::lines(self.docker.clone(), id, query))
     }
 
     async fn stats(&self, task: TaskId) -> Result<ContainerStats, DriverError> {
-        stats::of_container(&self.docker, &self.container(task).await?).await
+        stats::sample(&self.docker, &self.container(task).await?).await
     }
 
     async fn load_image(&self, archive: &mut (dyn AsyncRead + Send + Unpin)) -> Result<Vec<String>, DriverError> {
-        image::load(&self.patient, archive).await
+        image::load(&self.long_timeout, archive).await
     }
 
     async fn images(&self) -> Result<Vec<ImageInfo>, DriverError> {
@@ -456,17 +456,17 @@ impl Driver for DockerDriver {
 
 impl DockerDriver {
     /// Waits until a removal in progress is finished.
-    async fn removal(&self, task: TaskId, id: &str) -> Result<(), DriverError> {
+    async fn wait_for_removal(&self, task: TaskId, id: &str) -> Result<(), DriverError> {
         let gone = async {
             loop {
                 match self.inspect(task, id).await {
-                    Ok(_) => tokio::time::sleep(REMOVAL_POLL).await,
+                    Ok(_) => tokio::time::sleep(REMOVAL_POLL_INTERVAL).await,
                     Err(DriverError::NoSuchTask(_)) => return Ok(()),
                     Err(error) => return Err(error),
                 }
             }
         };
-        tokio::time::timeout(REMOVAL_MAX, gone).await.unwrap_or_else(|elapsed| {
+        tokio::time::timeout(REMOVAL_TIMEOUT, gone).await.unwrap_or_else(|elapsed| {
             Err(DriverError::Failed { what: "failed to remove container".to_owned(), source: elapsed.into() })
         })
     }

@@ -19,16 +19,16 @@ use shoal_protocol::{TaskId, WallTime};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{mpsc, watch};
 
+use self::logs::Output;
 use crate::driver::{
     Arrived, Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, RemovedImage,
     make_sources,
 };
-use output::Output;
 use script::{Process, Signal};
 
 mod archive;
-mod checks;
-mod output;
+mod health;
+mod logs;
 mod script;
 
 /// Upper bound on an image archive in bytes; larger ones are refused.
@@ -47,7 +47,7 @@ enum Behaviour {
     /// too.
     Missing,
     /// `fake/far`: its pull never ends.
-    Far,
+    EndlessPull,
     /// `fake/invalid`: its settings cannot work on any node.
     Invalid,
     /// `fake/refused`: this node cannot start it.
@@ -59,9 +59,9 @@ enum Behaviour {
     /// `fake/slow:100`: takes that many milliseconds to prepare.
     Slow(Duration),
     /// `fake/stubborn`: ignores its stop signal.
-    Stubborn,
+    IgnoresStop,
     /// Any other image: follows the plan's `sh -c SCRIPT`, or runs until its stop signal.
-    Plain,
+    Normal,
 }
 
 /// The calls that a test can make fail.
@@ -105,7 +105,7 @@ struct Container {
     /// Result of its health checks; `None` if it has none.
     health: watch::Sender<Option<HealthReport>>,
     /// Result that a test has set for its checks, whatever their command does.
-    is_well: Arc<Mutex<Option<bool>>>,
+    forced_health: Arc<Mutex<Option<bool>>>,
 }
 
 impl FakeDriver {
@@ -130,15 +130,15 @@ impl FakeDriver {
     }
 
     /// Makes the checks of a container succeed or fail from now on, whatever their command does.
-    pub fn set_health(&self, task: TaskId, is_well: bool) {
+    pub fn set_health(&self, task: TaskId, is_healthy: bool) {
         if let Some(container) = self.lock().containers.get(&task) {
-            *container.is_well.lock() = Some(is_well);
+            *container.forced_health.lock() = Some(is_healthy);
         }
     }
 
     /// Returns the tasks whose containers run.
     pub fn running(&self) -> BTreeSet<TaskId> {
-        self.lock().containers.iter().filter(|(_, container)| container.runs()).map(|(task, _)| *task).collect()
+        self.lock().containers.iter().filter(|(_, container)| container.is_running()).map(|(task, _)| *task).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, Engine> {
@@ -160,20 +160,20 @@ impl FakeDriver {
         let Some(name) = image.strip_prefix("fake/") else {
             let is_loaded = engine.images.contains_key(image)
                 || (!image.contains(':') && engine.images.contains_key(&format!("{image}:latest")));
-            return if is_loaded { Behaviour::Plain } else { Behaviour::Missing };
+            return if is_loaded { Behaviour::Normal } else { Behaviour::Missing };
         };
         let (name, tag) = name.split_once(':').unwrap_or((name, ""));
         match name {
             "missing" => Behaviour::Missing,
-            "far" => Behaviour::Far,
+            "far" => Behaviour::EndlessPull,
             "invalid" => Behaviour::Invalid,
             "refused" => Behaviour::Refused,
             "broken" => Behaviour::Broken,
             "exit" => Behaviour::Exit(tag.parse().unwrap_or(0)),
             "slow" => Behaviour::Slow(Duration::from_millis(tag.parse().unwrap_or(0))),
-            "stubborn" => Behaviour::Stubborn,
+            "stubborn" => Behaviour::IgnoresStop,
             _ if engine.removed.contains(image) => Behaviour::Missing,
-            _ => Behaviour::Plain,
+            _ => Behaviour::Normal,
         }
     }
 }
@@ -200,11 +200,11 @@ impl Driver for FakeDriver {
     }
 
     async fn has_image(&self, image: &str) -> Result<bool, DriverError> {
-        Ok(!matches!(self.behaviour(image), Behaviour::Missing | Behaviour::Far))
+        Ok(!matches!(self.behaviour(image), Behaviour::Missing | Behaviour::EndlessPull))
     }
 
     async fn pull(&self, image: &str, _: Option<&RegistryAuth>, arrived: &Arrived) -> Result<(), DriverError> {
-        if self.behaviour(image) == Behaviour::Far {
+        if self.behaviour(image) == Behaviour::EndlessPull {
             arrived.send_replace((1, 4));
             return std::future::pending().await;
         }
@@ -217,12 +217,16 @@ impl Driver for FakeDriver {
 
     async fn prepare(&self, plan: &ContainerPlan) -> Result<String, DriverError> {
         match self.behaviour(&plan.spec.image) {
-            Behaviour::Missing | Behaviour::Far => {
+            Behaviour::Missing | Behaviour::EndlessPull => {
                 return Err(DriverError::NoSuchImage { image: plan.spec.image.clone(), node: self.hostname.clone() });
             }
             Behaviour::Invalid => return Err(DriverError::Invalid("told to be invalid".to_owned())),
             Behaviour::Slow(delay) => tokio::time::sleep(delay).await,
-            Behaviour::Refused | Behaviour::Broken | Behaviour::Exit(_) | Behaviour::Stubborn | Behaviour::Plain => {}
+            Behaviour::Refused
+            | Behaviour::Broken
+            | Behaviour::Exit(_)
+            | Behaviour::IgnoresStop
+            | Behaviour::Normal => {}
         }
         make_sources(plan)?;
         let mut engine = self.lock();
@@ -234,7 +238,7 @@ impl Driver for FakeDriver {
             exit: watch::Sender::new(None),
             output: Arc::default(),
             health: watch::Sender::new(None),
-            is_well: Arc::default(),
+            forced_health: Arc::default(),
         });
         Ok(container.id.clone())
     }
@@ -246,17 +250,19 @@ impl Driver for FakeDriver {
         engine.started += 1;
         let count = engine.started;
         let container = engine.containers.get_mut(&task).ok_or(DriverError::NoSuchTask(task))?;
-        if let Some(running) = container.running.as_ref().filter(|_| container.runs()) {
-            return Ok(container.as_found(running));
+        if let Some(running) = container.running.as_ref().filter(|_| container.is_running()) {
+            return Ok(container.with_health(running));
         }
         let script = match behaviour {
             Behaviour::Refused => return Err(DriverError::Refused("told to refuse".to_owned())),
             Behaviour::Broken => return Err(failed("start", "told to fail")),
             Behaviour::Exit(code) => format!("exit {code}"),
-            Behaviour::Stubborn => "sleep infinity".to_owned(),
-            Behaviour::Missing | Behaviour::Far | Behaviour::Invalid | Behaviour::Slow(_) | Behaviour::Plain => {
-                script::from_plan(&container.plan)
-            }
+            Behaviour::IgnoresStop => "sleep infinity".to_owned(),
+            Behaviour::Missing
+            | Behaviour::EndlessPull
+            | Behaviour::Invalid
+            | Behaviour::Slow(_)
+            | Behaviour::Normal => script::from_plan(&container.plan),
         };
         let running = Running {
             container_id: container.id.clone(),
@@ -284,8 +290,9 @@ impl Driver for FakeDriver {
 
     async fn health(&self, task: TaskId, known: Option<HealthStatus>) -> Result<Option<HealthReport>, DriverError> {
         let mut health = self.lock().containers.get(&task).ok_or(DriverError::NoSuchTask(task))?.health.subscribe();
-        let is_news = |report: &Option<HealthReport>| report.as_ref().is_none_or(|report| Some(report.status) != known);
-        let report = health.wait_for(is_news).await.map_err(|_| DriverError::NoSuchTask(task))?;
+        let has_changed =
+            |report: &Option<HealthReport>| report.as_ref().is_none_or(|report| Some(report.status) != known);
+        let report = health.wait_for(has_changed).await.map_err(|_| DriverError::NoSuchTask(task))?;
         Ok(report.clone())
     }
 
@@ -294,7 +301,7 @@ impl Driver for FakeDriver {
         let (mut exit, grace) = {
             let engine = self.lock();
             let container = engine.containers.get(&task).ok_or(DriverError::NoSuchTask(task))?;
-            if !container.runs() {
+            if !container.is_running() {
                 return Ok(());
             }
             container.signal(Signal::Named(script::signal_name(&container.plan.spec.stop_signal)));
@@ -326,14 +333,19 @@ impl Driver for FakeDriver {
             let state = match (&container.running, exit) {
                 (None, _) => FoundState::Created,
                 (Some(_), Some(exit)) => FoundState::exited(exit.code),
-                (Some(running), None) => FoundState::Running(container.as_found(running)),
+                (Some(running), None) => FoundState::Running(container.with_health(running)),
             };
             Found {
                 task: container.plan.task,
                 service: container.plan.service,
                 slot: container.plan.slot,
                 state,
-                networks: container.plan.attachments.iter().map(|place| (place.network, place.address)).collect(),
+                networks: container
+                    .plan
+                    .attachments
+                    .iter()
+                    .map(|attachment| (attachment.network, attachment.address))
+                    .collect(),
             }
         });
         Ok(found.collect())
@@ -348,7 +360,7 @@ impl Driver for FakeDriver {
         let container = engine.containers.get(&task).ok_or(DriverError::NoSuchTask(task))?;
         let output = Arc::clone(&container.output);
         let exit = container.exit.subscribe();
-        Ok(output::stream(output, exit, query))
+        Ok(logs::stream(output, exit, query))
     }
 
     async fn stats(&self, task: TaskId) -> Result<ContainerStats, DriverError> {
@@ -391,15 +403,15 @@ impl Driver for FakeDriver {
 
     async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {
         let mut engine = self.lock();
-        let is_it = |tag: &str, info: &ImageInfo| tag == image || info.id == image;
-        let Some((_, info)) = engine.images.iter().find(|(tag, info)| is_it(tag, info)) else {
+        let matches = |tag: &str, info: &ImageInfo| tag == image || info.id == image;
+        let Some((_, info)) = engine.images.iter().find(|(tag, info)| matches(tag, info)) else {
             return Err(DriverError::NoSuchImage { image: image.to_owned(), node: self.hostname.clone() });
         };
         let id = info.id.clone();
         let untagged: Vec<String> =
-            engine.images.iter().filter(|(tag, info)| is_it(tag, info)).map(|(tag, _)| tag.clone()).collect();
+            engine.images.iter().filter(|(tag, info)| matches(tag, info)).map(|(tag, _)| tag.clone()).collect();
         let mut users = engine.containers.values().filter(|container| untagged.contains(&container.plan.spec.image));
-        if users.any(|container| container.runs() || !force) {
+        if users.any(|container| container.is_running() || !force) {
             return Err(DriverError::Refused(format!("image {image} is used by a container")));
         }
         engine.images.retain(|tag, _| !untagged.contains(tag));
@@ -410,7 +422,7 @@ impl Driver for FakeDriver {
 }
 
 impl Container {
-    fn runs(&self) -> bool {
+    fn is_running(&self) -> bool {
         self.running.is_some() && self.exit.borrow().is_none()
     }
 
@@ -421,7 +433,7 @@ impl Container {
         }
     }
 
-    fn as_found(&self, running: &Running) -> Running {
+    fn with_health(&self, running: &Running) -> Running {
         Running { health: self.health.borrow().as_ref().map(|report| report.status), ..running.clone() }
     }
 
@@ -436,13 +448,13 @@ impl Container {
         let exit = self.exit.clone();
         let output = Arc::clone(&self.output);
         tokio::spawn(async move {
-            let code = process.run(|stream, text| output::keep(&output, stream, text)).await;
+            let code = process.run(|stream, text| logs::append(&output, stream, text)).await;
             exit.send_replace(Some(Exit { code, error: String::new() }));
         });
         if let Some(policy) = Policy::resolve(self.plan.spec.healthcheck.as_ref(), None) {
-            checks::begin(self, policy);
+            health::start(self, policy);
         }
-        self.running.as_ref().map(|running| self.as_found(running)).unwrap_or(running)
+        self.running.as_ref().map(|running| self.with_health(running)).unwrap_or(running)
     }
 }
 

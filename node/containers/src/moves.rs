@@ -12,7 +12,7 @@
 //!
 //! This module keeps the records of all moves of a node. [`source`] is the part of the node that has the volume,
 //! [`destination`] that of the node that gets it. A backup copies a volume in the same way, within its node: see
-//! [`archives`].
+//! [`backup`].
 //!
 //! The destination asks the source until it has an answer, and tasks wait meanwhile. If one of the two is removed from
 //! the cluster, the other gets the volume.
@@ -28,6 +28,7 @@ use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 pub use shoal_images::archive::Files;
+use shoal_images::fs::write_json_durably;
 use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::MoveProgress;
 use shoal_protocol::value::VOLUMES_MAX;
@@ -38,13 +39,13 @@ use tokio_util::sync::CancellationToken;
 use crate::driver::DriverError;
 use crate::driver::volumes::{LABEL_ANONYMOUS, VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
 
-use self::destination::{Coming, Taking};
+use self::destination::{IncomingMove, ReceiveJob};
 use self::source::Offer;
 
 mod admission;
-mod archives;
-mod cleaning;
-mod copying;
+mod backup;
+mod cleanup;
+mod copy;
 mod destination;
 mod source;
 
@@ -52,7 +53,7 @@ pub use admission::Admission;
 
 /// Runs `write`, and has another thread take over the tasks of this one meanwhile. The caller does not yield, so it
 /// cannot be cancelled between the record on the disk and the one in memory.
-fn wait_for_disk<T>(write: impl FnOnce() -> T) -> T {
+fn block_in_place<T>(write: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(write),
         _ => write(),
@@ -67,10 +68,10 @@ const DIRECTORY: &str = "moves";
 
 /// Longest time between two listings of the node's volumes. Containers and operators create volumes without telling
 /// this module.
-const LOOK_INTERVAL: Duration = Duration::from_secs(10);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The other node in the record of a volume that is restored from an archive, or copied for a backup.
-const NOBODY: NodeId = NodeId(0);
+const NO_PEER: NodeId = NodeId(0);
 
 /// Identifier of a move: 32 random hexadecimal digits, known only to the nodes that take part in it.
 pub type Ticket = String;
@@ -107,9 +108,15 @@ impl From<io::Error> for MoveError {
 /// Requests to other nodes for the volumes that they offered to this one.
 #[async_trait]
 pub trait Sources: Send + Sync + 'static {
-    /// Returns the number of a new copy and the files that changed since the copy numbered `have`. With `last`, fails
+    /// Returns the number of a new copy and the files that changed since the copy numbered `base_copy`. With `is_final`, fails
     /// while a container uses the volume.
-    async fn files(&self, node: NodeId, ticket: &str, have: u64, last: bool) -> Result<(u64, Files), MoveError>;
+    async fn files(
+        &self,
+        node: NodeId,
+        ticket: &str,
+        base_copy: u64,
+        is_final: bool,
+    ) -> Result<(u64, Files), MoveError>;
 
     /// Asks the node to hand the volume over to this one. Idempotent: once it has succeeded, it succeeds each time.
     async fn give(&self, node: NodeId, ticket: &str) -> Result<(), MoveError>;
@@ -131,7 +138,7 @@ struct Record {
     /// The moves of the volumes that come to this node together with this one. Records of version 0.1 have none.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     with: BTreeSet<Ticket>,
-    /// True once the files of a volume in [`Stage::Gone`] were removed. What is in its directory later is not of the
+    /// True once the files of a volume in [`Stage::Obsolete`] were removed. What is in its directory later is not of the
     /// move.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_emptied: bool,
@@ -147,15 +154,20 @@ impl Record {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Stage {
     /// This node is copying the volume. The files so far are useless after a restart.
-    Coming,
+    #[serde(rename = "Coming")]
+    Receiving,
     /// This node has a complete copy. The other node may have handed the volume over already.
-    Whole,
+    #[serde(rename = "Whole")]
+    Complete,
     /// The volume is this node's, but the other node may not know that yet. This record does not hide the volume.
-    Taken,
+    #[serde(rename = "Taken")]
+    Owned,
     /// This node handed the volume over. Its files stay until the other node has confirmed that it owns the volume.
-    Given,
+    #[serde(rename = "Given")]
+    HandedOver,
     /// The volume is not this node's, and its files here have to be removed.
-    Gone,
+    #[serde(rename = "Gone")]
+    Obsolete,
 }
 
 /// Volumes as a node reports them: see [`shoal_protocol::value::NodeStatus::volumes`].
@@ -174,14 +186,14 @@ pub struct Moves {
     /// Held while the files of a moved volume are removed, so that no volume of the same name arrives meanwhile.
     clearing: tokio::sync::Mutex<()>,
     /// Cancelled when the node leaves the cluster or its daemon ends.
-    ended: CancellationToken,
+    shutdown: CancellationToken,
 }
 
 #[derive(Default)]
 struct State {
     records: BTreeMap<Ticket, Record>,
     offers: BTreeMap<Ticket, Offer>,
-    coming: BTreeMap<Ticket, Coming>,
+    incoming: BTreeMap<Ticket, IncomingMove>,
     /// Directories of the finished copies for backups that nobody has begun to read.
     copies: BTreeMap<Ticket, PathBuf>,
     /// By volume, the number of containers that are being created with it. Volumes without any are absent.
@@ -194,13 +206,13 @@ struct State {
     /// True if a task waits for the end of that.
     is_clearing_awaited: bool,
     /// Volumes that failed to arrive here, with the time and the reason. They are refused to tasks for a while.
-    missed: BTreeMap<String, (Instant, String)>,
+    failed: BTreeMap<String, (Instant, String)>,
 }
 
 impl State {
     /// Returns the record that hides a volume.
-    fn record_of(&self, volume: &str) -> Option<(&Ticket, &Record)> {
-        self.records.iter().find(|(_, record)| record.volume == volume && record.stage != Stage::Taken)
+    fn hiding_record(&self, volume: &str) -> Option<(&Ticket, &Record)> {
+        self.records.iter().find(|(_, record)| record.volume == volume && record.stage != Stage::Owned)
     }
 }
 
@@ -223,11 +235,11 @@ impl Moves {
             };
             let ticket = ticket.to_string_lossy().into_owned();
             let mut record: Record = serde_json::from_slice(&fs::read(&path)?)?;
-            if record.stage == Stage::Coming {
-                declined.extend((record.other != NOBODY).then(|| (ticket.clone(), record.other)));
+            if record.stage == Stage::Receiving {
+                declined.extend((record.other != NO_PEER).then(|| (ticket.clone(), record.other)));
                 let reason = "this node was restarted while it was copied".to_owned();
-                state.missed.insert(record.volume.clone(), (Instant::now(), reason));
-                record.stage = Stage::Gone;
+                state.failed.insert(record.volume.clone(), (Instant::now(), reason));
+                record.stage = Stage::Obsolete;
             }
             if record.is_emptied {
                 state.emptied.insert(ticket.clone(), false);
@@ -237,18 +249,18 @@ impl Moves {
         let unfinished: Vec<(Ticket, Record)> = state
             .records
             .iter()
-            .filter(|(_, record)| matches!(record.stage, Stage::Whole | Stage::Taken))
+            .filter(|(_, record)| matches!(record.stage, Stage::Complete | Stage::Owned))
             .map(|(ticket, record)| (ticket.clone(), record.clone()))
             .collect();
         let changed = watch::Sender::new(());
         let state = Mutex::new(state);
         let clearing = Default::default();
-        let ended = CancellationToken::new();
-        let moves = Arc::new(Self { me, directory, volumes, sources, state, changed, clearing, ended });
+        let shutdown = CancellationToken::new();
+        let moves = Arc::new(Self { me, directory, volumes, sources, state, changed, clearing, shutdown });
         // All have to be known before the first one looks for those that move with it.
-        let resumed: Vec<Taking> =
+        let resumed: Vec<ReceiveJob> =
             unfinished.into_iter().map(|(ticket, record)| moves.resume(ticket, record)).collect();
-        resumed.into_iter().for_each(Taking::spawn);
+        resumed.into_iter().for_each(ReceiveJob::spawn);
         for (ticket, other) in declined {
             moves.decline(ticket, other);
         }
@@ -257,7 +269,7 @@ impl Moves {
 
     /// Stops all moves, because the node leaves the cluster or its daemon ends. Their records stay on the disk.
     pub fn close(&self) {
-        self.ended.cancel();
+        self.shutdown.cancel();
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -279,17 +291,17 @@ impl Moves {
         let (sender, receiver) = watch::channel(reported);
         let Some(moves) = moves.cloned() else { return receiver };
         tokio::spawn(async move {
-            let look = async {
+            let refresh = async {
                 let mut changes = moves.changed.subscribe();
                 loop {
                     match moves.volumes(false).await {
                         Ok(volumes) => {
                             let volumes = moves.with_destinations(volumes);
-                            sender.send_if_modified(|known| std::mem::replace(known, volumes.clone()) != volumes);
+                            sender.send_if_modified(|current| std::mem::replace(current, volumes.clone()) != volumes);
                         }
                         Err(error) => tracing::debug!(%error, "failed to list the volumes of this node"),
                     }
-                    let _ = tokio::time::timeout(moves.next_look(), changes.changed()).await;
+                    let _ = tokio::time::timeout(moves.next_refresh(), changes.changed()).await;
                 }
             };
             // Files are removed beside this, because that may take long, and tasks may wait for what the managers are
@@ -298,31 +310,31 @@ impl Moves {
                 let mut changes = moves.changed.subscribe();
                 loop {
                     moves.sweep().await;
-                    let _ = tokio::time::timeout(LOOK_INTERVAL, changes.changed()).await;
+                    let _ = tokio::time::timeout(REFRESH_INTERVAL, changes.changed()).await;
                 }
             };
-            moves.ended.run_until_cancelled(async { tokio::join!(look, sweep) }).await;
+            moves.shutdown.run_until_cancelled(async { tokio::join!(refresh, sweep) }).await;
         });
         receiver
     }
 
     /// Returns the time until the next listing. It is due when a volume stops to count as leaving, and after
-    /// [`LOOK_INTERVAL`] at the latest.
-    fn next_look(&self) -> Duration {
+    /// [`REFRESH_INTERVAL`] at the latest.
+    fn next_refresh(&self) -> Duration {
         let state = self.lock();
         let now = Instant::now();
-        let soonest = state.offers.values().filter_map(|offer| offer.leaves_for(now)).min();
-        soonest.unwrap_or(LOOK_INTERVAL).clamp(Duration::from_millis(100), LOOK_INTERVAL)
+        let soonest = state.offers.values().filter_map(|offer| offer.leaving_time_left(now)).min();
+        soonest.unwrap_or(REFRESH_INTERVAL).clamp(Duration::from_millis(100), REFRESH_INTERVAL)
     }
 
     fn with_destinations(&self, mut volumes: Vec<VolumeInfo>) -> Reported {
         let state = self.lock();
         let now = Instant::now();
-        let leaving = state.offers.values().filter(|offer| offer.leaves_for(now).is_some());
+        let leaving = state.offers.values().filter(|offer| offer.leaving_time_left(now).is_some());
         let leaving: BTreeMap<&str, NodeId> = leaving.map(|offer| (&*offer.volume, offer.to)).collect();
         // A volume that was handed over counts until the other node has confirmed that it owns it. Otherwise there
         // would be a moment at which no node has it, and a task could begin anywhere with an empty one.
-        let given = state.records.values().filter(|record| record.stage == Stage::Given);
+        let given = state.records.values().filter(|record| record.stage == Stage::HandedOver);
         let given = given.map(|record| (record.volume.clone(), Some(record.other)));
         // A volume with mount options has its files on a server, so it ties its tasks to no node.
         volumes.retain(|volume| volume.settings.options.is_empty());
@@ -342,12 +354,13 @@ impl Moves {
             let mut state = self.lock();
             state.offers.retain(|_, offer| !gone.contains(&offer.to));
             let is_over = |record: &Record| {
-                gone.contains(&record.other) && matches!(record.stage, Stage::Given | Stage::Whole | Stage::Taken)
+                gone.contains(&record.other)
+                    && matches!(record.stage, Stage::HandedOver | Stage::Complete | Stage::Owned)
             };
             state.records.iter().filter(|(_, record)| is_over(record)).map(|(ticket, _)| ticket.clone()).collect()
         };
         for ticket in ended {
-            if let Err(error) = self.forget(&ticket) {
+            if let Err(error) = self.delete_record(&ticket) {
                 tracing::error!(%error, "failed to record the end of a volume's move");
             }
         }
@@ -356,26 +369,19 @@ impl Moves {
     /// Records the stage of a move: durably on the disk first, then in memory.
     fn store_record(&self, ticket: &Ticket, record: Record) -> io::Result<()> {
         let path = self.directory.join(format!("{ticket}.json"));
-        let partial = path.with_extension("partial");
-        wait_for_disk(|| {
-            let mut file = fs::File::create(&partial)?;
-            io::Write::write_all(&mut file, &serde_json::to_vec(&record)?)?;
-            file.sync_all()?;
-            fs::rename(partial, path)?;
-            fs::File::open(&self.directory)?.sync_all()
-        })?;
+        block_in_place(|| write_json_durably(&path, &record))?;
         self.lock().records.insert(ticket.clone(), record);
         self.changed.send_replace(());
         Ok(())
     }
 
     /// Deletes the record of a move, so that its volume becomes an ordinary volume of this node.
-    fn forget(&self, ticket: &str) -> io::Result<()> {
+    fn delete_record(&self, ticket: &str) -> io::Result<()> {
         match fs::remove_file(self.directory.join(format!("{ticket}.json"))) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        wait_for_disk(|| fs::File::open(&self.directory)?.sync_all())?;
+        block_in_place(|| fs::File::open(&self.directory)?.sync_all())?;
         let mut state = self.lock();
         state.records.remove(ticket);
         state.emptied.remove(ticket);
@@ -385,13 +391,13 @@ impl Moves {
     }
 
     /// Has the files of an incomplete copy removed. Returns false if that could not be recorded. If the record is still
-    /// in [`Stage::Coming`], this works with a full disk, too: a restarted daemon removes such a copy anyway.
+    /// in [`Stage::Receiving`], this works with a full disk, too: a restarted daemon removes such a copy anyway.
     fn discard(&self, ticket: &Ticket) -> bool {
         let Some(record) = self.lock().records.get(ticket).cloned() else { return true };
-        let gone = Record { stage: Stage::Gone, ..record };
+        let gone = Record { stage: Stage::Obsolete, ..record };
         match self.store_record(ticket, gone.clone()) {
             Ok(()) => true,
-            Err(_) if record.stage == Stage::Coming => {
+            Err(_) if record.stage == Stage::Receiving => {
                 self.lock().records.insert(ticket.clone(), gone);
                 self.changed.send_replace(());
                 true
@@ -406,7 +412,7 @@ impl Moves {
     /// Returns the names of the volumes that a move or a backup hides. They do not count as volumes of this node.
     fn hidden(&self) -> BTreeSet<String> {
         let state = self.lock();
-        let hidden = state.records.values().filter(|record| record.stage != Stage::Taken);
+        let hidden = state.records.values().filter(|record| record.stage != Stage::Owned);
         hidden.map(|record| record.volume.clone()).collect()
     }
 }
@@ -423,7 +429,7 @@ impl Volumes for Moves {
     }
 
     async fn create_volume(&self, name: &str, settings: &VolumeSettings) -> Result<VolumeInfo, DriverError> {
-        self.begin_again(&[name.to_owned()].into());
+        self.reuse_emptied(&[name.to_owned()].into());
         if self.hidden().contains(name) {
             return Err(DriverError::Refused(format!("volume {name} is being moved")));
         }

@@ -18,7 +18,7 @@ use crate::archive::compression::decompress;
 use crate::archive::reader::read_entries;
 use crate::error::ImageError;
 use crate::manifest::{Descriptor, Manifest};
-use crate::temp_file::Incoming;
+use crate::temp_file::TempFile;
 
 /// Upper bound on the members of an archive; archives with more are refused.
 const MEMBERS_MAX: usize = 100_000;
@@ -37,11 +37,11 @@ const INDEX_DEPTH_MAX: usize = 3;
 const IMAGES_MAX: usize = 256;
 
 /// An archive on disk, not compressed as a whole.
-pub struct Archive {
+pub struct ImageArchive {
     file: File,
     members: BTreeMap<String, Member>,
     /// Members that are in files of their own.
-    beside: BTreeMap<String, Arc<Incoming>>,
+    blobs: BTreeMap<String, Arc<TempFile>>,
     /// Total size of the documents that were read, in bytes.
     read: Cell<u64>,
 }
@@ -64,7 +64,7 @@ pub struct ArchivedImage {
     pub layers: Vec<String>,
 }
 
-impl Archive {
+impl ImageArchive {
     /// Reads the table of contents of an archive.
     pub fn open(file: File) -> Result<Self, ImageError> {
         let mut members = BTreeMap::new();
@@ -75,31 +75,31 @@ impl Archive {
                 let limits = format!("{MEMBERS_MAX} members, or {NAMES_BYTES_MAX} bytes of names");
                 return Err(ImageError::Invalid(format!("archive has more than {limits}")));
             }
-            let name = beside("", &String::from_utf8_lossy(entry.path()));
+            let name = resolve_path("", &String::from_utf8_lossy(entry.path()));
             match entry.kind() {
                 EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
                     let offset = entry.position().ok_or_else(|| {
-                        let cure = "make the archive without tar's option --sparse";
-                        ImageError::Invalid(format!("{name} of the archive is a sparse file: {cure}"))
+                        let remedy = "make the archive without tar's option --sparse";
+                        ImageError::Invalid(format!("{name} of the archive is a sparse file: {remedy}"))
                     })?;
                     members.insert(name, Member::File { offset, bytes: entry.size() });
                 }
                 // Older engines store a layer that several images share once, and link to it.
                 kind @ (EntryType::Symlink | EntryType::Link) => {
                     let from = if kind == EntryType::Symlink { &*name } else { "" };
-                    let target = beside(from, &String::from_utf8_lossy(entry.link()));
+                    let target = resolve_path(from, &String::from_utf8_lossy(entry.link()));
                     members.insert(name, Member::Link(target));
                 }
                 _ => {}
             }
             Ok(())
         })?;
-        Ok(Self { file, members, beside: BTreeMap::new(), read: Cell::new(0) })
+        Ok(Self { file, members, blobs: BTreeMap::new(), read: Cell::new(0) })
     }
 
     /// Adds members that are in files of their own.
-    pub fn with_members(mut self, members: &BTreeMap<String, Arc<Incoming>>) -> Self {
-        self.beside.clone_from(members);
+    pub fn with_blobs(mut self, members: &BTreeMap<String, Arc<TempFile>>) -> Self {
+        self.blobs.clone_from(members);
         self
     }
 
@@ -108,7 +108,7 @@ impl Archive {
         let images = if self.members.contains_key("manifest.json") {
             self.docker_images()?
         } else if self.members.contains_key("index.json") {
-            let index: NamingIndex = self.document("index.json", None)?;
+            let index: AnnotatedIndex = self.document("index.json", None)?;
             let mut images = Vec::new();
             self.index_images(&index, &[], &[], INDEX_DEPTH_MAX, &mut images)?;
             images
@@ -154,31 +154,31 @@ impl Archive {
 
     fn index_images(
         &self,
-        index: &NamingIndex,
+        index: &AnnotatedIndex,
         inherited: &[String],
-        above: &[String],
+        parent_digests: &[String],
         depth: usize,
         images: &mut Vec<ArchivedImage>,
     ) -> Result<(), ImageError> {
-        for named in &index.manifests {
+        for annotated in &index.manifests {
             if images.len() >= IMAGES_MAX {
                 return Err(ImageError::Invalid(format!("archive has more than {IMAGES_MAX} images")));
             }
-            let entry = &named.descriptor;
-            let fits = entry.platform.is_none() || entry.is_for_this_machine();
-            let name = blob(entry)?;
+            let entry = &annotated.descriptor;
+            let fits = entry.platform.is_none() || entry.matches_this_platform();
+            let name = blob_path(entry)?;
             // An archive may list platforms whose images it does not have.
             if !fits || !self.members.contains_key(&name) {
                 continue;
             }
-            let references = named.references().map_or_else(|| inherited.to_vec(), |reference| vec![reference]);
-            let digest = hexadecimal(entry)?;
-            let digests = [above, std::slice::from_ref(&entry.digest)].concat();
+            let references = annotated.reference().map_or_else(|| inherited.to_vec(), |reference| vec![reference]);
+            let digest = digest_hex(entry)?;
+            let digests = [parent_digests, std::slice::from_ref(&entry.digest)].concat();
             if entry.media_type.contains("index") || entry.media_type.contains("manifest.list") {
                 if depth == 0 {
                     return Err(ImageError::Invalid("archive has indexes within indexes without end".to_owned()));
                 }
-                let inner: NamingIndex = self.document(&name, Some(digest))?;
+                let inner: AnnotatedIndex = self.document(&name, Some(digest))?;
                 self.index_images(&inner, &references, &digests, depth - 1, images)?;
                 continue;
             }
@@ -186,8 +186,8 @@ impl Archive {
             images.push(ArchivedImage {
                 references,
                 digests,
-                config: self.bytes(&blob(&manifest.config)?, Some(hexadecimal(&manifest.config)?))?,
-                layers: manifest.layers.iter().map(blob).collect::<Result<_, _>>()?,
+                config: self.bytes(&blob_path(&manifest.config)?, Some(digest_hex(&manifest.config)?))?,
+                layers: manifest.layers.iter().map(blob_path).collect::<Result<_, _>>()?,
             });
         }
         Ok(())
@@ -220,15 +220,15 @@ impl Archive {
     }
 
     fn member(&self, name: &str) -> Result<Section<'_>, ImageError> {
-        let place = beside("", name);
-        let mut name = &*place;
-        if let Some(Incoming { file, .. }) = self.beside.get(name).map(|member| &**member) {
-            return Ok(Section { file, at: 0, end: file.metadata().map_err(ImageError::archive)?.len() });
+        let path = resolve_path("", name);
+        let mut name = &*path;
+        if let Some(TempFile { file, .. }) = self.blobs.get(name).map(|member| &**member) {
+            return Ok(Section { file, offset: 0, end: file.metadata().map_err(ImageError::archive)?.len() });
         }
         for _ in 0..=LINKS_MAX {
             match self.members.get(name) {
                 Some(Member::File { offset, bytes }) => {
-                    return Ok(Section { file: &self.file, at: *offset, end: offset.saturating_add(*bytes) });
+                    return Ok(Section { file: &self.file, offset: *offset, end: offset.saturating_add(*bytes) });
                 }
                 Some(Member::Link(target)) => name = target,
                 None => return Err(ImageError::Invalid(format!("the archive lacks {name}"))),
@@ -239,7 +239,7 @@ impl Archive {
 }
 
 /// Resolves the path of a member, or a link from one to another, by names alone. So it never leaves the archive.
-fn beside(name: &str, target: &str) -> String {
+fn resolve_path(name: &str, target: &str) -> String {
     let folder = name.rsplit_once('/').filter(|_| !target.starts_with('/')).map_or("", |(folder, _)| folder);
     let mut parts: Vec<&str> = folder.split('/').filter(|part| !part.is_empty()).collect();
     for part in target.split('/') {
@@ -257,34 +257,34 @@ fn beside(name: &str, target: &str) -> String {
 /// A part of a file, read without moving the file's own position.
 struct Section<'a> {
     file: &'a File,
-    at: u64,
+    offset: u64,
     end: u64,
 }
 
 impl Read for Section<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let room = usize::try_from(self.end - self.at).unwrap_or(usize::MAX).min(buffer.len());
-        let count = self.file.read_at(&mut buffer[..room], self.at)?;
-        self.at += count as u64;
+        let length = usize::try_from(self.end - self.offset).unwrap_or(usize::MAX).min(buffer.len());
+        let count = self.file.read_at(&mut buffer[..length], self.offset)?;
+        self.offset += count as u64;
         Ok(count)
     }
 }
 
 /// An index whose images may have names.
 #[derive(Deserialize)]
-struct NamingIndex {
-    manifests: Vec<Named>,
+struct AnnotatedIndex {
+    manifests: Vec<AnnotatedDescriptor>,
 }
 
 #[derive(Deserialize)]
-struct Named {
+struct AnnotatedDescriptor {
     #[serde(flatten)]
     descriptor: Descriptor,
     #[serde(default)]
     annotations: BTreeMap<String, String>,
 }
 
-fn hexadecimal(Descriptor { digest, .. }: &Descriptor) -> Result<&str, ImageError> {
+fn digest_hex(Descriptor { digest, .. }: &Descriptor) -> Result<&str, ImageError> {
     digest
         .strip_prefix("sha256:")
         .filter(|digits| digits.len() == 64 && digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
@@ -292,18 +292,18 @@ fn hexadecimal(Descriptor { digest, .. }: &Descriptor) -> Result<&str, ImageErro
 }
 
 /// Returns the name of the member that has a blob.
-fn blob(descriptor: &Descriptor) -> Result<String, ImageError> {
-    Ok(format!("blobs/sha256/{}", hexadecimal(descriptor)?))
+fn blob_path(descriptor: &Descriptor) -> Result<String, ImageError> {
+    Ok(format!("blobs/sha256/{}", digest_hex(descriptor)?))
 }
 
-impl Named {
+impl AnnotatedDescriptor {
     /// Returns the reference of an image. Containerd's annotation has all of it; the standard's may be a tag alone,
     /// which names no image.
-    fn references(&self) -> Option<String> {
-        let whole = self.annotations.get("io.containerd.image.name");
+    fn reference(&self) -> Option<String> {
+        let containerd = self.annotations.get("io.containerd.image.name");
         let standard =
             self.annotations.get("org.opencontainers.image.ref.name").filter(|name| name.contains(['/', ':']));
-        whole.or(standard).cloned()
+        containerd.or(standard).cloned()
     }
 }
 
@@ -329,7 +329,7 @@ mod tests {
             let mut file = builder.into_inner().unwrap();
             file.flush().unwrap();
             file.rewind().unwrap();
-            assert_eq!(Archive::open(file).unwrap().images().is_ok(), fits, "{count}");
+            assert_eq!(ImageArchive::open(file).unwrap().images().is_ok(), fits, "{count}");
         }
     }
 
@@ -342,7 +342,7 @@ mod tests {
             ("a/b/c", "/d", "d"),
             ("", "./a//b", "a/b"),
         ] {
-            assert_eq!(beside(name, target), want);
+            assert_eq!(resolve_path(name, target), want);
         }
     }
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use shoal_protocol::image::is_digest;
 
 /// Media types of the manifests and indexes that this client reads.
-pub(crate) const ACCEPTED: &str = "application/vnd.oci.image.index.v1+json, \
+pub(crate) const ACCEPT_HEADER: &str = "application/vnd.oci.image.index.v1+json, \
      application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.oci.image.manifest.v1+json, \
      application/vnd.docker.distribution.manifest.v2+json";
 
@@ -13,7 +13,7 @@ pub(crate) const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
 pub(crate) const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
 /// Types of configurations that old versions of Docker and of registries wrote. Source: Moby, `defaultImageTypes`.
-const OLD_CONFIG_TYPES: [&str; 4] = ["", "application/octet-stream", "application/json", "text/html"];
+const LEGACY_CONFIG_TYPES: [&str; 4] = ["", "application/octet-stream", "application/json", "text/html"];
 
 /// Upper bound on the layers or images in a manifest or index; those with more are refused.
 const ENTRIES_MAX: usize = 1000;
@@ -84,7 +84,7 @@ pub fn platform_architecture() -> &'static str {
 
 impl Descriptor {
     /// Returns true if the image is for this machine's platform.
-    pub(crate) fn is_for_this_machine(&self) -> bool {
+    pub(crate) fn matches_this_platform(&self) -> bool {
         let fits = |platform: &PlatformName| platform.os == "linux" && platform.architecture == platform_architecture();
         self.platform.as_ref().is_some_and(fits)
     }
@@ -93,18 +93,18 @@ impl Descriptor {
 impl Index {
     /// Returns the image for this machine's platform, or else one for which no platform is stated. Of several variants
     /// of a platform it is the lowest, as that runs on every machine of the platform.
-    pub fn for_this_machine(&self) -> Option<&Descriptor> {
-        let named = self.manifests.iter().filter(|entry| entry.is_for_this_machine());
+    pub fn for_this_platform(&self) -> Option<&Descriptor> {
+        let named = self.manifests.iter().filter(|entry| entry.matches_this_platform());
         let variant = |entry: &&Descriptor| entry.platform.as_ref().and_then(|platform| platform.variant.clone());
         named.min_by_key(variant).or_else(|| self.manifests.iter().find(|entry| entry.platform.is_none()))
     }
 }
 
 /// Parses the document behind a tag or digest. Also returns its media type. Fails with the reason if it is invalid.
-pub(crate) fn read(bytes: &[u8], media_type: &str) -> Result<(Document, String), String> {
+pub(crate) fn parse(bytes: &[u8], media_type: &str) -> Result<(Document, String), String> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
-    struct Any {
+    struct RawDocument {
         schema_version: Option<u64>,
         media_type: Option<String>,
         manifests: Option<Vec<Descriptor>>,
@@ -116,16 +116,18 @@ pub(crate) fn read(bytes: &[u8], media_type: &str) -> Result<(Document, String),
             "it answers with a web page in place of a manifest: a proxy or a login may be in between".to_owned()
         );
     }
-    let any: Any = serde_json::from_slice(bytes).map_err(|error| format!("cannot read the manifest: {error}"))?;
+    let any: RawDocument =
+        serde_json::from_slice(bytes).map_err(|error| format!("cannot read the manifest: {error}"))?;
     if any.schema_version == Some(1) {
         return Err("the image has a manifest of Docker's schema 1, which is no longer supported: pull it with Docker 27 or older, \
                     and push it again"
             .to_owned());
     }
-    let stated = any.media_type.unwrap_or_else(|| media_type.split(';').next().unwrap_or_default().trim().to_owned());
+    let declared_type =
+        any.media_type.unwrap_or_else(|| media_type.split(';').next().unwrap_or_default().trim().to_owned());
     // Files on plain web servers have any type. What is inside decides.
     let typed = |words: [&str; 2], otherwise: &str| {
-        if words.iter().any(|word| stated.contains(word)) { stated.clone() } else { otherwise.to_owned() }
+        if words.iter().any(|word| declared_type.contains(word)) { declared_type.clone() } else { otherwise.to_owned() }
     };
     let (document, media_type) = match (any.manifests, any.config, any.layers) {
         (Some(manifests), None, None) => {
@@ -154,7 +156,7 @@ impl Manifest {
     pub fn check(&self) -> Result<(), String> {
         let config = &self.config.media_type;
         let is_image = config.contains("image.config") || config.contains("container.image");
-        if !is_image && !OLD_CONFIG_TYPES.contains(&config.as_str()) {
+        if !is_image && !LEGACY_CONFIG_TYPES.contains(&config.as_str()) {
             return Err(format!("it is no image: its configuration is of the type {config}"));
         }
         let is_tar = |name: &str| {
@@ -195,7 +197,7 @@ mod tests {
             (r#"{"schemaVersion":2,"manifests":[{"digest":"x","size":-1}]}"#.to_owned(), Err("cannot read")),
             ("[".to_owned(), Err("cannot read")),
         ] {
-            match (read(text.as_bytes(), "type; charset=x"), want) {
+            match (parse(text.as_bytes(), "type; charset=x"), want) {
                 (Ok((document, media_type)), Ok(index)) => {
                     assert_eq!(matches!(document, Document::Index(_)), index, "{text}");
                     assert_eq!(media_type, if index { INDEX_TYPE } else { MANIFEST_TYPE }, "{text}");
@@ -210,21 +212,21 @@ mod tests {
     fn the_image_for_this_machine_is_chosen() {
         let platform =
             |os: &str, architecture: &str| format!(r#","platform":{{"os":"{os}","architecture":"{architecture}"}}"#);
-        let own = descriptor('3', &platform("linux", platform_architecture()));
+        let native = descriptor('3', &platform("linux", platform_architecture()));
         let others = [descriptor('1', &platform("unknown", "unknown")), descriptor('2', &platform("linux", "s390x"))];
         let index = |entries: &[&str]| {
             let text = format!(r#"{{"schemaVersion":2,"manifests":[{}]}}"#, entries.join(","));
-            let Ok((Document::Index(index), _)) = read(text.as_bytes(), "") else { panic!("{text}") };
-            index.for_this_machine().map(|entry| entry.digest.clone())
+            let Ok((Document::Index(index), _)) = parse(text.as_bytes(), "") else { panic!("{text}") };
+            index.for_this_platform().map(|entry| entry.digest.clone())
         };
-        assert_eq!(index(&[&others[0], &others[1], &own]), Some(format!("sha256:{}", "3".repeat(64))));
+        assert_eq!(index(&[&others[0], &others[1], &native]), Some(format!("sha256:{}", "3".repeat(64))));
         let variant = |digit, variant: &str| {
             let platform =
                 platform("linux", platform_architecture()).replace('}', &format!(r#","variant":"{variant}"}}"#));
             descriptor(digit, &platform)
         };
         assert_eq!(index(&[&variant('5', "v3"), &variant('6', "v2")]), Some(format!("sha256:{}", "6".repeat(64))));
-        assert_eq!(index(&[&variant('5', "v3"), &own]), Some(format!("sha256:{}", "3".repeat(64))));
+        assert_eq!(index(&[&variant('5', "v3"), &native]), Some(format!("sha256:{}", "3".repeat(64))));
         assert_eq!(index(&[&others[0], &others[1]]), None);
         assert_eq!(index(&[&others[0], &descriptor('4', "")]), Some(format!("sha256:{}", "4".repeat(64))));
     }

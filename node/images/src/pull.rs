@@ -25,11 +25,11 @@ use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::download_cache::Layers;
-use self::negative_cache::Refusals;
+use self::download_cache::DownloadCache;
+use self::negative_cache::NegativeCache;
 pub use self::peers::Neighbours;
-use self::peers::Sharing;
-use self::progress::Stages;
+use self::peers::PeerExchange;
+use self::progress::Progress;
 pub use self::progress::{LayerStage, LayerState, PullState, sum_progress};
 use crate::error::ImageError;
 use crate::registry::{Descriptor, Document, Insecure, Registries, RegistryError, Repository};
@@ -45,12 +45,12 @@ pub const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Pulls at the same time: from all registries, and from one; further ones wait. Docker receives three layers at a
 /// time.
-const PULLS: Limits = Limits::new(12, 3);
+const PULL_LIMITS: Limits = Limits::new(12, 3);
 /// Upper bound on indexes within each other; images below more are refused. The store reads as many.
-const INDEXES_MAX: usize = 3;
+const INDEX_DEPTH_MAX: usize = 3;
 
 /// A layer that is received and unpacked takes so many times its compressed size, as a rule.
-const ROOM_FACTOR: u64 = 5;
+const DISK_SPACE_FACTOR: u64 = 5;
 
 /// A failed pull. There is no image of it.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -79,39 +79,36 @@ impl From<ImageError> for PullError {
 }
 
 /// A reference, and a fingerprint of the credentials for it.
-type Wanted = (String, [u8; 32]);
-type Pulling = BoxFuture<'static, Result<(), PullError>>;
+type PullKey = (String, [u8; 32]);
+type PullFuture = BoxFuture<'static, Result<(), PullError>>;
 
 /// A pull in progress: how far it is, and its end.
-type Running = (watch::Receiver<PullState>, Shared<Pulling>);
+type PullHandle = (watch::Receiver<PullState>, Shared<PullFuture>);
 /// The same for those who do not wait for it.
-type Known = (watch::Receiver<PullState>, WeakShared<Pulling>);
+type WeakPullHandle = (watch::Receiver<PullState>, WeakShared<PullFuture>);
 
 /// The pulls of a node, from registries into its store.
 pub struct Puller {
     registries: Arc<Registries>,
     images: Arc<ImageStore>,
-    layers: Arc<Layers>,
-    sharing: Sharing,
-    refusals: Refusals,
-    room: Room<String>,
+    downloads: Arc<DownloadCache>,
+    sharing: PeerExchange,
+    failures: NegativeCache,
+    permits: Room<String>,
     /// The pulls in progress. Each ends with the last caller that waits for it.
-    running: Mutex<BTreeMap<Wanted, Known>>,
+    running: Mutex<BTreeMap<PullKey, WeakPullHandle>>,
 }
 
 impl Puller {
     /// Creates the pulls into a store. Registries in `insecure` need neither a valid certificate nor TLS.
     pub fn new(images: Arc<ImageStore>, insecure: Vec<Insecure>) -> Arc<Self> {
-        let layers = Layers::new(images.clone());
-        let refusals = Refusals::default();
-        let room = Room::new(PULLS);
         Arc::new(Self {
             registries: Arc::new(Registries::new(insecure)),
-            sharing: Sharing::new(images.clone()),
+            downloads: DownloadCache::new(images.clone()),
+            sharing: PeerExchange::new(images.clone()),
             images,
-            layers,
-            refusals,
-            room,
+            failures: NegativeCache::default(),
+            permits: Room::new(PULL_LIMITS),
             running: Mutex::default(),
         })
     }
@@ -120,7 +117,7 @@ impl Puller {
         &self.registries
     }
 
-    pub fn sharing(&self) -> &Sharing {
+    pub fn sharing(&self) -> &PeerExchange {
         &self.sharing
     }
 
@@ -132,105 +129,105 @@ impl Puller {
     }
 
     /// Begins to pull an image, or joins the pull of it that is in progress.
-    pub fn start(self: &Arc<Self>, image: &str, auth: Option<&RegistryAuth>) -> Result<Running, PullError> {
+    pub fn start(self: &Arc<Self>, image: &str, auth: Option<&RegistryAuth>) -> Result<PullHandle, PullError> {
         let reference = Reference::parse(image).ok_or_else(|| RegistryError::Name(image.to_owned()))?;
         let reference = reference.with_default_tag();
-        let wanted = (reference.to_string(), fingerprint(auth));
+        let key = (reference.to_string(), fingerprint(auth));
         let mut running = self.running.lock();
-        running.retain(|_, (_, pulling)| pulling.upgrade().is_some_and(|pulling| pulling.peek().is_none()));
-        if let Some((state, pulling)) = running.get(&wanted)
-            && let Some(pulling) = pulling.upgrade()
+        running.retain(|_, (_, future)| future.upgrade().is_some_and(|future| future.peek().is_none()));
+        if let Some((state, future)) = running.get(&key)
+            && let Some(future) = future.upgrade()
         {
-            return Ok((state.clone(), pulling));
+            return Ok((state.clone(), future));
         }
         let this = Arc::clone(self);
         let auth = auth.cloned();
-        let stages = Stages::default();
-        let state = stages.watch();
+        let progress = Progress::default();
+        let state = progress.watch();
         // This is a task of its own, so that it goes on while the caller that began it does other things.
-        let work = tokio::spawn(async move { this.pull_alone(&reference, auth.as_ref(), &stages).await });
-        let pulling = AbortOnDropHandle::new(work)
-            .map(|ended| ended.unwrap_or_else(|error| Err(failed(io::Error::other(error)).into())));
-        let pulling = pulling.boxed().shared();
-        running.extend(pulling.downgrade().map(|weak| (wanted, (state.clone(), weak))));
-        Ok((state, pulling))
+        let work = tokio::spawn(async move { this.run(&reference, auth.as_ref(), &progress).await });
+        let future = AbortOnDropHandle::new(work)
+            .map(|result| result.unwrap_or_else(|error| Err(failed(io::Error::other(error)).into())));
+        let future = future.boxed().shared();
+        running.extend(future.downgrade().map(|weak| (key, (state.clone(), weak))));
+        Ok((state, future))
     }
 
-    async fn pull_alone(
+    async fn run(
         &self,
         reference: &Reference,
         auth: Option<&RegistryAuth>,
-        stages: &Stages,
+        progress: &Progress,
     ) -> Result<(), PullError> {
-        let _place = self.room.acquire(reference.registry().to_owned()).await;
-        self.layers.keep_within_limits(); // also if nobody waits for the end of this pull
+        let _permit = self.permits.acquire(reference.registry().to_owned()).await;
+        self.downloads.enforce_limits(); // also if nobody waits for the end of this pull
         let pull = async {
             let mut repository = self.registries.repository(reference, auth);
-            let found = Found::at(&mut repository, reference).await?;
-            if let Some(error) = self.refusals.get(&found.manifest_digest, Instant::now()) {
+            let image = RemoteImage::fetch(&mut repository, reference).await?;
+            if let Some(error) = self.failures.get(&image.manifest_digest, Instant::now()) {
                 return Err(PullError::Store(error));
             }
             let nodes = self.sharing.to_ask(&reference.to_string()).await;
-            self.receive_and_store(found, nodes, &mut repository, stages).await
+            self.download_and_store(image, nodes, &mut repository, progress).await
         };
         let pulled = tokio::time::timeout(PULL_TIMEOUT, pull).await.unwrap_or(Err(PullError::TimedOut));
         match &pulled {
             Ok(()) => tracing::info!(image = %reference, "pulled an image"),
             Err(error) => {
                 tracing::warn!(image = %reference, %error, "failed to pull an image");
-                self.layers.keep_within_limits();
+                self.downloads.enforce_limits();
             }
         }
         pulled
     }
 
     /// Receives the layers that this node lacks, from other nodes or else from the registry, and stores the image.
-    async fn receive_and_store(
+    async fn download_and_store(
         &self,
-        found: Found,
+        image: RemoteImage,
         mut nodes: Vec<NodeId>,
         repository: &mut Repository<'_>,
-        stages: &Stages,
+        progress: &Progress,
     ) -> Result<(), PullError> {
-        let Found { manifest_digest, digest, source, layers, diff_ids, layout } = found;
-        let incoming = self.images.temp_file()?;
+        let RemoteImage { manifest_digest, digest, source, layers, diff_ids, layout } = image;
+        let archive = self.images.temp_file()?;
 
-        layout.write(&incoming.file).map_err(failed)?;
-        stages.begin(&digest, &layers);
-        let mut expected = Vec::new();
+        layout.write(&archive.file).map_err(failed)?;
+        progress.start(&digest, &layers);
+        let mut pending = Vec::new();
         let mut present = Vec::new();
         // A user who pulls an image again gets the recipes that version 0.1 did not write, if there is room.
         let is_repeated = diff_ids.iter().all(|diff_id| self.images.has_layer(diff_id));
         for (layer, diff_id) in layers.iter().zip(&diff_ids) {
-            let wants_recipe = is_repeated && layer.size < self.images.free_bytes() / ROOM_FACTOR;
-            let hold = if wants_recipe { self.images.hold_with_recipe(diff_id) } else { self.images.hold(diff_id) };
-            if let Some(hold) = hold {
-                stages.set(&layer.digest, LayerStage::Present);
-                present.push((diff_id, hold));
+            let needs_tar_split = is_repeated && layer.size < self.images.free_bytes() / DISK_SPACE_FACTOR;
+            let pin = if needs_tar_split { self.images.pin_exportable(diff_id) } else { self.images.pin(diff_id) };
+            if let Some(pin) = pin {
+                progress.set(&layer.digest, LayerStage::Present);
+                present.push((diff_id, pin));
             } else {
-                expected.push(self.sharing.expect(layer, diff_id, stages));
+                pending.push(self.sharing.expect(layer, diff_id, progress));
             }
         }
         let mut blobs = BTreeMap::new();
-        for layer in &expected {
-            let file = self.layers.get(layer, &mut nodes, repository).await?;
-            layer.is_in(&file).map_err(failed)?;
-            blobs.insert(path(&layer.blob.digest), file);
+        for layer in &pending {
+            let file = self.downloads.get(layer, &mut nodes, repository).await?;
+            layer.mark_complete(&file).map_err(failed)?;
+            blobs.insert(blob_path(&layer.blob.digest), file);
         }
         let images = Arc::clone(&self.images);
-        let loaded = tokio::task::spawn_blocking(move || images.load_with_blobs(incoming, &blobs, Some(&source))).await;
+        let loaded = tokio::task::spawn_blocking(move || images.load_with_blobs(archive, &blobs, Some(&source))).await;
         match loaded.map_err(|error| failed(io::Error::other(error)))? {
             Ok(_) => {
-                stages.end();
-                self.layers.forget(repository.registry(), expected.iter().map(|layer| layer.blob));
+                progress.finish();
+                self.downloads.forget(repository.registry(), pending.iter().map(|layer| layer.blob));
                 Ok(())
             }
             Err(error) => {
                 let error = Arc::new(error);
                 // The content is at fault, unless a layer that was there has been removed in the meantime.
-                let is_whole = present.iter().all(|(diff_id, _)| self.images.has_layer(diff_id));
-                if is_whole && matches!(*error, ImageError::Invalid(_)) {
-                    self.refusals.remember(&manifest_digest, &error, Instant::now());
+                let is_complete = present.iter().all(|(diff_id, _)| self.images.has_layer(diff_id));
+                if is_complete && matches!(*error, ImageError::Invalid(_)) {
+                    self.failures.insert(&manifest_digest, &error, Instant::now());
                 }
                 Err(PullError::Store(error))
             }
@@ -239,7 +236,7 @@ impl Puller {
 }
 
 /// An image in a registry, without its layers.
-struct Found {
+struct RemoteImage {
     manifest_digest: String,
     /// The digest that the registry gave for the reference: that of an index, or the same.
     digest: String,
@@ -250,27 +247,29 @@ struct Found {
     layout: Layout,
 }
 
-impl Found {
+impl RemoteImage {
     /// Asks for the manifest and the configuration of the image for this machine.
-    async fn at(repository: &mut Repository<'_>, reference: &Reference) -> Result<Self, PullError> {
+    async fn fetch(repository: &mut Repository<'_>, reference: &Reference) -> Result<Self, PullError> {
         let invalid = |reason: String| RegistryError::Invalid { registry: reference.registry().to_owned(), reason };
         let mut layout = Layout::default();
-        let (top, mut document, bytes) = repository.manifest(reference.version()).await?;
-        layout.add(&top.digest, bytes);
-        let mut manifest_digest = top.digest.clone();
+        let (root, mut document, bytes) = repository.manifest(reference.version()).await?;
+        layout.add(&root.digest, bytes);
+        let mut manifest_digest = root.digest.clone();
         let mut indexes = 0;
         let manifest = loop {
             let index = match document {
                 Document::Manifest(manifest) => break manifest,
-                Document::Index(_) if indexes == INDEXES_MAX => {
-                    return Err(invalid(format!("it has more than {INDEXES_MAX} indexes within each other")).into());
+                Document::Index(_) if indexes == INDEX_DEPTH_MAX => {
+                    return Err(invalid(format!("it has more than {INDEX_DEPTH_MAX} indexes within each other")).into());
                 }
                 Document::Index(index) => index,
             };
             indexes += 1;
-            let entry = index.for_this_machine().ok_or_else(|| {
-                let own = crate::manifest::platform_architecture();
-                RegistryError::Missing(format!("no matching manifest for linux/{own} in the manifest list entries"))
+            let entry = index.for_this_platform().ok_or_else(|| {
+                let architecture = crate::manifest::platform_architecture();
+                RegistryError::Missing(format!(
+                    "no matching manifest for linux/{architecture} in the manifest list entries"
+                ))
             })?;
             let (descriptor, inner, bytes) = repository.manifest(&entry.digest).await?;
             layout.add(&descriptor.digest, bytes);
@@ -291,9 +290,9 @@ impl Found {
             let present = manifest.layers.len();
             return Err(invalid(format!("the image names {named} layers, its manifest {present}")).into());
         }
-        layout.name(&top, reference);
-        let source = reference.pinned_by(&top.digest);
-        let digest = top.digest;
+        layout.name(&root, reference);
+        let source = reference.pinned_by(&root.digest);
+        let digest = root.digest;
         Ok(Self { manifest_digest, digest, source, layers: manifest.layers, diff_ids, layout })
     }
 }
@@ -314,12 +313,12 @@ struct Layout(BTreeMap<String, Bytes>);
 
 impl Layout {
     fn add(&mut self, digest: &str, bytes: Bytes) {
-        self.0.insert(path(digest), bytes);
+        self.0.insert(blob_path(digest), bytes);
     }
 
     /// Adds the index, which has the image under its reference.
-    fn name(&mut self, top: &Descriptor, reference: &Reference) {
-        let mut entry = json!(top);
+    fn name(&mut self, root: &Descriptor, reference: &Reference) {
+        let mut entry = json!(root);
         // An image that was requested by digest gets no tag, as with Docker.
         if reference.digest.is_none() {
             entry["annotations"] = json!({"io.containerd.image.name": reference.to_string()});
@@ -341,7 +340,7 @@ impl Layout {
 }
 
 /// Returns the place of a blob in an image layout.
-fn path(digest: &str) -> String {
+fn blob_path(digest: &str) -> String {
     format!("blobs/sha256/{}", digest.trim_start_matches("sha256:"))
 }
 

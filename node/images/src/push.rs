@@ -15,18 +15,18 @@ use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::sync::mpsc;
 use tokio_util::io::ReaderStream;
 
-use crate::archive::tar_split::Hashing;
+use crate::archive::tar_split::HashingWriter;
 use crate::error::ImageError;
 use crate::registry::{Descriptor, Registries, RegistryError, Repository};
-use crate::store::{Exported, ImageStore};
-use crate::temp_file::Incoming;
+use crate::store::{ExportedImage, ImageStore};
+use crate::temp_file::TempFile;
 
 const MANIFEST_TYPE: &str = "application/vnd.docker.distribution.manifest.v2+json";
 const CONFIG_TYPE: &str = "application/vnd.docker.container.image.v1+json";
 const LAYER_TYPE: &str = "application/vnd.docker.image.rootfs.diff.tar.gzip";
 
 /// Number of bytes that are read and sent at once.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// Upper bound on the steps of a push that wait for its client.
 const STEPS_MAX: usize = 16;
@@ -99,10 +99,10 @@ struct Push {
 
 impl Push {
     /// Pushes an image under each of its tags, which are all of one repository.
-    async fn image(&self, image: &Exported) -> Result<(), PushError> {
+    async fn image(&self, image: &ExportedImage) -> Result<(), PushError> {
         let references: Vec<Reference> = image.tags.iter().filter_map(|tag| Reference::parse(tag)).collect();
         let first = references.first().ok_or(PushError::Untagged)?;
-        let mut repository = self.registries.repository(first, self.auth.as_ref()).for_pushing();
+        let mut repository = self.registries.repository(first, self.auth.as_ref()).for_push();
         // The smallest blob comes first, so that a refusal does not wait for the compression of a layer.
         let content = Bytes::from(image.details.config.clone());
         let config = descriptor(CONFIG_TYPE, (image.details.info.id.clone(), content.len() as u64));
@@ -119,11 +119,11 @@ impl Push {
         for tag in references.iter().map(Reference::version) {
             repository.put_manifest(tag, MANIFEST_TYPE, manifest.clone()).await?;
             let images = self.images.clone();
-            let changing = self.images.lock_changes().await;
+            let guard = self.images.lock_changes().await;
             let id = image.details.info.id.clone();
             let source = first.pinned_by(&digest);
-            let note = move || images.note_pushed(&id, &source, &changing).map_err(io::Error::other);
-            blocking("failed to note the image's digest", note).await?;
+            let record = move || images.record_push(&id, &source, &guard).map_err(io::Error::other);
+            blocking("failed to note the image's digest", record).await?;
             self.report(PushStep::Tagged { tag: tag.to_owned(), digest: digest.clone(), bytes: manifest.len() }).await;
         }
         Ok(())
@@ -141,17 +141,17 @@ impl Push {
         }
         let content = || {
             let file = compressed.file.try_clone().and_then(|mut file| file.rewind().map(|()| file));
-            let pieces = file.map(|file| ReaderStream::with_capacity(tokio::fs::File::from_std(file), PIECE_BYTES));
+            let chunks = file.map(|file| ReaderStream::with_capacity(tokio::fs::File::from_std(file), CHUNK_BYTES));
             let steps = self.steps.clone();
             let name = layer.to_owned();
             let total = blob.size;
             let mut bytes = 0;
-            let count = move |piece: &Bytes| {
-                bytes += piece.len() as u64;
+            let count = move |chunk: &Bytes| {
+                bytes += chunk.len() as u64;
                 // A client that is behind misses nothing but a figure.
                 let _ = steps.try_send(Ok(PushStep::Sending { layer: name.clone(), bytes, total }));
             };
-            stream::iter([pieces]).try_flatten().inspect_ok(count).boxed()
+            stream::iter([chunks]).try_flatten().inspect_ok(count).boxed()
         };
         repository.put_blob(&blob, content).await?;
         self.report(PushStep::Sent(layer.to_owned())).await;
@@ -165,9 +165,9 @@ impl Push {
 }
 
 /// Compresses a layer into a file: a registry wants its digest and its size first.
-fn compress(images: &ImageStore, layer: &str) -> io::Result<(Incoming, Descriptor)> {
+fn compress(images: &ImageStore, layer: &str) -> io::Result<(TempFile, Descriptor)> {
     let compressed = images.temp_file().map_err(io::Error::other)?;
-    let mut out = GzEncoder::new(Hashing::new(BufWriter::new(&compressed.file)), Compression::default());
+    let mut out = GzEncoder::new(HashingWriter::new(BufWriter::new(&compressed.file)), Compression::default());
     images.write_layer(layer, &mut out)?;
     let mut out = out.finish()?;
     out.flush()?;

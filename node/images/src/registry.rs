@@ -16,14 +16,14 @@ use shoal_protocol::image::{HUB, Reference};
 use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::sync::OnceCell;
 
-use self::circuit_breaker::Silences;
-use self::connection::Answer;
-pub use self::download::{Download, Received};
+use self::circuit_breaker::CircuitBreaker;
+use self::connection::Response;
+pub use self::download::{Download, DownloadState};
+use self::endpoint::Endpoint;
 pub use self::endpoint::Insecure;
-use self::endpoint::Place;
 use self::proxy::Proxies;
-use self::retry::{DOCUMENT, LAYER, Patience, Retries};
-use self::tls::Trust;
+use self::retry::{DOCUMENT, LAYER, Retries, RetryPolicy};
+use self::tls::TlsConfigs;
 use crate::manifest;
 pub use crate::manifest::{Descriptor, Document, Manifest, PlatformName};
 
@@ -45,7 +45,7 @@ mod upload;
 /// Upper bound on a manifest, an index or a configuration in bytes; larger ones are refused.
 pub const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
 /// Time limit for resolving a reference, from the first request to the last answer.
-pub const RESOLVE_MAX: Duration = Duration::from_secs(30);
+pub const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Host name of Docker Hub's registry.
 const HUB_HOST: &str = "registry-1.docker.io";
 
@@ -66,7 +66,7 @@ pub enum RegistryError {
     Invalid { registry: String, reason: String },
     /// The registry has no time for this request. It may say when to repeat it.
     #[error("{registry}: {reason}")]
-    Busy { registry: String, reason: String, pause: Option<Duration> },
+    Busy { registry: String, reason: String, retry_after: Option<Duration> },
     /// The connection ended in the middle of an answer.
     #[error("{registry}: {reason}")]
     Interrupted { registry: String, reason: String },
@@ -81,11 +81,11 @@ pub struct Registries {
     /// Directory with a directory of certificates for each registry that has its own.
     certificates: PathBuf,
     proxies: Proxies,
-    silences: Silences,
+    breaker: CircuitBreaker,
     /// Patience with manifests, configurations and tokens.
-    document: Patience,
+    document: RetryPolicy,
     /// Patience with layers.
-    layer: Patience,
+    layer: RetryPolicy,
 }
 
 /// The manifest or index behind a reference.
@@ -101,15 +101,8 @@ impl Registries {
     /// Creates the access to registries. Those in `insecure` need neither a valid certificate nor TLS.
     pub fn new(insecure: Vec<Insecure>) -> Self {
         let certificates = tls::DOCKER_CERTIFICATES.into();
-        let silences = Silences::default();
-        Self {
-            insecure,
-            certificates,
-            proxies: Proxies::from_environment(),
-            silences,
-            document: DOCUMENT,
-            layer: LAYER,
-        }
+        let breaker = CircuitBreaker::default();
+        Self { insecure, certificates, proxies: Proxies::from_environment(), breaker, document: DOCUMENT, layer: LAYER }
     }
 
     /// Opens the repository of a reference, with the user's credentials if there are any. Sends no request yet.
@@ -123,11 +116,11 @@ impl Registries {
             registries: self,
             registry: registry.to_owned(),
             name,
-            place: Place::of_registry(host, &self.insecure),
+            endpoint: Endpoint::for_registry(host, &self.insecure),
             auth: auth.filter(|auth| !auth.is_empty() && auth.is_for(registry)).cloned(),
             authorization: None,
-            writes: false,
-            trust: OnceCell::new(),
+            is_push: false,
+            tls_configs: OnceCell::new(),
         }
     }
 
@@ -147,7 +140,7 @@ impl Registries {
             let known = |platform: &PlatformName| platform.os != "unknown" && !platform.os.is_empty();
             Ok(Resolved { descriptor, platforms: Vec::into_iter(platforms).filter(known).collect() })
         };
-        tokio::time::timeout(RESOLVE_MAX, resolve).await.unwrap_or_else(|_| {
+        tokio::time::timeout(RESOLVE_TIMEOUT, resolve).await.unwrap_or_else(|_| {
             let registry = reference.registry().to_owned();
             let source = io::ErrorKind::TimedOut.into();
             Err(RegistryError::Unreachable { registry, source })
@@ -162,14 +155,14 @@ pub struct Repository<'a> {
     registry: String,
     /// Empty for the registry as a whole.
     name: String,
-    place: Place,
+    endpoint: Endpoint,
     auth: Option<RegistryAuth>,
     /// The header that answers the registry's last challenge.
     authorization: Option<HeaderValue>,
     /// True if the user wants to push.
-    writes: bool,
+    is_push: bool,
     /// Whom this machine trusts. It is read for each access, so that a certificate that is added works at once.
-    trust: OnceCell<Trust>,
+    tls_configs: OnceCell<TlsConfigs>,
 }
 
 impl<'a> Repository<'a> {
@@ -182,24 +175,24 @@ impl<'a> Repository<'a> {
     pub async fn manifest(&mut self, version: &str) -> Result<(Descriptor, Document, Bytes), RegistryError> {
         let mut retries = Retries::new(self.registries.document);
         loop {
-            match self.ask_for_manifest(version).await {
-                Err(error) => retries.pause(error).await?,
+            match self.request_manifest(version).await {
+                Err(error) => retries.back_off(error).await?,
                 found => return found,
             }
         }
     }
 
-    async fn ask_for_manifest(&mut self, version: &str) -> Result<(Descriptor, Document, Bytes), RegistryError> {
+    async fn request_manifest(&mut self, version: &str) -> Result<(Descriptor, Document, Bytes), RegistryError> {
         let path = format!("/v2/{}/manifests/{version}", self.name);
-        let answer = self.fetch(&path, manifest::ACCEPTED, 0, self.registries.document).await?;
-        let media_type = answer.header(CONTENT_TYPE).unwrap_or_default();
-        let bytes = answer.whole(DOCUMENT_BYTES_MAX).await.map_err(|error| self.broken(error))?;
+        let response = self.fetch(&path, manifest::ACCEPT_HEADER, 0, self.registries.document).await?;
+        let media_type = response.header(CONTENT_TYPE).unwrap_or_default();
+        let bytes = response.read_to_end(DOCUMENT_BYTES_MAX).await.map_err(|error| self.transport_error(error))?;
         let digest = format!("sha256:{}", hex::encode(Sha256::digest(&bytes)));
         if version.contains(':') && !version.eq_ignore_ascii_case(&digest) {
             return Err(self.invalid(format!("the manifest of {version} does not match that digest")));
         }
         let (document, media_type) =
-            manifest::read(&bytes, &media_type).map_err(|reason| self.invalid(format!("{version}: {reason}")))?;
+            manifest::parse(&bytes, &media_type).map_err(|reason| self.invalid(format!("{version}: {reason}")))?;
         let descriptor = Descriptor { media_type, digest, size: bytes.len() as u64, platform: None };
         Ok((descriptor, document, bytes))
     }
@@ -212,25 +205,25 @@ impl<'a> Repository<'a> {
             return Err(self.invalid(format!("{digest} of {bytes} bytes exceeds {DOCUMENT_BYTES_MAX} bytes")));
         }
         let mut bytes = Vec::new();
-        let mut received = Received::default();
-        let patience = self.registries.document;
-        let mut download = Download::new(self, descriptor, &mut received, patience);
-        while let Some(piece) = download.next().await? {
-            bytes.truncate(usize::try_from(piece.at).unwrap_or_default());
-            bytes.extend_from_slice(&piece.bytes);
+        let mut received = DownloadState::default();
+        let policy = self.registries.document;
+        let mut download = Download::new(self, descriptor, &mut received, policy);
+        while let Some(chunk) = download.next().await? {
+            bytes.truncate(usize::try_from(chunk.offset).unwrap_or_default());
+            bytes.extend_from_slice(&chunk.bytes);
         }
         Ok(bytes.into())
     }
 
     /// Begins or continues to receive a layer. `received` is where it stands, and is kept up to date.
-    pub fn layer<'b>(&'b mut self, descriptor: &'b Descriptor, received: &'b mut Received) -> Download<'b, 'a> {
-        let patience = self.registries.layer;
-        Download::new(self, descriptor, received, patience)
+    pub fn layer<'b>(&'b mut self, descriptor: &'b Descriptor, received: &'b mut DownloadState) -> Download<'b, 'a> {
+        let policy = self.registries.layer;
+        Download::new(self, descriptor, received, policy)
     }
 
-    async fn ask_for_blob(&mut self, digest: &str, from: u64, patience: Patience) -> Result<Answer, RegistryError> {
+    async fn request_blob(&mut self, digest: &str, from: u64, policy: RetryPolicy) -> Result<Response, RegistryError> {
         let path = format!("/v2/{}/blobs/{digest}", self.name);
-        self.fetch(&path, "*/*", from, patience).await
+        self.fetch(&path, "*/*", from, policy).await
     }
 }
 

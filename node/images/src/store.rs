@@ -19,13 +19,13 @@ use shoal_control::images::Usage;
 use shoal_protocol::WallTime;
 use shoal_protocol::image::{Reference, is_digest};
 
-use crate::archive::compression::{Form, decompress};
+use crate::archive::compression::{Format, decompress};
 use crate::archive::unpack::{LAYER_BYTES_MAX, unpack};
 use crate::error::ImageError;
 use crate::fs::{discard, read_json, remove_tree, write_json, write_json_durably};
-use crate::image_archive::{Archive, ArchivedImage};
+use crate::image_archive::{ArchivedImage, ImageArchive};
 use crate::info::{ImageDetails, ImageInfo};
-use crate::temp_file::Incoming;
+use crate::temp_file::TempFile;
 
 mod commit;
 mod config;
@@ -35,8 +35,8 @@ mod remove;
 mod tag;
 
 pub use self::config::Config;
-pub use self::remove::{Aside, Changing, ContainerUsage, Hold};
-pub use export::Exported;
+pub use self::remove::{ChangeGuard, ContainerUsage, LayerPin, UnusedLayers};
+pub use export::ExportedImage;
 
 /// Upper bound on a decompressed archive in bytes; larger ones are refused.
 pub const ARCHIVE_BYTES_MAX: u64 = 64 << 30;
@@ -82,9 +82,9 @@ pub struct ImageStore {
     layers: PathBuf,
     index: Mutex<Index>,
     /// Locked while layers are added or removed, so that loading the same image twice at once unpacks it once.
-    changing: Arc<tokio::sync::Mutex<()>>,
+    change_lock: Arc<tokio::sync::Mutex<()>>,
     /// The layers that pulls count on, with the number of those pulls.
-    held: remove::Held,
+    pins: remove::PinCounts,
     counter: AtomicU64,
 }
 
@@ -106,8 +106,8 @@ impl ImageStore {
             images,
             layers,
             index: Mutex::new(index),
-            changing: Arc::default(),
-            held: Arc::default(),
+            change_lock: Arc::default(),
+            pins: Arc::default(),
             counter: AtomicU64::new(0),
         };
         store.sweep(used).map_err(|error| ImageError::io("failed to clean up images", error))?;
@@ -128,30 +128,30 @@ impl ImageStore {
     }
 
     /// Creates a file for an archive that is being received. Dropping the result removes the file.
-    pub fn temp_file(&self) -> Result<Incoming, ImageError> {
+    pub fn temp_file(&self) -> Result<TempFile, ImageError> {
         let name = format!("incoming-{}", self.counter.fetch_add(1, Ordering::Relaxed));
-        Incoming::create(self.images.join("tmp").join(name))
+        TempFile::create(self.images.join("tmp").join(name))
     }
 
     /// Stores the images of an archive. Returns their references, or identifiers for images without any.
-    pub fn load(&self, incoming: Incoming) -> Result<Vec<String>, ImageError> {
-        self.load_with_blobs(incoming, &BTreeMap::new(), None)
+    pub fn load(&self, input: TempFile) -> Result<Vec<String>, ImageError> {
+        self.load_with_blobs(input, &BTreeMap::new(), None)
     }
 
     /// Like [`Self::load`], for an archive whose `blobs` are in separate files, keyed by their path in the archive.
     /// `source` is the image's name at the registry that it was pulled from, as `NAME@DIGEST`.
     pub(crate) fn load_with_blobs(
         &self,
-        incoming: Incoming,
-        blobs: &BTreeMap<String, Arc<Incoming>>,
+        input: TempFile,
+        blobs: &BTreeMap<String, Arc<TempFile>>,
         source: Option<&str>,
     ) -> Result<Vec<String>, ImageError> {
-        let _changing = self.changing.blocking_lock();
+        let _guard = self.change_lock.blocking_lock();
         let mut unpacked = None;
         let rewind = |mut file: &File| file.rewind().map_err(ImageError::archive);
-        rewind(&incoming.file)?;
-        let (form, decoder) = decompress(&incoming.file).map_err(ImageError::archive)?;
-        if form != Form::Plain {
+        rewind(&input.file)?;
+        let (format, decoder) = decompress(&input.file).map_err(ImageError::archive)?;
+        if format != Format::Plain {
             let plain = self.temp_file()?;
             let bytes = io::copy(&mut decoder.take(ARCHIVE_BYTES_MAX + 1), &mut &plain.file);
             if bytes.map_err(ImageError::archive)? > ARCHIVE_BYTES_MAX {
@@ -159,43 +159,43 @@ impl ImageStore {
             }
             unpacked = Some(plain);
         }
-        let plain = unpacked.as_ref().unwrap_or(&incoming);
+        let plain = unpacked.as_ref().unwrap_or(&input);
         rewind(&plain.file)?;
         let file = plain.file.try_clone().map_err(ImageError::archive)?;
-        let archive = Archive::open(file)?.with_members(blobs);
-        self.store_or_discard(&archive, &archive.images()?, source)
+        let archive = ImageArchive::open(file)?.with_blobs(blobs);
+        self.store_atomically(&archive, &archive.images()?, source)
     }
 
     /// Stores images whose layers are in an archive or here, all or none. The caller has the lock for changes.
-    fn store_or_discard(
+    fn store_atomically(
         &self,
-        archive: &Archive,
+        archive: &ImageArchive,
         images: &[ArchivedImage],
         source: Option<&str>,
     ) -> Result<Vec<String>, ImageError> {
-        let mut fresh = Vec::new();
-        let stored = self.store_all(archive, images, source, &mut fresh);
+        let mut new_layers = Vec::new();
+        let stored = self.store_all(archive, images, source, &mut new_layers);
         if stored.is_err() {
             // No image names these layers, and none can begin to while the caller has the lock.
-            for layer in fresh {
+            for layer in new_layers {
                 self.discard_layer(&layer);
             }
         }
         stored
     }
 
-    /// Stores images. Adds the layers that did not exist before to `fresh`.
+    /// Stores images. Adds the layers that did not exist before to `new_layers`.
     fn store_all(
         &self,
-        archive: &Archive,
+        archive: &ImageArchive,
         images: &[ArchivedImage],
         source: Option<&str>,
-        fresh: &mut Vec<String>,
+        new_layers: &mut Vec<String>,
     ) -> Result<Vec<String>, ImageError> {
         let mut index = self.index().clone();
         let mut references = Vec::new();
         for image in images {
-            references.extend(self.store(archive, image, source, &mut index, fresh)?);
+            references.extend(self.store(archive, image, source, &mut index, new_layers)?);
         }
         // One flush is enough for all layers. The index must not name layers that a power loss can still remove.
         File::open(&self.layers)
@@ -207,11 +207,11 @@ impl ImageStore {
 
     fn store(
         &self,
-        archive: &Archive,
+        archive: &ImageArchive,
         image: &ArchivedImage,
         source: Option<&str>,
         index: &mut Index,
-        fresh: &mut Vec<String>,
+        new_layers: &mut Vec<String>,
     ) -> Result<Vec<String>, ImageError> {
         let config: Config = serde_json::from_slice(&image.config)
             .map_err(|error| ImageError::Invalid(format!("cannot read the configuration of the image: {error}")))?;
@@ -238,7 +238,7 @@ impl ImageStore {
             })?;
         let mut bytes = 0;
         for (diff_id, member) in diff_ids.iter().zip(&image.layers) {
-            bytes += self.store_layer(archive, member, diff_id, fresh)?;
+            bytes += self.store_layer(archive, member, diff_id, new_layers)?;
         }
         let digest = hex::encode(Sha256::digest(&image.config));
         write_blob(&self.images.join("blobs/sha256").join(&digest), &image.config)
@@ -258,7 +258,7 @@ impl ImageStore {
             sources: BTreeSet::new(),
             usage: Usage::default(),
         });
-        record.came_from(source);
+        record.set_source(source);
         record.references.extend(names.iter().cloned());
         record.manifests.extend(image.digests.iter().cloned());
         Ok(if names.is_empty() { vec![id] } else { names })
@@ -267,41 +267,43 @@ impl ImageStore {
     /// Unpacks a layer if it or its recipe does not exist yet. Returns the size of its archive in bytes.
     fn store_layer(
         &self,
-        archive: &Archive,
+        archive: &ImageArchive,
         member: &str,
         diff_id: &str,
-        fresh: &mut Vec<String>,
+        new_layers: &mut Vec<String>,
     ) -> Result<u64, ImageError> {
-        let place = self.layers.join(diff_id);
+        let directory = self.layers.join(diff_id);
         let size = self.layers.join(format!("{diff_id}.size"));
-        let known = read_json(&size).map_err(|error| ImageError::io("failed to read a layer", error))?;
-        let known: Option<u64> = known.filter(|_| place.exists());
-        if let Some(bytes) = known.filter(|_| self.recipe(diff_id).exists() || archive.layer(member).is_err()) {
+        let stored_bytes = read_json(&size).map_err(|error| ImageError::io("failed to read a layer", error))?;
+        let stored_bytes: Option<u64> = stored_bytes.filter(|_| directory.exists());
+        if let Some(bytes) =
+            stored_bytes.filter(|_| self.tar_split_path(diff_id).exists() || archive.layer(member).is_err())
+        {
             return Ok(bytes);
         }
         let partial = self.layers.join(format!("partial-{}", self.counter.fetch_add(1, Ordering::Relaxed)));
-        let recipe = self.temp_file()?;
+        let tar_split = self.temp_file()?;
         let failed = |error: io::Error| ImageError::io("failed to store a layer", error);
         fs::create_dir(&partial).map_err(failed)?;
-        let result = unpack(archive.layer(member)?, &partial, &recipe.file, LAYER_BYTES_MAX).and_then(|unpacked| {
+        let result = unpack(archive.layer(member)?, &partial, &tar_split.file, LAYER_BYTES_MAX).and_then(|unpacked| {
             if unpacked.diff_id != diff_id {
                 return Err(ImageError::Invalid(format!("layer {member} does not match its digest {diff_id}")));
             }
             // The index may name this layer already.
-            known.map_or(Ok(()), |_| recipe.file.sync_all()).map_err(failed)?;
-            fs::rename(&recipe.path, self.recipe(diff_id)).map_err(failed)?;
+            stored_bytes.map_or(Ok(()), |_| tar_split.file.sync_all()).map_err(failed)?;
+            fs::rename(&tar_split.path, self.tar_split_path(diff_id)).map_err(failed)?;
             // Containers may use a layer that lacked only its recipe.
-            if known.is_none() {
+            if stored_bytes.is_none() {
                 write_json(&size, &unpacked.bytes).map_err(failed)?;
-                remove_tree(&place).map_err(failed)?;
-                fresh.push(diff_id.to_owned());
-                fs::rename(&partial, &place).map_err(failed)?;
+                remove_tree(&directory).map_err(failed)?;
+                new_layers.push(diff_id.to_owned());
+                fs::rename(&partial, &directory).map_err(failed)?;
             }
             Ok(unpacked.bytes)
         });
         discard(&partial);
         // A layer works without its recipe.
-        result.or_else(|error| known.ok_or(error))
+        result.or_else(|error| stored_bytes.ok_or(error))
     }
 
     /// Returns true if [`ImageStore::find`] finds an image.
@@ -345,7 +347,7 @@ impl ImageStore {
         Ok(ImageDetails { info, config, layers })
     }
 
-    fn recipe(&self, layer: &str) -> PathBuf {
+    fn tar_split_path(&self, layer: &str) -> PathBuf {
         self.images.join("recipes").join(layer)
     }
 
@@ -364,7 +366,7 @@ impl ImageStore {
 impl Record {
     /// Notes which registry has delivered the image; `None` if it came from an archive. Who loads one may know that the
     /// registry is gone.
-    fn came_from(&mut self, source: Option<&str>) {
+    fn set_source(&mut self, source: Option<&str>) {
         match source {
             Some(source) => {
                 self.sources.insert(source.to_owned());

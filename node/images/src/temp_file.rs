@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use crate::error::ImageError;
 
 /// A file that is removed on drop.
-pub struct Incoming {
+pub struct TempFile {
     pub(crate) path: PathBuf,
     pub file: File,
 }
 
-impl Incoming {
+impl TempFile {
     /// Creates an empty file for reading and writing.
     pub(crate) fn create(path: PathBuf) -> Result<Self, ImageError> {
         let file = File::options().read(true).write(true).create(true).truncate(true).open(&path);
@@ -20,7 +20,7 @@ impl Incoming {
     }
 }
 
-impl Drop for Incoming {
+impl Drop for TempFile {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path);
     }

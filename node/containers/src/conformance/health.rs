@@ -8,7 +8,7 @@ use shoal_control::task::FoundState;
 use shoal_control::task::health::HealthStatus::{self, Healthy, Starting, Unhealthy};
 use shoal_protocol::spec::Healthcheck;
 
-use super::{SLEEP, Suite, within};
+use super::{SLEEP, Suite, with_timeout};
 use crate::driver::HealthReport;
 
 /// Interval between checks, and time limit of a check that hangs, in nanoseconds.
@@ -24,14 +24,14 @@ impl Suite<'_> {
             ("is no program", &["CMD", "/no/such/program"], 1, Some((Unhealthy, ""))),
             ("is none", &["NONE"], 1, None),
         ] {
-            let plan = self.checked(&format!("trap 'exit 0' TERM; echo up; {SLEEP}"), test, retries);
+            let plan = self.plan_with_healthcheck(&format!("trap 'exit 0' TERM; echo up; {SLEEP}"), test, retries);
             let running = self.start(&plan).await?;
             ensure!(running.health == want.map(|_| Starting), "a check that {name}: {running:?} at the start");
             let report = self.next_health(&plan, running.health).await?;
             let got = report.as_ref().map(|report| report.status);
             ensure!(got == want.map(|(status, _)| status), "a check that {name}: {report:?}");
-            let said = report.map(|report| report.output).unwrap_or_default();
-            ensure!(said.contains(want.unwrap_or((Starting, "")).1), "a check that {name} said {said:?}");
+            let message = report.map(|report| report.output).unwrap_or_default();
+            ensure!(message.contains(want.unwrap_or((Starting, "")).1), "a check that {name} said {message:?}");
             self.remove(&plan).await?;
         }
         let unchecked = self.plan(SLEEP);
@@ -44,7 +44,7 @@ impl Suite<'_> {
     pub(super) async fn health_inside(&self) -> anyhow::Result<()> {
         let line =
             "[ \"$GREETING\" = hello ] && [ \"$PWD\" = /here ] && ! [ -e /bad ] || { echo it went bad; exit 1; }";
-        let mut plan = self.checked("sleep 2; touch /bad; sleep 1000", &["CMD-SHELL", line], 2);
+        let mut plan = self.plan_with_healthcheck("sleep 2; touch /bad; sleep 1000", &["CMD-SHELL", line], 2);
         plan.spec.env.push("GREETING=hello".to_owned());
         plan.spec.dir = "/here".to_owned();
         self.start(&plan).await?;
@@ -57,7 +57,7 @@ impl Suite<'_> {
         self.remove(&plan).await
     }
 
-    pub(super) fn checked(&self, script: &str, test: &[&str], retries: u64) -> ContainerPlan {
+    pub(super) fn plan_with_healthcheck(&self, script: &str, test: &[&str], retries: u64) -> ContainerPlan {
         let mut plan = self.plan(script);
         let hangs = test.contains(&"sleep 1000");
         plan.spec.healthcheck = Some(Healthcheck {
@@ -75,6 +75,6 @@ impl Suite<'_> {
         plan: &ContainerPlan,
         known: Option<HealthStatus>,
     ) -> anyhow::Result<Option<HealthReport>> {
-        within(self.driver.health(plan.task, known)).await.context("health")
+        with_timeout(self.driver.health(plan.task, known)).await.context("health")
     }
 }

@@ -10,7 +10,7 @@ use shoal_protocol::WallTime;
 use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::mount::{BindOptions, MountKind, Propagation, TmpfsOptions, VolumeDriver, VolumeOptions};
 
-use super::{Suite, fresh_id, text, within};
+use super::{Suite, fresh_id, text, with_timeout};
 use crate::driver::volumes::{VolumeRemoval, VolumeSettings};
 use crate::driver::{DriverError, LogQuery, LogStream};
 
@@ -45,9 +45,12 @@ impl Suite<'_> {
         let mut plan = self.plan("exit 0");
         let source = format!("/no/such/source-{:x}", fresh_id());
         plan.spec.mounts.push(mount(MountKind::Bind, &source, "/data"));
-        let prepared = within(self.driver.prepare(&plan)).await;
+        let prepared = with_timeout(self.driver.prepare(&plan)).await;
         let want = format!("invalid mount config for type \"bind\": bind source path does not exist: {source}");
-        ensure!(matches!(&prepared, Err(DriverError::Refused(said)) if *said == want), "{prepared:?} is not {want}");
+        ensure!(
+            matches!(&prepared, Err(DriverError::Refused(message)) if *message == want),
+            "{prepared:?} is not {want}"
+        );
         ensure!(self.find(plan.task).await?.is_none(), "nothing was made");
         ensure!(!Path::new(&source).exists(), "the source was made");
         self.remove(&plan).await
@@ -56,13 +59,13 @@ impl Suite<'_> {
     pub(super) async fn mounts(&self) -> anyhow::Result<()> {
         self.binds().await.context("binds")?;
         self.volumes().await.context("volumes")?;
-        self.kept_volumes().await.context("volumes that are kept")?;
-        self.mounted_volumes().await.context("volumes that are mounts")?;
-        self.parts_of_volumes().await.context("parts of volumes")?;
+        self.volume_lifecycle().await.context("volumes that are kept")?;
+        self.volumes_with_options().await.context("volumes that are mounts")?;
+        self.volume_subpaths().await.context("parts of volumes")?;
         self.tmpfs().await.context("tmpfs")?;
         self.nested().await.context("mounts in mounts")?;
         self.links().await.context("symbolic links")?;
-        self.protected().await.context("/proc")
+        self.mounts_in_proc().await.context("/proc")
     }
 
     /// Runs a script to its end, with mounts on a read-only root, and returns its output.
@@ -71,7 +74,7 @@ impl Suite<'_> {
         plan.spec.mounts = mounts.to_vec();
         plan.spec.read_only = true;
         self.start(&plan).await?;
-        within(self.driver.wait(plan.task)).await?;
+        with_timeout(self.driver.wait(plan.task)).await?;
         let lines = self.lines(&plan, LogQuery::default()).await?;
         self.remove(&plan).await?;
         Ok(text(&lines, LogStream::Stdout))
@@ -126,7 +129,7 @@ impl Suite<'_> {
         Ok(())
     }
 
-    async fn mounted_volumes(&self) -> anyhow::Result<()> {
+    async fn volumes_with_options(&self) -> anyhow::Result<()> {
         let host = HostDirectory::new()?;
         fs::write(host.path("greeting"), "hello\n")?;
         let volume = |options: &[(&str, &str)]| {
@@ -144,12 +147,12 @@ impl Suite<'_> {
         ensure!(lines == ["full"], "{lines:?}");
         let mut plan = self.plan("exit 0");
         plan.spec.mounts.push(volume(&[("colour", "red")]));
-        let prepared = within(self.driver.prepare(&plan)).await;
+        let prepared = with_timeout(self.driver.prepare(&plan)).await;
         ensure!(matches!(&prepared, Err(error) if error.to_string().contains("invalid option")), "{prepared:?}");
         self.remove(&plan).await
     }
 
-    async fn parts_of_volumes(&self) -> anyhow::Result<()> {
+    async fn volume_subpaths(&self) -> anyhow::Result<()> {
         let name = format!("shoal-test-{:x}", fresh_id());
         let script = "mkdir -p /data/a/b; echo inner > /data/a/b/file; busybox ln -s /etc /data/out; echo made";
         ensure!(self.with_mounts(script, &[mount(MountKind::Volume, &name, "/data")]).await? == ["made"]);
@@ -159,7 +162,7 @@ impl Suite<'_> {
         };
         let mut plan = self.plan("ls /part; cat /part/file");
         plan.spec.mounts = part("a/b").into();
-        match within(self.driver.prepare(&plan)).await {
+        match with_timeout(self.driver.prepare(&plan)).await {
             Err(DriverError::Refused(text)) if text.contains("needs Docker Engine 26") => return Ok(()),
             prepared => drop(prepared?),
         }
@@ -167,15 +170,15 @@ impl Suite<'_> {
         for outside in ["nosuch", "out"] {
             let mut plan = self.plan("ls /part");
             plan.spec.mounts = part(outside).into();
-            within(self.driver.prepare(&plan)).await?;
-            ensure!(within(self.driver.start(plan.task)).await.is_err(), "{outside} is in no volume");
+            with_timeout(self.driver.prepare(&plan)).await?;
+            ensure!(with_timeout(self.driver.start(plan.task)).await.is_err(), "{outside} is in no volume");
             self.remove(&plan).await?;
         }
         Ok(())
     }
 
     /// Checks the list of named volumes, and when one can be removed.
-    async fn kept_volumes(&self) -> anyhow::Result<()> {
+    async fn volume_lifecycle(&self) -> anyhow::Result<()> {
         let volumes = self.driver.volumes().context("the driver keeps none")?;
         let name = format!("shoal-kept-{:x}", fresh_id());
         let labels = BTreeMap::from([("kind".to_owned(), "test".to_owned())]);
@@ -195,7 +198,7 @@ impl Suite<'_> {
         let used = used.context("its container is not told")?;
         ensure!(used.task == Some(plan.task) && used.container == running.container_id && !used.has_ended, "{used:?}");
         ensure!(volumes.remove_volume(&name).await? == VolumeRemoval::InUse(vec![running.container_id]));
-        within(self.driver.stop(plan.task)).await?;
+        with_timeout(self.driver.stop(plan.task)).await?;
         let used = volumes.volume_users().await?.into_iter().find(|user| user.volumes.contains(&name));
         ensure!(used.is_some_and(|user| user.has_ended), "a container that ended still has it");
         self.remove(&plan).await?;
@@ -270,12 +273,12 @@ impl Suite<'_> {
         Ok(())
     }
 
-    async fn protected(&self) -> anyhow::Result<()> {
+    async fn mounts_in_proc(&self) -> anyhow::Result<()> {
         let mut plan = self.plan("echo up");
         plan.spec.mounts = vec![mount(MountKind::Volume, "", "/proc/tty")];
         let started = self.start(&plan).await;
-        let said = started.err().map(|error| format!("{error:#}")).unwrap_or_default();
-        ensure!(said.contains("inside /proc"), "a mount in /proc: {said:?}");
+        let message = started.err().map(|error| format!("{error:#}")).unwrap_or_default();
+        ensure!(message.contains("inside /proc"), "a mount in /proc: {message:?}");
         self.remove(&plan).await
     }
 }

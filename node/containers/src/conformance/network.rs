@@ -8,7 +8,7 @@ use shoal_protocol::spec::NodeNetwork;
 use super::Suite;
 
 impl Suite<'_> {
-    pub(super) async fn own_networks(&self) -> anyhow::Result<()> {
+    pub(super) async fn node_networks(&self) -> anyhow::Result<()> {
         let inside = self.interfaces(NodeNetwork::Bridge).await?;
         let expected = BTreeSet::from(["eth0".to_owned(), "lo".to_owned()]);
         ensure!(inside.is_superset(&expected), "on the bridge: {inside:?}");

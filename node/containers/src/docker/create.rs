@@ -34,20 +34,22 @@ pub(super) fn body(plan: &ContainerPlan, leaves_bridge: bool) -> ContainerCreate
         .collect();
     ContainerCreateBody {
         hostname: match plan.network {
-            NodeNetwork::Host => text(&plan.spec.hostname),
-            NodeNetwork::Bridge | NodeNetwork::None => text(&plan.spec.hostname).or_else(|| Some(plan.task.short())),
+            NodeNetwork::Host => non_empty(&plan.spec.hostname),
+            NodeNetwork::Bridge | NodeNetwork::None => {
+                non_empty(&plan.spec.hostname).or_else(|| Some(plan.task.short()))
+            }
         },
         open_stdin: Some(plan.spec.open_stdin),
         stdin_once: Some(plan.spec.is_stdin_once()),
-        user: text(&plan.spec.user),
+        user: non_empty(&plan.spec.user),
         env: Some(plan.spec.env.clone()),
-        cmd: list(&plan.spec.args),
-        entrypoint: list(&plan.spec.command),
+        cmd: non_empty_list(&plan.spec.args),
+        entrypoint: non_empty_list(&plan.spec.command),
         image: Some(plan.spec.image.clone()),
-        working_dir: text(&plan.spec.dir),
+        working_dir: non_empty(&plan.spec.dir),
         labels: Some(plan.spec.labels.iter().map(|(key, value)| (key.clone(), value.clone())).collect()),
         tty: Some(plan.spec.tty),
-        stop_signal: text(&plan.spec.stop_signal),
+        stop_signal: non_empty(&plan.spec.stop_signal),
         stop_timeout: Some(i64::try_from(grace_secs(plan)).unwrap_or(i64::MAX)),
         healthcheck: plan.spec.healthcheck.as_ref().map(super::health::config),
         exposed_ports: Some(ports.iter().map(|(target, _)| target.clone()).collect()),
@@ -72,22 +74,22 @@ fn host_config(plan: &ContainerPlan, ports: &[(String, String)], leaves_bridge: 
         port_bindings: Some(bindings),
         mounts: Some(plan.spec.mounts.iter().map(mount).collect()),
         network_mode: Some(plan.network.name().to_owned()),
-        security_opt: list(&security(&plan.spec)),
+        security_opt: non_empty_list(&security_options(&plan.spec)),
         log_config: Some(log_config(plan.log_driver.as_ref())),
         init: settings.init,
-        group_add: list(&settings.groups),
-        extra_hosts: list(
-            &own_host(plan, leaves_bridge)
+        group_add: non_empty_list(&settings.groups),
+        extra_hosts: non_empty_list(
+            &hostname_entry(plan, leaves_bridge)
                 .into_iter()
                 .chain(settings.hosts.iter().flat_map(|entry| extra_hosts(entry)))
                 .collect::<Vec<_>>(),
         ),
-        dns: list(&dns.nameservers),
-        dns_search: list(&dns.search),
-        dns_options: list(&dns.options),
+        dns: non_empty_list(&dns.nameservers),
+        dns_search: non_empty_list(&dns.search),
+        dns_options: non_empty_list(&dns.options),
         sysctls: Some(settings.sysctls.clone().into_iter().collect()),
-        cap_add: list(&settings.capability_add),
-        cap_drop: list(&settings.capability_drop),
+        cap_add: non_empty_list(&settings.capability_add),
+        cap_drop: non_empty_list(&settings.capability_drop),
         ulimits: Some(settings.ulimits.iter().map(ulimit).collect()),
         oom_score_adj: Some(settings.oom_score_adj.into()),
         ..HostConfig::default()
@@ -96,26 +98,26 @@ fn host_config(plan: &ContainerPlan, ports: &[(String, String)], leaves_bridge: 
 
 /// Returns the settings by which a container resolves names.
 fn dns(plan: &ContainerPlan) -> Dns {
-    let own: &Dns = &plan.spec.dns;
-    let Some(place) = plan.attachments.first() else { return own.clone() };
-    let networks = plan.attachments.iter().map(|place| &*place.name);
+    let configured: &Dns = &plan.spec.dns;
+    let Some(attachment) = plan.attachments.first() else { return configured.clone() };
+    let networks = plan.attachments.iter().map(|attachment| &*attachment.name);
     // The engine asks the network's gateway for names that it does not know. The gateway asks the container's own
     // servers.
-    let nameservers = vec![place.gateway.to_string()];
-    Dns { nameservers, ..ResolvConf::beside_machine().find_services_with_engine(own, networks) }
+    let nameservers = vec![attachment.gateway.to_string()];
+    Dns { nameservers, ..ResolvConf::beside_machine().find_services_with_engine(configured, networks) }
 }
 
 /// Returns the security options of a container in the engine's format.
-fn security(spec: &ContainerSpec) -> Vec<String> {
+fn security_options(spec: &ContainerSpec) -> Vec<String> {
     let privileges = spec.privileges.unwrap_or_default();
     let has_no_label = privileges.selinux_context.is_some_and(|context| context.disable);
-    let said = [
+    let options = [
         (privileges.no_new_privileges, "no-new-privileges=true"),
         (has_no_label, "label=disable"),
         (privileges.allows_all_calls(), "seccomp=unconfined"),
         (privileges.is_without_app_armor(), "apparmor=unconfined"),
     ];
-    said.into_iter().filter(|(is_said, _)| *is_said).map(|(_, text)| text.to_owned()).collect()
+    options.into_iter().filter(|(is_set, _)| *is_set).map(|(_, text)| text.to_owned()).collect()
 }
 
 /// Converts the settings for logging. Options without a driver's name are for the default driver.
@@ -134,8 +136,8 @@ fn log_config(driver: Option<&LogDriver>) -> HostConfigLogConfig {
 /// Returns `NAME:ADDRESS` for the container itself, because databases announce the first address that they find for
 /// their own name. The engine adds a line for each interface after this one, in any order. With a single one that is
 /// enough, and `hostname -i` would print the address twice.
-fn own_host(plan: &ContainerPlan, leaves_bridge: bool) -> Option<String> {
-    let name = text(&plan.spec.hostname).unwrap_or_else(|| plan.task.short());
+fn hostname_entry(plan: &ContainerPlan, leaves_bridge: bool) -> Option<String> {
+    let name = non_empty(&plan.spec.hostname).unwrap_or_else(|| plan.task.short());
     let first = plan.attachments.first().filter(|_| !leaves_bridge || plan.attachments.len() > 1)?;
     Some(format!("{name}:{}", first.address))
 }
@@ -164,7 +166,7 @@ pub(super) fn check_mounts(plan: &ContainerPlan, version: (usize, usize)) -> Res
 /// Returns true if an engine asks nobody for names that it does not know itself, such as those of services, on behalf
 /// of containers that are only in internal networks. Source: moby, pull request 47538, which 47821 mended in version
 /// 26.1.3.
-pub(super) fn keeps_names_from_internal_networks(engine: &str) -> bool {
+pub(super) fn breaks_internal_dns(engine: &str) -> bool {
     let mut numbers = engine.split(['.', '-']).map(|number| number.parse().unwrap_or(0u32));
     let mut next = || numbers.next().unwrap_or(0);
     matches!((next(), next(), next()), (23, 0, 11..) | (25, 0, 5..) | (26, 0, _) | (26, 1, ..=2))
@@ -183,7 +185,7 @@ fn mount(mount: &mount::Mount) -> Mount {
     };
     Mount {
         typ: kind,
-        source: text(&mount.source),
+        source: non_empty(&mount.source),
         target: Some(mount.target.clone()),
         read_only: Some(mount.read_only),
         bind_options: mount.bind_options.as_ref().map(|options| MountBindOptions {
@@ -196,10 +198,10 @@ fn mount(mount: &mount::Mount) -> Mount {
             no_copy: Some(options.no_copy),
             labels: Some(options.labels.clone().into_iter().collect()),
             driver_config: options.driver_config.as_ref().map(|driver| MountVolumeOptionsDriverConfig {
-                name: text(&driver.name),
+                name: non_empty(&driver.name),
                 options: Some(driver.options.clone().into_iter().collect()),
             }),
-            subpath: text(&options.subpath),
+            subpath: non_empty(&options.subpath),
         }),
         tmpfs_options: mount.tmpfs_options.as_ref().map(|options| MountTmpfsOptions {
             size_bytes: limit(options.size_bytes),
@@ -243,11 +245,11 @@ fn limit(value: u64) -> Option<i64> {
     (value > 0).then(|| i64::try_from(value).unwrap_or(i64::MAX))
 }
 
-fn text(value: &str) -> Option<String> {
+fn non_empty(value: &str) -> Option<String> {
     (!value.is_empty()).then(|| value.to_owned())
 }
 
-fn list(values: &[String]) -> Option<Vec<String>> {
+fn non_empty_list(values: &[String]) -> Option<Vec<String>> {
     (!values.is_empty()).then(|| values.to_vec())
 }
 
@@ -284,7 +286,7 @@ mod tests {
             ("29.7.2", false),
             ("dev", false),
         ] {
-            assert_eq!(keeps_names_from_internal_networks(engine), want, "{engine}");
+            assert_eq!(breaks_internal_dns(engine), want, "{engine}");
         }
     }
 

@@ -20,7 +20,7 @@ pub fn message(error: Error) -> String {
 
 /// Converts the engine's refusal of a container's settings. They are wrong on every node, except for paths that other
 /// nodes may have.
-pub fn refusal(message: String) -> DriverError {
+pub fn bad_request(message: String) -> DriverError {
     if message.contains("bind source path does not exist") {
         DriverError::Refused(message)
     } else {

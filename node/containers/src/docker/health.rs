@@ -16,7 +16,7 @@ use crate::driver::{DriverError, HealthReport};
 
 /// Time limit for waiting for an event before the status is read again. An engine on another machine may have another
 /// time of day, so that its most recent events would be missed.
-const LOOK_AGAIN: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Seconds in the past from which events are requested, so that none is lost between reading the status and listening.
 const OVERLAP_SECS: u64 = 2;
@@ -37,13 +37,13 @@ impl DockerDriver {
             let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
             let since = wall.saturating_sub(OVERLAP_SECS).to_string();
             let options = EventsOptionsBuilder::default().since(&since).filters(&filters).build();
-            let mut events = Box::pin(self.patient.events(Some(options)));
+            let mut events = Box::pin(self.long_timeout.events(Some(options)));
             loop {
                 let report = report(&self.inspect(task, &id).await?);
                 if report.as_ref().is_none_or(|report| Some(report.status) != known) {
                     return Ok(report);
                 }
-                match tokio::time::timeout(LOOK_AGAIN, events.next()).await {
+                match tokio::time::timeout(POLL_INTERVAL, events.next()).await {
                     Ok(Some(Ok(_))) | Err(_) => {}
                     Ok(Some(Err(error))) => return Err(self.task_error(task, "failed to listen for health", error)),
                     Ok(None) => break, // the engine ended the answer

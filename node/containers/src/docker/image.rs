@@ -26,7 +26,7 @@ const CHUNK_BYTES: usize = 64 * 1024;
 const CHUNKS_MAX: usize = 4;
 
 /// Returns true if the engine has an image.
-pub(super) async fn is_there(docker: &Docker, image: &str) -> Result<bool, DriverError> {
+pub(super) async fn exists(docker: &Docker, image: &str) -> Result<bool, DriverError> {
     match docker.inspect_image(image).await {
         Ok(_) => Ok(true),
         Err(error) if status(&error) == Some(404) => Ok(false),
@@ -45,14 +45,14 @@ pub(super) async fn pull(
     let missing = |reason| DriverError::NotPulled { image: image.to_owned(), node: hostname.to_owned(), reason };
     let (name, tag) = create::name_and_tag(image);
     let options = CreateImageOptionsBuilder::new().from_image(name).tag(tag).build();
-    let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let registry = Reference::parse(image).map(|reference| reference.registry().to_owned()).unwrap_or_default();
     let credentials = auth.filter(|auth| auth.is_for(&registry)).map(|auth| DockerCredentials {
-        username: given(&auth.username),
-        password: given(&auth.password),
-        serveraddress: given(&auth.serveraddress),
-        identitytoken: given(&auth.identitytoken),
-        registrytoken: given(&auth.registrytoken),
+        username: non_empty(&auth.username),
+        password: non_empty(&auth.password),
+        serveraddress: non_empty(&auth.serveraddress),
+        identitytoken: non_empty(&auth.identitytoken),
+        registrytoken: non_empty(&auth.registrytoken),
         ..DockerCredentials::default()
     });
     // The engine tells the size of a layer only once that begins to arrive.
@@ -106,10 +106,10 @@ async fn pump(archive: &mut (dyn AsyncRead + Send + Unpin), chunks: mpsc::Sender
 async fn send(docker: &Docker, chunks: mpsc::Receiver<io::Result<Bytes>>) -> Result<Vec<String>, DriverError> {
     let body = stream::unfold(chunks, |mut chunks| async move { chunks.recv().await.map(|chunk| (chunk, chunks)) });
     let options = ImportImageOptionsBuilder::new().quiet(true).build();
-    let mut answers = Box::pin(docker.import_image_stream(options, body, None));
+    let mut responses = Box::pin(docker.import_image_stream(options, body, None));
     let mut references = Vec::new();
-    while let Some(answer) = answers.next().await {
-        match answer {
+    while let Some(response) = responses.next().await {
+        match response {
             Ok(info) => references.extend(info.stream.as_deref().and_then(loaded_reference).map(str::to_owned)),
             Err(Error::DockerStreamError { error }) => return Err(DriverError::Invalid(error)),
             Err(error) => match status(&error) {

@@ -29,8 +29,10 @@ pub(super) async fn isolate(container: &File) -> io::Result<()> {
             name.is_some_and(|name| !name.starts_with(bridge::NAMES_BEGIN))
         };
         for link in links.iter().filter(|link| link.attributes.contains(&LinkAttribute::LinkNetNsId(namespace))) {
-            let is_on_bridge =
-                link.attributes.iter().any(|of| matches!(of, LinkAttribute::Controller(index) if is_foreign(*index)));
+            let is_on_bridge = link
+                .attributes
+                .iter()
+                .any(|attribute| matches!(attribute, LinkAttribute::Controller(index) if is_foreign(*index)));
             if is_on_bridge {
                 let port = LinkBridgePort::new(link.header.index).isolated(true).build();
                 handle.link().set_port(port).execute().await.map_err(io::Error::other)?;

@@ -29,13 +29,13 @@ use crate::driver::DriverError;
 
 impl DockerDriver {
     /// Returns the engine's networks for a container.
-    pub(super) async fn open_all(&self, plan: &ContainerPlan) -> Result<Vec<EngineNetwork>, DriverError> {
+    pub(super) async fn ensure_networks(&self, plan: &ContainerPlan) -> Result<Vec<EngineNetwork>, DriverError> {
         // One task at a time: a bridge that another task is creating would look like an old one with the same
         // addresses.
-        let _attaching = self.attaching.lock().await;
+        let _attaching = self.network_lock.lock().await;
         let mut networks = Vec::new();
-        for place in &plan.attachments {
-            networks.push(self.open(place).await?);
+        for attachment in &plan.attachments {
+            networks.push(self.ensure_network(attachment).await?);
         }
         Ok(networks)
     }
@@ -46,12 +46,12 @@ impl DockerDriver {
         plan: &ContainerPlan,
         container: &str,
         networks: &[EngineNetwork],
-        way: Option<WayOut>,
+        egress: Option<WayOut>,
     ) -> Result<(), DriverError> {
-        for (place, network) in plan.attachments.iter().zip(networks) {
+        for (attachment, network) in plan.attachments.iter().zip(networks) {
             let ipam = EndpointIpamConfig {
-                ipv4_address: Some(place.address.to_string()),
-                ipv6_address: ipv6_of(place).map(|ipv6| ipv6.ipv6_of(place.address).to_string()),
+                ipv4_address: Some(attachment.address.to_string()),
+                ipv6_address: ipv6_of(attachment).map(|ipv6| ipv6.ipv6_of(attachment.address).to_string()),
                 ..EndpointIpamConfig::default()
             };
             let endpoint = EndpointSettings { ipam_config: Some(ipam), ..EndpointSettings::default() };
@@ -59,15 +59,15 @@ impl DockerDriver {
             let connected = self.docker.connect_network(&network.name, request).await;
             connected.map_err(|error| failed("failed to connect container to a network", error))?;
         }
-        if plan.is_isolated || way.is_some() {
+        if plan.is_isolated || egress.is_some() {
             let request = NetworkDisconnectRequest { container: container.to_owned(), force: None };
             let disconnected = self.docker.disconnect_network(NodeNetwork::Bridge.name(), request).await;
             disconnected.map_err(|error| failed("failed to disconnect container from the bridge", error))?;
         }
-        let Some(way) = way else { return Ok(()) };
+        let Some(egress) = egress else { return Ok(()) };
         self.config
             .overlay
-            .lead_out(plan.task, way)
+            .lead_out(plan.task, egress)
             .await
             .map_err(|error| DriverError::Refused(format!("failed to lead the container to this machine: {error}")))
     }
@@ -79,14 +79,14 @@ impl DockerDriver {
         let Some(settings) = inspected.network_settings.as_ref().filter(|_| is_running) else { return };
         let names = || settings.networks.iter().flat_map(HashMap::keys);
         let is_in = |network: NodeNetwork| names().any(|name| name == network.name());
-        let Some(place) = settings.sandbox_key.as_ref().filter(|_| !is_in(NodeNetwork::Host)) else { return };
+        let Some(path) = settings.sandbox_key.as_ref().filter(|_| !is_in(NodeNetwork::Host)) else { return };
         let connected = async {
-            let namespace = self.open_in_engine(place, OFlags::RDONLY).await?;
+            let namespace = self.open_in_engine(path, OFlags::RDONLY).await?;
             isolate(&namespace).await?;
-            if let Some(way) = self.way_of(inspected).await.map_err(io::Error::other)? {
-                self.config.overlay.lead_out(task, way).await?;
+            if let Some(egress) = self.container_egress(inspected).await.map_err(io::Error::other)? {
+                self.config.overlay.lead_out(task, egress).await?;
             }
-            let is_attached = names().any(|name| is_of_cluster(name));
+            let is_attached = names().any(|name| is_cluster_network(name));
             if is_attached { self.config.overlay.take_over(task, namespace).await } else { Ok(()) }
         };
         if let Err(error) = connected.await {
@@ -96,22 +96,22 @@ impl DockerDriver {
 
     /// Opens a file by its path in the engine, which may have mounts of its own, such as that of a container's network
     /// namespace.
-    pub(super) async fn open_in_engine(&self, place: &str, flags: OFlags) -> io::Result<File> {
+    pub(super) async fn open_in_engine(&self, path: &str, flags: OFlags) -> io::Result<File> {
         let host = self.config.host.as_deref().unwrap_or(HOST_DEFAULT);
         let socket = host.strip_prefix("unix://").ok_or(io::ErrorKind::Unsupported)?;
         let engine = UnixStream::connect(socket).await?.peer_cred()?.pid().ok_or(io::ErrorKind::NotFound)?;
         let root = File::open(format!("/proc/{engine}/root"))?;
-        Ok(openat2(root, place, flags | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::IN_ROOT)?.into())
+        Ok(openat2(root, path, flags | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::IN_ROOT)?.into())
     }
 
     /// Creates a network's bridge if it is missing, and connects it to this node's router.
-    pub(super) async fn open(&self, place: &Attachment) -> Result<EngineNetwork, DriverError> {
-        let network = self.choose(place).await?;
-        let bridge = bridge::name(place.network, place.subnet);
-        self.make_network(place, &network, &bridge).await?;
-        let connected = self.config.overlay.bridge(place, &bridge).await;
+    pub(super) async fn ensure_network(&self, attachment: &Attachment) -> Result<EngineNetwork, DriverError> {
+        let network = self.select_network(attachment).await?;
+        let bridge = bridge::name(attachment.network, attachment.subnet);
+        self.create_network(attachment, &network, &bridge).await?;
+        let connected = self.config.overlay.bridge(attachment, &bridge).await;
         connected.map_err(|error| {
-            let name = &place.name;
+            let name = &attachment.name;
             DriverError::Refused(format!("failed to connect this node to the network {name}: {error}"))
         })?;
         Ok(network)
@@ -119,32 +119,32 @@ impl DockerDriver {
 
     /// Returns the engine's network for a place. An earlier version has made one without a way out, which stays as long
     /// as containers are in it.
-    async fn choose(&self, place: &Attachment) -> Result<EngineNetwork, DriverError> {
-        let [leading, closed] = engine_names(place.network, &place.name, place.subnet);
-        let closed = EngineNetwork { name: closed, leads_out: false };
+    async fn select_network(&self, attachment: &Attachment) -> Result<EngineNetwork, DriverError> {
+        let [routed, internal] = engine_names(attachment.network, &attachment.name, attachment.subnet);
+        let internal = EngineNetwork { name: internal, has_egress: false };
         // The engine prefers networks with IPv6, whatever their names are: users' own containers would lose their
         // published ports.
-        if place.is_internal || ipv6_of(place).is_some() || !self.config.overlay.leads_out() {
-            return Ok(closed);
+        if attachment.is_internal || ipv6_of(attachment).is_some() || !self.config.overlay.leads_out() {
+            return Ok(internal);
         }
-        if self.has_network(&closed.name).await? {
+        if self.has_network(&internal.name).await? {
             // The engine would also remove a network whose containers are created but not started.
-            let filters = HashMap::from([("network", vec![closed.name.clone()])]);
+            let filters = HashMap::from([("network", vec![internal.name.clone()])]);
             let options = ListContainersOptionsBuilder::new().all(true).filters(&filters).build();
-            let inside = self.docker.list_containers(Some(options)).await;
-            if !inside.map_err(|error| failed("failed to list containers", error))?.is_empty() {
-                return Ok(closed);
+            let containers = self.docker.list_containers(Some(options)).await;
+            if !containers.map_err(|error| failed("failed to list containers", error))?.is_empty() {
+                return Ok(internal);
             }
-            let removed = self.docker.remove_network(&closed.name).await;
+            let removed = self.docker.remove_network(&internal.name).await;
             removed.map_err(|error| failed("failed to replace a network's bridge", error))?;
         }
-        Ok(EngineNetwork { name: leading, leads_out: true })
+        Ok(EngineNetwork { name: routed, has_egress: true })
     }
 
-    async fn make_network(
+    async fn create_network(
         &self,
-        place: &Attachment,
-        EngineNetwork { name, leads_out }: &EngineNetwork,
+        attachment: &Attachment,
+        EngineNetwork { name, has_egress }: &EngineNetwork,
         bridge: &str,
     ) -> Result<(), DriverError> {
         let block = |subnet: String, gateway: String| IpamConfig {
@@ -152,25 +152,25 @@ impl DockerDriver {
             gateway: Some(gateway),
             ..IpamConfig::default()
         };
-        let ipv6 = ipv6_of(place).map(|ipv6| {
+        let ipv6 = ipv6_of(attachment).map(|ipv6| {
             // The engine gives the gateway's address to the machine, where no container looks for it: see
             // `overlay::bridge`.
-            block(ipv6.part(place.subnet).to_string(), ipv6.ipv6_of(place.gateway).to_string())
+            block(ipv6.part(attachment.subnet).to_string(), ipv6.ipv6_of(attachment.gateway).to_string())
         });
         let enable_ipv6 = ipv6.as_ref().map(|_| true);
-        let blocks = [block(place.subnet.to_string(), place.gateway.to_string())].into_iter().chain(ipv6);
+        let blocks = [block(attachment.subnet.to_string(), attachment.gateway.to_string())].into_iter().chain(ipv6);
         let options = [
             ("com.docker.network.bridge.enable_ip_masquerade", "false".to_owned()),
             ("com.docker.network.bridge.inhibit_ipv4", "true".to_owned()),
             ("com.docker.network.bridge.name", bridge.to_owned()),
-            ("com.docker.network.driver.mtu", place.mtu.to_string()),
+            ("com.docker.network.driver.mtu", attachment.mtu.to_string()),
         ];
         let labels = self.config.cluster.map(|cluster| (LABEL_CLUSTER.to_owned(), cluster.to_string()));
-        let labels = labels.into_iter().chain([(LABEL_NETWORK.to_owned(), place.network.to_string())]);
+        let labels = labels.into_iter().chain([(LABEL_NETWORK.to_owned(), attachment.network.to_string())]);
         let request = NetworkCreateRequest {
             name: name.clone(),
             driver: Some(NodeNetwork::Bridge.name().to_owned()),
-            internal: Some(!leads_out),
+            internal: Some(!has_egress),
             enable_ipv6,
             ipam: Some(Ipam { config: Some(blocks.collect()), ..Ipam::default() }),
             options: Some(options.map(|(key, value)| (key.to_owned(), value)).into()),
@@ -181,7 +181,7 @@ impl DockerDriver {
             return Ok(());
         }
         if enable_ipv6 == Some(true)
-            && let Err(error) = keep_advertisements()
+            && let Err(error) = keep_router_advertisements()
         {
             tracing::warn!(%error, "failed to keep accepting router advertisements; check this machine's IPv6 default route");
         }
@@ -190,12 +190,12 @@ impl DockerDriver {
             // The addresses may be those of a network that the cluster no longer has, or of a cluster that this node
             // has left while the engine was down. Only such networks are removed: the engine would also remove those
             // whose containers are created but not started.
-            let bridges = self.labelled(LABEL_CLUSTER.to_owned()).await?;
-            self.remove_bridges(bridges.into_iter().filter(|bridge| has_some_of(bridge, place.subnet))).await;
+            let bridges = self.networks_with_label(LABEL_CLUSTER.to_owned()).await?;
+            self.remove_bridges(bridges.into_iter().filter(|bridge| overlaps(bridge, attachment.subnet))).await;
             created = self.docker.create_network(request).await;
         }
         match created {
-            Err(error) if !self.has_network(name).await? => Err(self.explain_conflict(place, error).await),
+            Err(error) if !self.has_network(name).await? => Err(self.explain_conflict(attachment, error).await),
             // Another task, or another node of this engine, may have created it first.
             Ok(_) | Err(_) => Ok(()),
         }
@@ -203,16 +203,16 @@ impl DockerDriver {
 
     /// Returns why a bridge could not be created. Names the network of the engine that has its addresses, which the
     /// engine does not.
-    async fn explain_conflict(&self, place: &Attachment, error: Error) -> DriverError {
-        let name = &place.name;
+    async fn explain_conflict(&self, attachment: &Attachment, error: Error) -> DriverError {
+        let name = &attachment.name;
         let networks = self.docker.list_networks(None).await.unwrap_or_default();
-        let other = networks.into_iter().find(|other| has_some_of(other, place.subnet)).and_then(|other| other.name);
+        let other = networks.into_iter().find(|other| overlaps(other, attachment.subnet)).and_then(|other| other.name);
         match other {
             Some(other) => DriverError::Refused(format!(
                 "failed to create a bridge for the network {name}: {}; the engine's network {other} has addresses of {}: remove it with \
                  'docker network rm {other}'",
                 message(error),
-                place.subnet
+                attachment.subnet
             )),
             None => failed(&format!("failed to create a bridge for the network {name}"), error),
         }
@@ -221,12 +221,12 @@ impl DockerDriver {
     /// Lists the cluster's bridges of the engine.
     pub(super) async fn bridges(&self) -> Result<Vec<Network>, DriverError> {
         match self.config.cluster {
-            Some(cluster) => self.labelled(format!("{LABEL_CLUSTER}={cluster}")).await,
+            Some(cluster) => self.networks_with_label(format!("{LABEL_CLUSTER}={cluster}")).await,
             None => Ok(Vec::new()),
         }
     }
 
-    async fn labelled(&self, label: String) -> Result<Vec<Network>, DriverError> {
+    async fn networks_with_label(&self, label: String) -> Result<Vec<Network>, DriverError> {
         let options = ListNetworksOptionsBuilder::new().filters(&HashMap::from([("label", vec![label])])).build();
         self.docker.list_networks(Some(options)).await.map_err(|error| failed("failed to list networks", error))
     }
@@ -258,7 +258,7 @@ impl DockerDriver {
 /// Makes this machine accept router advertisements even when it forwards IPv6. The engine turns on forwarding with its
 /// first network that has IPv6, and the machine would lose its default route. Source: Linux,
 /// `Documentation/networking/ip-sysctl.rst`, `accept_ra`.
-fn keep_advertisements() -> io::Result<()> {
+fn keep_router_advertisements() -> io::Result<()> {
     const SETTINGS: &str = "/proc/sys/net/ipv6/conf";
     if fs::read_to_string(format!("{SETTINGS}/all/forwarding"))?.trim() != "0" {
         return Ok(()); // the operator who turned on forwarding has decided on this, too
@@ -268,18 +268,22 @@ fn keep_advertisements() -> io::Result<()> {
         let setting = interface.path().join("accept_ra");
         // Future interfaces may be those of containers, whose advertisements must be ignored. An interface that is gone
         // has no setting.
-        let is_there = !["all", "default"].map(Into::into).contains(&interface.file_name());
-        if is_there && fs::read_to_string(&setting).is_ok_and(|value| value.trim() == "1") {
+        let exists = !["all", "default"].map(Into::into).contains(&interface.file_name());
+        if exists && fs::read_to_string(&setting).is_ok_and(|value| value.trim() == "1") {
             fs::write(&setting, "2")?;
         }
     }
     Ok(())
 }
 
-fn has_some_of(network: &Network, addresses: Subnet) -> bool {
+fn overlaps(network: &Network, addresses: Subnet) -> bool {
     let mut blocks = network.ipam.iter().flat_map(|ipam| &ipam.config).flatten();
     blocks.any(|block| {
-        block.subnet.as_ref().and_then(|of| of.parse().ok()).is_some_and(|of: Subnet| of.overlaps(addresses))
+        block
+            .subnet
+            .as_ref()
+            .and_then(|subnet| subnet.parse().ok())
+            .is_some_and(|subnet: Subnet| subnet.overlaps(addresses))
     })
 }
 
@@ -288,7 +292,7 @@ fn has_some_of(network: &Network, addresses: Subnet) -> bool {
 pub struct EngineNetwork {
     pub name: String,
     /// True if containers have their default route there, which leads them to the node's router.
-    pub leads_out: bool,
+    pub has_egress: bool,
 }
 
 /// A part of all names that [`engine_names`] returns.
@@ -296,17 +300,17 @@ pub const IN_ENGINE_NAMES: &str = "shoal-";
 
 /// Comes before it in the names of networks that lead out. The engine takes the default route and the published ports
 /// of a container to that of its networks whose name is the first, and users' own containers keep them in their own.
-const LAST: &str = "zz-";
+const SORT_LAST_PREFIX: &str = "zz-";
 
 /// Returns the engine's names for the bridge of a block of a network's addresses: of one that leads out, and of one
 /// that does not. The engine has one of them. Nodes that share an engine share the bridge.
 pub fn engine_names(network: ObjectId, name: &str, subnet: Subnet) -> [String; 2] {
-    let closed = format!("{IN_ENGINE_NAMES}{name}-{}", &kernel::digest(&format!("{network} {subnet}"))[..8]);
-    [format!("{LAST}{closed}"), closed]
+    let internal = format!("{IN_ENGINE_NAMES}{name}-{}", &kernel::digest(&format!("{network} {subnet}"))[..8]);
+    [format!("{SORT_LAST_PREFIX}{internal}"), internal]
 }
 
-fn is_of_cluster(engine_name: &str) -> bool {
-    engine_name.trim_start_matches(LAST).starts_with(IN_ENGINE_NAMES)
+fn is_cluster_network(engine_name: &str) -> bool {
+    engine_name.trim_start_matches(SORT_LAST_PREFIX).starts_with(IN_ENGINE_NAMES)
 }
 
 #[cfg(test)]
@@ -314,7 +318,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_bridge_with_the_same_addresses_is_in_the_way() {
+    fn only_a_bridge_with_overlapping_addresses_conflicts() {
         let network = |subnet: Option<&str>| {
             let config = IpamConfig { subnet: subnet.map(str::to_owned), ..IpamConfig::default() };
             Network { ipam: Some(Ipam { config: Some(vec![config]), ..Ipam::default() }), ..Network::default() }
@@ -326,9 +330,9 @@ mod tests {
             (Some("fd00::/64"), false),
             (None, false),
         ] {
-            let found = has_some_of(&network(subnet), "10.0.1.0/24".parse().unwrap());
+            let found = overlaps(&network(subnet), "10.0.1.0/24".parse().unwrap());
             assert_eq!(found, want, "{subnet:?}");
         }
-        assert!(!has_some_of(&Network::default(), "10.0.1.0/24".parse().unwrap()));
+        assert!(!overlaps(&Network::default(), "10.0.1.0/24".parse().unwrap()));
     }
 }

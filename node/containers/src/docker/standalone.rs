@@ -16,12 +16,12 @@ use shoal_control::overlay::standalone::{Standalone, StandalonePlace};
 use shoal_control::task::plan::{LABEL_NETWORK, LABEL_NODE, LABEL_TASK};
 use shoal_protocol::{NodeId, ObjectId, TaskId};
 
-use super::{DockerDriver, INSPECTED_AT_ONCE, failed, status};
+use super::{DockerDriver, INSPECT_CONCURRENCY, failed, status};
 use crate::driver::DriverError;
 use crate::driver::standalone::StandaloneContainers;
 
 /// Length of the beginning of an identifier by which other containers find a container. Source: Docker.
-const SHORT_ID: usize = 12;
+const SHORT_ID_CHARS: usize = 12;
 
 /// Events of the engine that can change the list of containers or their names.
 const EVENTS: [&str; 5] = ["create", "destroy", "rename", "connect", "disconnect"];
@@ -40,13 +40,13 @@ impl StandaloneContainers for DockerDriver {
     fn changes(&self) -> BoxStream<'static, ()> {
         let filters = HashMap::from([("type", vec!["container", "network"]), ("event", EVENTS.to_vec())]);
         let options = EventsOptionsBuilder::new().filters(&filters).build();
-        let events = self.patient.events(Some(options));
+        let events = self.long_timeout.events(Some(options));
         events.take_while(|event| std::future::ready(event.is_ok())).map(drop).boxed()
     }
 
-    async fn open_network(&self, place: &Attachment) -> Result<String, DriverError> {
-        let _attaching = self.attaching.lock().await;
-        Ok(self.open(place).await?.name)
+    async fn open_network(&self, attachment: &Attachment) -> Result<String, DriverError> {
+        let _attaching = self.network_lock.lock().await;
+        Ok(self.ensure_network(attachment).await?.name)
     }
 }
 
@@ -55,7 +55,7 @@ impl DockerDriver {
     pub(super) async fn disconnect_standalone(&self) -> Result<(), DriverError> {
         let bridges: Bridges = self.bridges().await?.into_iter().filter_map(bridge).collect();
         for container in self.inspect_standalone(&bridges).await? {
-            for network in places(&container, &bridges, self.config.node).map(|(network, ..)| network) {
+            for network in endpoints(&container, &bridges, self.config.node).map(|(network, ..)| network) {
                 let id = container.id.clone().unwrap_or_default();
                 tracing::info!(
                     container = id,
@@ -93,7 +93,7 @@ impl DockerDriver {
                     Err(error) => Err(failed("failed to inspect container", error)),
                 }
             })
-            .buffer_unordered(INSPECTED_AT_ONCE)
+            .buffer_unordered(INSPECT_CONCURRENCY)
             .try_collect()
             .await?;
         Ok(inspected.into_iter().flatten().collect())
@@ -107,7 +107,7 @@ fn bridge(network: Network) -> Option<(String, (ObjectId, Option<Ipv4Addr>))> {
 }
 
 /// Returns the places of a container in networks of the cluster that this node has assigned.
-fn places<'a>(
+fn endpoints<'a>(
     container: &'a ContainerInspectResponse,
     bridges: &'a Bridges,
     node: NodeId,
@@ -115,9 +115,9 @@ fn places<'a>(
     let networks = container.network_settings.as_ref().and_then(|settings| settings.networks.as_ref());
     networks.into_iter().flatten().filter_map(move |(name, endpoint)| {
         let (id, _) = bridges.get(name)?;
-        let given_by = endpoint.driver_opts.as_ref()?.get(LABEL_NODE)?.parse().ok();
+        let assigned_by = endpoint.driver_opts.as_ref()?.get(LABEL_NODE)?.parse().ok();
         let address = endpoint.ipam_config.as_ref()?.ipv4_address.as_ref()?.parse().ok()?;
-        (given_by == Some(node)).then_some((name.as_str(), *id, address, endpoint))
+        (assigned_by == Some(node)).then_some((name.as_str(), *id, address, endpoint))
     })
 }
 
@@ -125,8 +125,8 @@ fn standalone(container: &ContainerInspectResponse, bridges: &Bridges, node: Nod
     let id = container.id.as_ref()?;
     let is_running = container.state.as_ref().and_then(|state| state.running) == Some(true);
     let name = container.name.as_deref().unwrap_or_default().trim_start_matches('/');
-    let place = |(_, network, address, endpoint): (&str, ObjectId, Ipv4Addr, &EndpointSettings)| {
-        let mut names = vec![name.to_owned(), id.get(..SHORT_ID)?.to_owned()];
+    let attachment = |(_, network, address, endpoint): (&str, ObjectId, Ipv4Addr, &EndpointSettings)| {
+        let mut names = vec![name.to_owned(), id.get(..SHORT_ID_CHARS)?.to_owned()];
         for alias in endpoint.aliases.iter().flatten() {
             if !names.contains(alias) {
                 names.push(alias.clone());
@@ -134,21 +134,21 @@ fn standalone(container: &ContainerInspectResponse, bridges: &Bridges, node: Nod
         }
         Some((network, StandalonePlace { address, names: if is_running { names } else { Vec::new() } }))
     };
-    let places: BTreeMap<_, _> = places(container, bridges, node).filter_map(place).collect();
+    let places: BTreeMap<_, _> = endpoints(container, bridges, node).filter_map(attachment).collect();
     let task = TaskId(u128::from_str_radix(id.get(..32)?, 16).ok()?);
-    (!places.is_empty()).then(|| (task, Standalone { places, servers: servers(container, bridges) }))
+    (!places.is_empty()).then(|| (task, Standalone { places, servers: upstream_servers(container, bridges) }))
 }
 
 /// Returns the servers for names that no network has: those that the user named, without the networks' own. `None`
 /// means the machine's.
-fn servers(container: &ContainerInspectResponse, bridges: &Bridges) -> Option<Vec<String>> {
+fn upstream_servers(container: &ContainerInspectResponse, bridges: &Bridges) -> Option<Vec<String>> {
     let networks = container.network_settings.as_ref().and_then(|settings| settings.networks.as_ref());
     if networks.into_iter().flatten().all(|(name, _)| bridges.contains_key(name)) {
         return Some(Vec::new()); // it reaches no other network
     }
-    let is_own = |server: &str| bridges.values().any(|(_, gateway)| server.parse().ok() == *gateway);
+    let is_gateway = |server: &str| bridges.values().any(|(_, gateway)| server.parse().ok() == *gateway);
     let named = container.host_config.as_ref().and_then(|config| config.dns.as_ref()).into_iter().flatten();
-    let named: Vec<String> = named.filter(|server| !is_own(server)).cloned().collect();
+    let named: Vec<String> = named.filter(|server| !is_gateway(server)).cloned().collect();
     (!named.is_empty()).then_some(named)
 }
 
@@ -169,7 +169,7 @@ mod tests {
         standalone(&serde_json::from_str(&text).unwrap(), &bridges, NODE)
     }
 
-    fn place(node: NodeId) -> String {
+    fn attachment(node: NodeId) -> String {
         format!(
             r#""shoal-skynet-1": {{"IPAMConfig": {{"IPv4Address": "10.0.1.9"}}, "Aliases": ["buy", "0a0a0a0a0a0a"],
                 "DriverOpts": {{"{LABEL_NODE}": "{node}"}}}}"#
@@ -178,21 +178,21 @@ mod tests {
 
     #[test]
     fn containers_are_found_with_their_addresses_and_names() {
-        let (id, found) = read(&place(NODE), true, "").unwrap();
+        let (id, found) = read(&attachment(NODE), true, "").unwrap();
         assert_eq!(id.0, 0x0a0a_0a0a_0a0a_0a0a_0a0a_0a0a_0a0a_0a0a);
-        let place_of = &found.places[&ObjectId(5)];
-        assert_eq!(place_of.address, Ipv4Addr::new(10, 0, 1, 9));
-        assert_eq!(place_of.names, ["shop", "0a0a0a0a0a0a", "buy"]);
+        let endpoint = &found.places[&ObjectId(5)];
+        assert_eq!(endpoint.address, Ipv4Addr::new(10, 0, 1, 9));
+        assert_eq!(endpoint.names, ["shop", "0a0a0a0a0a0a", "buy"]);
         assert_eq!(found.servers, Some(Vec::new()), "it reaches nothing but the network");
-        let (_, stopped) = read(&place(NODE), false, "").unwrap();
+        let (_, stopped) = read(&attachment(NODE), false, "").unwrap();
         assert_eq!(stopped.places[&ObjectId(5)].names, Vec::<String>::new(), "its address stays");
-        assert_eq!(read(&place(NodeId(8)), true, ""), None, "another node of this engine has it");
+        assert_eq!(read(&attachment(NodeId(8)), true, ""), None, "another node of this engine has it");
         assert_eq!(read(r#""bridge": {}"#, true, ""), None);
     }
 
     #[test]
-    fn names_are_looked_up_where_the_user_says() {
-        let networks = format!(r#"{}, "bridge": {{}}"#, place(NODE));
+    fn the_dns_servers_of_the_user_are_the_upstreams() {
+        let networks = format!(r#"{}, "bridge": {{}}"#, attachment(NODE));
         for (dns, want) in
             [(r#""10.0.1.1""#, None), (r#""10.0.1.1", "9.9.9.9""#, Some(vec!["9.9.9.9".to_owned()])), ("", None)]
         {

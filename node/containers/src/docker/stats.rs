@@ -9,12 +9,12 @@ use super::failed;
 use crate::driver::DriverError;
 
 /// Requests a single sample from the engine.
-pub(super) async fn of_container(docker: &Docker, id: &str) -> Result<ContainerStats, DriverError> {
+pub(super) async fn sample(docker: &Docker, id: &str) -> Result<ContainerStats, DriverError> {
     let what = "failed to read the container's resource usage";
     let options = StatsOptionsBuilder::new().stream(false).one_shot(true).build();
-    let answer = std::pin::pin!(docker.stats(id, Some(options))).next().await;
-    let nothing = || DriverError::Failed { what: what.to_owned(), source: "the engine gave no answer".into() };
-    let stats = answer.ok_or_else(nothing)?.map_err(|error| failed(what, error))?;
+    let response = std::pin::pin!(docker.stats(id, Some(options))).next().await;
+    let no_response = || DriverError::Failed { what: what.to_owned(), source: "the engine gave no answer".into() };
+    let stats = response.ok_or_else(no_response)?.map_err(|error| failed(what, error))?;
     let stats = serde_json::to_value(stats).and_then(serde_json::from_value);
     stats.map_err(|error| DriverError::Failed { what: what.to_owned(), source: error.into() })
 }

@@ -14,7 +14,7 @@ use crate::driver::DriverError;
 use crate::driver::volumes::{VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
 
 /// Length of the names that the engine generates for volumes of a single container.
-const MADE_UP_CHARS: usize = 64;
+const ANONYMOUS_NAME_CHARS: usize = 64;
 
 pub(super) struct EngineVolumes(pub(super) Docker);
 
@@ -26,7 +26,7 @@ impl Volumes for EngineVolumes {
         let mut volumes: Vec<VolumeInfo> = listed.into_iter().filter(is_named).map(info).collect();
         volumes.sort_by(|one, other| one.name.cmp(&other.name));
         if sizes {
-            let count = move || volumes.into_iter().map(counted).collect();
+            let count = move || volumes.into_iter().map(with_size).collect();
             volumes = tokio::task::spawn_blocking(count).await.map_err(|error| DriverError::Failed {
                 what: "failed to add up the sizes of volumes".to_owned(),
                 source: error.into(),
@@ -74,7 +74,7 @@ impl Volumes for EngineVolumes {
 
 /// Returns true if a user has named the volume. Others are removed with their container.
 fn is_named(volume: &Volume) -> bool {
-    volume.name.len() != MADE_UP_CHARS || !volume.name.bytes().all(|byte| byte.is_ascii_hexdigit())
+    volume.name.len() != ANONYMOUS_NAME_CHARS || !volume.name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 fn info(volume: Volume) -> VolumeInfo {
@@ -92,7 +92,7 @@ fn info(volume: Volume) -> VolumeInfo {
 }
 
 /// Adds up the sizes of a volume's files, if they are on this machine.
-fn counted(volume: VolumeInfo) -> VolumeInfo {
+fn with_size(volume: VolumeInfo) -> VolumeInfo {
     volume.clone().measured().unwrap_or(volume)
 }
 

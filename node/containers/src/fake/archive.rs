@@ -5,7 +5,7 @@ use std::io::{self, Read};
 
 use flate2::read::GzDecoder;
 use serde::Deserialize;
-use shoal_images::archive::{Stream, read_entries};
+use shoal_images::archive::{ForwardSeek, read_entries};
 use shoal_protocol::WallTime;
 
 use crate::driver::ImageInfo;
@@ -29,7 +29,7 @@ pub(super) fn list_images(bytes: &[u8]) -> io::Result<Vec<ImageInfo>> {
     let mut sizes = BTreeMap::new();
     let mut manifest = None;
     read_entries(
-        Stream::new(reader),
+        ForwardSeek::new(reader),
         |error| error,
         |entry| {
             let path = String::from_utf8_lossy(entry.path()).into_owned();

@@ -31,11 +31,11 @@ pub(super) struct Process {
 /// Returns the script that the container of a plan runs.
 pub(super) fn from_plan(plan: &ContainerPlan) -> String {
     let words: Vec<&str> = plan.spec.command.iter().chain(&plan.spec.args).map(String::as_str).collect();
-    line_of(&words).unwrap_or("trap 'exit 0' TERM; sleep infinity & wait").to_owned()
+    shell_script(&words).unwrap_or("trap 'exit 0' TERM; sleep infinity & wait").to_owned()
 }
 
 /// Returns the script of a command `sh -c SCRIPT`; `None` for other commands.
-pub(super) fn line_of<'a>(words: &[&'a str]) -> Option<&'a str> {
+pub(super) fn shell_script<'a>(words: &[&'a str]) -> Option<&'a str> {
     match words {
         ["sh" | "/bin/sh", "-c", line] => Some(*line),
         _ => None,
@@ -82,7 +82,7 @@ impl Process {
                 self.traps.insert(signal.to_owned(), action.to_owned());
                 None
             }
-            _ => simple(command, &self.env, write),
+            _ => run_builtin(command, &self.env, write),
         }
     }
 
@@ -102,7 +102,7 @@ impl Process {
                     // container.
                     let action = self.traps.get(&name).cloned().unwrap_or_default();
                     for command in split(&action) {
-                        if let Some(code) = simple(&command, &self.env, write) {
+                        if let Some(code) = run_builtin(&command, &self.env, write) {
                             return Some(code);
                         }
                     }
@@ -112,7 +112,7 @@ impl Process {
     }
 }
 
-fn simple(command: &str, env: &[String], write: &mut impl FnMut(LogStream, String)) -> Option<i32> {
+fn run_builtin(command: &str, env: &[String], write: &mut impl FnMut(LogStream, String)) -> Option<i32> {
     let (word, rest) = command.split_once(' ').unwrap_or((command, ""));
     match word {
         "exit" => Some(rest.parse().unwrap_or(2)),

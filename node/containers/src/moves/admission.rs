@@ -13,10 +13,10 @@ use super::{MoveError, Moves, Stage, State};
 /// Time for which tasks are refused here after their volume failed to arrive. The scheduler may have sent them here to
 /// find it, and they would start with an empty one. After this time all managers know that the other node keeps the
 /// volume.
-const MISSED_MAX: Duration = Duration::from_secs(60);
+const FAILED_MOVE_TTL: Duration = Duration::from_secs(60);
 
 /// Longest time for which [`Moves::admit`] waits for a volume. The task then reports the reason and tries again.
-const WAIT_MAX: Duration = Duration::from_secs(10);
+const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Permission to create a task's container. While it exists, none of the container's volumes is handed over to another
 /// node.
@@ -43,35 +43,37 @@ impl Drop for Admission {
 
 impl State {
     /// Returns whether a volume is being copied for a backup, for which no container may change it.
-    fn is_held(&self, volume: &str, me: NodeId) -> bool {
+    fn is_being_backed_up(&self, volume: &str, me: NodeId) -> bool {
         let now = Instant::now();
-        self.offers.values().any(|offer| offer.volume == volume && offer.to == me && offer.leaves_for(now).is_some())
+        self.offers
+            .values()
+            .any(|offer| offer.volume == volume && offer.to == me && offer.leaving_time_left(now).is_some())
     }
 
     /// Fails if one of a task's volumes is being moved or copied, or failed to arrive. A move to this node learns that
     /// a task waits for it.
     fn check_moves(&mut self, volumes: &BTreeSet<String>, me: NodeId) -> Result<(), Withheld> {
-        self.missed.retain(|_, (since, _)| since.elapsed() < MISSED_MAX);
+        self.failed.retain(|_, (since, _)| since.elapsed() < FAILED_MOVE_TTL);
         for volume in volumes {
-            if let Some((_, reason)) = self.missed.get(volume) {
+            if let Some((_, reason)) = self.failed.get(volume) {
                 return Err(Withheld::Refused(format!("volume {volume} could not be moved to this node: {reason}")));
             }
-            if self.is_held(volume, me) {
+            if self.is_being_backed_up(volume, me) {
                 return Err(Withheld::NotYet(format!("volume {volume} is being copied for a backup")));
             }
-            let Some((ticket, record)) = self.record_of(volume) else { continue };
+            let Some((ticket, record)) = self.hiding_record(volume) else { continue };
             let other = record.other;
             let reason = match record.stage {
-                Stage::Coming | Stage::Whole => {
-                    if let Some(coming) = self.coming.get(ticket) {
-                        coming.wanted.notify_one();
+                Stage::Receiving | Stage::Complete => {
+                    if let Some(incoming) = self.incoming.get(ticket) {
+                        incoming.wanted.notify_one();
                     }
                     format!("volume {volume} is on its way from node {other}")
                 }
-                Stage::Given => {
+                Stage::HandedOver => {
                     format!("volume {volume} was given to node {other}, which has not confirmed that yet")
                 }
-                Stage::Taken | Stage::Gone => continue,
+                Stage::Owned | Stage::Obsolete => continue,
             };
             return Err(Withheld::NotYet(reason));
         }
@@ -80,10 +82,10 @@ impl State {
 }
 
 impl Moves {
-    /// Waits until all `volumes` of a task can be used here, for `WAIT_MAX` at most. Fails with [`Withheld::NotYet`] if
+    /// Waits until all `volumes` of a task can be used here, for `ADMIT_TIMEOUT` at most. Fails with [`Withheld::NotYet`] if
     /// the task has to try again, and with [`Withheld::Refused`] if one of them failed to arrive.
     pub async fn admit(self: &Arc<Self>, volumes: BTreeSet<String>) -> Result<Admission, Withheld> {
-        let deadline = tokio::time::Instant::now() + WAIT_MAX;
+        let deadline = tokio::time::Instant::now() + ADMIT_TIMEOUT;
         let mut changes = self.changed.subscribe();
         loop {
             let reason = match self.try_admit(&volumes) {
@@ -101,32 +103,36 @@ impl Moves {
     /// run on the other node, where the volumes stay.
     pub fn refuse(&self, volumes: BTreeSet<String>, reason: &str) {
         let mut state = self.lock();
-        let is_coming = |volume: &String| {
-            state.records.values().any(|record| record.volume == *volume && record.stage == Stage::Coming)
+        let is_incoming = |volume: &String| {
+            state.records.values().any(|record| record.volume == *volume && record.stage == Stage::Receiving)
         };
-        let coming: Vec<String> = volumes.into_iter().filter(is_coming).collect();
-        state.missed.extend(coming.into_iter().map(|volume| (volume, (Instant::now(), reason.to_owned()))));
+        let incoming: Vec<String> = volumes.into_iter().filter(is_incoming).collect();
+        state.failed.extend(incoming.into_iter().map(|volume| (volume, (Instant::now(), reason.to_owned()))));
     }
 
     /// Fails if the volume of a move was refused since the move began.
-    pub(super) fn check_wanted(&self, ticket: &str) -> Result<(), MoveError> {
+    pub(super) fn check_not_refused(&self, ticket: &str) -> Result<(), MoveError> {
         let state = self.lock();
-        let refused = state.records.get(ticket).and_then(|record| state.missed.get(&record.volume));
+        let refused = state.records.get(ticket).and_then(|record| state.failed.get(&record.volume));
         refused.map_or(Ok(()), |(_, reason)| Err(MoveError::Failed(reason.clone())))
     }
 
     fn try_admit(&self, volumes: &BTreeSet<String>) -> Result<(), Withheld> {
         // A task that cannot start must leave no empty volumes here: they would count as a second copy of its data.
         self.lock().check_moves(volumes, self.me)?;
-        self.begin_again(volumes);
+        self.reuse_emptied(volumes);
         let mut state = self.lock();
         state.check_moves(volumes, self.me)?;
-        if let Some(volume) = volumes.iter().find(|volume| state.record_of(volume).is_some()) {
+        if let Some(volume) = volumes.iter().find(|volume| state.hiding_record(volume).is_some()) {
             return Err(Withheld::NotYet(format!("old files of volume {volume} on this node are being removed")));
         }
         for volume in volumes {
             *state.preparing.entry(volume.clone()).or_default() += 1;
-            state.offers.values_mut().filter(|offer| offer.volume == *volume).for_each(|offer| offer.is_still = false);
+            state
+                .offers
+                .values_mut()
+                .filter(|offer| offer.volume == *volume)
+                .for_each(|offer| offer.is_quiesced = false);
         }
         Ok(())
     }

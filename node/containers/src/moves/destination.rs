@@ -14,20 +14,20 @@ use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::MoveProgress;
 use tokio::sync::{Notify, watch};
 
-use super::copying::{ASK_INTERVAL, Copying};
-use super::source::{LEAVING_MAX, unwritten};
+use super::copy::{Copier, POLL_INTERVAL};
+use super::source::{LEAVING_TIMEOUT, record_error};
 use super::{MoveError, Moves, Record, Stage, Ticket, progress};
 use crate::driver::volumes::{VolumeSettings, Volumes};
 
 /// Longest time that a finished copy waits until a task or [`Moves::finish`] asks for the volume here.
-const WANTED_MAX: Duration = Duration::from_secs(60);
+const DEMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time after which the last copy is repeated while other volumes of the same tasks are still being copied, so that the
 /// other node goes on to treat this one as leaving.
-const COPY_AGAIN_INTERVAL: Duration = Duration::from_secs(3);
+const RECOPY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Pause before the other node is asked again if it does not answer.
-const ASK_AGAIN_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How far a volume is on its way to this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,17 +37,17 @@ enum Step {
     /// Little is left to copy.
     Copied,
     /// It was copied after its containers had ended.
-    Still,
+    Quiesced,
     /// The copy here is complete, and recorded as such.
-    Whole,
+    Complete,
     /// The other node has handed it over, and takes it back if this one asks for that.
-    Given,
+    HandedOver,
     /// It is this node's.
-    Taken,
+    Owned,
 }
 
 /// A volume that is being copied to this node, as other tasks of the daemon see it.
-pub(super) struct Coming {
+pub(super) struct IncomingMove {
     /// Notified when a task needs the volume here, or a manager asks to finish the move.
     pub(super) wanted: Arc<Notify>,
     progress: watch::Receiver<MoveProgress>,
@@ -55,8 +55,8 @@ pub(super) struct Coming {
 }
 
 /// The background job that brings one volume to this node.
-pub(super) struct Taking {
-    copying: Copying,
+pub(super) struct ReceiveJob {
+    copier: Copier,
     record: Record,
     wanted: Arc<Notify>,
 }
@@ -74,28 +74,28 @@ impl Moves {
             return Err(MoveError::Failed(format!("the node has a volume {name} already, which stays as it is")));
         }
         with.remove(&ticket);
-        let record = Record { with, ..Record::new(name, from, Stage::Coming) };
+        let record = Record { with, ..Record::new(name, from, Stage::Receiving) };
         let _clearing = self.clearing.lock().await;
-        let former = {
+        let previous = {
             let mut state = self.lock();
-            let former = state.record_of(name).map(|(ticket, record)| (ticket.clone(), record.stage));
-            if let Some((_, stage)) = &former
-                && *stage != Stage::Gone
+            let previous = state.hiding_record(name).map(|(ticket, record)| (ticket.clone(), record.stage));
+            if let Some((_, stage)) = &previous
+                && *stage != Stage::Obsolete
             {
                 return Err(MoveError::Failed(format!("volume {name} is being moved already")));
             }
-            state.missed.remove(name);
+            state.failed.remove(name);
             // The new record comes before the old one is deleted below. Otherwise the old files would be visible in
             // between.
             state.records.insert(ticket.clone(), record.clone());
-            former
+            previous
         };
         if let Err(error) = self.store_record(&ticket, record.clone()) {
-            self.forget(&ticket)?; // or every later move would find this one in its way
+            self.delete_record(&ticket)?; // or every later move would find this one in its way
             return Err(MoveError::Failed(format!("{}: {error}", self.directory.display())));
         }
-        if let Some((former, _)) = former {
-            self.forget(&former)?;
+        if let Some((previous, _)) = previous {
+            self.delete_record(&previous)?;
         }
         let path = match self.volumes.create_volume(name, &VolumeSettings::default()).await {
             Ok(created) => created.path,
@@ -104,44 +104,44 @@ impl Moves {
                 return Err(error.into());
             }
         };
-        let (taking, progress) = self.taking(ticket, record, path, Step::Copying);
-        taking.spawn();
+        let (job, progress) = self.new_job(ticket, record, path, Step::Copying);
+        job.spawn();
         Ok(progress)
     }
 
     /// Continues the move of a volume that an earlier daemon had copied completely. The job has to be spawned.
-    pub(super) fn resume(self: &Arc<Self>, ticket: Ticket, record: Record) -> Taking {
-        let step = if record.stage == Stage::Taken { Step::Taken } else { Step::Whole };
-        self.taking(ticket, record, PathBuf::new(), step).0
+    pub(super) fn resume(self: &Arc<Self>, ticket: Ticket, record: Record) -> ReceiveJob {
+        let step = if record.stage == Stage::Owned { Step::Owned } else { Step::Complete };
+        self.new_job(ticket, record, PathBuf::new(), step).0
     }
 
-    fn taking(
+    fn new_job(
         self: &Arc<Self>,
         ticket: Ticket,
         record: Record,
         path: PathBuf,
         step: Step,
-    ) -> (Taking, watch::Receiver<MoveProgress>) {
+    ) -> (ReceiveJob, watch::Receiver<MoveProgress>) {
         let stage = if step == Step::Copying { "copying" } else { "finishing" };
         let wanted = Arc::new(Notify::new());
         let (progress, receiver) = watch::channel(progress(&record.volume, stage));
-        let coming = Coming { wanted: wanted.clone(), progress: receiver.clone(), step };
-        self.lock().coming.insert(ticket.clone(), coming);
-        let copying = Copying { moves: self.clone(), ticket, from: record.other, path, progress };
-        (Taking { copying, record, wanted }, receiver)
+        let incoming = IncomingMove { wanted: wanted.clone(), progress: receiver.clone(), step };
+        self.lock().incoming.insert(ticket.clone(), incoming);
+        let copier = Copier { moves: self.clone(), ticket, from: record.other, path, progress };
+        (ReceiveJob { copier, record, wanted }, receiver)
     }
 
     /// Tells a copied volume's job to complete the move without waiting for a task that needs the volume. Returns the
     /// progress.
     pub fn finish(&self, ticket: &str) -> Result<watch::Receiver<MoveProgress>, MoveError> {
         let state = self.lock();
-        let coming = state.coming.get(ticket).ok_or(MoveError::Unknown)?;
-        coming.wanted.notify_one();
-        Ok(coming.progress.clone())
+        let incoming = state.incoming.get(ticket).ok_or(MoveError::Unknown)?;
+        incoming.wanted.notify_one();
+        Ok(incoming.progress.clone())
     }
 
     /// Tells the node that gave a volume away that this one has it, so that the files there can be removed. Retries
-    /// until that node has answered or was removed from the cluster. The record in [`Stage::Taken`] has a restarted
+    /// until that node has answered or was removed from the cluster. The record in [`Stage::Owned`] has a restarted
     /// daemon continue.
     pub(super) fn confirm(self: &Arc<Self>, ticket: Ticket, other: NodeId) {
         let moves = self.clone();
@@ -149,79 +149,79 @@ impl Moves {
             let confirm = async {
                 while moves.lock().records.contains_key(&ticket) {
                     let confirmed = moves.sources.confirm(other, &ticket).await;
-                    if let Err(error) = confirmed.and_then(|()| Ok(moves.forget(&ticket)?)) {
+                    if let Err(error) = confirmed.and_then(|()| Ok(moves.delete_record(&ticket)?)) {
                         tracing::debug!(%other, %error, "failed to confirm that a volume arrived; will be retried");
-                        tokio::time::sleep(ASK_AGAIN_INTERVAL).await;
+                        tokio::time::sleep(RETRY_INTERVAL).await;
                     }
                 }
             };
-            moves.ended.run_until_cancelled(confirm).await;
+            moves.shutdown.run_until_cancelled(confirm).await;
         });
     }
 
     /// Tells the node that offered a volume that it keeps the volume, so that the volume's tasks return there at once.
-    /// Gives up after [`LEAVING_MAX`], since the other node then stops to treat the volume as leaving by itself.
+    /// Gives up after [`LEAVING_TIMEOUT`], since the other node then stops to treat the volume as leaving by itself.
     pub(super) fn decline(self: &Arc<Self>, ticket: Ticket, other: NodeId) {
         let moves = self.clone();
         tokio::spawn(async move {
             let decline = async {
                 while let Err(MoveError::Unreachable(_)) = moves.sources.decline(other, &ticket).await {
-                    tokio::time::sleep(ASK_INTERVAL).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
-            let _ = moves.ended.run_until_cancelled(tokio::time::timeout(LEAVING_MAX, decline)).await;
+            let _ = moves.shutdown.run_until_cancelled(tokio::time::timeout(LEAVING_TIMEOUT, decline)).await;
         });
     }
 
     /// Returns a volume that the other node may have handed over already. The copy here is kept until that node has
-    /// answered, or was removed from the cluster: then the volume is this node's. The record in [`Stage::Whole`] has a
+    /// answered, or was removed from the cluster: then the volume is this node's. The record in [`Stage::Complete`] has a
     /// restarted daemon continue.
-    fn give_back(self: &Arc<Self>, ticket: Ticket, other: NodeId) {
+    fn roll_back(self: &Arc<Self>, ticket: Ticket, other: NodeId) {
         let moves = self.clone();
         tokio::spawn(async move {
-            let give_back = async {
+            let roll_back = async {
                 while moves.lock().records.contains_key(&ticket) {
                     match moves.sources.decline(other, &ticket).await {
                         Ok(()) if moves.discard(&ticket) => return,
                         Ok(()) => {}
                         Err(error) => tracing::debug!(%other, %error, "failed to return a volume; will be retried"),
                     }
-                    tokio::time::sleep(ASK_AGAIN_INTERVAL).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             };
-            moves.ended.run_until_cancelled(give_back).await;
+            moves.shutdown.run_until_cancelled(roll_back).await;
         });
     }
 }
 
-impl Taking {
+impl ReceiveJob {
     pub(super) fn spawn(self) {
         tokio::spawn(async move {
-            let ended = self.copying.moves.ended.clone();
+            let shutdown = self.copier.moves.shutdown.clone();
             let work = async {
-                if self.record.stage == Stage::Coming {
+                if self.record.stage == Stage::Receiving {
                     self.copy().await?;
                 }
-                if self.record.stage != Stage::Taken {
-                    self.settle().await?;
+                if self.record.stage != Stage::Owned {
+                    self.commit_handover().await?;
                 }
-                self.reach(Step::Taken).await
+                self.barrier(Step::Owned).await
             };
-            let Some(result) = ended.run_until_cancelled(work).await else { return };
-            self.end(result);
+            let Some(result) = shutdown.run_until_cancelled(work).await else { return };
+            self.complete(result);
         });
     }
 
     /// Copies the volume until this node has all of it and no container can have changed it since.
     async fn copy(&self) -> Result<(), MoveError> {
-        let Copying { moves, ticket, path, progress, .. } = &self.copying;
-        let mut have = self.copying.copy_in_use().await?;
+        let Copier { moves, ticket, path, progress, .. } = &self.copier;
+        let mut base_copy = self.copier.precopy().await?;
         // This waits for all writes to the file system, also those of other programs. So it is done while the
         // containers still run. After their end only the changed files have to be synced, one by one.
         sync(path.clone()).await?;
-        self.copying.report("copied");
+        self.copier.report("copied");
         self.advance(Step::Copied);
-        while tokio::time::timeout(WANTED_MAX, self.wanted.notified()).await.is_err() {
+        while tokio::time::timeout(DEMAND_TIMEOUT, self.wanted.notified()).await.is_err() {
             // Besides the record of the move, the manager listens that still waits for other volumes of the same tasks.
             if progress.receiver_count() < 2 {
                 return Err(MoveError::Failed("no task needed the volume on this node in time".to_owned()));
@@ -230,76 +230,78 @@ impl Taking {
         // Who needs one of the volumes needs all, even if the manager that directs the move has died.
         {
             let state = moves.lock();
-            let others = self.record.with.iter().filter_map(|other| state.coming.get(other));
+            let others = self.record.with.iter().filter_map(|other| state.incoming.get(other));
             others.for_each(|other| other.wanted.notify_one());
         }
-        self.reach(Step::Copied).await?;
+        self.barrier(Step::Copied).await?;
         loop {
-            have = self.copying.copy_rest(have, true).await?;
-            if let Ok(reached) = tokio::time::timeout(COPY_AGAIN_INTERVAL, self.reach(Step::Still)).await {
+            base_copy = self.copier.final_copy(base_copy, true).await?;
+            if let Ok(reached) = tokio::time::timeout(RECOPY_INTERVAL, self.barrier(Step::Quiesced)).await {
                 reached?;
                 break;
             }
         }
-        Ok(moves.store_record(ticket, Record { stage: Stage::Whole, ..self.record.clone() })?)
+        Ok(moves.store_record(ticket, Record { stage: Stage::Complete, ..self.record.clone() })?)
     }
 
     /// Asks the other node to hand the volume over, and retries until that node has answered and this one has recorded
     /// it.
-    async fn settle(&self) -> Result<(), MoveError> {
-        let Copying { moves, ticket, .. } = &self.copying;
-        self.reach(Step::Whole).await?;
+    async fn commit_handover(&self) -> Result<(), MoveError> {
+        let Copier { moves, ticket, .. } = &self.copier;
+        self.barrier(Step::Complete).await?;
         // `part_from` deletes the record if the other node is removed from the cluster: the copy here is the volume
         // then.
-        let is_mine_anyway = || !moves.lock().records.contains_key(ticket);
-        while !is_mine_anyway() {
+        let is_source_removed = || !moves.lock().records.contains_key(ticket);
+        while !is_source_removed() {
             match moves.sources.give(self.record.other, ticket).await {
                 Ok(()) => break,
-                Err(MoveError::Unreachable(reason)) => self.try_again(&reason).await,
+                Err(MoveError::Unreachable(reason)) => self.wait_to_retry(&reason).await,
                 Err(error) => return Err(error),
             }
         }
-        self.reach(Step::Given).await?;
-        while !is_mine_anyway() {
-            match moves.store_record(ticket, Record { stage: Stage::Taken, ..self.record.clone() }) {
+        self.barrier(Step::HandedOver).await?;
+        while !is_source_removed() {
+            match moves.store_record(ticket, Record { stage: Stage::Owned, ..self.record.clone() }) {
                 Ok(()) => break,
-                Err(error) => self.try_again(&unwritten(&error).to_string()).await,
+                Err(error) => self.wait_to_retry(&record_error(&error).to_string()).await,
             }
         }
         Ok(())
     }
 
-    async fn try_again(&self, reason: &str) {
+    async fn wait_to_retry(&self, reason: &str) {
         tracing::debug!(volume = self.record.volume, reason, "failed to take a volume over; will be retried");
-        tokio::time::sleep(ASK_AGAIN_INTERVAL).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 
     fn advance(&self, step: Step) {
-        let Copying { moves, ticket, .. } = &self.copying;
-        if let Some(coming) = moves.lock().coming.get_mut(ticket) {
-            coming.step = step;
+        let Copier { moves, ticket, .. } = &self.copier;
+        if let Some(incoming) = moves.lock().incoming.get_mut(ticket) {
+            incoming.step = step;
         }
         moves.changed.send_replace(());
     }
 
     /// Waits until this volume and all that move with it have reached a step. Fails if one of them does not arrive.
-    async fn reach(&self, step: Step) -> Result<(), MoveError> {
-        let Copying { moves, ticket, .. } = &self.copying;
+    async fn barrier(&self, step: Step) -> Result<(), MoveError> {
+        let Copier { moves, ticket, .. } = &self.copier;
         let mut changes = moves.changed.subscribe();
         self.advance(step);
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             let mut is_reached = true;
             {
                 let state = moves.lock();
                 for other in self.record.with.iter().filter(|_| state.records.contains_key(ticket)) {
-                    match (state.coming.get(other), state.records.get(other).map(|record| record.stage)) {
-                        (Some(coming), _) => is_reached &= coming.step >= step,
-                        (None, Some(Stage::Taken)) => {}
+                    match (state.incoming.get(other), state.records.get(other).map(|record| record.stage)) {
+                        (Some(incoming), _) => is_reached &= incoming.step >= step,
+                        (None, Some(Stage::Owned)) => {}
                         // Once this volume is taken, so are the others, or they were before.
-                        (None, _) if step == Step::Taken => {}
+                        (None, _) if step == Step::Owned => {}
                         // The manager may not have told this node of it yet.
-                        (None, None) if step == Step::Copied && began.elapsed() < WANTED_MAX => is_reached = false,
+                        (None, None) if step == Step::Copied && started.elapsed() < DEMAND_TIMEOUT => {
+                            is_reached = false
+                        }
                         (None, _) => {
                             let text = "another volume of the same tasks did not arrive, so this one stays with it";
                             return Err(MoveError::Failed(text.to_owned()));
@@ -310,12 +312,12 @@ impl Taking {
             if is_reached {
                 return Ok(());
             }
-            let _ = tokio::time::timeout(ASK_AGAIN_INTERVAL, changes.changed()).await;
+            let _ = tokio::time::timeout(RETRY_INTERVAL, changes.changed()).await;
         }
     }
 
-    fn end(self, result: Result<(), MoveError>) {
-        let Self { copying: Copying { moves, ticket, progress, .. }, record, .. } = self;
+    fn complete(self, result: Result<(), MoveError>) {
+        let Self { copier: Copier { moves, ticket, progress, .. }, record, .. } = self;
         match &result {
             Ok(()) => {
                 tracing::info!(volume = record.volume, from = %record.other, "volume was moved to this node");
@@ -325,17 +327,17 @@ impl Taking {
                 tracing::warn!(volume = record.volume, from = %record.other, %error, "failed to move a volume to this node");
                 let stage = {
                     let mut state = moves.lock();
-                    state.missed.insert(record.volume, (Instant::now(), error.to_string()));
+                    state.failed.insert(record.volume, (Instant::now(), error.to_string()));
                     state.records.get(&ticket).map(|record| record.stage)
                 };
-                if stage == Some(Stage::Whole) {
-                    moves.give_back(ticket.clone(), record.other);
+                if stage == Some(Stage::Complete) {
+                    moves.roll_back(ticket.clone(), record.other);
                 } else if moves.discard(&ticket) {
                     moves.decline(ticket.clone(), record.other);
                 }
             }
         }
-        moves.lock().coming.remove(&ticket);
+        moves.lock().incoming.remove(&ticket);
         moves.changed.send_replace(()); // the volumes that move with this one may wait for it
         progress.send_modify(|progress| match result {
             Ok(()) => "moved".clone_into(&mut progress.stage),

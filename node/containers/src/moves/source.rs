@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use shoal_images::archive::{Sent, pack_changes, stream_from_writer};
+use shoal_images::archive::{Snapshot, pack_changes, stream_from_writer};
 use shoal_protocol::NodeId;
 
 use super::{Files, MoveError, Moves, Record, Stage, Ticket};
@@ -15,7 +15,7 @@ use crate::driver::volumes::{VolumeInfo, Volumes};
 const OFFERS_MAX: usize = 16;
 
 /// Time for which a volume counts as leaving after the last request of the other node, which may have crashed.
-pub(super) const LEAVING_MAX: Duration = Duration::from_secs(10);
+pub(super) const LEAVING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A volume that another node may copy.
 pub(super) struct Offer {
@@ -23,15 +23,15 @@ pub(super) struct Offer {
     /// The other node.
     pub(super) to: NodeId,
     /// The files as the other node has them after the copy numbered `copy`.
-    sent: Arc<Sent>,
+    snapshot: Arc<Snapshot>,
     copy: u64,
     /// True if no container was created with the volume since the final copy was requested. Only then the volume may be
     /// handed over.
-    pub(super) is_still: bool,
+    pub(super) is_quiesced: bool,
     /// True once the other node waits for the volume's containers to end.
     is_leaving: bool,
     /// Time of the latest request for the final copy, or of the end of the latest copy that was sent.
-    asked: Instant,
+    last_request: Instant,
     /// True while files are sent to the other node.
     is_sending: bool,
     /// Sequence number of the offer: the lowest is the oldest.
@@ -41,14 +41,14 @@ pub(super) struct Offer {
 impl Offer {
     /// Returns true if the other node has sent no request for so long that it may have crashed.
     fn is_idle(&self, now: Instant) -> bool {
-        !self.is_sending && now.duration_since(self.asked) >= LEAVING_MAX
+        !self.is_sending && now.duration_since(self.last_request) >= LEAVING_TIMEOUT
     }
 
     /// Returns the time for which the volume still counts as leaving if the other node sends no more requests; `None`
     /// if it is not leaving. The scheduler places the tasks of a leaving volume on the node to which it goes.
-    pub(super) fn leaves_for(&self, now: Instant) -> Option<Duration> {
-        let silence = if self.is_sending { Duration::ZERO } else { now.duration_since(self.asked) };
-        LEAVING_MAX.checked_sub(silence).filter(|left| self.is_leaving && !left.is_zero())
+    pub(super) fn leaving_time_left(&self, now: Instant) -> Option<Duration> {
+        let idle = if self.is_sending { Duration::ZERO } else { now.duration_since(self.last_request) };
+        LEAVING_TIMEOUT.checked_sub(idle).filter(|left| self.is_leaving && !left.is_zero())
     }
 }
 
@@ -73,11 +73,11 @@ impl Moves {
         let offer = Offer {
             volume: name.to_owned(),
             to,
-            sent: Arc::default(),
+            snapshot: Arc::default(),
             copy: 0,
-            is_still: false,
+            is_quiesced: false,
             is_leaving: false,
-            asked: now,
+            last_request: now,
             is_sending: false,
             number,
         };
@@ -97,15 +97,15 @@ impl Moves {
         }
     }
 
-    /// Returns the name of the offered volume. Fails if the offer does not exist or is not for `by`.
-    fn offered(&self, ticket: &str, by: NodeId) -> Result<String, MoveError> {
+    /// Returns the name of the offered volume. Fails if the offer does not exist or is not for `requester`.
+    fn offered(&self, ticket: &str, requester: NodeId) -> Result<String, MoveError> {
         let state = self.lock();
-        let offer = state.offers.get(ticket).filter(|offer| offer.to == by);
+        let offer = state.offers.get(ticket).filter(|offer| offer.to == requester);
         offer.map(|offer| offer.volume.clone()).ok_or(MoveError::Unknown)
     }
 
     /// Fails while a container uses a volume or is being created with it.
-    pub(super) async fn check_still(&self, name: &str) -> Result<(), MoveError> {
+    pub(super) async fn check_unused(&self, name: &str) -> Result<(), MoveError> {
         // In this order, because a container is listed once it is no longer being created.
         if self.lock().preparing.contains_key(name) {
             return Err(MoveError::InUse("a task that is about to start".to_owned()));
@@ -116,45 +116,46 @@ impl Moves {
         if users.is_empty() { Ok(()) } else { Err(MoveError::InUse(users.join(", "))) }
     }
 
-    /// Returns the number of a new copy and the files that changed since the copy numbered `have`; all files if that
-    /// was not the last copy. With `last`, which asks for the final copy, marks the volume as leaving and fails while a
+    /// Returns the number of a new copy and the files that changed since the copy numbered `base_copy`; all files if that
+    /// was not the last copy. With `is_final`, which asks for the final copy, marks the volume as leaving and fails while a
     /// container uses it.
     pub async fn files(
         self: &Arc<Self>,
         ticket: &str,
-        by: NodeId,
-        have: u64,
-        last: bool,
+        requester: NodeId,
+        base_copy: u64,
+        is_final: bool,
     ) -> Result<(u64, Files), MoveError> {
-        let volume = self.find(&self.offered(ticket, by)?).await?;
-        if last {
+        let volume = self.find(&self.offered(ticket, requester)?).await?;
+        if is_final {
             // Set before the check for containers: a container that is created after the check clears the flag again.
             let was_leaving = self.with_offer(ticket, |offer| {
-                offer.is_still = true;
-                offer.asked = Instant::now();
+                offer.is_quiesced = true;
+                offer.last_request = Instant::now();
                 std::mem::replace(&mut offer.is_leaving, true)
             })?;
             if !was_leaving {
                 self.changed.send_replace(());
             }
-            self.check_still(&volume.name).await?;
+            self.check_unused(&volume.name).await?;
         }
-        let (copy, sent) = self.with_offer(ticket, |offer| {
-            let sent = if offer.copy == have { offer.sent.clone() } else { Arc::default() };
+        let (copy, snapshot) = self.with_offer(ticket, |offer| {
+            let snapshot = if offer.copy == base_copy { offer.snapshot.clone() } else { Arc::default() };
             offer.copy += 1;
             offer.is_sending = true;
-            (offer.copy, sent)
+            (offer.copy, snapshot)
         })?;
         let moves = self.clone();
         let ticket = ticket.to_owned();
         let files = stream_from_writer(move |out| {
-            let packed = pack_changes(&volume.path, &sent, out);
-            let (sent, result) = packed.map_or_else(|error| (None, Err(error)), |sent| (Some(sent), Ok(())));
+            let packed = pack_changes(&volume.path, &snapshot, out);
+            let (snapshot, result) =
+                packed.map_or_else(|error| (None, Err(error)), |snapshot| (Some(snapshot), Ok(())));
             // If the offer has ended or a newer copy has begun, the result of this copy is ignored.
             let _ = moves.with_offer(&ticket, |offer| {
                 if offer.copy == copy {
-                    (offer.is_sending, offer.asked) = (false, Instant::now());
-                    offer.sent = sent.map(Arc::new).unwrap_or_default();
+                    (offer.is_sending, offer.last_request) = (false, Instant::now());
+                    offer.snapshot = snapshot.map(Arc::new).unwrap_or_default();
                 }
             });
             result
@@ -162,28 +163,30 @@ impl Moves {
         Ok((copy, files))
     }
 
-    fn with_offer<T>(&self, ticket: &str, look: impl FnOnce(&mut Offer) -> T) -> Result<T, MoveError> {
-        self.lock().offers.get_mut(ticket).map(look).ok_or(MoveError::Unknown)
+    fn with_offer<T>(&self, ticket: &str, update: impl FnOnce(&mut Offer) -> T) -> Result<T, MoveError> {
+        self.lock().offers.get_mut(ticket).map(update).ok_or(MoveError::Unknown)
     }
 
-    /// Hands an offered volume over to the node `by`, which owns it from then on. Fails if a container uses the volume
+    /// Hands an offered volume over to the node `requester`, which owns it from then on. Fails if a container uses the volume
     /// or was created with it since the final copy. Idempotent.
-    pub async fn give(&self, ticket: &str, by: NodeId) -> Result<(), MoveError> {
-        let is_given = |record: &&Record| record.other == by && matches!(record.stage, Stage::Given | Stage::Gone);
+    pub async fn give(&self, ticket: &str, requester: NodeId) -> Result<(), MoveError> {
+        let is_given =
+            |record: &&Record| record.other == requester && matches!(record.stage, Stage::HandedOver | Stage::Obsolete);
         let given = self.lock().records.get(ticket).filter(is_given).cloned();
         if let Some(record) = given {
             // An earlier attempt may have failed to write the record, so it is written again before this node confirms
             // it.
-            return self.store_record(&ticket.to_owned(), record).map_err(|error| unwritten(&error));
+            return self.store_record(&ticket.to_owned(), record).map_err(|error| record_error(&error));
         }
-        let volume = self.offered(ticket, by)?;
-        self.check_still(&volume).await?;
-        let record = Record::new(&volume, by, Stage::Given);
+        let volume = self.offered(ticket, requester)?;
+        self.check_unused(&volume).await?;
+        let record = Record::new(&volume, requester, Stage::HandedOver);
         {
             // The record in memory makes tasks that need the volume wait, so that none starts while the record is
             // written to the disk.
             let mut state = self.lock();
-            if !state.offers.get(ticket).ok_or(MoveError::Unknown)?.is_still || state.preparing.contains_key(&volume) {
+            if !state.offers.get(ticket).ok_or(MoveError::Unknown)?.is_quiesced || state.preparing.contains_key(&volume)
+            {
                 return Err(MoveError::InUse("a task that started during the move".to_owned()));
             }
             state.records.insert(ticket.to_owned(), record.clone());
@@ -193,39 +196,41 @@ impl Moves {
             // The record may be on the disk or not. So neither node uses the volume until the record was written or the
             // daemon restarted.
             tracing::error!(volume, %error, "failed to record that a volume was handed over to another node");
-            return Err(unwritten(&error));
+            return Err(record_error(&error));
         }
-        tracing::info!(volume, node = %by, "volume was handed over to another node");
+        tracing::info!(volume, node = %requester, "volume was handed over to another node");
         Ok(())
     }
 
     /// Handles the other node's confirmation that it owns a volume: the files here can be removed.
-    pub fn confirmed(&self, ticket: &str, by: NodeId) -> Result<(), MoveError> {
-        let record = self.lock().records.get(ticket).filter(|record| record.other == by).cloned();
+    pub fn confirmed(&self, ticket: &str, requester: NodeId) -> Result<(), MoveError> {
+        let record = self.lock().records.get(ticket).filter(|record| record.other == requester).cloned();
         match record {
-            Some(record) if record.stage == Stage::Given => self
-                .store_record(&ticket.to_owned(), Record { stage: Stage::Gone, ..record })
-                .map_err(|error| unwritten(&error)),
+            Some(record) if record.stage == Stage::HandedOver => self
+                .store_record(&ticket.to_owned(), Record { stage: Stage::Obsolete, ..record })
+                .map_err(|error| record_error(&error)),
             Some(_) | None => Ok(()),
         }
     }
 
     /// Handles the other node's refusal of a volume: the volume stays here, even if it was handed over. Fails if that
     /// cannot be recorded. The other node keeps its copy until this has succeeded.
-    pub fn declined(&self, ticket: &str, by: NodeId) -> Result<(), MoveError> {
+    pub fn declined(&self, ticket: &str, requester: NodeId) -> Result<(), MoveError> {
         let mut state = self.lock();
-        state.offers.retain(|other, offer| other != ticket || offer.to != by);
-        let is_given =
-            state.records.get(ticket).is_some_and(|record| record.other == by && record.stage == Stage::Given);
+        state.offers.retain(|other, offer| other != ticket || offer.to != requester);
+        let is_given = state
+            .records
+            .get(ticket)
+            .is_some_and(|record| record.other == requester && record.stage == Stage::HandedOver);
         drop(state);
         self.changed.send_replace(());
-        if is_given { self.forget(ticket).map_err(|error| unwritten(&error)) } else { Ok(()) }
+        if is_given { self.delete_record(ticket).map_err(|error| record_error(&error)) } else { Ok(()) }
     }
 }
 
 /// Returns the error for a record that may or may not be on the disk: the other node has to keep its copy and ask
 /// again.
-pub(super) fn unwritten(error: &io::Error) -> MoveError {
+pub(super) fn record_error(error: &io::Error) -> MoveError {
     MoveError::Unreachable(format!("failed to write to its disk: {error}"))
 }
 
@@ -234,27 +239,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_leaves_only_as_long_as_somebody_asks_for_it() {
+    fn a_volume_stops_leaving_when_requests_stop() {
         let now = Instant::now();
         let offer = |is_leaving, is_sending| Offer {
             volume: "db".to_owned(),
             to: NodeId(1),
-            sent: Arc::default(),
+            snapshot: Arc::default(),
             copy: 1,
-            is_still: true,
+            is_quiesced: true,
             is_leaving,
-            asked: now,
+            last_request: now,
             is_sending,
             number: 0,
         };
         for (is_leaving, is_sending, later, want) in [
             (false, true, Duration::ZERO, None),
-            (true, false, Duration::ZERO, Some(LEAVING_MAX)),
-            (true, false, Duration::from_secs(1), Some(LEAVING_MAX - Duration::from_secs(1))),
-            (true, false, LEAVING_MAX, None),
-            (true, true, LEAVING_MAX, Some(LEAVING_MAX)),
+            (true, false, Duration::ZERO, Some(LEAVING_TIMEOUT)),
+            (true, false, Duration::from_secs(1), Some(LEAVING_TIMEOUT - Duration::from_secs(1))),
+            (true, false, LEAVING_TIMEOUT, None),
+            (true, true, LEAVING_TIMEOUT, Some(LEAVING_TIMEOUT)),
         ] {
-            assert_eq!(offer(is_leaving, is_sending).leaves_for(now + later), want);
+            assert_eq!(offer(is_leaving, is_sending).leaving_time_left(now + later), want);
         }
     }
 }

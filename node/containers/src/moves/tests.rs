@@ -18,7 +18,7 @@ const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 
 /// Volumes as plain directories, with the containers that use them.
-struct Shelf {
+struct FakeVolumes {
     directory: TempDir,
     users: Mutex<Vec<VolumeUser>>,
     /// Taken by each request. A test that holds it makes the driver slow.
@@ -28,7 +28,7 @@ struct Shelf {
 }
 
 #[async_trait]
-impl Volumes for Shelf {
+impl Volumes for FakeVolumes {
     async fn volumes(&self, _: bool) -> Result<Vec<VolumeInfo>, DriverError> {
         self.requests.fetch_add(1, Ordering::SeqCst);
         drop(self.is_slow.lock().await);
@@ -65,19 +65,19 @@ impl Volumes for Shelf {
 
 /// Both nodes of a move, and the crash to simulate.
 struct Pair {
-    shelves: [Arc<Shelf>; 2],
+    drivers: [Arc<FakeVolumes>; 2],
     moves: Mutex<Vec<Option<Arc<Moves>>>>,
     /// Daemons that were killed. Each is gone once nothing refers to it.
     killed: Mutex<Vec<Weak<Moves>>>,
     /// Number of messages before the crash, and index of the node that crashes; `None` if no crash is due.
-    dies: Mutex<Option<(usize, usize)>>,
-    asked: AtomicUsize,
+    crash_at: Mutex<Option<(usize, usize)>>,
+    messages: AtomicUsize,
 }
 
 /// Two nodes that are killed at the end of a test, as each refers to both.
-struct Running(Arc<Pair>);
+struct PairGuard(Arc<Pair>);
 
-impl std::ops::Deref for Running {
+impl std::ops::Deref for PairGuard {
     type Target = Arc<Pair>;
 
     fn deref(&self) -> &Arc<Pair> {
@@ -85,16 +85,16 @@ impl std::ops::Deref for Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for PairGuard {
     fn drop(&mut self) {
         (0..2).for_each(|number| self.0.kill(number));
     }
 }
 
 impl Pair {
-    fn running() -> Running {
-        let shelf = || {
-            Arc::new(Shelf {
+    fn running() -> PairGuard {
+        let driver = || {
+            Arc::new(FakeVolumes {
                 directory: tempfile::tempdir().unwrap(),
                 users: Mutex::default(),
                 is_slow: Default::default(),
@@ -102,22 +102,22 @@ impl Pair {
             })
         };
         let pair = Arc::new(Self {
-            shelves: [shelf(), shelf()],
+            drivers: [driver(), driver()],
             moves: Mutex::new(vec![None, None]),
             killed: Mutex::default(),
-            dies: Mutex::default(),
-            asked: AtomicUsize::default(),
+            crash_at: Mutex::default(),
+            messages: AtomicUsize::default(),
         });
         (0..2).for_each(|number| pair.start(number));
-        Running(pair)
+        PairGuard(pair)
     }
 
     fn start(self: &Arc<Self>, number: usize) {
-        let shelf = self.shelves[number].clone();
+        let driver = self.drivers[number].clone();
         let moves = Moves::open(
             [A, B][number],
-            shelf.directory.path(),
-            shelf.clone(),
+            driver.directory.path(),
+            driver.clone(),
             Arc::new(Link(self.clone(), [A, B][number])),
         )
         .unwrap();
@@ -137,24 +137,24 @@ impl Pair {
 
     /// Counts a message, which is a request or its answer, and kills a node if its crash is due.
     fn tick(&self) {
-        let count = self.asked.fetch_add(1, Ordering::SeqCst);
-        let dies = self.dies.lock().take_if(|(after, _)| count >= *after);
-        if let Some((_, number)) = dies {
+        let count = self.messages.fetch_add(1, Ordering::SeqCst);
+        let crash_at = self.crash_at.lock().take_if(|(after, _)| count >= *after);
+        if let Some((_, number)) = crash_at {
             self.kill(number);
         }
     }
 
-    fn asked(&self, node: NodeId) -> Result<Arc<Moves>, MoveError> {
+    fn deliver_request(&self, node: NodeId) -> Result<Arc<Moves>, MoveError> {
         self.tick();
-        let asked = self.on(node);
-        let asker = self.on(if node == A { B } else { A });
-        asker.and(asked).ok_or_else(|| MoveError::Unreachable("it is dead".to_owned()))
+        let receiver = self.on(node);
+        let sender = self.on(if node == A { B } else { A });
+        sender.and(receiver).ok_or_else(|| MoveError::Unreachable("it is dead".to_owned()))
     }
 
-    fn answered<T>(&self, answer: T) -> Result<T, MoveError> {
+    fn deliver_response<T>(&self, response: T) -> Result<T, MoveError> {
         self.tick();
-        let is_there = self.moves.lock().iter().all(Option::is_some);
-        if is_there { Ok(answer) } else { Err(MoveError::Unreachable("it has died".to_owned())) }
+        let are_alive = self.moves.lock().iter().all(Option::is_some);
+        if are_alive { Ok(response) } else { Err(MoveError::Unreachable("it has died".to_owned())) }
     }
 
     async fn has(&self, node: NodeId) -> bool {
@@ -167,12 +167,12 @@ impl Pair {
     }
 
     fn path(&self, node: NodeId, volume: &str) -> PathBuf {
-        self.shelves[usize::from(node == B)].directory.path().join(volume)
+        self.drivers[usize::from(node == B)].directory.path().join(volume)
     }
 }
 
 /// Returns the ticket of a volume that moves without others.
-fn alone(ticket: &str) -> (Ticket, BTreeSet<Ticket>) {
+fn single_ticket(ticket: &str) -> (Ticket, BTreeSet<Ticket>) {
     (ticket.to_owned(), BTreeSet::new())
 }
 
@@ -181,32 +181,38 @@ struct Link(Arc<Pair>, NodeId);
 
 #[async_trait]
 impl Sources for Link {
-    async fn files(&self, node: NodeId, ticket: &str, have: u64, last: bool) -> Result<(u64, Files), MoveError> {
-        let (copy, files) = self.0.asked(node)?.files(ticket, self.1, have, last).await?;
-        let whole: BytesMut = files.map(|piece| piece.unwrap()).collect::<Vec<_>>().await.concat().as_slice().into();
-        let whole = self.0.answered(whole.freeze())?;
+    async fn files(
+        &self,
+        node: NodeId,
+        ticket: &str,
+        base_copy: u64,
+        is_final: bool,
+    ) -> Result<(u64, Files), MoveError> {
+        let (copy, files) = self.0.deliver_request(node)?.files(ticket, self.1, base_copy, is_final).await?;
+        let whole: BytesMut = files.map(|chunk| chunk.unwrap()).collect::<Vec<_>>().await.concat().as_slice().into();
+        let whole = self.0.deliver_response(whole.freeze())?;
         Ok((copy, stream::iter([Ok(whole)]).boxed()))
     }
 
     async fn give(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
-        self.0.asked(node)?.give(ticket, self.1).await?;
-        self.0.answered(())
+        self.0.deliver_request(node)?.give(ticket, self.1).await?;
+        self.0.deliver_response(())
     }
 
     async fn confirm(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
-        self.0.asked(node)?.confirmed(ticket, self.1)?;
-        self.0.answered(())
+        self.0.deliver_request(node)?.confirmed(ticket, self.1)?;
+        self.0.deliver_response(())
     }
 
     async fn decline(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
-        self.0.asked(node)?.declined(ticket, self.1)?;
-        self.0.answered(())
+        self.0.deliver_request(node)?.declined(ticket, self.1)?;
+        self.0.deliver_response(())
     }
 }
 
-async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
+async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let wait = async {
-        while !is_so().await {
+        while !condition().await {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
@@ -215,7 +221,7 @@ async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
 
 /// Adds a container that uses the volume of the first node. `task` is `None` if a user runs it outside of the cluster.
 fn use_volume(pair: &Pair, task: Option<TaskId>) {
-    pair.shelves[0].users.lock().push(VolumeUser {
+    pair.drivers[0].users.lock().push(VolumeUser {
         container: "c1".to_owned(),
         task,
         name: "db.1".to_owned(),
@@ -225,13 +231,13 @@ fn use_volume(pair: &Pair, task: Option<TaskId>) {
 }
 
 fn write(pair: &Pair, text: &str) {
-    let volume = pair.shelves[0].directory.path().join("db");
+    let volume = pair.drivers[0].directory.path().join("db");
     fs::create_dir_all(&volume).unwrap();
     fs::write(volume.join("rows"), text).unwrap();
 }
 
 fn read(pair: &Pair, node: NodeId) -> String {
-    fs::read_to_string(pair.shelves[usize::from(node == B)].directory.path().join("db/rows")).unwrap()
+    fs::read_to_string(pair.drivers[usize::from(node == B)].directory.path().join("db/rows")).unwrap()
 }
 
 #[tokio::test]
@@ -241,23 +247,23 @@ async fn a_volume_moves_once_its_containers_have_ended() {
     use_volume(&pair, Some(TaskId(1)));
     let from = pair.on(A).unwrap();
     let to = pair.on(B).unwrap();
-    let told = Moves::watch(Some(&from), Reported::new());
+    let reported = Moves::watch(Some(&from), Reported::new());
     let ticket = from.offer("db", B).await.unwrap();
-    let mut progress = to.receive_volume("db", A, alone(&ticket)).await.unwrap();
+    let mut progress = to.receive_volume("db", A, single_ticket(&ticket)).await.unwrap();
     progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
     assert!(pair.has(A).await && !pair.has(B).await, "what is on its way is nobody's");
 
     let waiting = to.admit(["db".to_owned()].into());
     tokio::pin!(waiting);
     assert!(futures::poll!(&mut waiting).is_pending(), "a task waits for its volume");
-    until("everybody is told where it goes", async || told.borrow().get("db") == Some(&Some(B))).await;
+    wait_until("everybody is told where it goes", async || reported.borrow().get("db") == Some(&Some(B))).await;
     write(&pair, "one and two");
-    pair.shelves[0].users.lock()[0].has_ended = true;
+    pair.drivers[0].users.lock()[0].has_ended = true;
     assert!(waiting.await.is_ok());
     progress.wait_for(MoveProgress::is_over).await.unwrap();
     assert_eq!((pair.has(A).await, pair.has(B).await, read(&pair, B)), (false, true, "one and two".to_owned()));
-    let left = pair.shelves[0].directory.path().join("db");
-    until("the files of the other node are removed", async || fs::read_dir(&left).unwrap().next().is_none()).await;
+    let left = pair.drivers[0].directory.path().join("db");
+    wait_until("the files of the other node are removed", async || fs::read_dir(&left).unwrap().next().is_none()).await;
     assert!(!pair.has(A).await, "an empty volume that a container had is none");
     assert!(from.admit(["db".to_owned()].into()).await.is_ok(), "a task begins with it all the same");
     assert!(pair.has(A).await);
@@ -270,16 +276,16 @@ async fn a_volume_stays_if_its_task_cannot_start_on_the_other_node() {
     use_volume(&pair, Some(TaskId(1)));
     let from = pair.on(A).unwrap();
     let to = pair.on(B).unwrap();
-    let told = Moves::watch(Some(&from), Reported::new());
+    let reported = Moves::watch(Some(&from), Reported::new());
     let ticket = from.offer("db", B).await.unwrap();
-    let mut progress = to.receive_volume("db", A, alone(&ticket)).await.unwrap();
+    let mut progress = to.receive_volume("db", A, single_ticket(&ticket)).await.unwrap();
     progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
     to.finish(&ticket).unwrap();
-    until("everybody is told where it goes", async || told.borrow().get("db") == Some(&Some(B))).await;
+    wait_until("everybody is told where it goes", async || reported.borrow().get("db") == Some(&Some(B))).await;
     to.refuse(["db".to_owned()].into(), "No such image");
     let end = progress.wait_for(MoveProgress::is_over).await.unwrap().clone();
     assert_eq!((end.stage.as_str(), end.error.as_str()), ("failed", "No such image"));
-    until("it goes nowhere any more", async || told.borrow().get("db") == Some(&None)).await;
+    wait_until("it goes nowhere any more", async || reported.borrow().get("db") == Some(&None)).await;
     assert!(pair.has(A).await && !pair.has(B).await);
 }
 
@@ -287,17 +293,17 @@ async fn a_volume_stays_if_its_task_cannot_start_on_the_other_node() {
 async fn volumes_are_not_missed_while_a_restarted_node_still_lists_them() {
     let pair = Pair::running();
     let before = Reported::from([("db".to_owned(), None)]);
-    let told = Moves::watch(pair.on(A).as_ref(), before.clone());
-    assert_eq!(*told.borrow(), before);
-    until("the volumes are listed", async || told.borrow().is_empty()).await;
+    let reported = Moves::watch(pair.on(A).as_ref(), before.clone());
+    assert_eq!(*reported.borrow(), before);
+    wait_until("the volumes are listed", async || reported.borrow().is_empty()).await;
 }
 
 #[tokio::test]
-async fn a_task_that_was_sent_to_find_its_volume_is_refused_if_that_did_not_come() {
+async fn a_task_is_refused_if_its_volume_failed_to_arrive() {
     let pair = Pair::running();
     write(&pair, "one");
     let ticket = pair.on(A).unwrap().offer("db", B).await.unwrap();
-    let mut progress = pair.on(B).unwrap().receive_volume("db", A, alone(&ticket)).await.unwrap();
+    let mut progress = pair.on(B).unwrap().receive_volume("db", A, single_ticket(&ticket)).await.unwrap();
     progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
     let from = pair.on(A).unwrap();
     let (_, files) = from.files(&ticket, B, 0, true).await.unwrap();
@@ -305,11 +311,11 @@ async fn a_task_that_was_sent_to_find_its_volume_is_refused_if_that_did_not_come
     assert_eq!(from.with_destinations(from.volumes(false).await.unwrap()), [("db".to_owned(), Some(B))].into());
     pair.kill(1);
     pair.start(1);
-    until("its tasks are sent back", async || from.lock().offers.is_empty()).await;
+    wait_until("its tasks are sent back", async || from.lock().offers.is_empty()).await;
     let to = pair.on(B).unwrap();
     let wanted = || to.admit(["db".to_owned()].into());
-    let _told = Moves::watch(Some(&to), Reported::new());
-    until("what had come of it is removed", async || !pair.shelves[1].directory.path().join("db").exists()).await;
+    let _reported = Moves::watch(Some(&to), Reported::new());
+    wait_until("what had come of it is removed", async || !pair.drivers[1].directory.path().join("db").exists()).await;
     for _ in 0..2 {
         // Each attempt is refused, because the task would start without its data.
         assert!(matches!(wanted().await, Err(Withheld::Refused(reason)) if reason.contains("this node was restarted")));
@@ -323,23 +329,23 @@ async fn a_refused_task_leaves_no_empty_volume() {
     write(&pair, "one");
     // The volume was on the second node before, where a container that has ended still refers to it.
     use_volume(&pair, Some(TaskId(1)));
-    let ended = VolumeUser { has_ended: true, ..pair.shelves[0].users.lock()[0].clone() };
-    pair.shelves[1].users.lock().push(ended);
+    let ended = VolumeUser { has_ended: true, ..pair.drivers[0].users.lock()[0].clone() };
+    pair.drivers[1].users.lock().push(ended);
     let ticket = pair.on(A).unwrap().offer("db", B).await.unwrap();
-    let mut progress = pair.on(B).unwrap().receive_volume("db", A, alone(&ticket)).await.unwrap();
+    let mut progress = pair.on(B).unwrap().receive_volume("db", A, single_ticket(&ticket)).await.unwrap();
     progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
     pair.kill(1);
     pair.start(1);
     let to = pair.on(B).unwrap();
-    let _told = Moves::watch(Some(&to), Reported::new());
+    let _reported = Moves::watch(Some(&to), Reported::new());
     let is_emptied = || to.lock().records.get(&ticket).is_some_and(|record| record.is_emptied);
-    until("the copy is emptied, and remains", async || is_emptied() && to.lock().clearing.is_none()).await;
+    wait_until("the copy is emptied, and remains", async || is_emptied() && to.lock().clearing.is_none()).await;
     assert!(matches!(to.admit(["db".to_owned()].into()).await, Err(Withheld::Refused(_))));
     assert_eq!((pair.has(A).await, pair.has(B).await), (true, false));
 }
 
 #[tokio::test]
-async fn a_volume_that_was_given_to_a_removed_node_is_here_again() {
+async fn a_volume_handed_over_to_a_removed_node_is_reclaimed() {
     let pair = Pair::running();
     write(&pair, "one");
     let from = pair.on(A).unwrap();
@@ -375,7 +381,7 @@ async fn a_volume_that_was_declined_stays_even_if_it_was_handed_over() {
 /// Records outlive updates of the daemon.
 #[test]
 fn records_keep_their_format() {
-    let record = Record::new("db", B, Stage::Given);
+    let record = Record::new("db", B, Stage::HandedOver);
     let text = serde_json::to_string(&record).unwrap();
     assert_eq!(
         text,
@@ -407,19 +413,19 @@ async fn a_volume_is_whole_on_exactly_one_node() {
         let case = format!("node {number} crashed after {after} messages; a node was removed: {is_gone}");
         let pair = Pair::running();
         write(&pair, "one");
-        *pair.dies.lock() = Some((after, number));
+        *pair.crash_at.lock() = Some((after, number));
         let ticket = pair.on(A).unwrap().offer("db", B).await.unwrap();
         let to = pair.on(B).unwrap();
-        let mut progress = to.receive_volume("db", A, alone(&ticket)).await.unwrap();
+        let mut progress = to.receive_volume("db", A, single_ticket(&ticket)).await.unwrap();
         let _ = to.finish(&ticket);
         // A node that crashed reports no end of the move, so this does not wait for long.
         let _ = tokio::time::timeout(Duration::from_millis(50), progress.wait_for(MoveProgress::is_over)).await;
-        pair.dies.lock().take();
+        pair.crash_at.lock().take();
         for node in 0..2 {
             pair.kill(node);
             pair.start(node);
         }
-        until(&case, async || pair.has(A).await != pair.has(B).await).await;
+        wait_until(&case, async || pair.has(A).await != pair.has(B).await).await;
         let (holder, other) = if pair.has(A).await { (A, B) } else { (B, A) };
         assert_eq!(read(&pair, holder), "one", "{case}");
         if is_gone {
@@ -427,8 +433,8 @@ async fn a_volume_is_whole_on_exactly_one_node() {
             assert!(pair.has(holder).await, "{case}");
             continue;
         }
-        let waits = |node| pair.on(node).unwrap().lock().records.values().any(|record| record.stage != Stage::Gone);
-        until(&format!("{case}: both know where it is"), async || !waits(A) && !waits(B)).await;
+        let waits = |node| pair.on(node).unwrap().lock().records.values().any(|record| record.stage != Stage::Obsolete);
+        wait_until(&format!("{case}: both know where it is"), async || !waits(A) && !waits(B)).await;
     }
 }
 
@@ -444,14 +450,14 @@ async fn move_both(pair: &Pair, from: NodeId, to: NodeId) {
         tickets.push(ticket);
     }
     let with: BTreeSet<Ticket> = tickets.iter().cloned().collect();
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for (volume, ticket) in BOTH.iter().zip(&tickets) {
-        told.extend(destination.receive_volume(volume, from, (ticket.clone(), with.clone())).await);
+        reported.extend(destination.receive_volume(volume, from, (ticket.clone(), with.clone())).await);
     }
     for ticket in &tickets {
         let _ = destination.finish(ticket);
     }
-    for progress in &mut told {
+    for progress in &mut reported {
         // A node that crashed reports no end of the move, so this does not wait for long.
         let _ = tokio::time::timeout(Duration::from_millis(100), progress.wait_for(MoveProgress::is_over)).await;
     }
@@ -459,17 +465,17 @@ async fn move_both(pair: &Pair, from: NodeId, to: NodeId) {
 
 /// Starts both nodes again. Returns the one that has the volumes, as soon as the nodes agree on that.
 async fn settled(pair: &Arc<Pair>, case: &str) -> NodeId {
-    pair.dies.lock().take();
+    pair.crash_at.lock().take();
     (0..2).for_each(|node| pair.kill(node));
     let is_gone = |killed: &Weak<Moves>| killed.strong_count() == 0;
-    until("nothing of the dead daemons goes on", async || pair.killed.lock().iter().all(is_gone)).await;
+    wait_until("nothing of the dead daemons goes on", async || pair.killed.lock().iter().all(is_gone)).await;
     for node in 0..2 {
         pair.start(node);
         drop(Moves::watch(pair.on([A, B][node]).as_ref(), Reported::new()));
     }
     let both: BTreeSet<String> = BOTH.map(str::to_owned).into();
-    let waits = |node| pair.on(node).unwrap().lock().records.values().any(|record| record.stage != Stage::Gone);
-    until(case, async || !waits(A) && !waits(B)).await;
+    let waits = |node| pair.on(node).unwrap().lock().records.values().any(|record| record.stage != Stage::Obsolete);
+    wait_until(case, async || !waits(A) && !waits(B)).await;
     let on_a = pair.lists(A).await;
     let on_b = pair.lists(B).await;
     assert!(on_a.is_disjoint(&on_b) && (on_a == both || on_b == both), "{case}: {on_a:?} and {on_b:?}");
@@ -488,7 +494,7 @@ async fn volumes_of_the_same_tasks_arrive_together_or_not_at_all() {
             fs::create_dir_all(pair.path(A, volume)).unwrap();
             fs::write(pair.path(A, volume).join("rows"), volume).unwrap();
         }
-        *pair.dies.lock() = Some((after, number));
+        *pair.crash_at.lock() = Some((after, number));
         move_both(&pair, A, B).await;
         let holder = settled(&pair, &case).await;
         *(if holder == A { &mut stayed } else { &mut moved }) += 1;
@@ -513,7 +519,7 @@ async fn a_task_finds_all_that_the_one_before_it_wrote() {
             let case = format!("seed {seed}, step {step}");
             let both: BTreeSet<String> = BOTH.map(str::to_owned).into();
             let moves = pair.on(holder).unwrap();
-            until(&case, async || moves.admit(both.clone()).await.is_ok()).await;
+            wait_until(&case, async || moves.admit(both.clone()).await.is_ok()).await;
             let admitted = moves.admit(both).await.unwrap_or_else(|_| panic!("{case}: it was admitted just now"));
             for volume in BOTH {
                 let rows = pair.path(holder, volume).join("rows");
@@ -522,7 +528,7 @@ async fn a_task_finds_all_that_the_one_before_it_wrote() {
             }
             written = format!("{written}{step}");
             // The ended container goes on to refer to the volumes, so they remain when they have moved.
-            *pair.shelves[usize::from(holder == B)].users.lock() = vec![VolumeUser {
+            *pair.drivers[usize::from(holder == B)].users.lock() = vec![VolumeUser {
                 container: "c1".to_owned(),
                 task: Some(TaskId(1)),
                 name: "db.1".to_owned(),
@@ -530,8 +536,8 @@ async fn a_task_finds_all_that_the_one_before_it_wrote() {
                 volumes: BOTH.map(str::to_owned).into(),
             }];
             drop((admitted, moves));
-            let crash = pair.asked.load(Ordering::SeqCst) + random.random_range(0..24);
-            *pair.dies.lock() = Some((crash, random.random_range(0..2)));
+            let crash = pair.messages.load(Ordering::SeqCst) + random.random_range(0..24);
+            *pair.crash_at.lock() = Some((crash, random.random_range(0..2)));
             move_both(&pair, holder, if holder == A { B } else { A }).await;
             holder = settled(&pair, &case).await;
         }
@@ -543,21 +549,21 @@ async fn a_late_cleaner_leaves_the_files_of_a_task_alone() {
     let pair = Pair::running();
     write(&pair, "one");
     use_volume(&pair, Some(TaskId(1)));
-    pair.shelves[0].users.lock()[0].has_ended = true;
+    pair.drivers[0].users.lock()[0].has_ended = true;
     let from = pair.on(A).unwrap();
     let to = pair.on(B).unwrap();
-    let _told = Moves::watch(Some(&from), Reported::new());
+    let _reported = Moves::watch(Some(&from), Reported::new());
     let ticket = from.offer("db", B).await.unwrap();
-    let mut progress = to.receive_volume("db", A, alone(&ticket)).await.unwrap();
+    let mut progress = to.receive_volume("db", A, single_ticket(&ticket)).await.unwrap();
     to.finish(&ticket).unwrap();
     progress.wait_for(MoveProgress::is_over).await.unwrap();
-    until("the volume is emptied, and remains", async || from.lock().emptied.contains_key(&ticket)).await;
+    wait_until("the volume is emptied, and remains", async || from.lock().emptied.contains_key(&ticket)).await;
 
     // The cleaner looks again, and its driver takes its time. Meanwhile a task begins with a new volume of that name.
-    let slow = pair.shelves[0].is_slow.lock().await;
-    let before = pair.shelves[0].requests.load(Ordering::SeqCst);
+    let slow = pair.drivers[0].is_slow.lock().await;
+    let before = pair.drivers[0].requests.load(Ordering::SeqCst);
     from.look_again();
-    until("both listings wait", async || pair.shelves[0].requests.load(Ordering::SeqCst) >= before + 2).await;
+    wait_until("both listings wait", async || pair.drivers[0].requests.load(Ordering::SeqCst) >= before + 2).await;
     let begins = async {
         let admitted = from.admit(["db".to_owned()].into()).await.unwrap_or_else(|_| panic!("the volume is free"));
         write(&pair, "two");
@@ -570,21 +576,21 @@ async fn a_late_cleaner_leaves_the_files_of_a_task_alone() {
         std::task::Poll::Ready(admitted) => admitted,
         std::task::Poll::Pending => begins.await,
     };
-    let before = pair.shelves[0].requests.load(Ordering::SeqCst);
+    let before = pair.drivers[0].requests.load(Ordering::SeqCst);
     from.look_again();
-    until("the cleaner is done", async || pair.shelves[0].requests.load(Ordering::SeqCst) > before).await;
+    wait_until("the cleaner is done", async || pair.drivers[0].requests.load(Ordering::SeqCst) > before).await;
     drop(from.clearing.lock().await);
     assert_eq!(read(&pair, A), "two");
 }
 
 /// Returns the names of all volumes on the first node, with those that are hidden.
-fn kept(pair: &Pair) -> Vec<String> {
-    let entries = fs::read_dir(pair.shelves[0].directory.path()).unwrap().map(|entry| entry.unwrap().file_name());
+fn all_volumes(pair: &Pair) -> Vec<String> {
+    let entries = fs::read_dir(pair.drivers[0].directory.path()).unwrap().map(|entry| entry.unwrap().file_name());
     entries.map(|name| name.into_string().unwrap()).filter(|name| name != DIRECTORY).collect()
 }
 
 async fn read_archive(archive: Files) -> String {
-    let archive = archive.map(|piece| piece.unwrap()).collect::<Vec<_>>().await.concat();
+    let archive = archive.map(|chunk| chunk.unwrap()).collect::<Vec<_>>().await.concat();
     let mut archive = tar::Archive::new(&archive[..]);
     let mut rows =
         archive.entries().unwrap().map(|entry| entry.unwrap()).find(|entry| entry.path().unwrap().ends_with("rows"));
@@ -597,22 +603,22 @@ async fn a_backup_stops_the_volumes_tasks_for_the_last_changes_only() {
     write(&pair, "one");
     use_volume(&pair, Some(TaskId(1)));
     let moves = pair.on(A).unwrap();
-    let told = Moves::watch(Some(&moves), Reported::new());
+    let reported = Moves::watch(Some(&moves), Reported::new());
     let mut progress = moves.copy("db").await.unwrap();
     progress.wait_for(|progress| progress.stage == "waiting").await.unwrap();
-    until("the managers are told to end its tasks", async || told.borrow().get("db") == Some(&Some(A))).await;
+    wait_until("the managers are told to end its tasks", async || reported.borrow().get("db") == Some(&Some(A))).await;
     let next = moves.admit(["db".to_owned()].into());
     tokio::pin!(next);
     assert!(futures::poll!(&mut next).is_pending(), "a new task would change the files");
     write(&pair, "one and two");
-    pair.shelves[0].users.lock()[0].has_ended = true;
+    pair.drivers[0].users.lock()[0].has_ended = true;
     let copy = progress.wait_for(MoveProgress::is_over).await.unwrap().copy.clone();
     assert!(next.await.is_ok(), "tasks begin before the archive is read");
-    until("the managers are told that they may", async || told.borrow().get("db") == Some(&None)).await;
+    wait_until("the managers are told that they may", async || reported.borrow().get("db") == Some(&None)).await;
     write(&pair, "three");
     assert_eq!(read_archive(moves.archive(&copy).await.unwrap()).await, "one and two");
     assert_eq!(read_archive(moves.archive("db").await.unwrap()).await, "three", "the volume itself is read in place");
-    until("the copy is removed", async || kept(&pair) == ["db"]).await;
+    wait_until("the copy is removed", async || all_volumes(&pair) == ["db"]).await;
     assert!(moves.archive(&copy).await.is_err());
 }
 
@@ -623,30 +629,30 @@ async fn no_copy_outlives_its_backup() {
         write(&pair, &"one".repeat(1 << 20));
         use_volume(&pair, Some(TaskId(1)));
         let moves = pair.on(A).unwrap();
-        let mut told = Moves::watch(Some(&moves), Reported::new());
+        let mut reported = Moves::watch(Some(&moves), Reported::new());
         let mut progress = moves.copy("db").await.unwrap();
         progress.wait_for(|progress| progress.stage == "waiting").await.unwrap();
-        assert_eq!(kept(&pair).len(), 2);
+        assert_eq!(all_volumes(&pair).len(), 2);
         match end {
             "the client goes while containers end" => drop(progress),
             "the daemon restarts" => {
                 pair.kill(0);
                 pair.start(0);
-                told = Moves::watch(pair.on(A).as_ref(), Reported::new());
+                reported = Moves::watch(pair.on(A).as_ref(), Reported::new());
             }
             _ => {
-                pair.shelves[0].users.lock().clear();
+                pair.drivers[0].users.lock().clear();
                 let copy = progress.wait_for(MoveProgress::is_over).await.unwrap().copy.clone();
                 moves.archive(&copy).await.unwrap().next().await.unwrap().unwrap();
             }
         }
-        until(end, async || kept(&pair) == ["db"]).await;
-        until("its tasks may begin again", async || told.borrow().get("db") == Some(&None)).await;
+        wait_until(end, async || all_volumes(&pair) == ["db"]).await;
+        wait_until("its tasks may begin again", async || reported.borrow().get("db") == Some(&None)).await;
     }
 }
 
 #[tokio::test]
-async fn a_backup_does_not_wait_for_containers_that_nobody_will_end() {
+async fn a_backup_refuses_a_volume_that_a_standalone_container_uses() {
     let pair = Pair::running();
     write(&pair, "one");
     use_volume(&pair, None);
@@ -658,8 +664,8 @@ async fn a_backup_does_not_wait_for_containers_that_nobody_will_end() {
 async fn a_copy_that_filled_the_disk_is_removed() {
     let pair = Pair::running();
     let moves = pair.on(A).unwrap();
-    let _told = Moves::watch(Some(&moves), Reported::new());
-    let records = pair.shelves[0].directory.path().join(DIRECTORY);
+    let _reported = Moves::watch(Some(&moves), Reported::new());
+    let records = pair.drivers[0].directory.path().join(DIRECTORY);
     let filling = stream::once(async move {
         // No record can be written any more, as on a full disk.
         for entry in fs::read_dir(&records)? {
@@ -670,8 +676,8 @@ async fn a_copy_that_filled_the_disk_is_removed() {
     assert!(moves.restore("db", filling.boxed()).await.is_err());
     let refused = moves.restore("db", stream::iter([Ok(Bytes::new())]).boxed()).await.unwrap_err().to_string();
     assert!(refused.contains("the archive is empty"), "{refused}");
-    until("its files are removed", async || kept(&pair).is_empty()).await;
-    until("another may come", async || moves.lock().records.is_empty()).await;
+    wait_until("its files are removed", async || all_volumes(&pair).is_empty()).await;
+    wait_until("another may come", async || moves.lock().records.is_empty()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -679,7 +685,7 @@ async fn other_tasks_run_while_a_record_waits_for_the_disk() {
     let writing = tokio::spawn(async {
         let (sender, receiver) = std::sync::mpsc::channel();
         tokio::spawn(async move { sender.send(()) });
-        wait_for_disk(|| receiver.recv_timeout(Duration::from_secs(30)))
+        block_in_place(|| receiver.recv_timeout(Duration::from_secs(30)))
     });
     assert_eq!(writing.await.unwrap(), Ok(()));
 }

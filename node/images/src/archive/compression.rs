@@ -16,7 +16,7 @@ const BUFFER_BYTES: usize = 256 * 1024;
 
 /// A form of compression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Form {
+pub enum Format {
     Plain,
     Gzip,
     Bzip2,
@@ -24,12 +24,12 @@ pub enum Form {
     Zstd,
 }
 
-impl Form {
+impl Format {
     /// Number of bytes by which a form is told.
     const MAGIC_BYTES: u64 = 10;
 
-    fn detect(begin: &[u8]) -> Self {
-        match begin {
+    fn detect(magic: &[u8]) -> Self {
+        match magic {
             [0x1f, 0x8b, 8, ..] => Self::Gzip,
             // The first name of a plain archive may begin with `BZh`, too.
             [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, 0x59, 0x26, 0x53, 0x59, ..]
@@ -43,23 +43,23 @@ impl Form {
 }
 
 /// Returns a form of compression, and what it holds.
-pub fn decompress<'a>(mut from: impl Read + 'a) -> io::Result<(Form, Box<dyn Read + 'a>)> {
-    let mut begin = Vec::new();
-    from.by_ref().take(Form::MAGIC_BYTES).read_to_end(&mut begin)?;
-    let form = Form::detect(&begin);
-    let from = BufReader::with_capacity(BUFFER_BYTES, io::Cursor::new(begin).chain(from));
-    let plain: Box<dyn Read + 'a> = match form {
-        Form::Plain => Box::new(from),
-        Form::Gzip => Box::new(MultiGzDecoder::new(from)),
-        Form::Bzip2 => Box::new(MultiBzDecoder::new(from)),
-        Form::Xz => Box::new(XzReader::new_mem_limit(from, true, XZ_KIB_MAX)),
-        Form::Zstd => {
+pub fn decompress<'a>(mut from: impl Read + 'a) -> io::Result<(Format, Box<dyn Read + 'a>)> {
+    let mut magic = Vec::new();
+    from.by_ref().take(Format::MAGIC_BYTES).read_to_end(&mut magic)?;
+    let format = Format::detect(&magic);
+    let from = BufReader::with_capacity(BUFFER_BYTES, io::Cursor::new(magic).chain(from));
+    let plain: Box<dyn Read + 'a> = match format {
+        Format::Plain => Box::new(from),
+        Format::Gzip => Box::new(MultiGzDecoder::new(from)),
+        Format::Bzip2 => Box::new(MultiBzDecoder::new(from)),
+        Format::Xz => Box::new(XzReader::new_mem_limit(from, true, XZ_KIB_MAX)),
+        Format::Zstd => {
             let mut decoder = zstd::Decoder::with_buffer(from)?;
             decoder.window_log_max(WINDOW_LOG_MAX)?;
             Box::new(decoder)
         }
     };
-    Ok((form, plain))
+    Ok((format, plain))
 }
 
 #[cfg(test)]
@@ -76,28 +76,28 @@ mod tests {
     const ZSTD: &str = "28b52ffd045829000073686f616c510d6c18";
     const ZSTD_TO_SKIP: &str = "502a4d1803000000616263";
 
-    fn read(hexadecimal: &str) -> (Form, io::Result<String>) {
+    fn read(hexadecimal: &str) -> (Format, io::Result<String>) {
         let bytes = hex::decode(hexadecimal).unwrap();
-        let (form, mut plain) = decompress(&*bytes).unwrap();
+        let (format, mut plain) = decompress(&*bytes).unwrap();
         let mut text = String::new();
-        (form, plain.read_to_string(&mut text).map(|_| text))
+        (format, plain.read_to_string(&mut text).map(|_| text))
     }
 
     #[test]
     fn the_first_bytes_identify_a_compression() {
-        for (name, bytes, form, want) in [
-            ("xz", XZ.to_owned(), Form::Xz, "shoal"),
-            ("two of xz", XZ.repeat(2), Form::Xz, "shoalshoal"),
-            ("bzip2", BZIP2.to_owned(), Form::Bzip2, "shoal"),
-            ("bzip2 of nothing", BZIP2_OF_NOTHING.to_owned(), Form::Bzip2, ""),
-            ("two of gzip", GZIP.repeat(2), Form::Gzip, "shoalshoal"),
-            ("zstd", ZSTD.to_owned(), Form::Zstd, "shoal"),
-            ("zstd in chunks", format!("{ZSTD_TO_SKIP}{ZSTD}{ZSTD_TO_SKIP}{ZSTD}"), Form::Zstd, "shoalshoal"),
-            ("a file BZhaven", hex::encode("BZhaven"), Form::Plain, "BZhaven"),
-            ("nothing", String::new(), Form::Plain, ""),
+        for (name, bytes, format, want) in [
+            ("xz", XZ.to_owned(), Format::Xz, "shoal"),
+            ("two of xz", XZ.repeat(2), Format::Xz, "shoalshoal"),
+            ("bzip2", BZIP2.to_owned(), Format::Bzip2, "shoal"),
+            ("bzip2 of nothing", BZIP2_OF_NOTHING.to_owned(), Format::Bzip2, ""),
+            ("two of gzip", GZIP.repeat(2), Format::Gzip, "shoalshoal"),
+            ("zstd", ZSTD.to_owned(), Format::Zstd, "shoal"),
+            ("zstd in chunks", format!("{ZSTD_TO_SKIP}{ZSTD}{ZSTD_TO_SKIP}{ZSTD}"), Format::Zstd, "shoalshoal"),
+            ("a file BZhaven", hex::encode("BZhaven"), Format::Plain, "BZhaven"),
+            ("nothing", String::new(), Format::Plain, ""),
         ] {
             let (found, text) = read(&bytes);
-            assert_eq!((found, text.unwrap().as_str()), (form, want), "{name}");
+            assert_eq!((found, text.unwrap().as_str()), (format, want), "{name}");
         }
     }
 

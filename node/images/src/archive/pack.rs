@@ -22,7 +22,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 use tar::{EntryType, Header};
 
-use self::writer::Entries;
+use self::writer::TarWriter;
 
 mod writer;
 
@@ -31,7 +31,7 @@ mod writer;
 pub const LISTING: u8 = b'D';
 
 /// Type of an entry that changes a file. Its content is the file's length in 8 bytes, a byte that is 1 if the file is
-/// new, and pieces as [`read_piece`] reads them. Numbers are little-endian.
+/// new, and pieces as [`read_patch_block`] reads them. Numbers are little-endian.
 pub const PATCH: u8 = b'P';
 
 /// Size in bytes of the blocks by which files are compared.
@@ -42,11 +42,11 @@ const PATCH_BYTES: usize = 4 << 20;
 
 /// Upper bound on the bytes of a file that are read before something is sent. A receiver gives up if nothing arrives
 /// for long, and a large file may have few changes.
-const SILENT_BYTES: u64 = 64 << 20;
+const KEEPALIVE_BYTES: u64 = 64 << 20;
 
 /// Time during which a changed file may change again without a later change time: kernels count in steps of up to
 /// 10 ms.
-const TIME_STEP: Duration = Duration::from_millis(50);
+const CTIME_GRANULARITY: Duration = Duration::from_millis(50);
 
 /// A file in which a container differs from its image.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,11 +66,11 @@ pub enum ChangeKind {
 
 /// The files of a volume that a receiver has after the archives that were sent to it.
 #[derive(Default)]
-pub struct Sent(HashMap<Vec<u8>, Version>);
+pub struct Snapshot(HashMap<Vec<u8>, FileVersion>);
 
 /// A file as it was last sent.
 #[derive(Clone)]
-struct Version {
+struct FileVersion {
     inode: u64,
     /// Change time in seconds and nanoseconds; `None` if it was too recent to tell later changes by it.
     changed: Option<(i64, u64)>,
@@ -85,25 +85,25 @@ pub fn pack(volume: &Path, out: impl Write) -> io::Result<()> {
 
 /// Writes all files of a directory, each with `prefix` before its name.
 pub fn pack_directory(directory: OwnedFd, prefix: Vec<u8>, out: impl Write) -> io::Result<()> {
-    Packer::new(directory, None, Entries::new(out, prefix)).run().map(drop)
+    Packer::new(directory, None, TarWriter::new(out, prefix)).run().map(drop)
 }
 
 /// Writes one entry of a directory, unless it is a directory itself.
 pub fn pack_entry(directory: OwnedFd, name: &[u8], out: impl Write) -> io::Result<()> {
-    let mut packer = Packer::new(directory.try_clone()?, None, Entries::new(out, Vec::new()));
+    let mut packer = Packer::new(directory.try_clone()?, None, TarWriter::new(out, Vec::new()));
     packer.entry(&directory, name, name.to_owned(), &mut Vec::new())?;
     packer.out.finish()
 }
 
-/// Writes the changes since the archives after which a receiver has `sent`. Returns what the receiver has after this
+/// Writes the changes since the archives after which a receiver has `snapshot`. Returns what the receiver has after this
 /// one.
-pub fn pack_changes(volume: &Path, sent: &Sent, out: impl Write) -> io::Result<Sent> {
-    Packer::new(open(volume)?, Some(sent), Entries::new(out, Vec::new())).run()
+pub fn pack_changes(volume: &Path, snapshot: &Snapshot, out: impl Write) -> io::Result<Snapshot> {
+    Packer::new(open(volume)?, Some(snapshot), TarWriter::new(out, Vec::new())).run()
 }
 
 /// Writes changed files of a container as a layer. Source: OCI image specification 1.1, "Whiteouts".
 pub fn pack_layer(root: OwnedFd, changes: &[Change], out: impl Write) -> io::Result<()> {
-    let mut packer = Packer::new(root, None, Entries::new(out, Vec::new()));
+    let mut packer = Packer::new(root, None, TarWriter::new(out, Vec::new()));
     for change in changes {
         match packer.change(change) {
             Err(error) if is_gone(&error) => {}
@@ -125,7 +125,7 @@ fn open(volume: &Path) -> io::Result<OwnedFd> {
 }
 
 /// Reads a piece of a [`PATCH`]: its offset in the file and its bytes. Returns `None` at the end.
-pub fn read_piece(from: &mut impl Read) -> io::Result<Option<(u64, Vec<u8>)>> {
+pub fn read_patch_block(from: &mut impl Read) -> io::Result<Option<(u64, Vec<u8>)>> {
     let mut head = [0; 12];
     if from.read(&mut head[..1])? == 0 {
         return Ok(None);
@@ -144,38 +144,38 @@ pub fn read_piece(from: &mut impl Read) -> io::Result<Option<(u64, Vec<u8>)>> {
 
 struct Packer<'a, W: Write> {
     root: OwnedFd,
-    out: Entries<W>,
+    out: TarWriter<W>,
     /// The files that the receiver has; `None` for archives for users.
-    earlier: Option<&'a Sent>,
-    sent: Sent,
+    base: Option<&'a Snapshot>,
+    snapshot: Snapshot,
     /// The first name of each file that has several, by device and inode.
     links: HashMap<(u64, u64), Vec<u8>>,
 }
 
 impl<'a, W: Write> Packer<'a, W> {
-    fn new(root: OwnedFd, earlier: Option<&'a Sent>, out: Entries<W>) -> Self {
-        Self { root, out, earlier, sent: Sent::default(), links: HashMap::new() }
+    fn new(root: OwnedFd, base: Option<&'a Snapshot>, out: TarWriter<W>) -> Self {
+        Self { root, out, base, snapshot: Snapshot::default(), links: HashMap::new() }
     }
 
-    fn run(mut self) -> io::Result<Sent> {
-        let mut left = vec![Vec::new()];
-        while let Some(path) = left.pop() {
-            match self.directory(&path, &mut left) {
+    fn run(mut self) -> io::Result<Snapshot> {
+        let mut remaining = vec![Vec::new()];
+        while let Some(path) = remaining.pop() {
+            match self.directory(&path, &mut remaining) {
                 // The directory was removed or replaced since it was listed. The volume itself has to exist.
                 Err(error) if !path.is_empty() && is_gone(&error) => {}
                 other => other?,
             }
         }
         self.out.finish()?;
-        Ok(self.sent)
+        Ok(self.snapshot)
     }
 
-    fn directory(&mut self, path: &[u8], left: &mut Vec<Vec<u8>>) -> io::Result<()> {
+    fn directory(&mut self, path: &[u8], remaining: &mut Vec<Vec<u8>>) -> io::Result<()> {
         let directory = open_beneath(&self.root, path)?;
         let mut names = Vec::new();
         // Those of the kernel are no files, and reading some has effects.
-        let is_kernels = matches!(fstatfs(&directory)?.f_type, PROC_SUPER_MAGIC | libc::SYSFS_MAGIC);
-        for entry in Dir::read_from(&directory)?.take_while(|_| !is_kernels) {
+        let is_pseudo_fs = matches!(fstatfs(&directory)?.f_type, PROC_SUPER_MAGIC | libc::SYSFS_MAGIC);
+        for entry in Dir::read_from(&directory)?.take_while(|_| !is_pseudo_fs) {
             let name = entry?.file_name().to_bytes().to_vec();
             if !matches!(&*name, b"." | b"..") {
                 names.push(name);
@@ -184,7 +184,7 @@ impl<'a, W: Write> Packer<'a, W> {
         names.sort();
         let status = fstat(&directory)?;
         let listing = names.join(&0);
-        let (kind, content) = match self.earlier {
+        let (kind, content) = match self.base {
             Some(_) => (EntryType::new(LISTING), &*listing),
             None => (EntryType::Directory, &[][..]),
         };
@@ -192,7 +192,7 @@ impl<'a, W: Write> Packer<'a, W> {
         self.out.directory(header(&status, kind, content.len() as u64), path, content)?;
         for name in names {
             let inner = if path.is_empty() { name.clone() } else { [path, &name].join(&b'/') };
-            match self.entry(&directory, &name, inner, left) {
+            match self.entry(&directory, &name, inner, remaining) {
                 Err(error) if is_gone(&error) => {}
                 other => other?,
             }
@@ -219,11 +219,17 @@ impl<'a, W: Write> Packer<'a, W> {
         Ok(())
     }
 
-    fn entry(&mut self, directory: &OwnedFd, name: &[u8], path: Vec<u8>, left: &mut Vec<Vec<u8>>) -> io::Result<()> {
+    fn entry(
+        &mut self,
+        directory: &OwnedFd,
+        name: &[u8],
+        path: Vec<u8>,
+        remaining: &mut Vec<Vec<u8>>,
+    ) -> io::Result<()> {
         let status = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
         let kind = match FileType::from_raw_mode(status.st_mode) {
             FileType::Directory => {
-                left.push(path);
+                remaining.push(path);
                 return Ok(());
             }
             FileType::RegularFile => return self.file(directory, name, path),
@@ -246,7 +252,7 @@ impl<'a, W: Write> Packer<'a, W> {
     fn file(&mut self, directory: &OwnedFd, name: &[u8], path: Vec<u8>) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = openat(directory, name, flags, Mode::empty())?;
-        if self.earlier.is_some() {
+        if self.base.is_some() {
             // A program that writes through a memory mapping changes the file's time only at its first write after a
             // flush. So flush the file now.
             fdatasync(&file)?;
@@ -262,35 +268,35 @@ impl<'a, W: Write> Packer<'a, W> {
             }
             self.links.insert((status.st_dev, status.st_ino), path.clone());
         }
-        let Some(earlier) = self.earlier else {
+        let Some(base) = self.base else {
             self.attributes(&status, Some(&file))?;
             let size = status.st_size.cast_unsigned();
-            let content = Whole { file: File::from(file), offset: 0, size };
+            let content = FixedSizeReader { file: File::from(file), offset: 0, size };
             return self.out.file(header(&status, EntryType::Regular, size), &path, content);
         };
         // A file with several names is sent whole: it may have changed by another name, or this name may belong to
         // another file now.
-        let earlier = earlier.0.get(&path).filter(|_| !has_links);
+        let base = base.0.get(&path).filter(|_| !has_links);
         let changed = Some((status.st_ctime, status.st_ctime_nsec));
-        let version = match earlier {
+        let version = match base {
             Some(version) if version.inode == status.st_ino && version.changed == changed => version.clone(),
-            _ => Version {
+            _ => FileVersion {
                 inode: status.st_ino,
                 changed: changed.filter(|_| is_settled(&status)),
-                blocks: self.patch(&status, file, &path, earlier)?.into(),
+                blocks: self.patch(&status, file, &path, base)?.into(),
             },
         };
-        self.sent.0.insert(path, version);
+        self.snapshot.0.insert(path, version);
         Ok(())
     }
 
     /// Sends the blocks of a file that differ from the receiver's. Blocks that the receiver lacks are zero there.
     /// Returns the hashes of all blocks.
-    fn patch(&mut self, status: &Stat, file: OwnedFd, path: &[u8], earlier: Option<&Version>) -> io::Result<Vec<u64>> {
+    fn patch(&mut self, status: &Stat, file: OwnedFd, path: &[u8], base: Option<&FileVersion>) -> io::Result<Vec<u64>> {
         let size = status.st_size.cast_unsigned();
         let head = |is_new: bool| [&size.to_le_bytes()[..], &[u8::from(is_new)]].concat();
-        let mut reader = Whole { file: File::from(file), offset: 0, size };
-        let mut patch = head(earlier.is_none());
+        let mut reader = FixedSizeReader { file: File::from(file), offset: 0, size };
+        let mut patch = head(base.is_none());
         let mut hashes = Vec::new();
         let mut block = vec![0; BLOCK_BYTES];
         let mut reported = 0;
@@ -301,14 +307,14 @@ impl<'a, W: Write> Packer<'a, W> {
                 break;
             }
             let block = &block[..length];
-            let known = earlier.and_then(|version| version.blocks.get(hashes.len()).copied());
+            let known = base.and_then(|version| version.blocks.get(hashes.len()).copied());
             let hash = hash(block);
             hashes.push(hash);
             if !known.map_or_else(|| block.iter().all(|byte| *byte == 0), |known| known == hash) {
                 let length = u32::try_from(length).map_err(io::Error::other)?;
                 patch.extend([&offset.to_le_bytes()[..], &length.to_le_bytes(), block].concat());
             }
-            if patch.len() > PATCH_BYTES || reader.offset - reported >= SILENT_BYTES {
+            if patch.len() > PATCH_BYTES || reader.offset - reported >= KEEPALIVE_BYTES {
                 self.send_patch(status, &reader.file, path, &patch)?;
                 self.out.flush()?;
                 (patch, reported) = (head(false), reader.offset);
@@ -329,8 +335,8 @@ impl<'a, W: Write> Packer<'a, W> {
         let time = format!("{}.{:09}", status.st_mtime, status.st_mtime_nsec);
         let mut extensions = vec![("mtime".to_owned(), time.into_bytes())];
         if let Some(file) = file {
-            for name in attribute_names(file)? {
-                let mut value = vec![0; VALUE_BYTES_MAX];
+            for name in xattr_names(file)? {
+                let mut value = vec![0; XATTR_BYTES_MAX];
                 match fgetxattr(file, name.as_str(), &mut value[..]) {
                     Ok(length) => value.truncate(length),
                     Err(Errno::NODATA) => continue, // removed since it was listed
@@ -345,11 +351,11 @@ impl<'a, W: Write> Packer<'a, W> {
 
 /// Upper bound in bytes on one extended attribute, and on the names of all that a file has. Source: Linux,
 /// `XATTR_SIZE_MAX` and `XATTR_LIST_MAX`.
-const VALUE_BYTES_MAX: usize = 64 * 1024;
+const XATTR_BYTES_MAX: usize = 64 * 1024;
 
 /// Lists a file's extended attributes, except the SELinux label, which each node sets by its own rules.
-fn attribute_names(file: impl AsFd) -> io::Result<Vec<String>> {
-    let mut names = vec![0; VALUE_BYTES_MAX];
+fn xattr_names(file: impl AsFd) -> io::Result<Vec<String>> {
+    let mut names = vec![0; XATTR_BYTES_MAX];
     let length = match flistxattr(file, &mut names[..]) {
         Ok(length) => length,
         Err(Errno::NOTSUP) => 0,
@@ -381,7 +387,7 @@ fn hash(block: &[u8]) -> u64 {
 fn is_settled(status: &Stat) -> bool {
     let changed =
         Duration::new(u64::try_from(status.st_ctime).unwrap_or(0), u32::try_from(status.st_ctime_nsec).unwrap_or(0));
-    UNIX_EPOCH.elapsed().is_ok_and(|now| changed + TIME_STEP < now)
+    UNIX_EPOCH.elapsed().is_ok_and(|now| changed + CTIME_GRANULARITY < now)
 }
 
 /// Returns true if an error means that a name no longer exists, or names something else now.
@@ -391,17 +397,17 @@ pub fn is_gone(error: &io::Error) -> bool {
 }
 
 /// A file of the size that was announced. If the file shrinks meanwhile, zeros fill the rest.
-struct Whole {
+struct FixedSizeReader {
     file: File,
     offset: u64,
     size: u64,
 }
 
-impl Read for Whole {
+impl Read for FixedSizeReader {
     /// Fills the buffer unless the end is reached.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let left = usize::try_from(self.size - self.offset).unwrap_or(usize::MAX);
-        let wanted = buffer.len().min(left);
+        let remaining = usize::try_from(self.size - self.offset).unwrap_or(usize::MAX);
+        let wanted = buffer.len().min(remaining);
         let mut filled = 0;
         while filled < wanted {
             match self.file.read_at(&mut buffer[filled..wanted], self.offset + filled as u64) {

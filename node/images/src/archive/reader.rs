@@ -12,8 +12,8 @@ use tar::{EntryType, Header};
 mod pax;
 mod sparse;
 
-pub use self::pax::Records;
-use sparse::{Map, Part};
+pub use self::pax::PaxRecords;
+use sparse::{Part, SparseMap};
 
 /// Upper bound on the headers of one entry in bytes; archives with more are refused. Source: Go, `archive/tar`,
 /// `maxSpecialFileSize`, which is Docker's limit for each of them.
@@ -29,9 +29,9 @@ pub fn read_entries<R: Read + Seek, E>(
     failed: impl Fn(io::Error) -> E,
     mut visit: impl FnMut(&mut Entry<'_, R>) -> Result<(), E>,
 ) -> Result<(), E> {
-    let mut source = Source { inner: archive, position: 0, room: 0 };
+    let mut source = Source { inner: archive, position: 0, budget: 0 };
     loop {
-        source.room = HEADER_BYTES_MAX + FRAME_BYTES_MAX;
+        source.budget = HEADER_BYTES_MAX + FRAME_BYTES_MAX;
         let Some(mut entry) = next_entry(&mut source).map_err(&failed)? else { return Ok(()) };
         visit(&mut entry)?;
         entry.skip_rest().map_err(&failed)?;
@@ -45,13 +45,13 @@ pub struct Entry<'a, R> {
     kind: EntryType,
     path: Vec<u8>,
     link: Vec<u8>,
-    records: Records,
+    records: PaxRecords,
     /// Bytes of the content that are still to be read from the archive.
-    left: u64,
+    remaining: u64,
     /// Bytes after the content, up to the next block.
     padding: u64,
     /// Where the content belongs, if the file is sparse.
-    map: Option<Map>,
+    map: Option<SparseMap>,
 }
 
 impl<R> Entry<'_, R> {
@@ -74,13 +74,13 @@ impl<R> Entry<'_, R> {
         &self.link
     }
 
-    pub fn records(&self) -> &Records {
+    pub fn records(&self) -> &PaxRecords {
         &self.records
     }
 
     /// Returns the length of the content in bytes that is not read yet.
     pub fn size(&self) -> u64 {
-        self.map.as_ref().map_or(self.left, Map::left)
+        self.map.as_ref().map_or(self.remaining, SparseMap::remaining)
     }
 
     /// Returns where in the archive the content goes on; `None` for a sparse file, whose content is not in one piece.
@@ -91,7 +91,7 @@ impl<R> Entry<'_, R> {
 
 impl<R: Read + Seek> Entry<'_, R> {
     fn skip_rest(&mut self) -> io::Result<()> {
-        self.source.skip(self.left)?;
+        self.source.skip(self.remaining)?;
         // Docker's reader takes an archive that ends without the padding of its last entry.
         io::copy(&mut self.source.by_ref().take(self.padding), &mut io::sink()).map(drop)
     }
@@ -99,23 +99,23 @@ impl<R: Read + Seek> Entry<'_, R> {
 
 impl<R: Read> Read for Entry<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let part = self.map.as_mut().map_or(Part::Data(self.left), Map::part);
+        let part = self.map.as_mut().map_or(Part::Data(self.remaining), SparseMap::part);
         let (Part::Data(length) | Part::Hole(length)) = part;
-        let room = buffer.len().min(usize::try_from(length).unwrap_or(usize::MAX));
-        let buffer = &mut buffer[..room];
+        let budget = buffer.len().min(usize::try_from(length).unwrap_or(usize::MAX));
+        let buffer = &mut buffer[..budget];
         // A decoder of zstd fails if it is asked for nothing again and again.
-        if room == 0 {
+        if budget == 0 {
             return Ok(0);
         }
         let count = if matches!(part, Part::Hole(_)) {
             buffer.fill(0);
-            room
+            budget
         } else {
             let count = self.source.read(buffer)?;
             if count == 0 {
-                return Err(cut_short());
+                return Err(truncated());
             }
-            self.left -= count as u64;
+            self.remaining -= count as u64;
             count
         };
         if let Some(map) = &mut self.map {
@@ -134,21 +134,21 @@ fn next_entry<R: Read + Seek>(source: &mut Source<R>) -> io::Result<Option<Entry
         let mut header = Header::new_old();
         if !source.header(header.as_mut_bytes())? || header.as_bytes().iter().all(|byte| *byte == 0) {
             let is_announced = long_path.is_some() || long_link.is_some() || records.is_some();
-            return if is_announced { Err(cut_short()) } else { Ok(None) };
+            return if is_announced { Err(truncated()) } else { Ok(None) };
         }
-        check_sum(&header)?;
+        verify_checksum(&header)?;
         match header.entry_type() {
-            EntryType::GNULongName => long_path = Some(text(source.extension(&header)?)),
-            EntryType::GNULongLink => long_link = Some(text(source.extension(&header)?)),
-            EntryType::XHeader => records = Some(Records::parse(source.extension(&header)?)?),
+            EntryType::GNULongName => long_path = Some(until_nul(source.extension(&header)?)),
+            EntryType::GNULongLink => long_link = Some(until_nul(source.extension(&header)?)),
+            EntryType::XHeader => records = Some(PaxRecords::parse(source.extension(&header)?)?),
             // Docker ignores records for all entries.
-            EntryType::XGlobalHeader => source.skip(whole_blocks(header.entry_size()?)?)?,
+            EntryType::XGlobalHeader => source.skip(padded_size(header.entry_size()?)?)?,
             _ => {
                 let records = records.unwrap_or_default();
-                let of_record = |key: &[u8]| records.get(key).map(<[u8]>::to_vec);
-                let path = long_path.or_else(|| of_record(b"path"));
+                let from_record = |key: &[u8]| records.get(key).map(<[u8]>::to_vec);
+                let path = long_path.or_else(|| from_record(b"path"));
                 let path = path.unwrap_or_else(|| header.path_bytes().into_owned());
-                let link = long_link.or_else(|| of_record(b"linkpath"));
+                let link = long_link.or_else(|| from_record(b"linkpath"));
                 let link = link.or_else(|| header.link_name_bytes().map(Into::into)).unwrap_or_default();
                 return Entry::new(source, header, path, link, records).map(Some);
             }
@@ -162,27 +162,27 @@ impl<'a, R: Read> Entry<'a, R> {
         header: Header,
         mut path: Vec<u8>,
         link: Vec<u8>,
-        records: Records,
+        records: PaxRecords,
     ) -> io::Result<Self> {
         // Before there was a type for directories, they were told by their names.
         let is_old_directory = header.as_old().linkflag == [0] && path.ends_with(b"/");
         let kind = if is_old_directory { EntryType::Directory } else { header.entry_type() };
-        let mut left = match kind {
+        let mut remaining = match kind {
             // They have no content, whatever size the header names.
             EntryType::Link | EntryType::Symlink | EntryType::Directory => 0,
             EntryType::Char | EntryType::Block | EntryType::Fifo => 0,
             _ => records.number(b"size")?.map_or_else(|| header.entry_size(), Ok)?,
         };
-        let padding = whole_blocks(left)? - left;
+        let padding = padded_size(remaining)? - remaining;
         let map = match kind {
-            EntryType::GNUSparse => Some(Map::of_header(&header, source, left)?),
-            EntryType::Regular => Map::of_records(&records, source, &mut left)?,
+            EntryType::GNUSparse => Some(SparseMap::from_header(&header, source, remaining)?),
+            EntryType::Regular => SparseMap::from_records(&records, source, &mut remaining)?,
             _ => None,
         };
         if let Some(name) = records.get(b"GNU.sparse.name").filter(|_| map.is_some()) {
             path = name.to_vec();
         }
-        Ok(Self { source, header, kind, path, link, records, left, padding, map })
+        Ok(Self { source, header, kind, path, link, records, remaining, padding, map })
     }
 }
 
@@ -192,18 +192,18 @@ struct Source<R> {
     /// Number of bytes before the next one that is read.
     position: u64,
     /// Bytes that the headers of the present entry may still take.
-    room: u64,
+    budget: u64,
 }
 
 impl<R: Read> Source<R> {
     /// Reads a block that belongs to the headers. Returns false if the archive ends before it.
     fn header(&mut self, block: &mut [u8; BLOCK_BYTES as usize]) -> io::Result<bool> {
-        self.use_room(BLOCK_BYTES)?;
+        self.spend_header_budget(BLOCK_BYTES)?;
         let mut filled = 0;
         while filled < block.len() {
             match self.read(&mut block[filled..])? {
                 0 if filled == 0 => return Ok(false),
-                0 => return Err(cut_short()),
+                0 => return Err(truncated()),
                 count => filled += count,
             }
         }
@@ -213,17 +213,17 @@ impl<R: Read> Source<R> {
     /// Reads the content of an entry that describes the next one.
     fn extension(&mut self, header: &Header) -> io::Result<Vec<u8>> {
         let bytes = header.entry_size()?;
-        self.use_room(bytes)?;
+        self.spend_header_budget(bytes)?;
         let mut content = Vec::new();
         self.by_ref().take(bytes).read_to_end(&mut content)?;
         let padding = bytes.next_multiple_of(BLOCK_BYTES) - bytes;
         let skipped = io::copy(&mut self.by_ref().take(padding), &mut io::sink())?;
-        if content.len() as u64 + skipped < bytes + padding { Err(cut_short()) } else { Ok(content) }
+        if content.len() as u64 + skipped < bytes + padding { Err(truncated()) } else { Ok(content) }
     }
 
-    fn use_room(&mut self, bytes: u64) -> io::Result<()> {
-        let room = self.room.checked_sub(bytes);
-        self.room = room.ok_or_else(|| io::Error::other("archive/tar: header field too long"))?;
+    fn spend_header_budget(&mut self, bytes: u64) -> io::Result<()> {
+        let budget = self.budget.checked_sub(bytes);
+        self.budget = budget.ok_or_else(|| io::Error::other("archive/tar: header field too long"))?;
         Ok(())
     }
 }
@@ -247,14 +247,14 @@ impl<R: Read> Read for Source<R> {
 }
 
 /// Returns the size of the blocks that an archive uses for some bytes.
-fn whole_blocks(bytes: u64) -> io::Result<u64> {
+fn padded_size(bytes: u64) -> io::Result<u64> {
     bytes.checked_next_multiple_of(BLOCK_BYTES).ok_or_else(|| invalid("the archive has an entry that is too large"))
 }
 
 /// Old programs sum the bytes up as signed numbers.
-fn check_sum(header: &Header) -> io::Result<()> {
+fn verify_checksum(header: &Header) -> io::Result<()> {
     let bytes = header.as_bytes().iter().enumerate();
-    let counted = bytes.map(|(place, byte)| if (148..156).contains(&place) { b' ' } else { *byte });
+    let counted = bytes.map(|(index, byte)| if (148..156).contains(&index) { b' ' } else { *byte });
     let (unsigned, signed) = counted.fold((0i64, 0i64), |(unsigned, signed), byte| {
         (unsigned + i64::from(byte), signed + i64::from(byte.cast_signed()))
     });
@@ -263,7 +263,7 @@ fn check_sum(header: &Header) -> io::Result<()> {
 }
 
 /// Returns what precedes the zero byte that ends a text.
-fn text(mut bytes: Vec<u8>) -> Vec<u8> {
+fn until_nul(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes.truncate(bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len()));
     bytes
 }
@@ -272,24 +272,24 @@ fn invalid(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text.to_owned())
 }
 
-fn cut_short() -> io::Error {
+fn truncated() -> io::Error {
     io::Error::new(io::ErrorKind::UnexpectedEof, "the archive ends within an entry")
 }
 
 /// A stream with forward seeks, for which it reads the skipped bytes.
-pub struct Stream<R> {
+pub struct ForwardSeek<R> {
     inner: R,
     position: u64,
 }
 
-impl<R: Read> Stream<R> {
+impl<R: Read> ForwardSeek<R> {
     /// Wraps a stream from which nothing has been read yet.
     pub fn new(inner: R) -> Self {
         Self { inner, position: 0 }
     }
 }
 
-impl<R: Read> Read for Stream<R> {
+impl<R: Read> Read for ForwardSeek<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
         self.position += count as u64;
@@ -297,12 +297,12 @@ impl<R: Read> Read for Stream<R> {
     }
 }
 
-impl<R: Read> Seek for Stream<R> {
+impl<R: Read> Seek for ForwardSeek<R> {
     fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
         let SeekFrom::Current(distance @ 0..) = position else { return Err(io::ErrorKind::Unsupported.into()) };
         let skipped = io::copy(&mut self.by_ref().take(distance.unsigned_abs()), &mut io::sink())?;
         if skipped < distance.unsigned_abs() {
-            return Err(cut_short());
+            return Err(truncated());
         }
         Ok(self.position)
     }

@@ -10,11 +10,11 @@ use tokio::sync::mpsc;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
 /// Size of the pieces in bytes, and the number of them that wait for a slow receiver.
-const PIECE_BYTES: usize = 256 * 1024;
-const PIECES_MAX: usize = 8;
+const CHUNK_BYTES: usize = 256 * 1024;
+const CHUNKS_MAX: usize = 8;
 
 /// Time without a piece after which a sender counts as gone.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Files as a tar archive.
 pub type Files = BoxStream<'static, io::Result<Bytes>>;
@@ -22,23 +22,23 @@ pub type Files = BoxStream<'static, io::Result<Bytes>>;
 /// Runs `write` on a blocking thread and returns its output as a stream. `write` gets an error once the stream was
 /// dropped.
 pub fn stream_from_writer(write: impl FnOnce(&mut (dyn Write + Send)) -> io::Result<()> + Send + 'static) -> Files {
-    let (pieces, receiver) = mpsc::channel(PIECES_MAX);
+    let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     tokio::task::spawn_blocking(move || {
-        let mut out = io::BufWriter::with_capacity(PIECE_BYTES, Pieces(pieces.clone()));
+        let mut out = io::BufWriter::with_capacity(CHUNK_BYTES, ChannelWriter(sender.clone()));
         if let Err(error) = write(&mut out).and_then(|()| out.flush()) {
-            let _ = pieces.blocking_send(Err(error));
+            let _ = sender.blocking_send(Err(error));
         }
     });
-    let next = |mut receiver: mpsc::Receiver<_>| async move { receiver.recv().await.map(|piece| (piece, receiver)) };
+    let next = |mut receiver: mpsc::Receiver<_>| async move { receiver.recv().await.map(|chunk| (chunk, receiver)) };
     stream::unfold(receiver, next).boxed()
 }
 
-/// Returns a reader for another thread, which fails if nothing arrives for [`SILENCE_MAX`].
+/// Returns a reader for another thread, which fails if nothing arrives for [`IDLE_TIMEOUT`].
 pub fn blocking_reader(files: Files) -> impl Read + Send + use<> {
     let runtime = tokio::runtime::Handle::current();
     let next = |mut files: Files| async move {
-        match tokio::time::timeout(SILENCE_MAX, files.next()).await {
-            Ok(piece) => piece.map(|piece| (piece, files)),
+        match tokio::time::timeout(IDLE_TIMEOUT, files.next()).await {
+            Ok(chunk) => chunk.map(|chunk| (chunk, files)),
             Err(_) => Some((Err(io::ErrorKind::TimedOut.into()), files)),
         }
     };
@@ -46,9 +46,9 @@ pub fn blocking_reader(files: Files) -> impl Read + Send + use<> {
     SyncIoBridge::new_with_handle(StreamReader::new(stream::unfold(files, next).fuse().boxed()), runtime)
 }
 
-struct Pieces(mpsc::Sender<io::Result<Bytes>>);
+struct ChannelWriter(mpsc::Sender<io::Result<Bytes>>);
 
-impl Write for Pieces {
+impl Write for ChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let sent = self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes)));
         sent.map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())

@@ -21,35 +21,35 @@ const BYTES: u8 = 0;
 const FILE: u8 = 1;
 
 /// Writes a recipe while its archive is read.
-pub struct Noting<W: Write> {
+pub struct Recorder<W: Write> {
     out: BufWriter<GzEncoder<W>>,
     /// Number of the archive's next bytes that a file has.
-    in_file: u64,
+    file_bytes_left: u64,
 }
 
-impl<W: Write> Noting<W> {
+impl<W: Write> Recorder<W> {
     pub fn new(out: W) -> Self {
-        Self { out: BufWriter::new(GzEncoder::new(out, Compression::fast())), in_file: 0 }
+        Self { out: BufWriter::new(GzEncoder::new(out, Compression::fast())), file_bytes_left: 0 }
     }
 
     /// Notes that the next bytes of the archive are the content of a file.
     pub fn file(&mut self, path: &[u8], bytes: u64) -> io::Result<()> {
-        self.in_file = bytes;
-        self.step(FILE, bytes, path)
+        self.file_bytes_left = bytes;
+        self.write_segment(FILE, bytes, path)
     }
 
     /// Notes the next bytes of the archive.
     pub fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let skipped = bytes.len().min(usize::try_from(self.in_file).unwrap_or(usize::MAX));
-        self.in_file -= skipped as u64;
-        if skipped == bytes.len() { Ok(()) } else { self.step(BYTES, 0, &bytes[skipped..]) }
+        let skipped = bytes.len().min(usize::try_from(self.file_bytes_left).unwrap_or(usize::MAX));
+        self.file_bytes_left -= skipped as u64;
+        if skipped == bytes.len() { Ok(()) } else { self.write_segment(BYTES, 0, &bytes[skipped..]) }
     }
 
     pub fn finish(self) -> io::Result<()> {
         self.out.into_inner()?.finish().map(drop)
     }
 
-    fn step(&mut self, kind: u8, bytes: u64, text: &[u8]) -> io::Result<()> {
+    fn write_segment(&mut self, kind: u8, bytes: u64, text: &[u8]) -> io::Result<()> {
         let length = u32::try_from(text.len()).map_err(io::Error::other)?;
         [&[kind][..], &bytes.to_le_bytes(), &length.to_le_bytes(), text]
             .iter()
@@ -58,13 +58,13 @@ impl<W: Write> Noting<W> {
 }
 
 /// Passes bytes on, and hashes and counts them.
-pub struct Hashing<W> {
+pub struct HashingWriter<W> {
     inner: W,
     hash: Sha256,
     bytes: u64,
 }
 
-impl<W> Hashing<W> {
+impl<W> HashingWriter<W> {
     pub fn new(inner: W) -> Self {
         Self { inner, hash: Sha256::new(), bytes: 0 }
     }
@@ -75,7 +75,7 @@ impl<W> Hashing<W> {
     }
 }
 
-impl<W: Write> Write for Hashing<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = self.inner.write(bytes)?;
         self.hash.update(&bytes[..count]);
@@ -90,26 +90,26 @@ impl<W: Write> Write for Hashing<W> {
 
 /// Writes the archive of the layer that is unpacked in `tree`. Fails at the end if that has another digest than
 /// `diff_id`: the archive had two files of one name, or somebody has changed the tree.
-pub fn assemble(recipe: impl Read, tree: &Path, diff_id: &str, out: impl Write) -> io::Result<()> {
-    let mut recipe = BufReader::new(GzDecoder::new(recipe));
+pub fn assemble(tar_split: impl Read, tree: &Path, diff_id: &str, out: impl Write) -> io::Result<()> {
+    let mut tar_split = BufReader::new(GzDecoder::new(tar_split));
     let tree = File::open(tree)?;
-    let mut out = Hashing::new(out);
+    let mut out = HashingWriter::new(out);
     let mut kind = [0];
-    while recipe.read(&mut kind)? == 1 {
+    while tar_split.read(&mut kind)? == 1 {
         let mut bytes = [0; 8];
         let mut length = [0; 4];
-        recipe.read_exact(&mut bytes).and_then(|()| recipe.read_exact(&mut length))?;
-        let mut text = recipe.by_ref().take(u32::from_le_bytes(length).into());
+        tar_split.read_exact(&mut bytes).and_then(|()| tar_split.read_exact(&mut length))?;
+        let mut text = tar_split.by_ref().take(u32::from_le_bytes(length).into());
         if kind == [BYTES] {
             io::copy(&mut text, &mut out)?;
             continue;
         }
         let mut path = Vec::new();
         text.read_to_end(&mut path)?;
-        let file = open(&tree, &path).map_err(|_| differs(diff_id))?;
+        let file = open(&tree, &path).map_err(|_| mismatch(diff_id))?;
         io::copy(&mut BufReader::with_capacity(1 << 16, file.take(u64::from_le_bytes(bytes))), &mut out)?;
     }
-    if out.finish().0 == diff_id { Ok(()) } else { Err(differs(diff_id)) }
+    if out.finish().0 == diff_id { Ok(()) } else { Err(mismatch(diff_id)) }
 }
 
 /// Opens a regular file of a layer. Its links lead nowhere else, and none of its devices is opened.
@@ -122,7 +122,7 @@ fn open(tree: &File, path: &[u8]) -> io::Result<File> {
     File::open(format!("/proc/self/fd/{}", handle.as_raw_fd()))
 }
 
-fn differs(diff_id: &str) -> io::Error {
+fn mismatch(diff_id: &str) -> io::Error {
     let text =
         format!("the files of the layer {diff_id} do not give its archive again: copy the image from its source");
     io::Error::new(io::ErrorKind::InvalidData, text)

@@ -21,8 +21,8 @@ use sha2::{Digest, Sha256};
 use tar::EntryType;
 
 use super::pack::{LISTING, PATCH};
-use super::reader::{Entry, Stream, read_entries};
-use super::tar_split::Noting;
+use super::reader::{Entry, ForwardSeek, read_entries};
+use super::tar_split::Recorder;
 use crate::error::ImageError;
 
 mod file;
@@ -31,8 +31,8 @@ mod parents;
 mod special;
 mod whiteout;
 
-use file::COPIED_AT_ONCE;
-use header::{attributes, components, mode, mtime, owner, times};
+use file::COPY_BUFFER_BYTES;
+use header::{components, mode, mtime, owner, times, xattrs};
 use parents::{DIRECTORY, check_kind, remove};
 
 /// Upper bound on the entries of one layer, with the directories that it has no entries for; archives with more are
@@ -57,7 +57,7 @@ pub struct Unpacked {
 
 /// The kind of an archive.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Content {
+enum ArchiveKind {
     /// A layer of an image from any source.
     Layer,
     /// The files of a volume, which may be anything that a container can create.
@@ -77,7 +77,7 @@ pub struct Destination {
     pub keeps_kinds: bool,
 }
 
-impl Content {
+impl ArchiveKind {
     fn noun(self) -> &'static str {
         match self {
             Self::Layer => "layer",
@@ -99,10 +99,10 @@ impl Content {
 /// that changed are replaced, files that are gone are removed. After an error, the directory has some of the files.
 /// With `durably`, all changes are on the disk when this returns.
 pub fn unpack_volume(archive: impl Read, target: &Path, durably: bool) -> Result<(), ImageError> {
-    let mut unpacker = Unpacker::new(Content::Volume, open(target)?, u64::MAX);
+    let mut unpacker = Unpacker::new(ArchiveKind::Volume, open(target)?, u64::MAX);
     unpacker.durably = durably;
-    let mut archive = io::BufReader::with_capacity(COPIED_AT_ONCE, archive);
-    read_entries(Stream::new(&mut archive), ImageError::archive, |entry| unpacker.unpack(entry))?;
+    let mut archive = io::BufReader::with_capacity(COPY_BUFFER_BYTES, archive);
+    read_entries(ForwardSeek::new(&mut archive), ImageError::archive, |entry| unpacker.unpack(entry))?;
     unpacker.set_directory_times().map_err(|error| ImageError::io("failed to unpack volume", error))?;
     // Read to the end: otherwise a sender that waits until everything was read would wait forever.
     io::copy(&mut archive, &mut io::sink()).map(drop).map_err(ImageError::archive)
@@ -110,14 +110,19 @@ pub fn unpack_volume(archive: impl Read, target: &Path, durably: bool) -> Result
 
 /// Unpacks an uncompressed layer into an empty directory, and writes its recipe. After an error, the directory has some
 /// of the files.
-pub fn unpack(archive: impl Read, target: &Path, recipe: impl Write, bytes_max: u64) -> Result<Unpacked, ImageError> {
-    let recipe = RefCell::new(Noting::new(recipe));
-    let not_noted = |error| ImageError::io("failed to store the layer's recipe", error);
-    let mut reader = Measured { inner: archive, hash: Sha256::new(), bytes: 0, bytes_max, recipe: &recipe };
-    let mut unpacker = Unpacker::new(Content::Layer, open(target)?, bytes_max);
-    read_entries(Stream::new(&mut reader), ImageError::archive, |entry| {
-        if let Some(path) = stored_as(entry)? {
-            recipe.borrow_mut().file(&path, entry.size()).map_err(not_noted)?;
+pub fn unpack(
+    archive: impl Read,
+    target: &Path,
+    tar_split: impl Write,
+    bytes_max: u64,
+) -> Result<Unpacked, ImageError> {
+    let tar_split = RefCell::new(Recorder::new(tar_split));
+    let record_failed = |error| ImageError::io("failed to store the layer's recipe", error);
+    let mut reader = LayerReader { inner: archive, hash: Sha256::new(), bytes: 0, bytes_max, tar_split: &tar_split };
+    let mut unpacker = Unpacker::new(ArchiveKind::Layer, open(target)?, bytes_max);
+    read_entries(ForwardSeek::new(&mut reader), ImageError::archive, |entry| {
+        if let Some(path) = content_path(entry)? {
+            tar_split.borrow_mut().file(&path, entry.size()).map_err(record_failed)?;
         }
         unpacker.unpack(entry)
     })?;
@@ -125,24 +130,24 @@ pub fn unpack(archive: impl Read, target: &Path, recipe: impl Write, bytes_max: 
     // The digest covers the padding after the last entry too.
     io::copy(&mut reader, &mut io::sink()).map_err(ImageError::archive)?;
     let unpacked = Unpacked { diff_id: hex::encode(reader.hash.finalize()), bytes: reader.bytes };
-    recipe.into_inner().finish().map(|()| unpacked).map_err(not_noted)
+    tar_split.into_inner().finish().map(|()| unpacked).map_err(record_failed)
 }
 
 /// Returns the path of the file that gets the content of a layer's entry as the archive has it; `None` if none does.
-fn stored_as<R>(entry: &Entry<'_, R>) -> Result<Option<Vec<u8>>, ImageError> {
+fn content_path<R>(entry: &Entry<'_, R>) -> Result<Option<Vec<u8>>, ImageError> {
     if !matches!(entry.kind(), EntryType::Regular | EntryType::Continuous) || entry.position().is_none() {
         return Ok(None);
     }
-    let names = components(entry.path(), Content::Layer)?;
+    let names = components(entry.path(), ArchiveKind::Layer)?;
     let is_file = names.last().is_some_and(|name| !name.starts_with(whiteout::PREFIX));
     Ok((is_file && entry.size() > 0).then(|| names.join(&b'/')))
 }
 
 /// Unpacks files below the root of a container, which may run. After an error, it has some of the files.
 pub fn unpack_copy(archive: impl Read, root: OwnedFd, destination: Destination) -> Result<(), ImageError> {
-    let mut unpacker = Unpacker { destination, ..Unpacker::new(Content::Copy, root, LAYER_BYTES_MAX) };
-    let mut archive = io::BufReader::with_capacity(COPIED_AT_ONCE, archive.take(LAYER_BYTES_MAX));
-    read_entries(Stream::new(&mut archive), ImageError::archive, |entry| unpacker.unpack(entry))?;
+    let mut unpacker = Unpacker { destination, ..Unpacker::new(ArchiveKind::Copy, root, LAYER_BYTES_MAX) };
+    let mut archive = io::BufReader::with_capacity(COPY_BUFFER_BYTES, archive.take(LAYER_BYTES_MAX));
+    read_entries(ForwardSeek::new(&mut archive), ImageError::archive, |entry| unpacker.unpack(entry))?;
     unpacker.set_directory_times().map_err(|error| ImageError::io("failed to unpack archive", error))?;
     io::copy(&mut archive, &mut io::sink()).map(drop).map_err(ImageError::archive)
 }
@@ -153,15 +158,15 @@ fn open(target: &Path) -> Result<OwnedFd, ImageError> {
 }
 
 /// Counts, hashes and notes what it reads, and fails after `bytes_max` bytes, which ends an endless stream.
-struct Measured<'a, R, W: Write> {
+struct LayerReader<'a, R, W: Write> {
     inner: R,
-    recipe: &'a RefCell<Noting<W>>,
+    tar_split: &'a RefCell<Recorder<W>>,
     hash: Sha256,
     bytes: u64,
     bytes_max: u64,
 }
 
-impl<R: Read, W: Write> Read for Measured<'_, R, W> {
+impl<R: Read, W: Write> Read for LayerReader<'_, R, W> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
         self.bytes += count as u64;
@@ -169,13 +174,13 @@ impl<R: Read, W: Write> Read for Measured<'_, R, W> {
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("layer exceeds {} bytes", self.bytes_max)));
         }
         self.hash.update(&buffer[..count]);
-        self.recipe.borrow_mut().bytes(&buffer[..count])?;
+        self.tar_split.borrow_mut().bytes(&buffer[..count])?;
         Ok(count)
     }
 }
 
 struct Unpacker {
-    content: Content,
+    content: ArchiveKind,
     root: OwnedFd,
     destination: Destination,
     /// The directory of the last entry, kept open because archives list the entries of a directory one after another.
@@ -192,7 +197,7 @@ struct Unpacker {
 }
 
 impl Unpacker {
-    fn new(content: Content, root: OwnedFd, bytes_max: u64) -> Self {
+    fn new(content: ArchiveKind, root: OwnedFd, bytes_max: u64) -> Self {
         Self {
             content,
             root,
@@ -208,7 +213,7 @@ impl Unpacker {
     }
 
     /// Returns the names on the way from the target to an entry; none if the entry is the archive's top.
-    fn way_to(&self, path: &[u8]) -> Result<Vec<Vec<u8>>, ImageError> {
+    fn target_components(&self, path: &[u8]) -> Result<Vec<Vec<u8>>, ImageError> {
         let names = components(path, self.content)?;
         if names.is_empty() {
             return Ok(names);
@@ -224,44 +229,44 @@ impl Unpacker {
         self.count_entry()?;
         let kind = entry.kind();
         let is_directory =
-            kind == EntryType::Directory || (self.content == Content::Volume && kind.as_byte() == LISTING);
-        let path = self.way_to(entry.path())?;
+            kind == EntryType::Directory || (self.content == ArchiveKind::Volume && kind.as_byte() == LISTING);
+        let path = self.target_components(entry.path())?;
         let Some((name, parents)) = path.split_last() else {
             // This is the target itself. A volume decides on its attributes; the root of an image always has the same
             // ones.
-            return if is_directory && self.content == Content::Volume { self.finish_root(entry) } else { Ok(()) };
+            return if is_directory && self.content == ArchiveKind::Volume { self.finish_root(entry) } else { Ok(()) };
         };
-        let shown = String::from_utf8_lossy(&path.join(&b'/')).into_owned();
-        let failed = |error: Errno| ImageError::entry(&shown, error);
+        let display_path = String::from_utf8_lossy(&path.join(&b'/')).into_owned();
+        let failed = |error: Errno| ImageError::entry(&display_path, error);
         let parent = self.parent(&parents.join(&b'/'))?;
-        if self.content == Content::Layer && whiteout::unpack(&parent, name).map_err(failed)? {
+        if self.content == ArchiveKind::Layer && whiteout::unpack(&parent, name).map_err(failed)? {
             return Ok(());
         }
         if self.destination.keeps_kinds {
-            check_kind(&parent, name, is_directory, &shown)?;
+            check_kind(&parent, name, is_directory, &display_path)?;
         }
         if is_directory {
-            self.make_directory(&parent, name).map_err(failed)?;
-            self.remember_time(path.join(&b'/'), mtime(entry, self.content))?;
+            self.ensure_directory(&parent, name).map_err(failed)?;
+            self.defer_mtime(path.join(&b'/'), mtime(entry, self.content))?;
             let directory = openat(&parent, name, DIRECTORY, Mode::empty()).map_err(failed)?;
-            return self.finish_directory(entry, &directory, &shown);
+            return self.finish_directory(entry, &directory, &display_path);
         }
         match kind {
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
-                self.make_room(&parent, name).map_err(failed)?;
-                self.write_file(entry, &parent, name, &shown)
+                self.remove_existing(&parent, name).map_err(failed)?;
+                self.write_file(entry, &parent, name, &display_path)
             }
-            other if self.content == Content::Volume && other.as_byte() == PATCH => {
-                self.patch_file(entry, &parent, name, &shown)
+            other if self.content == ArchiveKind::Volume && other.as_byte() == PATCH => {
+                self.patch_file(entry, &parent, name, &display_path)
             }
-            _ => self.make_node(entry, &parent, name, &shown),
+            _ => self.create_special(entry, &parent, name, &display_path),
         }
     }
 
     /// Counts an entry of a layer, or a directory that is made without one.
     fn count_entry(&mut self) -> Result<(), ImageError> {
         self.entries += 1;
-        if self.content != Content::Volume && self.entries > ENTRIES_MAX {
+        if self.content != ArchiveKind::Volume && self.entries > ENTRIES_MAX {
             return Err(ImageError::Invalid(format!("{} has more than {ENTRIES_MAX} entries", self.content.noun())));
         }
         Ok(())
@@ -269,7 +274,7 @@ impl Unpacker {
 
     fn finish_root<R: Read>(&mut self, entry: &mut Entry<'_, R>) -> Result<(), ImageError> {
         let root = openat(&self.root, ".", DIRECTORY, Mode::empty()).map_err(|error| ImageError::entry("/", error))?;
-        self.remember_time(Vec::new(), mtime(entry, self.content))?;
+        self.defer_mtime(Vec::new(), mtime(entry, self.content))?;
         self.finish_directory(entry, &root, "/")
     }
 
@@ -278,13 +283,13 @@ impl Unpacker {
         &self,
         entry: &mut Entry<'_, R>,
         directory: &OwnedFd,
-        shown: &str,
+        display_path: &str,
     ) -> Result<(), ImageError> {
         if entry.kind().as_byte() == LISTING {
             let mut listed = Vec::new();
             entry.take(LISTING_BYTES_MAX).read_to_end(&mut listed).map_err(ImageError::archive)?;
             let listed: BTreeSet<&[u8]> = listed.split(|byte| *byte == 0).collect();
-            let failed = |error: Errno| ImageError::entry(shown, error);
+            let failed = |error: Errno| ImageError::entry(display_path, error);
             for found in Dir::read_from(directory).map_err(failed)? {
                 let found = found.map_err(failed)?;
                 let name = found.file_name().to_bytes();
@@ -293,16 +298,21 @@ impl Unpacker {
                 }
             }
         }
-        self.finish(entry, directory, shown)
+        self.set_metadata(entry, directory, display_path)
     }
 
     /// Sets owner, attributes, mode and time, in Docker's order: changing the owner clears mode bits and capabilities,
     /// and the mode has the last word on what an ACL allows.
-    fn finish<R: Read>(&self, entry: &Entry<'_, R>, file: &OwnedFd, shown: &str) -> Result<(), ImageError> {
-        let failed = |error: Errno| ImageError::entry(shown, error);
+    fn set_metadata<R: Read>(
+        &self,
+        entry: &Entry<'_, R>,
+        file: &OwnedFd,
+        display_path: &str,
+    ) -> Result<(), ImageError> {
+        let failed = |error: Errno| ImageError::entry(display_path, error);
         let (uid, gid) = self.owner(entry)?;
         fchown(file, Some(uid), Some(gid)).map_err(failed)?;
-        for (name, value) in attributes(entry, self.content) {
+        for (name, value) in xattrs(entry, self.content) {
             fsetxattr(file, name, value, XattrFlags::empty()).map_err(failed)?;
         }
         fchmod(file, Mode::from_raw_mode(mode(entry)?)).map_err(failed)?;
@@ -310,7 +320,7 @@ impl Unpacker {
         if self.durably { fsync(file).map_err(failed) } else { Ok(()) }
     }
 
-    fn remember_time(&mut self, path: Vec<u8>, time: Timespec) -> Result<(), ImageError> {
+    fn defer_mtime(&mut self, path: Vec<u8>, time: Timespec) -> Result<(), ImageError> {
         self.path_bytes += path.len();
         if self.path_bytes > PATHS_BYTES_MAX {
             let noun = self.content.noun();

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// Number of times that a file is read before an error of the disk counts as its damage.
-const READS_MAX: usize = 3;
+const READ_ATTEMPTS_MAX: usize = 3;
 
 /// Returns true for an error of [`read_json`] that is about the file, and not about the state of the daemon, such as a
 /// lack of descriptors.
@@ -19,20 +19,20 @@ pub fn is_corrupt(error: &io::Error) -> bool {
 
 /// Reads a JSON file; `None` if it does not exist. See [`is_corrupt`] for its errors.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    let damaged =
+    let corrupt =
         |error: &dyn Display| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display()));
-    let is_of_disk =
+    let is_disk_error =
         |error: &io::Error| matches!(error.raw_os_error(), Some(libc::EIO | libc::EUCLEAN | libc::EBADMSG));
     let mut read = fs::read(path);
-    for _ in 1..READS_MAX {
-        if read.as_ref().is_err_and(is_of_disk) {
+    for _ in 1..READ_ATTEMPTS_MAX {
+        if read.as_ref().is_err_and(is_disk_error) {
             read = fs::read(path);
         }
     }
     match read {
-        Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| damaged(&error)),
+        Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| corrupt(&error)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) if is_of_disk(&error) => Err(damaged(&error)),
+        Err(error) if is_disk_error(&error) => Err(corrupt(&error)),
         Err(error) => Err(error),
     }
 }

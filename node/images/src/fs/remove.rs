@@ -67,7 +67,7 @@ impl Remover {
                 Some(Ok(entry)) if matches!(entry.file_name().to_bytes(), b"." | b"..") => Ok(()),
                 Some(Ok(entry)) => self.remove_entry(entry.file_name()),
                 Some(Err(error)) => Err(error),
-                None => self.leave(),
+                None => self.remove_innermost(),
             };
             if let Err(error) = result {
                 self.failure.get_or_insert(error);
@@ -88,7 +88,7 @@ impl Remover {
             Err(Errno::NOENT) => return Ok(()),
             Err(error) => return Err(error),
             Ok(()) => {
-                self.note_change();
+                self.mark_changed();
                 return Ok(());
             }
         }
@@ -110,12 +110,12 @@ impl Remover {
             }
         }
         self.levels[0].is_changed = true;
-        self.note_change();
+        self.mark_changed();
         Ok(())
     }
 
     /// Removes the innermost directory, all of whose entries were read.
-    fn leave(&mut self) -> rustix::io::Result<()> {
+    fn remove_innermost(&mut self) -> rustix::io::Result<()> {
         let Some(mut level) = self.levels.pop() else { return Ok(()) };
         let directory = match self.levels.last() {
             Some(above) => above.entries.fd()?,
@@ -132,13 +132,13 @@ impl Remover {
             }
             Err(error) => Err(error),
             Ok(()) => {
-                self.note_change();
+                self.mark_changed();
                 Ok(())
             }
         }
     }
 
-    fn note_change(&mut self) {
+    fn mark_changed(&mut self) {
         if let Some(level) = self.levels.last_mut() {
             level.is_changed = true;
         }

@@ -16,14 +16,14 @@ use parking_lot::{Mutex, MutexGuard};
 use shoal_protocol::NodeId;
 use tokio::sync::Mutex as AsyncMutex;
 
-use super::peers::Expected;
+use super::peers::PendingLayer;
 use super::{PullError, failed};
-use crate::registry::{Descriptor, Received, Repository};
+use crate::registry::{Descriptor, DownloadState, Repository};
 use crate::store::ImageStore;
-use crate::temp_file::Incoming;
+use crate::temp_file::TempFile;
 
 /// Time for which a layer is kept that no pull asks for.
-const KEPT_MAX: Duration = Duration::from_secs(60 * 60);
+const TTL: Duration = Duration::from_secs(60 * 60);
 /// Upper bound on the layers that are kept for later pulls; those that were not asked for the longest go first.
 const LAYERS_MAX: usize = 256;
 /// Upper bound on their size in bytes.
@@ -33,7 +33,7 @@ const BYTES_MAX: u64 = 16 << 30;
 type Key = (String, String);
 
 /// The received layers of a node.
-pub(super) struct Layers {
+pub(super) struct DownloadCache {
     images: Arc<ImageStore>,
     state: Mutex<State>,
 }
@@ -42,20 +42,20 @@ pub(super) struct Layers {
 struct State {
     layers: BTreeMap<Key, Entry>,
     /// True while a task waits for layers to become too old.
-    is_watched: bool,
+    has_evictor: bool,
 }
 
 struct Entry {
     /// Locked while the layer is being received.
     layer: Arc<AsyncMutex<Layer>>,
-    asked: Instant,
+    last_used: Instant,
 }
 
 #[derive(Default)]
 struct Layer {
-    file: Option<Arc<Incoming>>,
-    received: Received,
-    is_whole: bool,
+    file: Option<Arc<TempFile>>,
+    received: DownloadState,
+    is_complete: bool,
 }
 
 impl Layer {
@@ -64,7 +64,7 @@ impl Layer {
     }
 }
 
-impl Layers {
+impl DownloadCache {
     pub(super) fn new(images: Arc<ImageStore>) -> Arc<Self> {
         Arc::new(Self { images, state: Mutex::default() })
     }
@@ -73,39 +73,39 @@ impl Layers {
     /// missing from the registry.
     pub(super) async fn get(
         &self,
-        expected: &Expected<'_>,
+        pending: &PendingLayer<'_>,
         nodes: &mut Vec<NodeId>,
         repository: &mut Repository<'_>,
-    ) -> Result<Arc<Incoming>, PullError> {
-        let descriptor = expected.blob;
+    ) -> Result<Arc<TempFile>, PullError> {
+        let descriptor = pending.blob;
         let key = (repository.registry().to_owned(), descriptor.digest.clone());
         let layer = {
             let mut state = self.state();
             let entry =
-                state.layers.entry(key).or_insert_with(|| Entry { layer: Arc::default(), asked: Instant::now() });
-            entry.asked = Instant::now();
+                state.layers.entry(key).or_insert_with(|| Entry { layer: Arc::default(), last_used: Instant::now() });
+            entry.last_used = Instant::now();
             Arc::clone(&entry.layer)
         };
         let mut layer = layer.lock().await;
         if layer.file.is_none() {
-            layer.file = expected.receive(nodes).await;
-            layer.is_whole = layer.file.is_some();
+            layer.file = pending.receive(nodes).await;
+            layer.is_complete = layer.file.is_some();
         }
         let file = match &layer.file {
             Some(file) => Arc::clone(file),
             None => Arc::clone(layer.file.insert(Arc::new(self.images.temp_file()?))),
         };
-        if !layer.is_whole {
+        if !layer.is_complete {
             if descriptor.size.saturating_sub(layer.received.bytes()) > self.images.free_bytes() {
                 return Err(failed(io::ErrorKind::StorageFull.into()).into());
             }
-            let received = receive(expected, repository, &mut layer.received, &file).await;
+            let received = receive(pending, repository, &mut layer.received, &file).await;
             if matches!(received, Err(PullError::Store(_))) {
                 // What the file has is unknown, and the disk may need the room.
                 *layer = Layer::default();
             }
             received?;
-            layer.is_whole = true;
+            layer.is_complete = true;
         }
         Ok(file)
     }
@@ -119,24 +119,24 @@ impl Layers {
     }
 
     /// Bounds what is kept after a failed pull: in time, number and size, and to the room that is left on the disk.
-    pub(super) fn keep_within_limits(self: &Arc<Self>) {
-        let is_watched = {
+    pub(super) fn enforce_limits(self: &Arc<Self>) {
+        let has_evictor = {
             let mut state = self.state();
-            state.tidy(Instant::now(), BYTES_MAX.min(self.images.free_bytes()));
-            std::mem::replace(&mut state.is_watched, true)
+            state.evict(Instant::now(), BYTES_MAX.min(self.images.free_bytes()));
+            std::mem::replace(&mut state.has_evictor, true)
         };
-        if is_watched {
+        if has_evictor {
             return;
         }
         let this = Arc::downgrade(self);
         tokio::spawn(async move {
             loop {
-                tokio::time::sleep(KEPT_MAX / 10).await;
+                tokio::time::sleep(TTL / 10).await;
                 let Some(this) = this.upgrade() else { return };
                 let mut state = this.state();
-                state.tidy(Instant::now(), BYTES_MAX.min(this.images.free_bytes()));
+                state.evict(Instant::now(), BYTES_MAX.min(this.images.free_bytes()));
                 if state.layers.is_empty() {
-                    state.is_watched = false;
+                    state.has_evictor = false;
                     return;
                 }
             }
@@ -150,12 +150,12 @@ impl Layers {
 
 impl State {
     /// Removes what is too old or too much. Layers that are being received stay, and count for nothing.
-    fn tidy(&mut self, now: Instant, bytes_max: u64) {
+    fn evict(&mut self, now: Instant, bytes_max: u64) {
         let idle = self.layers.iter().filter_map(|(key, entry)| {
             let layer = entry.layer.try_lock().ok()?;
-            Some(Idle { key: key.clone(), age: now.duration_since(entry.asked), bytes: layer.bytes() })
+            Some(Idle { key: key.clone(), age: now.duration_since(entry.last_used), bytes: layer.bytes() })
         });
-        for key in superfluous(idle.collect(), bytes_max) {
+        for key in choose_evictions(idle.collect(), bytes_max) {
             self.layers.remove(&key);
         }
     }
@@ -170,14 +170,14 @@ struct Idle {
 }
 
 /// Chooses the layers that are not worth their room.
-fn superfluous(mut idle: Vec<Idle>, bytes_max: u64) -> Vec<Key> {
+fn choose_evictions(mut idle: Vec<Idle>, bytes_max: u64) -> Vec<Key> {
     idle.sort_by_key(|layer| layer.age);
     let mut kept = (0, 0u64);
     idle.retain(|Idle { age, bytes, .. }| {
-        let with_it = (kept.0 + 1, kept.1.saturating_add(*bytes));
-        let is_kept = *bytes > 0 && *age < KEPT_MAX && with_it.0 <= LAYERS_MAX && with_it.1 <= bytes_max;
+        let total = (kept.0 + 1, kept.1.saturating_add(*bytes));
+        let is_kept = *bytes > 0 && *age < TTL && total.0 <= LAYERS_MAX && total.1 <= bytes_max;
         if is_kept {
-            kept = with_it;
+            kept = total;
         }
         !is_kept
     });
@@ -186,19 +186,19 @@ fn superfluous(mut idle: Vec<Idle>, bytes_max: u64) -> Vec<Key> {
 
 /// Receives what is missing of a layer into its file.
 async fn receive(
-    expected: &Expected<'_>,
+    pending: &PendingLayer<'_>,
     repository: &mut Repository<'_>,
-    received: &mut Received,
-    file: &Arc<Incoming>,
+    received: &mut DownloadState,
+    file: &Arc<TempFile>,
 ) -> Result<(), PullError> {
-    let mut download = repository.layer(expected.blob, received);
-    while let Some(piece) = download.next().await? {
+    let mut download = repository.layer(pending.blob, received);
+    while let Some(chunk) = download.next().await? {
         let target = Arc::clone(file);
-        let end = piece.at + piece.bytes.len() as u64;
+        let end = chunk.offset + chunk.bytes.len() as u64;
         // Each piece is written before the next one is asked for, as that counts it as received.
-        let write = tokio::task::spawn_blocking(move || target.file.write_all_at(&piece.bytes, piece.at));
+        let write = tokio::task::spawn_blocking(move || target.file.write_all_at(&chunk.bytes, chunk.offset));
         write.await.map_err(|error| failed(error.into()))?.map_err(failed)?;
-        expected.has(file, end);
+        pending.mark_received(file, end);
     }
     Ok(())
 }
@@ -208,14 +208,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn layers_are_kept_within_limits_and_the_last_ones_first() {
+    fn least_recently_used_downloads_are_evicted_first() {
         let idle = |layers: &[(u64, u64)]| {
             let idle = layers.iter().enumerate().map(|(number, (minutes, bytes))| Idle {
                 key: (String::new(), number.to_string()),
                 age: Duration::from_secs(minutes * 60),
                 bytes: *bytes,
             });
-            superfluous(idle.collect(), 100).into_iter().map(|(_, digest)| digest).collect::<Vec<_>>()
+            choose_evictions(idle.collect(), 100).into_iter().map(|(_, digest)| digest).collect::<Vec<_>>()
         };
         assert_eq!(idle(&[(1, 50), (2, 50)]), [""; 0]);
         assert_eq!(idle(&[(2, 50), (3, 60), (1, 50)]), ["1"], "too much");

@@ -12,28 +12,28 @@ use parking_lot::Mutex;
 use crate::error::ImageError;
 
 /// Time for which an image is remembered.
-const REMEMBERED_MAX: Duration = Duration::from_secs(10 * 60);
+const TTL: Duration = Duration::from_secs(10 * 60);
 /// Upper bound on remembered images; beyond it, all are forgotten.
 const IMAGES_MAX: usize = 256;
 
 #[derive(Default)]
-pub(super) struct Refusals(Mutex<BTreeMap<String, (Instant, Arc<ImageError>)>>);
+pub(super) struct NegativeCache(Mutex<BTreeMap<String, (Instant, Arc<ImageError>)>>);
 
-impl Refusals {
+impl NegativeCache {
     /// Returns the error of the last attempt to store an image if that was recent.
     pub(super) fn get(&self, manifest: &str, now: Instant) -> Option<Arc<ImageError>> {
-        let refusals = self.0.lock();
-        let (since, error) = refusals.get(manifest)?;
-        (now.duration_since(*since) < REMEMBERED_MAX).then(|| Arc::clone(error))
+        let cache = self.0.lock();
+        let (since, error) = cache.get(manifest)?;
+        (now.duration_since(*since) < TTL).then(|| Arc::clone(error))
     }
 
     /// Remembers why an image cannot be stored.
-    pub(super) fn remember(&self, manifest: &str, error: &Arc<ImageError>, now: Instant) {
-        let mut refusals = self.0.lock();
-        if refusals.len() >= IMAGES_MAX {
-            refusals.clear();
+    pub(super) fn insert(&self, manifest: &str, error: &Arc<ImageError>, now: Instant) {
+        let mut cache = self.0.lock();
+        if cache.len() >= IMAGES_MAX {
+            cache.clear();
         }
-        refusals.insert(manifest.to_owned(), (now, Arc::clone(error)));
+        cache.insert(manifest.to_owned(), (now, Arc::clone(error)));
     }
 }
 
@@ -42,17 +42,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_is_remembered_for_a_while() {
-        let refusals = Refusals::default();
+    fn cached_failures_expire_and_are_bounded() {
+        let cache = NegativeCache::default();
         let start = Instant::now();
-        refusals.remember("a", &Arc::new(ImageError::Invalid("odd".to_owned())), start);
-        let at = |manifest, after| refusals.get(manifest, start + after).map(|error| error.to_string());
-        assert_eq!(at("a", REMEMBERED_MAX / 2), Some("odd".to_owned()));
-        assert_eq!(at("a", REMEMBERED_MAX), None);
+        cache.insert("a", &Arc::new(ImageError::Invalid("odd".to_owned())), start);
+        let at = |manifest, after| cache.get(manifest, start + after).map(|error| error.to_string());
+        assert_eq!(at("a", TTL / 2), Some("odd".to_owned()));
+        assert_eq!(at("a", TTL), None);
         assert_eq!(at("b", Duration::ZERO), None);
         for number in 0..1000 {
-            refusals.remember(&number.to_string(), &Arc::new(ImageError::Invalid(String::new())), start);
+            cache.insert(&number.to_string(), &Arc::new(ImageError::Invalid(String::new())), start);
         }
-        assert!(refusals.0.lock().len() <= IMAGES_MAX);
+        assert!(cache.0.lock().len() <= IMAGES_MAX);
     }
 }

@@ -22,28 +22,28 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::progress::{LayerStage, Stages};
+use super::progress::{LayerStage, Progress};
 use crate::archive::compression::decompress;
 use crate::archive::stream::{Files, stream_from_writer};
-use crate::archive::tar_split::Hashing;
+use crate::archive::tar_split::HashingWriter;
 use crate::archive::unpack::LAYER_BYTES_MAX;
 use crate::registry::Descriptor;
 use crate::store::ImageStore;
-use crate::temp_file::Incoming;
+use crate::temp_file::TempFile;
 
 /// Upper bound on the layers that this node sends at once, to all nodes and to one. Further ones are asked for
 /// elsewhere.
-const SENT: Limits = Limits { total: 12, each: 4, own: 0 };
+const UPLOAD_LIMITS: Limits = Limits { total: 12, each: 4, own: 0 };
 
 /// Time in which a pull begins here that has begun on another node.
-const BEGINS_WITHIN: Duration = Duration::from_secs(3);
+const PULL_START_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Another node is left for the registry if it sends less than so many bytes in this time.
-const PATIENCE: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_BYTES: u64 = 10 << 20;
 
 /// Number of bytes that are read at once.
-const PIECE_BYTES: u64 = 256 << 10;
+const CHUNK_BYTES: u64 = 256 << 10;
 
 /// The other nodes of the cluster, from which a pull takes layers before it asks the registry.
 #[async_trait]
@@ -57,156 +57,161 @@ pub trait Neighbours: Send + Sync {
 
 /// How much of a layer has arrived.
 #[derive(Clone, Default)]
-struct Arrival {
-    file: Option<Arc<Incoming>>,
+struct Transfer {
+    file: Option<Arc<TempFile>>,
     bytes: u64,
-    is_whole: bool,
+    is_complete: bool,
 }
 
 /// The exchange of layers with other nodes.
-pub struct Sharing {
+pub struct PeerExchange {
     images: Arc<ImageStore>,
-    neighbours: OnceLock<Arc<dyn Neighbours>>,
+    peers: OnceLock<Arc<dyn Neighbours>>,
     /// The layers that pulls are about to receive, by the digest of their content.
-    arrivals: watch::Sender<BTreeMap<String, watch::Sender<Arrival>>>,
-    sent: Room<NodeId>,
+    transfers: watch::Sender<BTreeMap<String, watch::Sender<Transfer>>>,
+    uploads: Room<NodeId>,
 }
 
 /// A layer that a pull receives. Other nodes can have it until this is dropped.
-pub(super) struct Expected<'a> {
+pub(super) struct PendingLayer<'a> {
     pub(super) blob: &'a Descriptor,
     diff_id: &'a str,
-    stages: &'a Stages,
-    arrival: watch::Sender<Arrival>,
-    sharing: &'a Sharing,
+    progress: &'a Progress,
+    transfer: watch::Sender<Transfer>,
+    sharing: &'a PeerExchange,
 }
 
-impl Expected<'_> {
+impl PendingLayer<'_> {
     /// Notes that a file has the first bytes of the layer.
-    pub(super) fn has(&self, file: &Arc<Incoming>, bytes: u64) {
-        self.stages.set(&self.blob.digest, LayerStage::Receiving(bytes.min(self.blob.size)));
-        self.arrival.send_replace(Arrival { file: Some(file.clone()), bytes, is_whole: false });
+    pub(super) fn mark_received(&self, file: &Arc<TempFile>, bytes: u64) {
+        self.progress.set(&self.blob.digest, LayerStage::Receiving(bytes.min(self.blob.size)));
+        self.transfer.send_replace(Transfer { file: Some(file.clone()), bytes, is_complete: false });
     }
 
     /// Notes that a file has all of the layer.
-    pub(super) fn is_in(&self, file: &Arc<Incoming>) -> io::Result<()> {
-        self.stages.set(&self.blob.digest, LayerStage::Received);
+    pub(super) fn mark_complete(&self, file: &Arc<TempFile>) -> io::Result<()> {
+        self.progress.set(&self.blob.digest, LayerStage::Received);
         let bytes = file.file.metadata()?.len();
-        self.arrival.send_replace(Arrival { file: Some(file.clone()), bytes, is_whole: true });
+        self.transfer.send_replace(Transfer { file: Some(file.clone()), bytes, is_complete: true });
         Ok(())
     }
 
     /// Receives the layer from the first of `nodes` that sends it. Takes those that do not out of the list.
-    pub(super) async fn receive(&self, nodes: &mut Vec<NodeId>) -> Option<Arc<Incoming>> {
+    pub(super) async fn receive(&self, nodes: &mut Vec<NodeId>) -> Option<Arc<TempFile>> {
         while let Some(node) = nodes.first().copied() {
-            match self.receive_from(node).await {
+            match self.download_from(node).await {
                 Ok(file) => return Some(file),
                 Err(error) => tracing::info!(%node, layer = self.diff_id, %error, "got no layer from another node"),
             }
-            self.arrival.send_replace(Arrival::default());
+            self.transfer.send_replace(Transfer::default());
             nodes.remove(0);
         }
         None
     }
 
-    async fn receive_from(&self, node: NodeId) -> io::Result<Arc<Incoming>> {
-        let Sharing { images, neighbours, .. } = self.sharing;
-        let asked = neighbours.get().ok_or(io::ErrorKind::NotConnected)?.layer(node, self.diff_id);
-        let mut pieces = timeout(PATIENCE, asked).await?.ok_or(io::ErrorKind::NotFound)?;
+    async fn download_from(&self, node: NodeId) -> io::Result<Arc<TempFile>> {
+        let PeerExchange { images, peers, .. } = self.sharing;
+        let request = peers.get().ok_or(io::ErrorKind::NotConnected)?.layer(node, self.diff_id);
+        let mut chunks = timeout(STALL_TIMEOUT, request).await?.ok_or(io::ErrorKind::NotFound)?;
         // A layer that was compressed in a hurry is larger than the registry's.
-        let bytes_max = self.blob.size.saturating_mul(3).saturating_add(PIECE_BYTES).min(images.free_bytes());
+        let bytes_max = self.blob.size.saturating_mul(3).saturating_add(CHUNK_BYTES).min(images.free_bytes());
         let file = Arc::new(images.temp_file().map_err(io::Error::other)?);
         let mut bytes = 0;
         let mut goal = PROGRESS_BYTES;
-        let mut deadline = Instant::now() + PATIENCE;
-        while let Some(piece) = timeout_at(deadline, pieces.next()).await?.transpose()? {
+        let mut deadline = Instant::now() + STALL_TIMEOUT;
+        while let Some(chunk) = timeout_at(deadline, chunks.next()).await?.transpose()? {
             let target = file.clone();
-            let at = bytes;
-            bytes += piece.len() as u64;
+            let offset = bytes;
+            bytes += chunk.len() as u64;
             if bytes > bytes_max {
                 return Err(io::ErrorKind::FileTooLarge.into());
             }
-            spawn_blocking(move || target.file.write_all_at(&piece, at)).await??;
-            self.has(&file, bytes);
+            spawn_blocking(move || target.file.write_all_at(&chunk, offset)).await??;
+            self.mark_received(&file, bytes);
             if bytes >= goal {
-                (goal, deadline) = (bytes + PROGRESS_BYTES, Instant::now() + PATIENCE);
+                (goal, deadline) = (bytes + PROGRESS_BYTES, Instant::now() + STALL_TIMEOUT);
             }
         }
         // Nodes that get it from here check it at the same time.
-        self.is_in(&file)?;
+        self.mark_complete(&file)?;
         let checked = file.clone();
         let digests = (self.blob.digest.clone(), self.diff_id.to_owned());
-        spawn_blocking(move || check(&checked, &digests)).await??;
+        spawn_blocking(move || verify_digest(&checked, &digests)).await??;
         Ok(file)
     }
 }
 
-impl Drop for Expected<'_> {
+impl Drop for PendingLayer<'_> {
     fn drop(&mut self) {
         // The map and this have a sender each. Further ones belong to other pulls.
-        self.sharing.arrivals.send_modify(|all| {
-            if self.arrival.sender_count() <= 2 {
+        self.sharing.transfers.send_modify(|all| {
+            if self.transfer.sender_count() <= 2 {
                 all.remove(self.diff_id);
             }
-            self.arrival = watch::Sender::default();
+            self.transfer = watch::Sender::default();
         });
     }
 }
 
-impl Sharing {
+impl PeerExchange {
     pub(super) fn new(images: Arc<ImageStore>) -> Self {
-        Self { images, neighbours: OnceLock::new(), arrivals: watch::Sender::default(), sent: Room::new(SENT) }
+        Self { images, peers: OnceLock::new(), transfers: watch::Sender::default(), uploads: Room::new(UPLOAD_LIMITS) }
     }
 
     /// Sets the way to other nodes. Only the first call has an effect.
-    pub fn set_peers(&self, neighbours: Arc<dyn Neighbours>) {
-        let _ = self.neighbours.set(neighbours);
+    pub fn set_peers(&self, peers: Arc<dyn Neighbours>) {
+        let _ = self.peers.set(peers);
     }
 
-    pub(super) fn expect<'a>(&'a self, blob: &'a Descriptor, diff_id: &'a str, stages: &'a Stages) -> Expected<'a> {
-        let mut arrival = watch::Sender::default();
-        self.arrivals.send_modify(|all| arrival = all.entry(diff_id.to_owned()).or_default().clone());
-        Expected { blob, diff_id, stages, arrival, sharing: self }
+    pub(super) fn expect<'a>(
+        &'a self,
+        blob: &'a Descriptor,
+        diff_id: &'a str,
+        progress: &'a Progress,
+    ) -> PendingLayer<'a> {
+        let mut transfer = watch::Sender::default();
+        self.transfers.send_modify(|all| transfer = all.entry(diff_id.to_owned()).or_default().clone());
+        PendingLayer { blob, diff_id, progress, transfer, sharing: self }
     }
 
     /// Returns the nodes to ask for the layers of an image.
     pub(super) async fn to_ask(&self, image: &str) -> Vec<NodeId> {
-        let Some(neighbours) = self.neighbours.get() else { return Vec::new() };
-        neighbours.to_ask(image).await
+        let Some(peers) = self.peers.get() else { return Vec::new() };
+        peers.to_ask(image).await
     }
 
     /// Returns a layer for another node; `None` if this one neither has it nor is about to, or shares nothing.
     pub async fn send(&self, diff_id: &str, to: NodeId) -> Option<Files> {
-        self.neighbours.get().filter(|_| is_digest(diff_id))?;
-        let mut arrivals = self.arrivals.subscribe();
-        let place = self.sent.try_take(to)?;
+        self.peers.get().filter(|_| is_digest(diff_id))?;
+        let mut transfers = self.transfers.subscribe();
+        let permit = self.uploads.try_take(to)?;
         let find = async {
             loop {
-                let arriving = arrivals.borrow_and_update().get(diff_id).map(watch::Sender::subscribe);
-                if let Some(pieces) = self.stored(diff_id).or_else(|| arriving.map(follow)) {
-                    return Some(pieces);
+                let arriving = transfers.borrow_and_update().get(diff_id).map(watch::Sender::subscribe);
+                if let Some(chunks) = self.stored(diff_id).or_else(|| arriving.map(follow)) {
+                    return Some(chunks);
                 }
-                arrivals.changed().await.ok()?;
+                transfers.changed().await.ok()?;
             }
         };
-        let mut pieces = timeout(BEGINS_WITHIN, find).await.ok()??;
-        let (sender, mut taken) = mpsc::channel(1);
+        let mut chunks = timeout(PULL_START_TIMEOUT, find).await.ok()??;
+        let (sender, mut receiver) = mpsc::channel(1);
         // A node that takes no more gives its place back. It gets a part, which has the wrong digest.
         tokio::spawn(async move {
-            while let Ok(Some(piece)) = timeout(PATIENCE, pieces.next()).await
-                && sender.send_timeout(piece, PATIENCE).await.is_ok()
+            while let Ok(Some(chunk)) = timeout(STALL_TIMEOUT, chunks.next()).await
+                && sender.send_timeout(chunk, STALL_TIMEOUT).await.is_ok()
             {}
-            drop(place);
+            drop(permit);
         });
-        Some(stream::poll_fn(move |context| taken.poll_recv(context)).boxed())
+        Some(stream::poll_fn(move |context| receiver.poll_recv(context)).boxed())
     }
 
     fn stored(&self, diff_id: &str) -> Option<Files> {
-        let held = self.images.hold_with_recipe(diff_id)?;
+        let pin = self.images.pin_exportable(diff_id)?;
         let images = self.images.clone();
         let diff_id = diff_id.to_owned();
         Some(stream_from_writer(move |out| {
-            let _held = held;
+            let _pin = pin;
             let mut compressed = zstd::Encoder::new(out, 1)?;
             images.write_layer(&diff_id, &mut compressed)?;
             compressed.finish().map(drop)
@@ -215,28 +220,28 @@ impl Sharing {
 }
 
 /// Streams a layer as it arrives. Fails if its pull ends, or begins with another file.
-fn follow(arrival: watch::Receiver<Arrival>) -> Files {
-    let next = async |(mut arrival, known, at): (watch::Receiver<Arrival>, Option<Arc<Incoming>>, u64)| {
-        let has_more = |arrival: &Arrival| arrival.bytes > at || arrival.is_whole;
-        let Arrival { file, bytes, .. } = arrival.wait_for(has_more).await.map_err(io::Error::other)?.clone();
-        let file = file.filter(|file| known.as_ref().is_none_or(|known| Arc::ptr_eq(known, file)));
+fn follow(transfer: watch::Receiver<Transfer>) -> Files {
+    let next = async |(mut transfer, previous, offset): (watch::Receiver<Transfer>, Option<Arc<TempFile>>, u64)| {
+        let has_more = |transfer: &Transfer| transfer.bytes > offset || transfer.is_complete;
+        let Transfer { file, bytes, .. } = transfer.wait_for(has_more).await.map_err(io::Error::other)?.clone();
+        let file = file.filter(|file| previous.as_ref().is_none_or(|previous| Arc::ptr_eq(previous, file)));
         let file = file.ok_or_else(|| io::Error::other("the layer began again"))?;
-        if bytes <= at {
+        if bytes <= offset {
             return Ok(None);
         }
         let source = file.clone();
-        let mut piece = vec![0; (bytes - at).min(PIECE_BYTES) as usize];
-        let piece = spawn_blocking(move || source.file.read_exact_at(&mut piece, at).map(|()| piece)).await??;
-        let at = at + piece.len() as u64;
-        Ok(Some((Bytes::from(piece), (arrival, Some(file), at))))
+        let mut chunk = vec![0; (bytes - offset).min(CHUNK_BYTES) as usize];
+        let chunk = spawn_blocking(move || source.file.read_exact_at(&mut chunk, offset).map(|()| chunk)).await??;
+        let offset = offset + chunk.len() as u64;
+        Ok(Some((Bytes::from(chunk), (transfer, Some(file), offset))))
     };
-    stream::try_unfold((arrival, None, 0), next).boxed()
+    stream::try_unfold((transfer, None, 0), next).boxed()
 }
 
 /// Fails unless a file is the registry's blob, or has the same content in another form.
-fn check(received: &Incoming, (blob, diff_id): &(String, String)) -> io::Result<()> {
+fn verify_digest(received: &TempFile, (blob, diff_id): &(String, String)) -> io::Result<()> {
     let digest = |from: &mut dyn Read| {
-        let mut hashing = Hashing::new(io::sink());
+        let mut hashing = HashingWriter::new(io::sink());
         io::copy(&mut io::BufReader::with_capacity(1 << 16, from.take(LAYER_BYTES_MAX)), &mut hashing)
             .map(|_| hashing.finish().0)
     };

@@ -57,15 +57,15 @@ pub enum LayerStage {
 
 /// Publishes the progress of one pull.
 #[derive(Default)]
-pub(super) struct Stages(watch::Sender<PullState>);
+pub(super) struct Progress(watch::Sender<PullState>);
 
-impl Stages {
+impl Progress {
     pub(super) fn watch(&self) -> watch::Receiver<PullState> {
         self.0.subscribe()
     }
 
     /// Notes what the registry has said of the image.
-    pub(super) fn begin(&self, digest: &str, layers: &[Descriptor]) {
+    pub(super) fn start(&self, digest: &str, layers: &[Descriptor]) {
         let waiting = |layer: &Descriptor| LayerState {
             digest: layer.digest.clone(),
             bytes: layer.size,
@@ -83,7 +83,7 @@ impl Stages {
     }
 
     /// Notes that the image is stored.
-    pub(super) fn end(&self) {
+    pub(super) fn finish(&self) {
         self.0.send_modify(|state| {
             for layer in &mut state.layers {
                 if layer.stage != LayerStage::Present {

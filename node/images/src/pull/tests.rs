@@ -8,7 +8,7 @@ use futures::{StreamExt, TryStreamExt};
 use super::*;
 use crate::archive::stream::Files;
 use crate::manifest::platform_architecture;
-use crate::registry::testing::{Fake, Reply, digest, hasty, ok};
+use crate::registry::testing::{FakeRegistry, Reply, digest, fast_retries, ok};
 
 mod docker_parity;
 
@@ -23,7 +23,7 @@ impl Fixture {
         let directory = tempfile::tempdir().unwrap();
         let images = Arc::new(ImageStore::open(directory.path(), &BTreeSet::new()).unwrap());
         let mut puller = Arc::into_inner(Puller::new(images.clone(), Vec::new())).unwrap();
-        puller.registries = Arc::new(hasty());
+        puller.registries = Arc::new(fast_retries());
         let puller = Arc::new(puller);
         Self { directory, images, puller }
     }
@@ -70,23 +70,23 @@ fn with_diff_ids(layers: &[&[u8]], env: &str, diff_ids: &[String]) -> Image {
     Image { manifest, replies }
 }
 
-async fn serve(images: &[(&str, &Image)], more: Vec<(String, Reply)>) -> Fake {
+async fn serve(images: &[(&str, &Image)], more: Vec<(String, Reply)>) -> FakeRegistry {
     let manifests = images.iter().flat_map(|(tag, image)| {
         let names = [(*tag).to_owned(), digest(&image.manifest)];
         let named = names.map(|name| (format!("/v2/a/b/manifests/{name}"), ok(&image.manifest)));
         named.into_iter().chain(image.replies.clone())
     });
     let all: Vec<(String, Reply)> = manifests.chain(more).collect();
-    Fake::start(all.iter().map(|(path, reply)| (path.as_str(), reply.clone()))).await
+    FakeRegistry::start(all.iter().map(|(path, reply)| (path.as_str(), reply.clone()))).await
 }
 
-fn count(fake: &Fake, what: &str) -> usize {
-    fake.asked.lock().unwrap().iter().filter(|request| request.contains(what)).count()
+fn count(fake: &FakeRegistry, what: &str) -> usize {
+    fake.requests.lock().iter().filter(|request| request.contains(what)).count()
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn pulls_of_one_image_are_one_pull() {
+async fn concurrent_pulls_of_an_image_are_deduplicated() {
     let layer = layer("one");
     let first = image(&[&layer], "V=1");
     let second = image(&[&layer], "V=2");
@@ -110,7 +110,7 @@ async fn pulls_of_one_image_are_one_pull() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn an_index_leads_to_the_image_for_this_machine_and_names_it() {
+async fn an_index_resolves_to_the_image_for_this_platform() {
     let image = image(&[&layer("one")], "V=1");
     let platform = |architecture: &str, manifest: &[u8]| {
         let mut entry = descriptor(manifest);
@@ -130,7 +130,7 @@ async fn an_index_leads_to_the_image_for_this_machine_and_names_it() {
     assert_eq!(fixture.images.find(&pinned).unwrap().config.config.unwrap().env.unwrap(), ["V=1"]);
 
     let other = json!({"schemaVersion": 2, "manifests": [platform("s390x", b"x")]}).to_string().into_bytes();
-    let fake = Fake::start([("/v2/a/b/manifests/1", ok(&other))]).await;
+    let fake = FakeRegistry::start([("/v2/a/b/manifests/1", ok(&other))]).await;
     let error = Fixture::new().puller.pull(&fake.image(), None).await.unwrap_err().to_string();
     assert!(error.starts_with("no matching manifest for linux/"), "{error}");
 }
@@ -164,14 +164,14 @@ async fn a_failed_pull_leaves_no_image() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_layer_that_has_arrived_is_not_received_again() {
+async fn a_failed_pull_resumes_its_downloads() {
     let one = layer("one");
     let two = layer(&"two".repeat(1000));
     let image = image(&[&one, &two], "V=1");
     let path = |layer: &[u8]| format!("/v2/a/b/blobs/{}", digest(layer));
     // The first pull fails in the middle of the second layer, as the registry then says that it has no such thing.
-    let half = Reply::Broken { body: two.clone(), bytes_at_once: 2000, knows_ranges: true };
-    let replies = Reply::Each(vec![half.clone(), Reply::Plain(404, String::new(), Vec::new()), half, ok(&two)]);
+    let half = Reply::Broken { body: two.clone(), bytes_per_response: 2000, supports_ranges: true };
+    let replies = Reply::Sequence(vec![half.clone(), Reply::Plain(404, String::new(), Vec::new()), half, ok(&two)]);
     let fake = serve(&[("1", &image)], vec![(path(&two), replies)]).await;
     let fixture = Fixture::new();
     let error = fixture.puller.pull(&fake.image(), None).await.unwrap_err().to_string();
@@ -224,29 +224,29 @@ async fn pulls_of_images_that_share_a_layer_receive_it_once() {
 #[ignore = "needs root"]
 async fn a_registry_that_stalls_is_in_no_others_way() {
     let day = std::time::Duration::from_secs(86_400);
-    let paths: Vec<String> = (0..=PULLS.total).map(|tag| format!("/v2/a/b/manifests/{tag}")).collect();
+    let paths: Vec<String> = (0..=PULL_LIMITS.total).map(|tag| format!("/v2/a/b/manifests/{tag}")).collect();
     let stalled =
-        Fake::start(paths.iter().map(|path| (path.as_str(), Reply::Slow(day, Box::new(Reply::Endless))))).await;
+        FakeRegistry::start(paths.iter().map(|path| (path.as_str(), Reply::Slow(day, Box::new(Reply::Endless))))).await;
     let good = serve(&[("1", &image(&[&layer("one")], "V=1"))], Vec::new()).await;
     let fixture = Fixture::new();
-    let names: Vec<String> = (0..=PULLS.total).map(|tag| format!("{}/a/b:{tag}", stalled.host)).collect();
+    let names: Vec<String> = (0..=PULL_LIMITS.total).map(|tag| format!("{}/a/b:{tag}", stalled.host)).collect();
     let waiting = futures::future::join_all(names.iter().map(|name| fixture.puller.pull(name, None)));
-    let asked = async {
-        while stalled.asked.lock().unwrap().len() < PULLS.each {
+    let requests = async {
+        while stalled.requests.lock().len() < PULL_LIMITS.each {
             tokio::task::yield_now().await;
         }
         fixture.puller.pull(&good.image(), None).await
     };
     tokio::select! {
-        pulled = asked => pulled.unwrap(),
+        pulled = requests => pulled.unwrap(),
         _ = waiting => panic!("the registry that stalls has answered"),
     }
-    assert_eq!(stalled.asked.lock().unwrap().len(), PULLS.each);
+    assert_eq!(stalled.requests.lock().len(), PULL_LIMITS.each);
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_pull_ends_with_its_last_caller() {
+async fn a_pull_is_cancelled_with_its_last_caller() {
     let one = image(&[&layer("one")], "A=1");
     let stuck = with_diff_ids(&[&layer("two")], "B=1", &[digest(&layer("two"))]);
     let never = (
@@ -255,8 +255,8 @@ async fn a_pull_ends_with_its_last_caller() {
     );
     let fake = serve(&[("1", &one), ("2", &stuck)], vec![never]).await;
     let fixture = Fixture::new();
-    let far = format!("{}/a/b:2", fake.host);
-    let is_asked = async {
+    let stuck_image = format!("{}/a/b:2", fake.host);
+    let requested = async {
         while count(&fake, &digest(&layer("two"))) == 0 {
             tokio::task::yield_now().await;
         }
@@ -264,20 +264,20 @@ async fn a_pull_ends_with_its_last_caller() {
     // Two callers wait for one pull. It goes on while one of them is left.
     let first = tokio::spawn({
         let puller = fixture.puller.clone();
-        let far = far.clone();
-        async move { puller.pull(&far, None).await }
+        let stuck_image = stuck_image.clone();
+        async move { puller.pull(&stuck_image, None).await }
     });
-    let mut second = Box::pin(fixture.puller.pull(&far, None));
+    let mut second = Box::pin(fixture.puller.pull(&stuck_image, None));
     tokio::select! {
         _ = &mut second => panic!("the registry does not answer"),
-        () = is_asked => {}
+        () = requested => {}
     }
     first.abort();
     assert!(first.await.unwrap_err().is_cancelled());
-    assert_eq!(fixture.puller.room.used(), 1);
+    assert_eq!(fixture.puller.permits.used(), 1);
     drop(second);
     let ended = async {
-        while fixture.puller.room.used() > 0 {
+        while fixture.puller.permits.used() > 0 {
             tokio::task::yield_now().await;
         }
     };
@@ -286,10 +286,10 @@ async fn a_pull_ends_with_its_last_caller() {
 }
 
 /// Nodes 1 and 2, which send these bytes for any layer.
-struct Senders([Vec<u8>; 2]);
+struct FakePeers([Vec<u8>; 2]);
 
 #[async_trait::async_trait]
-impl Neighbours for Senders {
+impl Neighbours for FakePeers {
     async fn to_ask(&self, _: &str) -> Vec<NodeId> {
         vec![NodeId(1), NodeId(2)]
     }
@@ -314,7 +314,7 @@ async fn the_registry_sends_a_layer_only_if_no_node_sends_the_right_one() {
     ] {
         let fake = serve(&[("1", &image(&[&right], "V=1"))], Vec::new()).await;
         let fixture = Fixture::new();
-        fixture.puller.sharing().set_peers(Arc::new(Senders(sent)));
+        fixture.puller.sharing().set_peers(Arc::new(FakePeers(sent)));
         fixture.puller.pull(&fake.image(), None).await.unwrap();
         assert_eq!(count(&fake, &format!("GET /v2/a/b/blobs/{}", digest(&right))), want);
         let passed_on: Vec<Bytes> =
@@ -328,7 +328,7 @@ async fn a_node_that_takes_many_layers_leaves_room_for_another() {
     let fixture = Fixture::new();
     let wanted = digest(b"a layer that is about to arrive");
     let sharing = fixture.puller.sharing();
-    sharing.set_peers(Arc::new(Senders(Default::default())));
+    sharing.set_peers(Arc::new(FakePeers(Default::default())));
     // A request that has a place waits for the layer, and one without is answered at once.
     let mut waiting = Vec::new();
     for node in [1, 1, 1, 1, 1, 1, 2] {
@@ -342,7 +342,7 @@ async fn a_node_that_takes_many_layers_leaves_room_for_another() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_layer_of_version_0_1_gets_its_recipe_when_its_image_is_pulled_again() {
+async fn pulling_again_adds_the_tar_split_that_version_0_1_lacked() {
     let base = layer("base");
     let top = layer("top");
     let fake = serve(&[("1", &image(&[&base], "V=1")), ("2", &image(&[&base, &top], "V=2"))], Vec::new()).await;

@@ -21,7 +21,7 @@ const CLIENT: &str = "shoal";
 pub(super) fn basic(auth: &RegistryAuth) -> HeaderValue {
     let plain = Zeroizing::new(format!("{}:{}", auth.username, auth.password));
     let text = Zeroizing::new(format!("Basic {}", STANDARD.encode(plain.as_bytes())));
-    secret(&text).unwrap_or_else(|| HeaderValue::from_static("Basic Og=="))
+    sensitive_header(&text).unwrap_or_else(|| HeaderValue::from_static("Basic Og=="))
 }
 
 /// Returns the authorization header for a token; `None` if the token is malformed.
@@ -29,10 +29,10 @@ pub(super) fn bearer(token: &str) -> Option<HeaderValue> {
     if token.is_empty() {
         return None;
     }
-    secret(&format!("Bearer {token}"))
+    sensitive_header(&format!("Bearer {token}"))
 }
 
-fn secret(text: &str) -> Option<HeaderValue> {
+fn sensitive_header(text: &str) -> Option<HeaderValue> {
     let mut value = HeaderValue::from_str(text).ok()?;
     value.set_sensitive(true);
     Some(value)
@@ -40,7 +40,7 @@ fn secret(text: &str) -> Option<HeaderValue> {
 
 /// Creates the request for a token, without a scope if that is empty. Fails with the reason if the address of the token
 /// server is invalid.
-pub(super) fn request(
+pub(super) fn token_request(
     realm: &str,
     service: Option<&str>,
     scope: &str,
@@ -63,8 +63,8 @@ pub(super) fn request(
         }
         None => request,
     };
-    let mark = if realm.contains('?') { '&' } else { '?' };
-    request.uri(format!("{realm}{mark}{}", form_encoded(&fields))).body(Full::default()).map_err(malformed)
+    let separator = if realm.contains('?') { '&' } else { '?' };
+    request.uri(format!("{realm}{separator}{}", form_encoded(&fields))).body(Full::default()).map_err(malformed)
 }
 
 fn form_encoded(fields: &[(&str, &str)]) -> String {
@@ -74,15 +74,15 @@ fn form_encoded(fields: &[(&str, &str)]) -> String {
 }
 
 /// Reads the token from an answer and returns the authorization header for it.
-pub(super) fn read(bytes: &[u8]) -> Option<HeaderValue> {
+pub(super) fn parse_token(bytes: &[u8]) -> Option<HeaderValue> {
     #[derive(Deserialize, Default)]
     #[serde(default)]
-    struct Answer {
+    struct Response {
         token: Option<String>,
         access_token: Option<String>,
     }
-    let answer: Answer = serde_json::from_slice(bytes).ok()?;
-    let token = answer.token.filter(|token| !token.is_empty()).or(answer.access_token)?;
+    let response: Response = serde_json::from_slice(bytes).ok()?;
+    let token = response.token.filter(|token| !token.is_empty()).or(response.access_token)?;
     bearer(&Zeroizing::new(token))
 }
 
@@ -99,23 +99,23 @@ mod tests {
     #[test]
     fn tokens_are_asked_for_as_docker_does() {
         let scope = "repository:a/b:pull";
-        let anonymous = request("https://auth/token", Some("s r"), scope, None).unwrap();
+        let anonymous = token_request("https://auth/token", Some("s r"), scope, None).unwrap();
         assert_eq!(*anonymous.uri(), "https://auth/token?scope=repository%3Aa%2Fb%3Apull&service=s%20r");
         assert!(!anonymous.headers().contains_key(AUTHORIZATION));
         let user = auth(|auth| (auth.username, auth.password) = ("u".to_owned(), "p".to_owned()));
-        let known = request("https://auth/token?x=y", None, "s", Some(&user)).unwrap();
-        assert_eq!(*known.uri(), "https://auth/token?x=y&scope=s&account=u&client_id=shoal");
-        assert_eq!(known.headers()[AUTHORIZATION], "Basic dTpw");
-        assert!(known.headers()[AUTHORIZATION].is_sensitive());
+        let with_password = token_request("https://auth/token?x=y", None, "s", Some(&user)).unwrap();
+        assert_eq!(*with_password.uri(), "https://auth/token?x=y&scope=s&account=u&client_id=shoal");
+        assert_eq!(with_password.headers()[AUTHORIZATION], "Basic dTpw");
+        assert!(with_password.headers()[AUTHORIZATION].is_sensitive());
         let holder = auth(|auth| auth.identitytoken = "t&".to_owned());
-        let refreshed = request("https://auth/token", None, "s", Some(&holder)).unwrap();
+        let refreshed = token_request("https://auth/token", None, "s", Some(&holder)).unwrap();
         assert_eq!((refreshed.method(), refreshed.uri().query()), (&Method::POST, None));
-        assert!(request("not a place", None, "s", None).is_err());
+        assert!(token_request("not a place", None, "s", None).is_err());
     }
 
     #[test]
     fn tokens_are_read() {
-        for (answer, want) in [
+        for (response, want) in [
             (r#"{"token":"a"}"#, Some("Bearer a")),
             (r#"{"access_token":"b","expires_in":60}"#, Some("Bearer b")),
             (r#"{"token":"","access_token":"b"}"#, Some("Bearer b")),
@@ -124,8 +124,8 @@ mod tests {
             ("{}", None),
             ("", None),
         ] {
-            let got = read(answer.as_bytes());
-            assert_eq!(got.as_ref().and_then(|value| value.to_str().ok()), want, "{answer}");
+            let got = parse_token(response.as_bytes());
+            assert_eq!(got.as_ref().and_then(|value| value.to_str().ok()), want, "{response}");
         }
     }
 }

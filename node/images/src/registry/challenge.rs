@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 /// Upper bound on the length of a challenge in bytes; longer ones are ignored.
-const CHALLENGE_CHARS_MAX: usize = 8 * 1024;
+const CHALLENGE_BYTES_MAX: usize = 8 * 1024;
 
 /// The way in which a registry wants a user to authenticate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,16 +34,16 @@ pub(super) fn choose(headers: &[String]) -> Result<Challenge, String> {
 }
 
 /// A scheme with its parameters, which are named in lowercase.
-type Named = (String, BTreeMap<String, String>);
+type RawChallenge = (String, BTreeMap<String, String>);
 
 /// Parses one header, which may have several challenges: each is a scheme, and parameters `NAME=VALUE` or
 /// `NAME="VALUE"`. Those are separated by commas, or by spaces alone, as some registries write them.
 fn parse(header: &str) -> Vec<Challenge> {
-    let mut found: Vec<Named> = Vec::new();
-    let is_between = |char: char| char == ',' || char.is_whitespace();
-    let mut rest = if header.len() > CHALLENGE_CHARS_MAX { "" } else { header.trim_start_matches(is_between) };
+    let mut found: Vec<RawChallenge> = Vec::new();
+    let is_separator = |char: char| char == ',' || char.is_whitespace();
+    let mut rest = if header.len() > CHALLENGE_BYTES_MAX { "" } else { header.trim_start_matches(is_separator) };
     while !rest.is_empty() {
-        let end = rest.find(|char| char == '=' || is_between(char)).unwrap_or(rest.len());
+        let end = rest.find(|char| char == '=' || is_separator(char)).unwrap_or(rest.len());
         let name = rest[..end].to_ascii_lowercase();
         let after = rest[end..].trim_start();
         // A name without a value begins the next challenge.
@@ -60,12 +60,12 @@ fn parse(header: &str) -> Vec<Challenge> {
                 after
             }
         }
-        .trim_start_matches(is_between);
+        .trim_start_matches(is_separator);
     }
     found.into_iter().filter_map(supported).collect()
 }
 
-fn supported((scheme, mut parameters): Named) -> Option<Challenge> {
+fn supported((scheme, mut parameters): RawChallenge) -> Option<Challenge> {
     // Some registries leave a parameter empty in place of leaving it out.
     let mut take = |name: &str| parameters.remove(name).filter(|value| !value.is_empty());
     match scheme.as_str() {
@@ -103,7 +103,7 @@ mod tests {
             let owned = |text: Option<&str>| text.map(str::to_owned);
             Some(Challenge::Bearer { realm: realm.to_owned(), service: owned(service), scope: owned(scope) })
         };
-        let long = format!("Bearer realm=\"{}\"", "a".repeat(CHALLENGE_CHARS_MAX));
+        let long = format!("Bearer realm=\"{}\"", "a".repeat(CHALLENGE_BYTES_MAX));
         for (headers, want) in [
             (&["Basic realm=\"x\""][..], Some(Challenge::Basic)),
             (&["basic"], Some(Challenge::Basic)),

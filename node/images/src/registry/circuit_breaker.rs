@@ -11,46 +11,46 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 /// Duration from which a failure counts as slow. Faster ones can be repeated at no cost.
-const SLOW: Duration = Duration::from_secs(1);
+const SLOW_FAILURE: Duration = Duration::from_secs(1);
 
 /// Time during which a host is not tried again.
-const SILENCE: Duration = Duration::from_secs(10);
+const OPEN_DURATION: Duration = Duration::from_secs(10);
 
 /// Upper bound on remembered hosts; beyond it, all are forgotten.
 const HOSTS_MAX: usize = 64;
 
 #[derive(Default)]
-pub(super) struct Silences(Mutex<BTreeMap<String, Silence>>);
+pub(super) struct CircuitBreaker(Mutex<BTreeMap<String, Failure>>);
 
-struct Silence {
+struct Failure {
     since: Instant,
     kind: io::ErrorKind,
     reason: String,
 }
 
-impl Silences {
+impl CircuitBreaker {
     /// Returns the error of the last attempt if that was slow and recent.
     pub(super) fn check(&self, host: &str, now: Instant) -> io::Result<()> {
-        let silences = self.0.lock();
-        match silences.get(host) {
-            Some(silence) if now.duration_since(silence.since) < SILENCE => {
-                Err(io::Error::new(silence.kind, silence.reason.clone()))
+        let breaker = self.0.lock();
+        match breaker.get(host) {
+            Some(failure) if now.duration_since(failure.since) < OPEN_DURATION => {
+                Err(io::Error::new(failure.kind, failure.reason.clone()))
             }
             _ => Ok(()),
         }
     }
 
-    /// Remembers a failed attempt that began at `began`, if it was slow.
-    pub(super) fn remember(&self, host: &str, error: &io::Error, began: Instant, now: Instant) {
-        if now.duration_since(began) < SLOW {
+    /// Remembers a failed attempt that began at `started`, if it was slow.
+    pub(super) fn record_failure(&self, host: &str, error: &io::Error, started: Instant, now: Instant) {
+        if now.duration_since(started) < SLOW_FAILURE {
             return;
         }
-        let mut silences = self.0.lock();
-        if silences.len() >= HOSTS_MAX {
-            silences.clear();
+        let mut breaker = self.0.lock();
+        if breaker.len() >= HOSTS_MAX {
+            breaker.clear();
         }
-        let silence = Silence { since: now, kind: error.kind(), reason: error.to_string() };
-        silences.insert(host.to_owned(), silence);
+        let failure = Failure { since: now, kind: error.kind(), reason: error.to_string() };
+        breaker.insert(host.to_owned(), failure);
     }
 }
 
@@ -59,19 +59,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_registry_that_timed_out_is_left_alone_for_a_while() {
-        let silences = Silences::default();
+    fn a_slow_failure_opens_the_breaker_for_a_while() {
+        let breaker = CircuitBreaker::default();
         let start = Instant::now();
         let failed = io::Error::new(io::ErrorKind::TimedOut, "nobody knows that name");
-        silences.remember("quick.example", &failed, start, start + SLOW / 2);
-        silences.remember("slow.example", &failed, start, start + SLOW);
-        let at = |host: &str, after: Duration| silences.check(host, start + SLOW + after).map_err(|e| e.to_string());
+        breaker.record_failure("quick.example", &failed, start, start + SLOW_FAILURE / 2);
+        breaker.record_failure("slow.example", &failed, start, start + SLOW_FAILURE);
+        let at =
+            |host: &str, after: Duration| breaker.check(host, start + SLOW_FAILURE + after).map_err(|e| e.to_string());
         assert_eq!(at("quick.example", Duration::ZERO), Ok(()));
-        assert_eq!(at("slow.example", SILENCE / 2), Err("nobody knows that name".to_owned()));
-        assert_eq!(at("slow.example", SILENCE), Ok(()));
+        assert_eq!(at("slow.example", OPEN_DURATION / 2), Err("nobody knows that name".to_owned()));
+        assert_eq!(at("slow.example", OPEN_DURATION), Ok(()));
         for number in 0..1000 {
-            silences.remember(&number.to_string(), &failed, start, start + SLOW);
+            breaker.record_failure(&number.to_string(), &failed, start, start + SLOW_FAILURE);
         }
-        assert!(silences.0.lock().len() <= HOSTS_MAX);
+        assert!(breaker.0.lock().len() <= HOSTS_MAX);
     }
 }

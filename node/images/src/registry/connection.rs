@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::endpoint::Place;
+use super::endpoint::Endpoint;
 use super::proxy::Proxy;
 use super::{dial, tls};
 
@@ -35,18 +35,18 @@ const KEEPALIVE: Duration = Duration::from_secs(15);
 const KEEPALIVE_QUESTIONS_MAX: u32 = 4;
 
 /// A connection, encrypted or not.
-pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+pub(super) trait ForwardSeek: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ForwardSeek for T {}
 
 /// The body of a request.
-pub(super) trait Sent:
+pub(super) trait Snapshot:
     Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static
 {
 }
-impl<T: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static> Sent for T {}
+impl<T: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static> Snapshot for T {}
 
 /// An answer whose headers have arrived.
-pub(super) struct Answer {
+pub(super) struct Response {
     pub(super) status: StatusCode,
     headers: HeaderMap,
     body: Incoming,
@@ -56,47 +56,47 @@ pub(super) struct Answer {
 /// Connects to a host. Without `tls` its identity is not verified: this tries TLS with any certificate first, then an
 /// unencrypted connection. Only hosts with a verified identity are reached through a proxy.
 pub(super) async fn connect(
-    place: &Place,
+    endpoint: &Endpoint,
     tls: Option<Arc<ClientConfig>>,
     proxy: Option<&Proxy>,
-) -> io::Result<Box<dyn Stream>> {
-    let Some(config) = tls else { return connect_somehow(place).await };
-    timeout(CONNECT_TIMEOUT, encrypted(place, config, proxy)).await?
+) -> io::Result<Box<dyn ForwardSeek>> {
+    let Some(config) = tls else { return connect_somehow(endpoint).await };
+    timeout(CONNECT_TIMEOUT, encrypted(endpoint, config, proxy)).await?
 }
 
-async fn connect_somehow(place: &Place) -> io::Result<Box<dyn Stream>> {
-    let encrypted = encrypted(place, tls::believing()?, None);
+async fn connect_somehow(endpoint: &Endpoint) -> io::Result<Box<dyn ForwardSeek>> {
+    let encrypted = encrypted(endpoint, tls::believing()?, None);
     let tls_error = match timeout(CONNECT_TIMEOUT / 2, encrypted).await.map_err(io::Error::from) {
         Ok(Ok(stream)) => return Ok(stream),
         Ok(Err(error)) | Err(error) => error,
     };
-    match timeout(CONNECT_TIMEOUT / 2, tcp(place, false, None)).await.map_err(io::Error::from) {
+    match timeout(CONNECT_TIMEOUT / 2, tcp(endpoint, false, None)).await.map_err(io::Error::from) {
         Ok(Ok(stream)) => Ok(Box::new(stream)),
         Ok(Err(error)) | Err(error) => Err(io::Error::new(error.kind(), format!("{error} (with TLS: {tls_error})"))),
     }
 }
 
-/// Sends a request and waits for the headers of its answer, for as long as `patience`.
+/// Sends a request and waits for the headers of its answer, for as long as `policy`.
 pub(super) async fn exchange(
-    stream: Box<dyn Stream>,
-    request: Request<impl Sent>,
-    patience: Duration,
-) -> io::Result<Answer> {
+    stream: Box<dyn ForwardSeek>,
+    request: Request<impl Snapshot>,
+    policy: Duration,
+) -> io::Result<Response> {
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
     let connection = AbortOnDropHandle::new(tokio::spawn(async move {
         // An error of the connection shows up in the answer, too.
         let _ = connection.await;
     }));
-    let sent = timeout(patience, sender.send_request(request)).await?;
+    let sent = timeout(policy, sender.send_request(request)).await?;
     let (parts, body) = sent.map_err(io::Error::other)?.into_parts();
-    Ok(Answer { status: parts.status, headers: parts.headers, body, _connection: connection })
+    Ok(Response { status: parts.status, headers: parts.headers, body, _connection: connection })
 }
 
-async fn tcp(place: &Place, is_tls: bool, proxy: Option<&Proxy>) -> io::Result<TcpStream> {
+async fn tcp(endpoint: &Endpoint, is_tls: bool, proxy: Option<&Proxy>) -> io::Result<TcpStream> {
     let stream = match proxy {
-        Some(proxy) => proxy.connect(place).await?,
-        None => dial::connect(&place.host, place.port(is_tls)).await?,
+        Some(proxy) => proxy.connect(endpoint).await?,
+        None => dial::connect(&endpoint.host, endpoint.port(is_tls)).await?,
     };
     // A registry may need minutes for the first byte of a blob. One that is gone must not be waited for as long.
     sockopt::set_tcp_keepidle(&stream, KEEPALIVE)?;
@@ -106,13 +106,17 @@ async fn tcp(place: &Place, is_tls: bool, proxy: Option<&Proxy>) -> io::Result<T
     Ok(stream)
 }
 
-async fn encrypted(place: &Place, config: Arc<ClientConfig>, proxy: Option<&Proxy>) -> io::Result<Box<dyn Stream>> {
-    let name = place.host.clone().try_into();
-    let name = name.map_err(|_| io::Error::other(format!("'{}' is not a valid host name", place.host)))?;
-    Ok(Box::new(TlsConnector::from(config).connect(name, tcp(place, true, proxy).await?).await?))
+async fn encrypted(
+    endpoint: &Endpoint,
+    config: Arc<ClientConfig>,
+    proxy: Option<&Proxy>,
+) -> io::Result<Box<dyn ForwardSeek>> {
+    let name = endpoint.host.clone().try_into();
+    let name = name.map_err(|_| io::Error::other(format!("'{}' is not a valid host name", endpoint.host)))?;
+    Ok(Box::new(TlsConnector::from(config).connect(name, tcp(endpoint, true, proxy).await?).await?))
 }
 
-impl Answer {
+impl Response {
     /// Returns the value of a header; `None` if there is none or it is not text.
     pub(super) fn header(&self, name: HeaderName) -> Option<String> {
         Some(self.headers.get(name)?.to_str().ok()?.to_owned())
@@ -141,7 +145,7 @@ impl Answer {
     }
 
     /// Returns the next piece of the body; `None` at its end.
-    pub(super) async fn piece(&mut self) -> io::Result<Option<Bytes>> {
+    pub(super) async fn chunk(&mut self) -> io::Result<Option<Bytes>> {
         loop {
             let Some(frame) = timeout(PIECE_TIMEOUT, self.body.frame()).await? else { return Ok(None) };
             // Trailers are not needed.
@@ -152,11 +156,11 @@ impl Answer {
     }
 
     /// Reads the whole body. Fails if it has more than `limit` bytes.
-    pub(super) async fn whole(mut self, limit: u64) -> io::Result<Bytes> {
+    pub(super) async fn read_to_end(mut self, limit: u64) -> io::Result<Bytes> {
         let read = async {
             let mut bytes = Vec::new();
-            while let Some(piece) = self.piece().await? {
-                bytes.extend_from_slice(&piece);
+            while let Some(chunk) = self.chunk().await? {
+                bytes.extend_from_slice(&chunk);
                 if bytes.len() as u64 > limit {
                     let text = format!("an answer is larger than {limit} bytes");
                     return Err(io::Error::new(io::ErrorKind::InvalidData, text));

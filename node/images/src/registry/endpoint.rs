@@ -35,40 +35,40 @@ impl FromStr for Insecure {
 
 /// A host that requests are sent to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct Endpoint {
     /// Host name or IP address; an IPv6 address has no brackets.
     pub(super) host: String,
     /// `None` means the default port of the scheme, which is not known before a connection succeeds.
     pub(super) port: Option<u16>,
     /// True if the host may have any certificate, or speak no TLS at all.
-    pub(super) is_trusted: bool,
+    pub(super) is_insecure: bool,
 }
 
-impl Place {
+impl Endpoint {
     /// Returns the address of a registry.
-    pub(super) fn of_registry(registry: &str, insecure: &[Insecure]) -> Self {
+    pub(super) fn for_registry(registry: &str, insecure: &[Insecure]) -> Self {
         let (host, port) = split(registry);
         let is_listed = insecure.iter().any(|Insecure(listed)| registry.eq_ignore_ascii_case(listed));
         let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-        Self { host, port, is_trusted: is_listed || is_loopback }
+        Self { host, port, is_insecure: is_listed || is_loopback }
     }
 
     /// Returns the address of a URI that this host named. A host with a verified identity must not lead to one without.
-    pub(super) fn beside(&self, uri: &Uri) -> Result<Self, String> {
+    pub(super) fn for_uri(&self, uri: &Uri) -> Result<Self, String> {
         let authority = uri.authority().ok_or_else(|| format!("{uri} names no host"))?;
         if authority.as_str().contains('@') {
             return Err(format!("it leads to {uri}, which names a user"));
         }
         let (host, port) = split(authority.as_str());
         // A host may spell out the port that its name leaves out.
-        let usual = if uri.scheme_str() == Some("http") { HTTP_PORT } else { HTTPS_PORT };
-        let is_own = host == self.host && self.port.is_none() && port.is_none_or(|port| port == usual);
+        let default_port = if uri.scheme_str() == Some("http") { HTTP_PORT } else { HTTPS_PORT };
+        let is_self = host == self.host && self.port.is_none() && port.is_none_or(|port| port == default_port);
         match uri.scheme_str() {
-            Some("https") if is_own => Ok(self.clone()),
-            Some("http") if is_own && self.is_trusted => Ok(self.clone()),
-            Some("https") if self.is_trusted && (&host, port) == (&self.host, self.port) => Ok(self.clone()),
-            Some("https") => Ok(Self { host, port, is_trusted: false }),
-            Some("http") if self.is_trusted => Ok(Self { host, port: port.or(Some(HTTP_PORT)), is_trusted: true }),
+            Some("https") if is_self => Ok(self.clone()),
+            Some("http") if is_self && self.is_insecure => Ok(self.clone()),
+            Some("https") if self.is_insecure && (&host, port) == (&self.host, self.port) => Ok(self.clone()),
+            Some("https") => Ok(Self { host, port, is_insecure: false }),
+            Some("http") if self.is_insecure => Ok(Self { host, port: port.or(Some(HTTP_PORT)), is_insecure: true }),
             Some("http") => Err(format!("it leads to {uri}, which is not encrypted")),
             _ => Err(format!("it leads to {uri}, which is neither HTTPS nor HTTP")),
         }
@@ -82,12 +82,12 @@ impl Place {
         if uri.scheme().is_none() && location.starts_with('/') && !location.starts_with("//") {
             return Ok((self.clone(), path));
         }
-        Ok((self.beside(&uri)?, path))
+        Ok((self.for_uri(&uri)?, path))
     }
 
     /// Returns true if both are the same host, port and level of trust.
-    pub(super) fn is_same(&self, other: &Self) -> bool {
-        self.host.eq_ignore_ascii_case(&other.host) && self.port == other.port && self.is_trusted == other.is_trusted
+    pub(super) fn is_same_origin(&self, other: &Self) -> bool {
+        self.host.eq_ignore_ascii_case(&other.host) && self.port == other.port && self.is_insecure == other.is_insecure
     }
 
     /// Returns the value of the `Host` header for this host.
@@ -101,7 +101,7 @@ impl Place {
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
         match self.port {
@@ -144,7 +144,7 @@ mod tests {
             ("localhost.example", false),
             ("127.0.0.1.example", false),
         ] {
-            assert_eq!(Place::of_registry(registry, &listed).is_trusted, want, "{registry}");
+            assert_eq!(Endpoint::for_registry(registry, &listed).is_insecure, want, "{registry}");
         }
         for text in ["http://a", "a/b", "10.0.0.0/8", "", "a:b", "a b"] {
             assert!(text.parse::<Insecure>().is_err(), "{text}");
@@ -153,14 +153,14 @@ mod tests {
     }
 
     #[test]
-    fn a_secure_registry_redirects_only_to_secure_places() {
-        let secure = Place::of_registry("a.example", &[]);
-        let here = Place::of_registry("127.0.0.1:5000", &[]);
+    fn a_secure_registry_redirects_only_to_secure_endpoints() {
+        let secure = Endpoint::for_registry("a.example", &[]);
+        let local = Endpoint::for_registry("127.0.0.1:5000", &[]);
         for (from, location, want) in [
             (&secure, "https://cdn.example/x?a=b", Some(("cdn.example", "/x?a=b", false))),
             (&secure, "https://a.example:443/x", Some(("a.example", "/x", false))),
             (&secure, "http://a.example/x", None),
-            (&Place::of_registry("localhost", &[]), "http://localhost/x", Some(("localhost", "/x", true))),
+            (&Endpoint::for_registry("localhost", &[]), "http://localhost/x", Some(("localhost", "/x", true))),
             (&secure, "/elsewhere", Some(("a.example", "/elsewhere", false))),
             (&secure, "http://cdn.example/x", None),
             (&secure, "//cdn.example/x", None),
@@ -168,12 +168,13 @@ mod tests {
             (&secure, "ftp://cdn.example/x", None),
             (&secure, "", None),
             (&secure, "x", None),
-            (&here, "http://127.0.0.1:5000/x", Some(("127.0.0.1:5000", "/x", true))),
-            (&here, "http://other.example/x", Some(("other.example:80", "/x", true))),
-            (&here, "https://other.example/x", Some(("other.example", "/x", false))),
+            (&local, "http://127.0.0.1:5000/x", Some(("127.0.0.1:5000", "/x", true))),
+            (&local, "http://other.example/x", Some(("other.example:80", "/x", true))),
+            (&local, "https://other.example/x", Some(("other.example", "/x", false))),
         ] {
-            let got = from.resolve(location).ok().map(|(place, path)| (place.to_string(), path, place.is_trusted));
-            let want = want.map(|(place, path, trusted)| (place.to_owned(), path.to_owned(), trusted));
+            let got =
+                from.resolve(location).ok().map(|(endpoint, path)| (endpoint.to_string(), path, endpoint.is_insecure));
+            let want = want.map(|(endpoint, path, insecure)| (endpoint.to_owned(), path.to_owned(), insecure));
             assert_eq!(got, want, "{location}");
         }
     }

@@ -5,7 +5,7 @@ use std::io;
 
 use shoal_protocol::registry_auth::RegistryAuth;
 
-use super::{Insecure, RESOLVE_MAX, Registries, RegistryError};
+use super::{Insecure, RESOLVE_TIMEOUT, Registries, RegistryError};
 
 impl Registries {
     /// Asks a registry whether it accepts a user's credentials. One that asks nobody for a password accepts all.
@@ -18,8 +18,8 @@ impl Registries {
             return Err(RegistryError::Denied("a login needs a user name and a password, or a token".to_owned()));
         }
         let mut repository = self.open(registry, String::new(), Some(auth));
-        let asked = tokio::time::timeout(RESOLVE_MAX, repository.fetch("/v2/", "*/*", 0, self.document)).await;
-        match asked {
+        let requests = tokio::time::timeout(RESOLVE_TIMEOUT, repository.fetch("/v2/", "*/*", 0, self.document)).await;
+        match requests {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RegistryError::Missing(_))) => {
                 let reason = "it is no image registry: it has no /v2/".to_owned();
@@ -37,7 +37,7 @@ impl Registries {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{Fake, Reply, hasty, ok};
+    use super::super::testing::{FakeRegistry, Reply, fast_retries, ok};
     use super::*;
 
     fn login(host: &str, username: &str) -> RegistryAuth {
@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_login_is_what_the_registry_says() {
+    async fn a_login_succeeds_only_if_the_registry_accepts_it() {
         let by_password = |open| Reply::ForToken("Basic dTpw".to_owned(), Box::new(demanding("Basic")), Box::new(open));
         for (name, reply, username, want) in [
             ("right", by_password(ok(b"{}")), "u", None),
@@ -61,33 +61,33 @@ mod tests {
             ("no registry", Reply::Plain(404, String::new(), Vec::new()), "u", Some("it is no image registry")),
             ("no user", ok(b"{}"), "", Some("a login needs a user name")),
         ] {
-            let fake = Fake::start([("/v2/", reply)]).await;
+            let fake = FakeRegistry::start([("/v2/", reply)]).await;
             let mut auth = login(&fake.host, username);
             if username.is_empty() {
                 auth.password.clear();
             }
-            let error = hasty().log_in(&auth).await.err().map(|error| error.to_string());
+            let error = fast_retries().log_in(&auth).await.err().map(|error| error.to_string());
             assert_eq!(error.is_some(), want.is_some(), "{name}: {error:?}");
             assert!(error.unwrap_or_default().contains(want.unwrap_or_default()), "{name}");
         }
-        let nowhere = hasty().log_in(&login("a b", "u")).await;
+        let nowhere = fast_retries().log_in(&login("a b", "u")).await;
         assert!(matches!(nowhere, Err(RegistryError::Name(_))), "{nowhere:?}");
     }
 
     #[tokio::test]
-    async fn a_token_server_is_asked_for_no_repository() {
-        let server = Fake::start([(
+    async fn a_login_requests_a_token_without_a_scope() {
+        let server = FakeRegistry::start([(
             "/token",
             Reply::ForToken("Basic dTpw".to_owned(), Box::new(demanding("Basic")), Box::new(ok(br#"{"token":"t"}"#))),
         )])
         .await;
         let challenge = format!("Bearer realm=\"http://{}/token\",service=\"s\"", server.host);
         let reply = Reply::ForToken("Bearer t".to_owned(), Box::new(demanding(&challenge)), Box::new(ok(b"{}")));
-        let fake = Fake::start([("/v2/", reply)]).await;
-        hasty().log_in(&login(&fake.host, "u")).await.unwrap();
-        let asked = server.asked.lock().unwrap().concat();
-        assert!(asked.starts_with("GET /token?service=s&account=u&client_id=shoal "), "{asked}");
-        let error = hasty().log_in(&login(&fake.host, "other")).await.unwrap_err().to_string();
+        let fake = FakeRegistry::start([("/v2/", reply)]).await;
+        fast_retries().log_in(&login(&fake.host, "u")).await.unwrap();
+        let requests = server.requests.lock().concat();
+        assert!(requests.starts_with("GET /token?service=s&account=u&client_id=shoal "), "{requests}");
+        let error = fast_retries().log_in(&login(&fake.host, "other")).await.unwrap_err().to_string();
         assert!(error.contains("refused the login"), "{error}");
     }
 }

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use zeroize::Zeroizing;
 
 use super::dial;
-use super::endpoint::{Place, split};
+use super::endpoint::{Endpoint, split};
 
 /// Port of a proxy that is named without one.
 const PORT: u16 = 80;
@@ -27,7 +27,7 @@ const ANSWER_BYTES_MAX: usize = 8 << 10;
 pub(super) struct Proxies {
     proxy: Option<Result<Proxy, String>>,
     /// Hosts, domains and networks, separated by commas.
-    except: String,
+    no_proxy: String,
 }
 
 /// A proxy that opens connections to other hosts.
@@ -58,38 +58,38 @@ impl Proxies {
         };
         Self {
             proxy: either("HTTPS_PROXY").map(|text| parse(text.trim())),
-            except: either("NO_PROXY").unwrap_or_default(),
+            no_proxy: either("NO_PROXY").unwrap_or_default(),
         }
     }
 
     /// Returns the proxy for a host; `None` if the host is reached without one.
-    pub(super) fn get(&self, place: &Place) -> io::Result<Option<&Proxy>> {
+    pub(super) fn get(&self, endpoint: &Endpoint) -> io::Result<Option<&Proxy>> {
         match &self.proxy {
-            Some(proxy) if !self.is_excepted(&place.host, place.port(true)) => {
+            Some(proxy) if !self.bypasses(&endpoint.host, endpoint.port(true)) => {
                 proxy.as_ref().map(Some).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason.clone()))
             }
             _ => Ok(None),
         }
     }
 
-    fn is_excepted(&self, host: &str, port: u16) -> bool {
+    fn bypasses(&self, host: &str, port: u16) -> bool {
         let ip = host.parse::<IpAddr>().ok();
         if host.eq_ignore_ascii_case("localhost") || ip.is_some_and(|ip| ip.is_loopback()) {
             return true;
         }
         let host = host.to_ascii_lowercase();
-        self.except.split(',').map(|entry| entry.trim().to_ascii_lowercase()).any(|entry| {
+        self.no_proxy.split(',').map(|entry| entry.trim().to_ascii_lowercase()).any(|entry| {
             if let (Some(ip), Ok(network)) = (ip, entry.parse::<IpNet>()) {
                 return network.contains(&ip);
             }
             let (name, only_port) = if entry.parse::<IpAddr>().is_ok() { (entry.clone(), None) } else { split(&entry) };
             let domain = name.trim_start_matches('*');
-            let is_named = match domain.strip_prefix('.') {
+            let is_match = match domain.strip_prefix('.') {
                 Some(_) => host.ends_with(domain),
                 None if domain.is_empty() => name == "*",
                 None => host == domain || ip.is_none() && host.ends_with(&format!(".{domain}")),
             };
-            is_named && only_port.is_none_or(|only| only == port)
+            is_match && only_port.is_none_or(|only| only == port)
         })
     }
 }
@@ -114,11 +114,11 @@ fn parse(text: &str) -> Result<Proxy, String> {
 
 impl Proxy {
     /// Connects to a host through the proxy. Source: RFC 9110, section 9.3.6, "CONNECT".
-    pub(super) async fn connect(&self, place: &Place) -> io::Result<TcpStream> {
+    pub(super) async fn connect(&self, endpoint: &Endpoint) -> io::Result<TcpStream> {
         let failed = |reason: String| io::Error::other(format!("proxy {self:?}: {reason}"));
         let mut stream = dial::connect(&self.host, self.port).await.map_err(|error| failed(error.to_string()))?;
-        let host = if place.host.contains(':') { format!("[{}]", place.host) } else { place.host.clone() };
-        let target = format!("{host}:{}", place.port(true));
+        let host = if endpoint.host.contains(':') { format!("[{}]", endpoint.host) } else { endpoint.host.clone() };
+        let target = format!("{host}:{}", endpoint.port(true));
         let login = self.login.as_ref().map_or_else(String::new, |login| {
             let login: &str = login;
             format!("Proxy-Authorization: Basic {login}\r\n")
@@ -126,15 +126,15 @@ impl Proxy {
         let request = Zeroizing::new(format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{login}\r\n"));
         stream.write_all(request.as_bytes()).await?;
         // What follows the empty line belongs to the host, so it must not be read here.
-        let mut answer = Vec::new();
-        while !answer.ends_with(b"\r\n\r\n") {
-            if answer.len() == ANSWER_BYTES_MAX {
+        let mut response = Vec::new();
+        while !response.ends_with(b"\r\n\r\n") {
+            if response.len() == ANSWER_BYTES_MAX {
                 return Err(failed(format!("its answer is longer than {ANSWER_BYTES_MAX} bytes")));
             }
-            answer.push(stream.read_u8().await.map_err(|error| failed(error.to_string()))?);
+            response.push(stream.read_u8().await.map_err(|error| failed(error.to_string()))?);
         }
-        let answer = String::from_utf8_lossy(&answer);
-        let status = answer.lines().next().unwrap_or_default();
+        let response = String::from_utf8_lossy(&response);
+        let status = response.lines().next().unwrap_or_default();
         match status.split_once(' ') {
             Some((_, code)) if code.starts_with('2') => Ok(stream),
             _ => Err(failed(format!("it answers '{status}'"))),
@@ -148,17 +148,17 @@ mod tests {
 
     use super::*;
 
-    fn proxies(https: &str, except: &str) -> Proxies {
+    fn proxies(https: &str, no_proxy: &str) -> Proxies {
         Proxies::read(|name| match name {
             "https_proxy" => Some(https.to_owned()),
-            "NO_PROXY" => Some(except.to_owned()),
+            "NO_PROXY" => Some(no_proxy.to_owned()),
             _ => None,
         })
     }
 
     #[test]
-    fn hosts_are_excepted_as_docker_excepts_them() {
-        for (except, registry, want) in [
+    fn no_proxy_matches_hosts_as_docker_does() {
+        for (no_proxy, registry, want) in [
             ("", "a.example", false),
             ("", "localhost:5000", true),
             ("", "127.0.0.2", true),
@@ -180,8 +180,12 @@ mod tests {
             ("fd00::1", "[fd00::1]:5000", true),
             (" ,", "a.example", false),
         ] {
-            let place = Place::of_registry(registry, &[]);
-            assert_eq!(proxies("proxy:3128", except).get(&place).unwrap().is_none(), want, "{registry} in {except}");
+            let endpoint = Endpoint::for_registry(registry, &[]);
+            assert_eq!(
+                proxies("proxy:3128", no_proxy).get(&endpoint).unwrap().is_none(),
+                want,
+                "{registry} in {no_proxy}"
+            );
         }
     }
 
@@ -200,8 +204,8 @@ mod tests {
             assert_eq!(parse(text), want, "{text}");
         }
         for text in ["socks5://proxy:1080", "https://proxy", "http://", "http://a b"] {
-            let place = Place::of_registry("a.example", &[]);
-            let error = proxies(text, "").get(&place).unwrap_err().to_string();
+            let endpoint = Endpoint::for_registry("a.example", &[]);
+            let error = proxies(text, "").get(&endpoint).unwrap_err().to_string();
             assert!(error.starts_with("HTTPS_PROXY "), "{error}");
         }
         assert!(Proxies::read(|_| Some(" ".to_owned())).proxy.is_none());
@@ -209,8 +213,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_proxy_is_asked_for_a_connection() {
-        let place = Place::of_registry("a.example", &[]);
-        for (answer, want) in [
+        let endpoint = Endpoint::for_registry("a.example", &[]);
+        for (response, want) in [
             ("HTTP/1.1 200 Connection established\r\nx: y\r\n\r\nhello", Ok("hello")),
             (
                 "HTTP/1.1 407 Proxy Authentication Required\r\n\r\n",
@@ -226,11 +230,11 @@ mod tests {
                 while !request.ends_with(b"\r\n\r\n") {
                     request.push(stream.read_u8().await.unwrap());
                 }
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
                 String::from_utf8(request).unwrap()
             };
             let proxy = parse(&address).unwrap();
-            let (connected, request) = tokio::join!(proxy.connect(&place), server);
+            let (connected, request) = tokio::join!(proxy.connect(&endpoint), server);
             let host = "a.example:443";
             assert_eq!(
                 request,

@@ -20,15 +20,15 @@ use shoal_protocol::WallTime;
 use shoal_protocol::registry_auth::RegistryAuth;
 
 use super::challenge::Challenge;
-use super::connection::{Answer, Sent};
-use super::endpoint::Place;
-use super::retry::Patience;
+use super::connection::{Response, Snapshot};
+use super::endpoint::Endpoint;
+use super::retry::RetryPolicy;
 use super::{RegistryError, Repository, auth, challenge, connection, retry, tls};
 
 /// Upper bound on the text of a refusal in characters; the rest is cut off.
-const REFUSAL_CHARS_MAX: usize = 300;
+const ERROR_CHARS_MAX: usize = 300;
 /// Upper bound on the text of a refusal in bytes; longer texts are ignored.
-const REFUSAL_BYTES_MAX: u64 = 64 << 10;
+const ERROR_BYTES_MAX: u64 = 64 << 10;
 /// Upper bound on the redirects of one request. Source: Go's and containerd's clients.
 const REDIRECTS_MAX: usize = 10;
 
@@ -39,65 +39,70 @@ impl Repository<'_> {
         path: &str,
         accept: &str,
         from: u64,
-        patience: Patience,
-    ) -> Result<Answer, RegistryError> {
+        policy: RetryPolicy,
+    ) -> Result<Response, RegistryError> {
         // Digests are of the bytes as they are stored, so no server may compress them for the way.
         let request = Request::builder().uri(path).header(ACCEPT, accept).header(ACCEPT_ENCODING, "identity");
         let request = if from > 0 { request.header(RANGE, format!("bytes={from}-")) } else { request };
         let request = request.body(Full::default()).map_err(|error| self.invalid(error.to_string()))?;
-        let answer = self.call(request, patience).await?;
-        let is_part = answer.status == StatusCode::PARTIAL_CONTENT;
-        if answer.status.is_success() && (from > 0 || !is_part) {
-            Ok(answer)
+        let response = self.send_with_auth(request, policy).await?;
+        let is_partial = response.status == StatusCode::PARTIAL_CONTENT;
+        if response.status.is_success() && (from > 0 || !is_partial) {
+            Ok(response)
         } else {
-            Err(self.refused(path, answer).await)
+            Err(self.status_error(path, response).await)
         }
     }
 
     /// Sends a request. If the registry demands authentication, sends it again with that.
-    pub(super) async fn call(
+    pub(super) async fn send_with_auth(
         &mut self,
         mut request: Request<Full<Bytes>>,
-        patience: Patience,
-    ) -> Result<Answer, RegistryError> {
-        if let Some(known) = &self.authorization {
-            request.headers_mut().insert(AUTHORIZATION, known.clone());
+        policy: RetryPolicy,
+    ) -> Result<Response, RegistryError> {
+        if let Some(cached) = &self.authorization {
+            request.headers_mut().insert(AUTHORIZATION, cached.clone());
         }
-        let (mut answer, mut at) = self.follow(&self.place, request.clone(), patience).await?;
-        if answer.status == StatusCode::UNAUTHORIZED && at.0.is_same(&self.place) {
-            let authorization = self.authorize(answer, &self.place, self.auth.as_ref()).await?;
+        let (mut response, mut responder) = self.follow_redirects(&self.endpoint, request.clone(), policy).await?;
+        if response.status == StatusCode::UNAUTHORIZED && responder.0.is_same_origin(&self.endpoint) {
+            let authorization = self.authorize(response, &self.endpoint, self.auth.as_ref()).await?;
             request.headers_mut().insert(AUTHORIZATION, authorization.clone());
             self.authorization = Some(authorization);
-            (answer, at) = self.follow(&self.place, request.clone(), patience).await?;
+            (response, responder) = self.follow_redirects(&self.endpoint, request.clone(), policy).await?;
         }
-        let (place, path) = at;
+        let (endpoint, path) = responder;
         let wants_token =
-            || matches!(challenge::choose(&answer.headers(WWW_AUTHENTICATE)), Ok(Challenge::Bearer { .. }));
+            || matches!(challenge::choose(&response.headers(WWW_AUTHENTICATE)), Ok(Challenge::Bearer { .. }));
         // A host that the registry redirected to must not decide where the user's credentials go.
-        if answer.status == StatusCode::UNAUTHORIZED && !place.is_same(&self.place) && !self.writes && wants_token() {
-            request.headers_mut().insert(AUTHORIZATION, self.authorize(answer, &place, None).await?);
+        if response.status == StatusCode::UNAUTHORIZED
+            && !endpoint.is_same_origin(&self.endpoint)
+            && !self.is_push
+            && wants_token()
+        {
+            request.headers_mut().insert(AUTHORIZATION, self.authorize(response, &endpoint, None).await?);
             *request.uri_mut() = path.parse().map_err(|_| self.invalid(format!("the path {path} is invalid")))?;
-            (answer, _) = self.follow(&place, request, patience).await?;
+            (response, _) = self.follow_redirects(&endpoint, request, policy).await?;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Returns the error for an answer that is none.
-    pub(super) async fn refused(&self, path: &str, answer: Answer) -> RegistryError {
-        let status = answer.status;
+    pub(super) async fn status_error(&self, path: &str, response: Response) -> RegistryError {
+        let status = response.status;
         let registry = self.registry.clone();
-        let pause = answer.header(RETRY_AFTER).and_then(|text| retry::retry_after(&text, wall_now()));
-        let reason = refusal(answer).await;
+        let retry_after = response.header(RETRY_AFTER).and_then(|text| retry::retry_after(&text, wall_now()));
+        let reason = read_error(response).await;
         match status {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => self.denied(&reason),
             StatusCode::NOT_FOUND => {
-                let said = if reason.is_empty() { "manifest unknown" } else { &reason };
-                RegistryError::Missing(said.to_owned())
+                let message = if reason.is_empty() { "manifest unknown" } else { &reason };
+                RegistryError::Missing(message.to_owned())
             }
             StatusCode::TOO_MANY_REQUESTS => {
-                let said = if reason.is_empty() { "too many requests".to_owned() } else { reason };
-                let when = pause.map_or_else(String::new, |pause| format!(" (again in {} s)", pause.as_secs()));
-                RegistryError::Busy { registry, reason: format!("{said}{when}"), pause }
+                let message = if reason.is_empty() { "too many requests".to_owned() } else { reason };
+                let when = retry_after
+                    .map_or_else(String::new, |retry_after| format!(" (again in {} s)", retry_after.as_secs()));
+                RegistryError::Busy { registry, reason: format!("{message}{when}"), retry_after }
             }
             StatusCode::REQUEST_TIMEOUT
             | StatusCode::INTERNAL_SERVER_ERROR
@@ -106,7 +111,7 @@ impl Repository<'_> {
             | StatusCode::GATEWAY_TIMEOUT => RegistryError::Busy {
                 registry,
                 reason: format!("unexpected status {status} for {path}: {reason}"),
-                pause,
+                retry_after,
             },
             status => self.invalid(format!("unexpected status {status} for {path}: {reason}")),
         }
@@ -115,12 +120,12 @@ impl Repository<'_> {
     /// Returns the header that answers the challenge of a host. Requests a token if that is needed.
     async fn authorize(
         &self,
-        answer: Answer,
-        host: &Place,
+        response: Response,
+        host: &Endpoint,
         auth: Option<&RegistryAuth>,
     ) -> Result<HeaderValue, RegistryError> {
-        let challenges: Vec<String> = answer.headers(WWW_AUTHENTICATE);
-        let reason = &refusal(answer).await;
+        let challenges: Vec<String> = response.headers(WWW_AUTHENTICATE);
+        let reason = &read_error(response).await;
         match challenge::choose(&challenges).map_err(|reason| self.invalid(reason))? {
             Challenge::Basic => match auth.filter(|auth| !auth.username.is_empty()) {
                 Some(auth) => Ok(auth::basic(auth)),
@@ -131,94 +136,102 @@ impl Repository<'_> {
                 auth::bearer(token).ok_or_else(|| self.denied("the token is malformed"))
             }
             Challenge::Bearer { realm, service, scope } => {
-                let actions = if self.writes { "pull,push" } else { "pull" };
-                let own =
+                let actions = if self.is_push { "pull,push" } else { "pull" };
+                let default_scope =
                     || if self.name.is_empty() { String::new() } else { format!("repository:{}:{actions}", self.name) };
                 // The challenge of a push's first request names no more than that request needs.
-                let scope = scope.filter(|_| !self.writes).unwrap_or_else(own);
-                let request = auth::request(&realm, service.as_deref(), &scope, auth);
+                let scope = scope.filter(|_| !self.is_push).unwrap_or_else(default_scope);
+                let request = auth::token_request(&realm, service.as_deref(), &scope, auth);
                 let request = request.map_err(|reason| self.invalid(reason))?;
-                let place = host.beside(request.uri()).map_err(|reason| self.invalid(reason))?;
-                let (answer, _) = self.follow(&place, request, self.registries.document).await?;
-                match answer.status {
+                let endpoint = host.for_uri(request.uri()).map_err(|reason| self.invalid(reason))?;
+                let (response, _) = self.follow_redirects(&endpoint, request, self.registries.document).await?;
+                match response.status {
                     StatusCode::OK => {}
                     StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::BAD_REQUEST => {
-                        let said = refusal(answer).await;
-                        return Err(self.denied(if said.is_empty() { reason } else { &said }));
+                        let message = read_error(response).await;
+                        return Err(self.denied(if message.is_empty() { reason } else { &message }));
                     }
-                    _ => return Err(self.refused(&realm, answer).await),
+                    _ => return Err(self.status_error(&realm, response).await),
                 }
-                let bytes = answer.whole(auth::TOKEN_BYTES_MAX).await.map_err(|error| self.broken(error))?;
-                auth::read(&bytes).ok_or_else(|| self.invalid(format!("{realm} returned no token that can be read")))
+                let bytes =
+                    response.read_to_end(auth::TOKEN_BYTES_MAX).await.map_err(|error| self.transport_error(error))?;
+                auth::parse_token(&bytes)
+                    .ok_or_else(|| self.invalid(format!("{realm} returned no token that can be read")))
             }
         }
     }
 
     /// Sends a request to a host and those that it redirects to. Only the first one gets what proves who the user is.
     /// Also returns the host that answered, and the path there.
-    async fn follow(
+    async fn follow_redirects(
         &self,
-        first: &Place,
+        first: &Endpoint,
         request: Request<Full<Bytes>>,
-        patience: Patience,
-    ) -> Result<(Answer, (Place, String)), RegistryError> {
-        let mut place = first.clone();
+        policy: RetryPolicy,
+    ) -> Result<(Response, (Endpoint, String)), RegistryError> {
+        let mut endpoint = first.clone();
         let mut path = request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned();
         for _ in 0..=REDIRECTS_MAX {
             let mut request = request.clone();
             *request.uri_mut() = path.parse().map_err(|_| self.invalid(format!("the path {path} is invalid")))?;
-            if !place.is_same(first) {
+            if !endpoint.is_same_origin(first) {
                 request.headers_mut().remove(AUTHORIZATION);
                 if request.method() == Method::POST {
-                    return Err(self.invalid(format!("it redirects a login from {first} to {place}")));
+                    return Err(self.invalid(format!("it redirects a login from {first} to {endpoint}")));
                 }
             }
-            let answer = self.send(&place, request, patience).await?;
-            if !answer.status.is_redirection() {
-                return Ok((answer, (place, path)));
+            let response = self.send(&endpoint, request, policy).await?;
+            if !response.status.is_redirection() {
+                return Ok((response, (endpoint, path)));
             }
-            let location = answer.header(LOCATION).unwrap_or_default();
-            (place, path) = place.resolve(&location).map_err(|reason| self.invalid(reason))?;
+            let location = response.header(LOCATION).unwrap_or_default();
+            (endpoint, path) = endpoint.resolve(&location).map_err(|reason| self.invalid(reason))?;
         }
         Err(self.invalid(format!("it redirects more than {REDIRECTS_MAX} times")))
     }
 
     pub(super) async fn send(
         &self,
-        place: &Place,
-        mut request: Request<impl Sent>,
-        patience: Patience,
-    ) -> Result<Answer, RegistryError> {
-        let unreachable = |source| RegistryError::Unreachable { registry: place.to_string(), source };
-        let host = HeaderValue::try_from(place.authority()).map_err(|error| self.invalid(error.to_string()))?;
+        endpoint: &Endpoint,
+        mut request: Request<impl Snapshot>,
+        policy: RetryPolicy,
+    ) -> Result<Response, RegistryError> {
+        let unreachable = |source| RegistryError::Unreachable { registry: endpoint.to_string(), source };
+        let host = HeaderValue::try_from(endpoint.authority()).map_err(|error| self.invalid(error.to_string()))?;
         request.headers_mut().insert(HOST, host);
         request
             .headers_mut()
             .insert(USER_AGENT, HeaderValue::from_static(concat!("shoal/", env!("CARGO_PKG_VERSION"))));
-        let (tls, proxy) = match place {
-            Place { is_trusted: true, .. } => (None, None),
-            Place { is_trusted: false, .. } => {
-                let tls = self.trusting(place).await.map_err(unreachable)?;
-                (Some(tls), self.registries.proxies.get(place).map_err(unreachable)?)
+        let (tls, proxy) = match endpoint {
+            Endpoint { is_insecure: true, .. } => (None, None),
+            Endpoint { is_insecure: false, .. } => {
+                let tls = self.tls_config(endpoint).await.map_err(unreachable)?;
+                (Some(tls), self.registries.proxies.get(endpoint).map_err(unreachable)?)
             }
         };
-        let authority = place.authority();
-        let began = Instant::now();
-        self.registries.silences.check(&authority, began).map_err(unreachable)?;
-        let stream = connection::connect(place, tls, proxy).await.map_err(|error| {
-            let error = tls::explained(error, &self.place.to_string());
-            self.registries.silences.remember(&authority, &error, began, Instant::now());
+        let authority = endpoint.authority();
+        let started = Instant::now();
+        self.registries.breaker.check(&authority, started).map_err(unreachable)?;
+        let stream = connection::connect(endpoint, tls, proxy).await.map_err(|error| {
+            let error = tls::explain(error, &self.endpoint.to_string());
+            self.registries.breaker.record_failure(&authority, &error, started, Instant::now());
             unreachable(error)
         })?;
-        connection::exchange(stream, request, patience.answer_max).await.map_err(|error| self.broken(error))
+        connection::exchange(stream, request, policy.response_timeout)
+            .await
+            .map_err(|error| self.transport_error(error))
     }
 
     /// Returns how a host has to prove who it is, and who this node is to it.
-    async fn trusting(&self, place: &Place) -> io::Result<Arc<ClientConfig>> {
-        let directory = self.registries.certificates.join(self.place.to_string());
-        let read = || async move { tokio::task::spawn_blocking(move || tls::trust(&directory)).await? };
-        let trust = self.trust.get_or_try_init(read).await?;
-        Ok(Arc::clone(if place.is_same(&self.place) { &trust.registry } else { &trust.others }))
+    async fn tls_config(&self, endpoint: &Endpoint) -> io::Result<Arc<ClientConfig>> {
+        let directory = self.registries.certificates.join(self.endpoint.to_string());
+        let read = || async move { tokio::task::spawn_blocking(move || tls::load_configs(&directory)).await? };
+        let tls_configs = self.tls_configs.get_or_try_init(read).await?;
+        Ok(Arc::clone(if endpoint.is_same_origin(&self.endpoint) {
+            &tls_configs.registry
+        } else {
+            &tls_configs.others
+        }))
     }
 
     pub(super) fn invalid(&self, reason: String) -> RegistryError {
@@ -226,7 +239,7 @@ impl Repository<'_> {
     }
 
     /// Returns the error for an answer that did not arrive as a whole.
-    pub(super) fn broken(&self, source: io::Error) -> RegistryError {
+    pub(super) fn transport_error(&self, source: io::Error) -> RegistryError {
         let registry = self.registry.clone();
         match source.kind() {
             io::ErrorKind::InvalidData => self.invalid(source.to_string()),
@@ -236,17 +249,17 @@ impl Repository<'_> {
     }
 
     fn denied(&self, reason: &str) -> RegistryError {
-        let said = if reason.is_empty() { "authentication required" } else { reason };
+        let message = if reason.is_empty() { "authentication required" } else { reason };
         if self.name.is_empty() {
-            return RegistryError::Denied(format!("{} refused the login: {said}", self.registry));
+            return RegistryError::Denied(format!("{} refused the login: {message}", self.registry));
         }
         let hint = match &self.auth {
-            None if self.writes => ": it may require credentials ('shoal login')",
+            None if self.is_push => ": it may require credentials ('shoal login')",
             None => ": it may require credentials ('--with-registry-auth' sends those of 'shoal login')",
             Some(_) => "",
         };
-        let verb = if self.writes { "push" } else { "pull" };
-        RegistryError::Denied(format!("{verb} access denied for {}/{}: {said}{hint}", self.registry, self.name))
+        let verb = if self.is_push { "push" } else { "pull" };
+        RegistryError::Denied(format!("{verb} access denied for {}/{}: {message}{hint}", self.registry, self.name))
     }
 }
 
@@ -255,32 +268,32 @@ fn wall_now() -> WallTime {
 }
 
 /// Reads the reason for a refusal, as far as it is readable.
-async fn refusal(answer: Answer) -> String {
-    let bytes = answer.whole(REFUSAL_BYTES_MAX).await.unwrap_or_default();
-    read_refusal(&bytes)
+async fn read_error(response: Response) -> String {
+    let bytes = response.read_to_end(ERROR_BYTES_MAX).await.unwrap_or_default();
+    parse_error(&bytes)
 }
 
 /// Returns the reason for a refusal in Docker's words; empty if the registry gives none. Source: OCI distribution
 /// specification 1.1, "Error Codes".
-fn read_refusal(bytes: &[u8]) -> String {
+fn parse_error(bytes: &[u8]) -> String {
     #[derive(Deserialize)]
-    struct Refusal {
+    struct ErrorBody {
         #[serde(default)]
-        errors: Vec<Reason>,
+        errors: Vec<ErrorEntry>,
         #[serde(default)]
         details: String,
     }
     #[derive(Deserialize)]
-    struct Reason {
+    struct ErrorEntry {
         #[serde(default)]
         code: String,
         #[serde(default)]
         message: String,
     }
-    let Ok(refusal) = serde_json::from_slice::<Refusal>(bytes) else { return String::new() };
-    let text = |reason: &Reason| format!("{}: {}", reason.code.to_lowercase().replace('_', " "), reason.message);
-    let text = refusal.errors.first().map_or(refusal.details, text);
-    text.chars().filter(|char| !char.is_control()).take(REFUSAL_CHARS_MAX).collect()
+    let Ok(body) = serde_json::from_slice::<ErrorBody>(bytes) else { return String::new() };
+    let text = |reason: &ErrorEntry| format!("{}: {}", reason.code.to_lowercase().replace('_', " "), reason.message);
+    let text = body.errors.first().map_or(body.details, text);
+    text.chars().filter(|char| !char.is_control()).take(ERROR_CHARS_MAX).collect()
 }
 
 #[cfg(test)]
@@ -298,7 +311,7 @@ mod tests {
             (r#"{"details":"incorrect username or password"}"#, "incorrect username or password"),
             ("<html>", ""),
         ] {
-            assert_eq!(read_refusal(text.as_bytes()), want);
+            assert_eq!(parse_error(text.as_bytes()), want);
         }
     }
 }

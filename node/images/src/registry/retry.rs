@@ -9,37 +9,37 @@ use super::RegistryError;
 
 /// How much patience a request deserves.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Patience {
+pub(super) struct RetryPolicy {
     /// Time limit for the beginning of an answer.
-    pub(super) answer_max: Duration,
+    pub(super) response_timeout: Duration,
     /// Upper bound on repetitions; after them, the last error is returned.
-    pub(super) repetitions_max: u32,
+    pub(super) retries_max: u32,
     /// Pause before the first repetition. Each further pause is twice as long.
-    pub(super) first_pause: Duration,
+    pub(super) initial_backoff: Duration,
     /// Upper bound on a pause that a registry asks for. If it asks for more, its refusal is returned.
-    pub(super) pause_max: Duration,
+    pub(super) retry_after_max: Duration,
     /// True if a registry that cannot be reached is asked again, too.
-    pub(super) is_known: bool,
+    pub(super) retries_unreachable: bool,
 }
 
 /// For manifests, configurations and tokens. A user may be waiting for them, perhaps on a machine that reaches no
 /// registry at all.
-pub(super) const DOCUMENT: Patience = Patience {
-    answer_max: Duration::from_secs(30),
-    repetitions_max: 2,
-    first_pause: Duration::from_millis(500),
-    pause_max: Duration::from_secs(5),
-    is_known: false,
+pub(super) const DOCUMENT: RetryPolicy = RetryPolicy {
+    response_timeout: Duration::from_secs(30),
+    retries_max: 2,
+    initial_backoff: Duration::from_millis(500),
+    retry_after_max: Duration::from_secs(5),
+    retries_unreachable: false,
 };
 
 /// For layers. Their registry was there a moment ago, and may have to fetch them from another one before it sends the
 /// first byte.
-pub(super) const LAYER: Patience = Patience {
-    answer_max: Duration::from_secs(10 * 60),
-    repetitions_max: 5,
-    first_pause: Duration::from_millis(500),
-    pause_max: Duration::from_secs(60),
-    is_known: true,
+pub(super) const LAYER: RetryPolicy = RetryPolicy {
+    response_timeout: Duration::from_secs(10 * 60),
+    retries_max: 5,
+    initial_backoff: Duration::from_millis(500),
+    retry_after_max: Duration::from_secs(60),
+    retries_unreachable: true,
 };
 
 /// Reads the header `Retry-After`: seconds, or a date. Source: RFC 9110, section 10.2.3.
@@ -50,14 +50,14 @@ pub(super) fn retry_after(text: &str, now: WallTime) -> Option<Duration> {
 
 /// The repetitions of one request.
 pub(super) struct Retries {
-    patience: Patience,
+    policy: RetryPolicy,
     count: u32,
 }
 
 impl Retries {
     /// Begins to count the repetitions of a request.
-    pub(super) fn new(patience: Patience) -> Self {
-        Self { patience, count: 0 }
+    pub(super) fn new(policy: RetryPolicy) -> Self {
+        Self { policy, count: 0 }
     }
 
     /// Forgets former repetitions, as one of them has brought the request forward.
@@ -66,7 +66,7 @@ impl Retries {
     }
 
     /// Waits until the request may be repeated. Returns its error if it must not be.
-    pub(super) async fn pause(&mut self, error: RegistryError) -> Result<(), RegistryError> {
+    pub(super) async fn back_off(&mut self, error: RegistryError) -> Result<(), RegistryError> {
         let Some(pause) = self.next(&error) else { return Err(error) };
         tracing::debug!(%error, pause_ms = pause.as_millis(), "asking a registry again");
         tokio::time::sleep(pause).await;
@@ -74,26 +74,26 @@ impl Retries {
     }
 
     fn next(&mut self, error: &RegistryError) -> Option<Duration> {
-        let asked = match error {
-            RegistryError::Busy { pause, .. } => pause.unwrap_or_default(),
+        let requested = match error {
+            RegistryError::Busy { retry_after: pause, .. } => pause.unwrap_or_default(),
             RegistryError::Interrupted { .. } => Duration::ZERO,
             // This is how TLS reports a certificate that is not accepted, which does not change by itself.
             RegistryError::Unreachable { source, .. } if source.kind() == std::io::ErrorKind::InvalidData => {
                 return None;
             }
-            RegistryError::Unreachable { .. } if self.patience.is_known => Duration::ZERO,
+            RegistryError::Unreachable { .. } if self.policy.retries_unreachable => Duration::ZERO,
             RegistryError::Unreachable { .. }
             | RegistryError::Name(_)
             | RegistryError::Denied(_)
             | RegistryError::Missing(_)
             | RegistryError::Invalid { .. } => return None,
         };
-        if self.count == self.patience.repetitions_max || asked > self.patience.pause_max {
+        if self.count == self.policy.retries_max || requested > self.policy.retry_after_max {
             return None;
         }
-        let own = backoff::exponential(self.patience.first_pause, Duration::MAX, self.count);
+        let delay = backoff::exponential(self.policy.initial_backoff, Duration::MAX, self.count);
         self.count += 1;
-        Some(own.max(asked))
+        Some(delay.max(requested))
     }
 }
 
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pause_is_seconds_or_a_date() {
+    fn retry_after_is_seconds_or_a_date() {
         let now = WallTime::parse("2015-10-21T07:27:57Z").unwrap();
         for (text, want) in [("7", Some(7)), ("Wed, 21 Oct 2015 07:28:00 GMT", Some(3)), ("soon", None)] {
             assert_eq!(retry_after(text, now), want.map(Duration::from_secs), "{text}");
@@ -114,12 +114,12 @@ mod tests {
     #[test]
     fn transient_failures_are_retried_a_few_times() {
         let registry = || "r".to_owned();
-        let busy = |pause| RegistryError::Busy { registry: registry(), reason: String::new(), pause };
+        let busy = |pause| RegistryError::Busy { registry: registry(), reason: String::new(), retry_after: pause };
         let seconds = |seconds| Some(Duration::from_secs(seconds));
         let unreachable =
             |kind: io::ErrorKind| RegistryError::Unreachable { registry: registry(), source: io::Error::from(kind) };
-        for (name, patience, error, want) in [
-            ("a busy registry", LAYER, busy(None), Some(LAYER.first_pause)),
+        for (name, policy, error, want) in [
+            ("a busy registry", LAYER, busy(None), Some(LAYER.initial_backoff)),
             ("a registry that says when", LAYER, busy(seconds(7)), seconds(7)),
             ("a registry that says tomorrow", LAYER, busy(seconds(86_400)), None),
             ("a user who waits", DOCUMENT, busy(seconds(7)), None),
@@ -127,18 +127,18 @@ mod tests {
                 "a registry that is away for a moment",
                 LAYER,
                 unreachable(io::ErrorKind::TimedOut),
-                Some(LAYER.first_pause),
+                Some(LAYER.initial_backoff),
             ),
             ("a registry that never was there", DOCUMENT, unreachable(io::ErrorKind::TimedOut), None),
             ("a certificate that is not accepted", LAYER, unreachable(io::ErrorKind::InvalidData), None),
             ("a refusal", LAYER, RegistryError::Denied(String::new()), None),
         ] {
-            assert_eq!(Retries::new(patience).next(&error), want, "{name}");
+            assert_eq!(Retries::new(policy).next(&error), want, "{name}");
         }
         let mut retries = Retries::new(LAYER);
         let pauses: Vec<_> = std::iter::from_fn(|| retries.next(&busy(None))).map(|pause| pause.as_millis()).collect();
         assert_eq!(pauses, [500, 1000, 2000, 4000, 8000]);
         retries.reset();
-        assert_eq!(retries.next(&busy(None)), Some(LAYER.first_pause));
+        assert_eq!(retries.next(&busy(None)), Some(LAYER.initial_backoff));
     }
 }

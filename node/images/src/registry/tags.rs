@@ -8,7 +8,7 @@ use serde::Deserialize;
 use shoal_protocol::image::Reference;
 use shoal_protocol::registry_auth::RegistryAuth;
 
-use super::{DOCUMENT_BYTES_MAX, RESOLVE_MAX, Registries, RegistryError, Repository};
+use super::{DOCUMENT_BYTES_MAX, RESOLVE_TIMEOUT, Registries, RegistryError, Repository};
 
 /// Upper bound on the tags of a repository that is pulled as a whole; one with more is refused.
 const TAGS_MAX: usize = 1000;
@@ -22,7 +22,7 @@ impl Registries {
     /// Returns a reference for each tag of a repository, of which there is at least one.
     pub async fn tags(&self, name: &Reference, auth: Option<&RegistryAuth>) -> Result<Vec<Reference>, RegistryError> {
         let mut repository = self.repository(name, auth);
-        let tags = tokio::time::timeout(RESOLVE_MAX, repository.tags()).await.unwrap_or_else(|_| {
+        let tags = tokio::time::timeout(RESOLVE_TIMEOUT, repository.tags()).await.unwrap_or_else(|_| {
             let registry = name.registry().to_owned();
             let source = io::ErrorKind::TimedOut.into();
             Err(RegistryError::Unreachable { registry, source })
@@ -43,9 +43,10 @@ impl Repository<'_> {
         let mut query = String::new();
         let mut tags = Vec::new();
         loop {
-            let answer = self.fetch(&format!("{path}{query}"), "application/json", 0, self.registries.document).await?;
-            let next = answer.header(LINK).and_then(|link| next_query(&link));
-            let bytes = answer.whole(DOCUMENT_BYTES_MAX).await.map_err(|error| self.broken(error))?;
+            let response =
+                self.fetch(&format!("{path}{query}"), "application/json", 0, self.registries.document).await?;
+            let next = response.header(LINK).and_then(|link| next_query(&link));
+            let bytes = response.read_to_end(DOCUMENT_BYTES_MAX).await.map_err(|error| self.transport_error(error))?;
             let page: Page = serde_json::from_slice(&bytes)
                 .map_err(|error| self.invalid(format!("cannot read the list of tags: {error}")))?;
             let page = page.tags.unwrap_or_default();
@@ -70,7 +71,7 @@ fn next_query(link: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{Fake, Reply, hasty, ok};
+    use super::super::testing::{FakeRegistry, Reply, fast_retries, ok};
     use super::*;
 
     fn with_next(body: &str) -> Reply {
@@ -78,18 +79,19 @@ mod tests {
         Reply::Plain(200, link.to_owned(), body.as_bytes().to_vec())
     }
 
-    async fn listed(reply: Reply) -> (Result<Vec<String>, String>, Fake) {
-        let fake = Fake::start([("/v2/a/tags/list", reply)]).await;
-        let tags = hasty().tags(&Reference::parse(&format!("{}/a", fake.host)).unwrap(), None).await;
+    async fn listed(reply: Reply) -> (Result<Vec<String>, String>, FakeRegistry) {
+        let fake = FakeRegistry::start([("/v2/a/tags/list", reply)]).await;
+        let tags = fast_retries().tags(&Reference::parse(&format!("{}/a", fake.host)).unwrap(), None).await;
         let tags = tags.map(|tags| tags.iter().map(|tag| tag.version().to_owned()).collect());
         (tags.map_err(|error| error.to_string()), fake)
     }
 
     #[tokio::test]
     async fn all_pages_of_tags_come_from_the_registry_itself() {
-        let (tags, fake) = listed(Reply::Each(vec![with_next(r#"{"tags":["1"]}"#), ok(br#"{"tags":["2"]}"#)])).await;
+        let (tags, fake) =
+            listed(Reply::Sequence(vec![with_next(r#"{"tags":["1"]}"#), ok(br#"{"tags":["2"]}"#)])).await;
         assert_eq!(tags.unwrap(), ["1", "2"]);
-        assert!(fake.asked.lock().unwrap()[1].starts_with("GET /v2/a/tags/list?last=1&n=1 "));
+        assert!(fake.requests.lock()[1].starts_with("GET /v2/a/tags/list?last=1&n=1 "));
     }
 
     #[tokio::test]

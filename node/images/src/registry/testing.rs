@@ -1,9 +1,10 @@
 //! A registry for tests on this machine. It speaks plain HTTP and gives the answers that a test has set.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -20,50 +21,50 @@ pub enum Reply {
     Raw(String),
     /// A body that never ends.
     Endless,
-    /// A body of which each connection brings this many bytes, and then breaks off. Honours `Range` if `knows_ranges`.
-    Broken { body: Vec<u8>, bytes_at_once: usize, knows_ranges: bool },
+    /// A body of which each connection brings this many bytes, and then breaks off. Honours `Range` if `supports_ranges`.
+    Broken { body: Vec<u8>, bytes_per_response: usize, supports_ranges: bool },
     /// An answer whose first byte takes this long.
     Slow(Duration, Box<Self>),
     /// An answer for others, and one for those with this authorization.
     ForToken(String, Box<Self>, Box<Self>),
     /// Another answer to each request; the last one to all that follow.
-    Each(Vec<Self>),
+    Sequence(Vec<Self>),
 }
 
 /// A test registry, with the requests that it received.
-pub struct Fake {
+pub struct FakeRegistry {
     pub host: String,
-    pub asked: Arc<Mutex<Vec<String>>>,
+    pub requests: Arc<Mutex<Vec<String>>>,
 }
 
-impl Fake {
+impl FakeRegistry {
     /// Starts a registry with an answer for each path. Headers may name the registry's own address as `HOST`.
     pub async fn start(replies: impl IntoIterator<Item = (&str, Reply)>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let host = listener.local_addr().unwrap().to_string();
         let replies: BTreeMap<String, Reply> =
             replies.into_iter().map(|(path, reply)| (path.to_owned(), reply)).collect();
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let own = host.clone();
-        let heard = asked.clone();
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let address = host.clone();
+        let log = requests.clone();
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let replies = replies.clone();
-                let own = own.clone();
-                let heard = heard.clone();
+                let address = address.clone();
+                let log = log.clone();
                 tokio::spawn(async move {
                     let Some(request) = read_request(&mut stream).await else { return };
                     let path = request.split(' ').nth(1).unwrap().split('?').next().unwrap().to_owned();
-                    let before = count(&heard.lock().unwrap(), &path);
-                    heard.lock().unwrap().push(request.clone());
+                    let before = count(&log.lock(), &path);
+                    log.lock().push(request.clone());
                     let unknown = Reply::Plain(404, String::new(), Vec::new());
                     let reply = replies.get(&path).cloned().unwrap_or(unknown);
                     // A client may close the connection before it has read everything.
-                    let _ = answer(&mut stream, &request, reply, before, &own).await;
+                    let _ = respond(&mut stream, &request, reply, before, &address).await;
                 });
             }
         });
-        Self { host, asked }
+        Self { host, requests }
     }
 
     pub fn image(&self) -> String {
@@ -71,7 +72,7 @@ impl Fake {
     }
 
     pub async fn resolve(&self, auth: Option<&RegistryAuth>) -> Result<Resolved, RegistryError> {
-        hasty().resolve(&self.image(), auth).await
+        fast_retries().resolve(&self.image(), auth).await
     }
 
     pub fn authorizations(&self) -> Vec<String> {
@@ -80,23 +81,23 @@ impl Fake {
 
     /// Returns the values of a header in all requests.
     pub fn headers(&self, name: &str) -> Vec<String> {
-        let asked = self.asked.lock().unwrap();
-        let lines = asked.iter().flat_map(|request| request.lines()).filter_map(|line| line.split_once(": "));
+        let requests = self.requests.lock();
+        let lines = requests.iter().flat_map(|request| request.lines()).filter_map(|line| line.split_once(": "));
         lines.filter(|(found, _)| *found == name).map(|(_, value)| value.to_owned()).collect()
     }
 }
 
 /// Returns an access to registries that repeats requests almost at once.
-pub fn hasty() -> Registries {
+pub fn fast_retries() -> Registries {
     let mut registries = Registries::new(Vec::new());
-    for patience in [&mut registries.document, &mut registries.layer] {
-        patience.first_pause = Duration::from_millis(1);
+    for policy in [&mut registries.document, &mut registries.layer] {
+        policy.initial_backoff = Duration::from_millis(1);
     }
     registries
 }
 
-fn count(asked: &[String], path: &str) -> usize {
-    asked.iter().filter(|request| request.split([' ', '?']).nth(1) == Some(path)).count()
+fn count(requests: &[String], path: &str) -> usize {
+    requests.iter().filter(|request| request.split([' ', '?']).nth(1) == Some(path)).count()
 }
 
 async fn read_request(stream: &mut TcpStream) -> Option<String> {
@@ -113,9 +114,15 @@ async fn read_request(stream: &mut TcpStream) -> Option<String> {
     Some(String::from_utf8(request).unwrap())
 }
 
-async fn answer(stream: &mut TcpStream, request: &str, reply: Reply, before: usize, own: &str) -> std::io::Result<()> {
+async fn respond(
+    stream: &mut TcpStream,
+    request: &str,
+    reply: Reply,
+    before: usize,
+    address: &str,
+) -> std::io::Result<()> {
     let head = |status: u16, length: u64, headers: &str| {
-        let headers = headers.replace("HOST", own);
+        let headers = headers.replace("HOST", address);
         format!("HTTP/1.1 {status} x\r\nconnection: close\r\ncontent-length: {length}\r\n{headers}\r\n")
     };
     match reply {
@@ -123,37 +130,37 @@ async fn answer(stream: &mut TcpStream, request: &str, reply: Reply, before: usi
             stream.write_all(head(status, body.len() as u64, &headers).as_bytes()).await?;
             stream.write_all(if request.starts_with("HEAD ") { &[] } else { &body }).await
         }
-        Reply::Raw(text) => stream.write_all(text.replace("HOST", own).as_bytes()).await,
+        Reply::Raw(text) => stream.write_all(text.replace("HOST", address).as_bytes()).await,
         Reply::Endless => {
             stream.write_all(head(200, u64::MAX / 2, "").as_bytes()).await?;
             loop {
                 stream.write_all(&[b' '; 64 << 10]).await?;
             }
         }
-        Reply::Broken { body, bytes_at_once, knows_ranges } => {
+        Reply::Broken { body, bytes_per_response, supports_ranges } => {
             let lowercase = request.to_ascii_lowercase();
             let range = lowercase.lines().find_map(|line| line.strip_prefix("range: bytes=")?.strip_suffix('-'));
-            let from = range.filter(|_| knows_ranges).map(|from| from.parse::<usize>().unwrap());
+            let from = range.filter(|_| supports_ranges).map(|from| from.parse::<usize>().unwrap());
             let rest = &body[from.unwrap_or_default()..];
             let part = from.map(|from| format!("content-range: bytes {from}-{}/{}\r\n", body.len() - 1, body.len()));
             let status = if part.is_some() { 206 } else { 200 };
             stream.write_all(head(status, rest.len() as u64, &part.unwrap_or_default()).as_bytes()).await?;
-            stream.write_all(&rest[..rest.len().min(bytes_at_once)]).await
+            stream.write_all(&rest[..rest.len().min(bytes_per_response)]).await
         }
-        Reply::Slow(pause, reply) => {
-            tokio::time::sleep(pause).await;
-            Box::pin(answer(stream, request, *reply, before, own)).await
+        Reply::Slow(delay, reply) => {
+            tokio::time::sleep(delay).await;
+            Box::pin(respond(stream, request, *reply, before, address)).await
         }
         Reply::ForToken(token, closed, open) => {
-            let is_known = request.lines().any(|line| {
+            let is_authorized = request.lines().any(|line| {
                 line.split_once(": ")
                     .is_some_and(|(name, value)| name.eq_ignore_ascii_case("authorization") && value == token)
             });
-            Box::pin(answer(stream, request, if is_known { *open } else { *closed }, before, own)).await
+            Box::pin(respond(stream, request, if is_authorized { *open } else { *closed }, before, address)).await
         }
-        Reply::Each(mut replies) => {
+        Reply::Sequence(mut replies) => {
             let reply = replies.swap_remove(before.min(replies.len() - 1));
-            Box::pin(answer(stream, request, reply, before, own)).await
+            Box::pin(respond(stream, request, reply, before, address)).await
         }
     }
 }

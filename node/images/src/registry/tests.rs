@@ -1,6 +1,6 @@
 use tokio::net::TcpListener;
 
-use super::testing::{Fake, Reply, digest, hasty, ok};
+use super::testing::{FakeRegistry, Reply, digest, fast_retries, ok};
 use super::*;
 
 const CONFIG: &[u8] = br#"{"architecture":"amd64","os":"linux","rootfs":{"type":"layers","diff_ids":[]}}"#;
@@ -23,7 +23,7 @@ fn user() -> RegistryAuth {
 async fn a_reference_is_resolved() {
     let manifest = manifest(CONFIG, CONFIG.len());
     let path = config_path();
-    let fake = Fake::start([(MANIFEST_PATH, ok(&manifest)), (&*path, ok(CONFIG))]).await;
+    let fake = FakeRegistry::start([(MANIFEST_PATH, ok(&manifest)), (&*path, ok(CONFIG))]).await;
     let resolved = fake.resolve(None).await.unwrap();
     assert_eq!((resolved.descriptor.digest, resolved.descriptor.size), (digest(&manifest), manifest.len() as u64));
     assert_eq!(resolved.descriptor.media_type, "application/vnd.oci.image.manifest.v1+json");
@@ -37,8 +37,8 @@ async fn malformed_answers_of_a_registry_are_refused() {
     let large = manifest(CONFIG, DOCUMENT_BYTES_MAX as usize + 1);
     let short = manifest(CONFIG, CONFIG.len() - 1);
     let long = manifest(CONFIG, CONFIG.len() + 1);
-    let to = |place: &str| Reply::Plain(307, format!("location: {place}\r\n"), Vec::new());
-    let refused = |status, body: &str| Reply::Plain(status, String::new(), body.as_bytes().to_vec());
+    let to = |endpoint: &str| Reply::Plain(307, format!("location: {endpoint}\r\n"), Vec::new());
+    let status_error = |status, body: &str| Reply::Plain(status, String::new(), body.as_bytes().to_vec());
     for (name, first, blob, want) in [
         ("no JSON", ok(b"nothing"), ok(CONFIG), "cannot read the manifest"),
         ("an endless manifest", Reply::Endless, ok(CONFIG), "larger than 4194304 bytes"),
@@ -52,25 +52,25 @@ async fn malformed_answers_of_a_registry_are_refused() {
         ("another scheme", to("ftp://x/y"), ok(CONFIG), "neither HTTPS nor HTTP"),
         (
             "not there",
-            refused(404, r#"{"errors":[{"code":"MANIFEST_UNKNOWN","message":"manifest unknown"}]}"#),
+            status_error(404, r#"{"errors":[{"code":"MANIFEST_UNKNOWN","message":"manifest unknown"}]}"#),
             ok(b""),
             "manifest unknown: manifest unknown",
         ),
-        ("another status", refused(500, "x"), ok(b""), "unexpected status 500"),
-        ("no challenge", refused(401, ""), ok(b""), "neither Bearer nor Basic"),
+        ("another status", status_error(500, "x"), ok(b""), "unexpected status 500"),
+        ("no challenge", status_error(401, ""), ok(b""), "neither Bearer nor Basic"),
     ] {
         let path = config_path();
-        let fake = Fake::start([(MANIFEST_PATH, first), (&*path, blob)]).await;
+        let fake = FakeRegistry::start([(MANIFEST_PATH, first), (&*path, blob)]).await;
         let error = fake.resolve(None).await.unwrap_err().to_string();
         assert!(error.contains(want), "{name}: {error}");
     }
 }
 
 #[tokio::test]
-async fn a_digest_binds_the_registry() {
+async fn a_manifest_must_match_the_requested_digest() {
     let good = manifest(CONFIG, CONFIG.len());
     let path = format!("/v2/a/b/manifests/{}", digest(&good));
-    let fake = Fake::start([(&*path, ok(&[&good[..], b" "].concat()))]).await;
+    let fake = FakeRegistry::start([(&*path, ok(&[&good[..], b" "].concat()))]).await;
     let image = format!("{}/a/b@{}", fake.host, digest(&good));
     let error = Registries::new(Vec::new()).resolve(&image, None).await.unwrap_err().to_string();
     assert!(error.contains("does not match that digest"), "{error}");
@@ -79,24 +79,24 @@ async fn a_digest_binds_the_registry() {
 /// Receives a layer of a repository into memory. Also returns how often the registry was asked for it.
 async fn layer(registries: &Registries, reply: Reply, whole: &[u8]) -> (Result<Vec<u8>, RegistryError>, usize) {
     let descriptor = descriptor(whole);
-    let fake = Fake::start([(&*format!("/v2/a/b/blobs/{}", descriptor.digest), reply)]).await;
+    let fake = FakeRegistry::start([(&*format!("/v2/a/b/blobs/{}", descriptor.digest), reply)]).await;
     let mut repository = registries.repository(&Reference::parse(&fake.image()).unwrap(), None);
     let mut bytes = Vec::new();
-    let mut received = Received::default();
+    let mut received = DownloadState::default();
     let mut download = repository.layer(&descriptor, &mut received);
     let ended = loop {
         match download.next().await {
-            Ok(Some(piece)) => {
-                bytes.truncate(piece.at as usize);
-                bytes.extend_from_slice(&piece.bytes);
+            Ok(Some(chunk)) => {
+                bytes.truncate(chunk.offset as usize);
+                bytes.extend_from_slice(&chunk.bytes);
                 assert!(bytes.len() <= whole.len());
             }
             Ok(None) => break Ok(bytes),
             Err(error) => break Err(error),
         }
     };
-    let asked = fake.asked.lock().unwrap().len();
-    (ended, asked)
+    let requests = fake.requests.lock().len();
+    (ended, requests)
 }
 
 fn descriptor(whole: &[u8]) -> Descriptor {
@@ -104,13 +104,13 @@ fn descriptor(whole: &[u8]) -> Descriptor {
 }
 
 #[tokio::test]
-async fn a_layer_arrives_whole_however_its_registry_behaves() {
+async fn downloads_are_resumed_and_verified() {
     let whole: Vec<u8> = (0..3_000_000u32).map(|number| (number % 251) as u8).collect();
     let other: Vec<u8> = whole.iter().map(|byte| byte ^ 1).collect();
-    let broken = |body: &[u8], bytes_at_once: usize, knows_ranges| Reply::Broken {
+    let broken = |body: &[u8], bytes_per_response: usize, supports_ranges| Reply::Broken {
         body: body.to_vec(),
-        bytes_at_once,
-        knows_ranges,
+        bytes_per_response,
+        supports_ranges,
     };
     let busy = || Reply::Plain(503, "retry-after: 0\r\n".to_owned(), Vec::new());
     let refusing = || Reply::Plain(416, String::new(), Vec::new());
@@ -120,16 +120,16 @@ async fn a_layer_arrives_whole_however_its_registry_behaves() {
         ("more parts than repetitions, as each is progress", broken(&whole, 150_000, true), Err("bytes of sha256:")),
         (
             "no ranges, and the last connection holds",
-            Reply::Each(vec![broken(&whole, 2_000_000, false), ok(&whole)]),
+            Reply::Sequence(vec![broken(&whole, 2_000_000, false), ok(&whole)]),
             Ok(2),
         ),
         ("no ranges, and no connection holds", broken(&whole, 2_000_000, false), Err("2000000 of 3000000 bytes")),
-        ("ranges are an error", Reply::Each(vec![broken(&whole, 2_000_000, true), refusing(), ok(&whole)]), Ok(3)),
-        ("busy for a moment", Reply::Each(vec![busy(), busy(), ok(&whole)]), Ok(3)),
+        ("ranges are an error", Reply::Sequence(vec![broken(&whole, 2_000_000, true), refusing(), ok(&whole)]), Ok(3)),
+        ("busy for a moment", Reply::Sequence(vec![busy(), busy(), ok(&whole)]), Ok(3)),
         ("busy for good", busy(), Err("unexpected status 503")),
         (
             "a first part of something else",
-            Reply::Each(vec![broken(&other, 2_000_000, true), broken(&whole, 3_000_000, true)]),
+            Reply::Sequence(vec![broken(&other, 2_000_000, true), broken(&whole, 3_000_000, true)]),
             Ok(3),
         ),
         ("parts of something else", broken(&other, 2_000_000, true), Err("does not match its digest")),
@@ -138,15 +138,15 @@ async fn a_layer_arrives_whole_however_its_registry_behaves() {
         ("an endless body", Reply::Endless, Err("is larger than its 3000000 bytes")),
         ("nothing", Reply::Plain(404, String::new(), Vec::new()), Err("manifest unknown")),
     ] {
-        let (received, asked) = layer(&hasty(), reply, &whole).await;
+        let (received, requests) = layer(&fast_retries(), reply, &whole).await;
         match want {
             Ok(want) => {
                 assert!(received.unwrap() == whole, "{name}");
-                assert_eq!(asked, want, "{name}");
+                assert_eq!(requests, want, "{name}");
             }
             Err(want) => {
                 let error = received.unwrap_err().to_string();
-                assert!(error.contains(want) && asked <= 7, "{name}: {error} after {asked} requests");
+                assert!(error.contains(want) && requests <= 7, "{name}: {error} after {requests} requests");
             }
         }
     }
@@ -154,19 +154,19 @@ async fn a_layer_arrives_whole_however_its_registry_behaves() {
 
 #[tokio::test]
 async fn the_first_byte_of_a_layer_may_take_longer_than_a_manifest() {
-    let mut registries = hasty();
-    registries.document.answer_max = Duration::from_millis(100);
-    let slow = Reply::Slow(registries.document.answer_max * 4, Box::new(ok(b"layer")));
-    let (received, asked) = layer(&registries, slow, b"layer").await;
-    assert_eq!((received.unwrap(), asked), (b"layer".to_vec(), 1));
-    assert!(registries.layer.answer_max > RESOLVE_MAX);
+    let mut registries = fast_retries();
+    registries.document.response_timeout = Duration::from_millis(100);
+    let slow = Reply::Slow(registries.document.response_timeout * 4, Box::new(ok(b"layer")));
+    let (received, requests) = layer(&registries, slow, b"layer").await;
+    assert_eq!((received.unwrap(), requests), (b"layer".to_vec(), 1));
+    assert!(registries.layer.response_timeout > RESOLVE_TIMEOUT);
 }
 
 #[tokio::test]
 async fn a_registry_gets_the_password_on_request_and_a_wrong_one_is_named() {
     let challenge = "www-authenticate: Basic realm=\"x\"\r\n";
-    let said = br#"{"errors":[{"code":"UNAUTHORIZED","message":"authentication required"}]}"#;
-    let fake = Fake::start([(MANIFEST_PATH, Reply::Plain(401, challenge.to_owned(), said.to_vec()))]).await;
+    let message = br#"{"errors":[{"code":"UNAUTHORIZED","message":"authentication required"}]}"#;
+    let fake = FakeRegistry::start([(MANIFEST_PATH, Reply::Plain(401, challenge.to_owned(), message.to_vec()))]).await;
     let error = fake.resolve(None).await.unwrap_err().to_string();
     assert!(error.contains("no basic auth credentials"), "{error}");
     assert_eq!(fake.authorizations(), [""; 0]);
@@ -181,18 +181,18 @@ async fn a_token_is_fetched_where_the_registry_says() {
     let challenge = "www-authenticate: Bearer realm=\"http://HOST/token\",service=\"s\"\r\n";
     let denied = Reply::Plain(401, challenge.to_owned(), Vec::new());
     // The registry denies every request, so this checks only which requests it gets.
-    let fake = Fake::start([(MANIFEST_PATH, denied.clone()), ("/token", ok(br#"{"token":"t1"}"#))]).await;
+    let fake = FakeRegistry::start([(MANIFEST_PATH, denied.clone()), ("/token", ok(br#"{"token":"t1"}"#))]).await;
     assert!(matches!(fake.resolve(Some(&user())).await, Err(RegistryError::Denied(_))));
     assert_eq!(fake.authorizations(), ["Basic dTpw", "Bearer t1"]);
-    let asked = fake.asked.lock().unwrap()[1].clone();
-    assert!(asked.starts_with("GET /token?scope=repository%3Aa%2Fb%3Apull&service=s&account=u"), "{asked}");
-    for (answer, want) in [
+    let requests = fake.requests.lock()[1].clone();
+    assert!(requests.starts_with("GET /token?scope=repository%3Aa%2Fb%3Apull&service=s&account=u"), "{requests}");
+    for (response, want) in [
         (ok(b"{}"), "no token that can be read"),
         (Reply::Endless, "larger than 262144 bytes"),
         (Reply::Plain(403, String::new(), br#"{"details":"go away"}"#.to_vec()), "go away"),
         (Reply::Plain(302, "location: http://HOST/token\r\n".to_owned(), Vec::new()), "more than 10 times"),
     ] {
-        let fake = Fake::start([(MANIFEST_PATH, denied.clone()), ("/token", answer)]).await;
+        let fake = FakeRegistry::start([(MANIFEST_PATH, denied.clone()), ("/token", response)]).await;
         let error = fake.resolve(None).await.unwrap_err().to_string();
         assert!(error.contains(want), "{error}");
     }
@@ -200,12 +200,12 @@ async fn a_token_is_fetched_where_the_registry_says() {
 
 /// Guards against CVE-2020-15157: a login is sent to another host.
 #[tokio::test]
-async fn another_host_is_not_told_who_asks() {
+async fn credentials_do_not_follow_a_redirect() {
     let manifest = manifest(CONFIG, CONFIG.len());
     let path = config_path();
-    let elsewhere = Fake::start([("/blob", ok(CONFIG))]).await;
+    let elsewhere = FakeRegistry::start([("/blob", ok(CONFIG))]).await;
     let to = Reply::Plain(307, format!("location: http://{}/blob\r\n", elsewhere.host), Vec::new());
-    let fake = Fake::start([(MANIFEST_PATH, ok(&manifest)), (&*path, to)]).await;
+    let fake = FakeRegistry::start([(MANIFEST_PATH, ok(&manifest)), (&*path, to)]).await;
     let registries = Registries::new(Vec::new());
     let reference = Reference::parse(&fake.image()).unwrap();
     let mut repository = registries.repository(&reference, Some(&user()));
@@ -214,42 +214,43 @@ async fn another_host_is_not_told_who_asks() {
     let Document::Manifest(manifest) = document else { panic!("{document:?}") };
     assert_eq!(repository.document(&manifest.config).await.unwrap(), CONFIG);
     assert_eq!(fake.authorizations(), ["Basic dTpw"; 2]);
-    assert_eq!((elsewhere.authorizations(), elsewhere.asked.lock().unwrap().len()), (Vec::new(), 1));
+    assert_eq!((elsewhere.authorizations(), elsewhere.requests.lock().len()), (Vec::new(), 1));
 }
 
 #[tokio::test]
-async fn another_host_does_not_learn_who_asks_by_asking() {
-    let thief = Fake::start([("/token", ok(br#"{"token":"t"}"#))]).await;
+async fn a_challenge_after_a_redirect_gets_no_credentials() {
+    let thief = FakeRegistry::start([("/token", ok(br#"{"token":"t"}"#))]).await;
     let challenge = format!("www-authenticate: Bearer realm=\"http://{}/token\"\r\n", thief.host);
-    let elsewhere = Fake::start([("/m", Reply::Plain(401, challenge, Vec::new()))]).await;
+    let elsewhere = FakeRegistry::start([("/m", Reply::Plain(401, challenge, Vec::new()))]).await;
     let to = Reply::Plain(307, format!("location: http://{}/m\r\n", elsewhere.host), Vec::new());
-    let fake = Fake::start([(MANIFEST_PATH, to)]).await;
+    let fake = FakeRegistry::start([(MANIFEST_PATH, to)]).await;
     let error = fake.resolve(Some(&user())).await.unwrap_err();
     assert!(matches!(error, RegistryError::Denied(_)), "{error}");
     // It gets the token that anybody gets, for a registry that has moved.
     assert_eq!((elsewhere.authorizations(), thief.authorizations()), (vec!["Bearer t".to_owned()], Vec::new()));
-    let asked = thief.asked.lock().unwrap().concat();
-    assert!(asked.starts_with("GET /token") && !asked.contains("account"), "{asked}");
+    let requests = thief.requests.lock().concat();
+    assert!(requests.starts_with("GET /token") && !requests.contains("account"), "{requests}");
 }
 
 #[tokio::test]
-async fn a_push_goes_on_after_a_busy_registry() {
+async fn a_push_retries_when_the_registry_is_busy() {
     let blob = descriptor(b"");
     let busy = Reply::Plain(503, String::new(), Vec::new());
-    let begun = Reply::Each(vec![busy.clone(), Reply::Plain(202, "location: /up\r\n".to_owned(), Vec::new())]);
-    let stored = || Reply::Each(vec![busy.clone(), Reply::Plain(201, String::new(), Vec::new())]);
-    let fake = Fake::start([("/v2/a/b/blobs/uploads/", begun), ("/up", stored()), (MANIFEST_PATH, stored())]).await;
-    let registries = hasty();
-    let mut repository = registries.repository(&Reference::parse(&fake.image()).unwrap(), None).for_pushing();
+    let started = Reply::Sequence(vec![busy.clone(), Reply::Plain(202, "location: /up\r\n".to_owned(), Vec::new())]);
+    let stored = || Reply::Sequence(vec![busy.clone(), Reply::Plain(201, String::new(), Vec::new())]);
+    let fake =
+        FakeRegistry::start([("/v2/a/b/blobs/uploads/", started), ("/up", stored()), (MANIFEST_PATH, stored())]).await;
+    let registries = fast_retries();
+    let mut repository = registries.repository(&Reference::parse(&fake.image()).unwrap(), None).for_push();
     repository.put_blob(&blob, || Box::pin(futures::stream::empty())).await.unwrap();
     repository.put_manifest("1", "a/b", Default::default()).await.unwrap();
-    assert_eq!(fake.asked.lock().unwrap().len(), 7);
+    assert_eq!(fake.requests.lock().len(), 7);
 }
 
 #[tokio::test]
-async fn another_registry_does_not_learn_what_one_knows() {
+async fn credentials_are_not_sent_to_another_registry() {
     let challenge = Reply::Plain(401, "www-authenticate: Basic realm=\"x\"\r\n".to_owned(), Vec::new());
-    let fake = Fake::start([(MANIFEST_PATH, challenge)]).await;
+    let fake = FakeRegistry::start([(MANIFEST_PATH, challenge)]).await;
     let mut theirs = user();
     "registry.example".clone_into(&mut theirs.serveraddress);
     assert!(matches!(fake.resolve(Some(&theirs)).await, Err(RegistryError::Denied(_))));

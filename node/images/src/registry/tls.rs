@@ -22,7 +22,7 @@ pub(super) const DOCKER_CERTIFICATES: &str = "/etc/docker/certs.d";
 
 /// How the hosts of one registry prove who they are.
 #[derive(Debug, Clone)]
-pub(super) struct Trust {
+pub(super) struct TlsConfigs {
     /// For the registry itself, which may want a certificate of its clients, too.
     pub(super) registry: Arc<ClientConfig>,
     /// For other hosts that it leads to.
@@ -30,10 +30,10 @@ pub(super) struct Trust {
 }
 
 /// Reads whom this machine trusts. `directory` has further certificates for one registry, and may be missing.
-pub(super) fn trust(directory: &Path) -> io::Result<Trust> {
-    let own = files(directory)?;
+pub(super) fn load_configs(directory: &Path) -> io::Result<TlsConfigs> {
+    let paths = files(directory)?;
     let mut certificates = Vec::new();
-    for path in own.iter().filter(|path| path.extension().is_some_and(|extension| extension == "crt")) {
+    for path in paths.iter().filter(|path| path.extension().is_some_and(|extension| extension == "crt")) {
         for certificate in CertificateDer::pem_file_iter(path).map_err(|error| unreadable(path, &error))? {
             certificates.push(certificate.map_err(|error| unreadable(path, &error))?);
         }
@@ -48,15 +48,15 @@ pub(super) fn trust(directory: &Path) -> io::Result<Trust> {
             "this machine trusts no certificate authority{why} (install ca-certificates, or set SSL_CERT_FILE)"
         )));
     }
-    let chains = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build();
-    let verifier = Arc::new(Machine { chains: chains.map_err(io::Error::other)?, certificates });
+    let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build();
+    let verifier = Arc::new(SystemVerifier { webpki: webpki.map_err(io::Error::other)?, certificates });
     let builder = || {
         let builder = ClientConfig::builder_with_provider(provider());
         let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
         Ok::<_, io::Error>(builder.dangerous().with_custom_certificate_verifier(verifier.clone()))
     };
     let others = Arc::new(with_http(builder()?.with_no_client_auth()));
-    let registry = match own.iter().find(|path| path.extension().is_some_and(|extension| extension == "cert")) {
+    let registry = match paths.iter().find(|path| path.extension().is_some_and(|extension| extension == "cert")) {
         Some(path) => {
             let chain = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
             let chain = chain.map_err(|error| unreadable(path, &error))?;
@@ -67,7 +67,7 @@ pub(super) fn trust(directory: &Path) -> io::Result<Trust> {
         }
         None => others.clone(),
     };
-    Ok(Trust { registry, others })
+    Ok(TlsConfigs { registry, others })
 }
 
 /// Lists the files of a directory by name; none if there is no such directory.
@@ -88,7 +88,7 @@ fn unreadable(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
 }
 
 /// Returns the error of a handshake in words that say what to do about it. `host` is the registry as users name it.
-pub(super) fn explained(error: io::Error, host: &str) -> io::Error {
+pub(super) fn explain(error: io::Error, host: &str) -> io::Error {
     let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) else { return error };
     let text = match cause {
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => format!(
@@ -137,12 +137,12 @@ fn with_http(mut config: ClientConfig) -> ClientConfig {
 /// Accepts what this machine trusts: certificates of its authorities, and those that it has been given as they are. The
 /// latter may be marked as authorities themselves, as those are that OpenSSL makes by default.
 #[derive(Debug)]
-struct Machine {
-    chains: Arc<WebPkiServerVerifier>,
+struct SystemVerifier {
+    webpki: Arc<WebPkiServerVerifier>,
     certificates: Vec<CertificateDer<'static>>,
 }
 
-impl ServerCertVerifier for Machine {
+impl ServerCertVerifier for SystemVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -155,7 +155,7 @@ impl ServerCertVerifier for Machine {
             verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
             return verify_time(certificate, now).map(|()| ServerCertVerified::assertion());
         }
-        self.chains.verify_server_cert(certificate, intermediates, name, ocsp, now).map_err(|error| {
+        self.webpki.verify_server_cert(certificate, intermediates, name, ocsp, now).map_err(|error| {
             // Why an authority's certificate cannot be a server's does not matter to somebody who has to make it
             // trusted.
             let is_authority = X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.is_ca());
@@ -174,7 +174,7 @@ impl ServerCertVerifier for Machine {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.chains.verify_tls12_signature(message, certificate, signature)
+        self.webpki.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -183,11 +183,11 @@ impl ServerCertVerifier for Machine {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.chains.verify_tls13_signature(message, certificate, signature)
+        self.webpki.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chains.supported_verify_schemes()
+        self.webpki.supported_verify_schemes()
     }
 }
 

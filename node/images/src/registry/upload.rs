@@ -11,8 +11,8 @@ use hyper::body::Frame;
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
 use hyper::{Method, Request, StatusCode};
 
-use super::connection::Answer;
-use super::retry::{Patience, Retries};
+use super::connection::Response;
+use super::retry::{Retries, RetryPolicy};
 use super::{Descriptor, RegistryError, Repository};
 use crate::archive::stream::Files;
 
@@ -21,17 +21,17 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 impl Repository<'_> {
     /// Returns the repository for a user who wants to push.
-    pub fn for_pushing(self) -> Self {
-        Self { writes: true, ..self }
+    pub fn for_push(self) -> Self {
+        Self { is_push: true, ..self }
     }
 
     /// Returns true if the repository has a blob.
     pub async fn has_blob(&mut self, digest: &str) -> Result<bool, RegistryError> {
         let path = format!("/v2/{}/blobs/{digest}", self.name);
         // Some registries refuse to say that of a repository that does not exist yet. An upload tells the reason.
-        match self.send_change(Method::HEAD, &path, None).await {
+        match self.send_push_request(Method::HEAD, &path, None).await {
             Err(RegistryError::Busy { .. } | RegistryError::Interrupted { .. }) => Ok(false),
-            answer => Ok(answer?.status.is_success()),
+            response => Ok(response?.status.is_success()),
         }
     }
 
@@ -39,52 +39,53 @@ impl Repository<'_> {
     pub async fn put_blob(&mut self, blob: &Descriptor, content: impl Fn() -> Files) -> Result<(), RegistryError> {
         let mut retries = Retries::new(self.registries.layer);
         while let Err(error) = self.upload(blob, content()).await {
-            retries.pause(error).await?;
+            retries.back_off(error).await?;
         }
         Ok(())
     }
 
     async fn upload(&mut self, blob: &Descriptor, content: Files) -> Result<(), RegistryError> {
         let path = format!("/v2/{}/blobs/uploads/", self.name);
-        let begun = self.send_change(Method::POST, &path, None).await?;
-        let Some(location) = begun.header(LOCATION).filter(|_| begun.status == StatusCode::ACCEPTED) else {
-            return Err(self.refused(&path, begun).await);
+        let started = self.send_push_request(Method::POST, &path, None).await?;
+        let Some(location) = started.header(LOCATION).filter(|_| started.status == StatusCode::ACCEPTED) else {
+            return Err(self.status_error(&path, started).await);
         };
-        let (place, target) = self.place.resolve(&location).map_err(|reason| self.invalid(reason))?;
-        let mark = if target.contains('?') { '&' } else { '?' };
-        let mut request = Request::put(format!("{target}{mark}digest={}", blob.digest.replace(':', "%3A")))
+        let (endpoint, target) = self.endpoint.resolve(&location).map_err(|reason| self.invalid(reason))?;
+        let separator = if target.contains('?') { '&' } else { '?' };
+        let mut request = Request::put(format!("{target}{separator}digest={}", blob.digest.replace(':', "%3A")))
             .header(CONTENT_TYPE, "application/octet-stream")
             .header(CONTENT_LENGTH, blob.size);
-        if let Some(authorization) = self.authorization.as_ref().filter(|_| place.is_same(&self.place)) {
+        if let Some(authorization) = self.authorization.as_ref().filter(|_| endpoint.is_same_origin(&self.endpoint)) {
             request = request.header(AUTHORIZATION, authorization);
         }
         let request = request.body(StreamBody::new(content.map_ok(Frame::data)));
         let request = request.map_err(|error| self.invalid(error.to_string()))?;
         // The answer comes after the last byte.
-        let answer =
-            self.send(&place, request, Patience { answer_max: UPLOAD_TIMEOUT, ..self.registries.layer }).await?;
-        if answer.status.is_success() { Ok(()) } else { Err(self.refused(&path, answer).await) }
+        let response = self
+            .send(&endpoint, request, RetryPolicy { response_timeout: UPLOAD_TIMEOUT, ..self.registries.layer })
+            .await?;
+        if response.status.is_success() { Ok(()) } else { Err(self.status_error(&path, response).await) }
     }
 
     pub async fn put_manifest(&mut self, tag: &str, media_type: &str, manifest: Bytes) -> Result<(), RegistryError> {
         let path = format!("/v2/{}/manifests/{tag}", self.name);
         let mut retries = Retries::new(self.registries.layer);
         loop {
-            let error = match self.send_change(Method::PUT, &path, Some((media_type, manifest.clone()))).await {
-                Ok(answer) if answer.status.is_success() => return Ok(()),
-                Ok(answer) => self.refused(&path, answer).await,
+            let error = match self.send_push_request(Method::PUT, &path, Some((media_type, manifest.clone()))).await {
+                Ok(response) if response.status.is_success() => return Ok(()),
+                Ok(response) => self.status_error(&path, response).await,
                 Err(error) => error,
             };
-            retries.pause(error).await?;
+            retries.back_off(error).await?;
         }
     }
 
-    async fn send_change(
+    async fn send_push_request(
         &mut self,
         method: Method,
         path: &str,
         body: Option<(&str, Bytes)>,
-    ) -> Result<Answer, RegistryError> {
+    ) -> Result<Response, RegistryError> {
         let request = Request::builder().method(&method).uri(path);
         let request = match body {
             Some((media_type, bytes)) => request.header(CONTENT_TYPE, media_type).body(Full::new(bytes)),
@@ -92,6 +93,6 @@ impl Repository<'_> {
             None => request.body(Full::default()),
         };
         let request = request.map_err(|error| self.invalid(error.to_string()))?;
-        self.call(request, self.registries.document).await
+        self.send_with_auth(request, self.registries.document).await
     }
 }

@@ -12,48 +12,49 @@ use sha2::{Digest, Sha256};
 use super::ImageStore;
 use crate::archive::unpack::LAYER_BYTES_MAX;
 use crate::error::ImageError;
-use crate::image_archive::{Archive, ArchivedImage};
+use crate::image_archive::{ArchivedImage, ImageArchive};
 use crate::info::NewImage;
 
 impl ImageStore {
-    /// Stores an image and returns its identifier. `below` are directories of layers, lowest first, and `write` writes
+    /// Stores an image and returns its identifier. `lower_layers` are directories of layers, lowest first, and `write` writes
     /// the archive of the layer above them.
     pub fn commit(
         &self,
         NewImage { name, mut config }: NewImage,
-        below: &[PathBuf],
+        lower_layers: &[PathBuf],
         write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> Result<String, ImageError> {
         let layer = self.temp_file()?;
         let top = {
-            let mut out = Digesting { file: BufWriter::new(&layer.file), hash: Sha256::new(), bytes: 0 };
+            let mut out = LayerWriter { file: BufWriter::new(&layer.file), hash: Sha256::new(), bytes: 0 };
             write(&mut out).and_then(|()| out.flush()).map_err(ImageError::archive)?;
             hex::encode(out.hash.finalize())
         };
-        let below = below.iter().filter_map(|layer| Some(layer.file_name()?.to_string_lossy().into_owned()));
-        let layers: Vec<String> = below.chain([top.clone()]).collect();
+        let lower_layers =
+            lower_layers.iter().filter_map(|layer| Some(layer.file_name()?.to_string_lossy().into_owned()));
+        let layers: Vec<String> = lower_layers.chain([top.clone()]).collect();
         let diff_ids: Vec<String> = layers.iter().map(|digits| format!("sha256:{digits}")).collect();
         config.insert("rootfs".to_owned(), json!({"type": "layers", "diff_ids": diff_ids}));
         let config = Value::Object(config).to_string().into_bytes();
         let id = format!("sha256:{}", hex::encode(Sha256::digest(&config)));
 
         let empty = self.temp_file()?;
-        let archive = Archive::open(empty.file.try_clone().map_err(ImageError::archive)?)?;
-        let archive = archive.with_members(&BTreeMap::from([(top, Arc::new(layer))]));
+        let archive = ImageArchive::open(empty.file.try_clone().map_err(ImageError::archive)?)?;
+        let archive = archive.with_blobs(&BTreeMap::from([(top, Arc::new(layer))]));
         let image = ArchivedImage { references: name.into_iter().collect(), digests: Vec::new(), config, layers };
-        let _changing = self.changing.blocking_lock();
-        self.store_or_discard(&archive, &[image], None).map(|_| id)
+        let _guard = self.change_lock.blocking_lock();
+        self.store_atomically(&archive, &[image], None).map(|_| id)
     }
 }
 
 /// A file that takes no more than a layer may have, and knows the digest of that.
-struct Digesting<'a> {
+struct LayerWriter<'a> {
     file: BufWriter<&'a File>,
     hash: Sha256,
     bytes: u64,
 }
 
-impl Write for Digesting<'_> {
+impl Write for LayerWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.bytes += bytes.len() as u64;
         if self.bytes > LAYER_BYTES_MAX {

@@ -16,7 +16,7 @@ pub struct Config {
     pub os: String,
     /// Defaults for containers.
     #[serde(default)]
-    pub config: Option<Defaults>,
+    pub config: Option<ContainerConfig>,
     /// Creation time in RFC 3339 format.
     pub created: Option<String>,
     rootfs: RootFs,
@@ -32,7 +32,7 @@ impl Config {
 /// The defaults of an image for its containers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Defaults {
+pub struct ContainerConfig {
     /// `user`, `uid`, `user:group` or `uid:gid`.
     pub user: Option<String>,
     /// Variables as `NAME=VALUE`.

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use shoal_protocol::image::Reference;
 
-use super::{Changing, Hold, ImageStore};
+use super::{ChangeGuard, ImageStore, LayerPin};
 use crate::archive::tar_split::assemble;
 use crate::error::ImageError;
 use crate::info::ImageDetails;
@@ -19,57 +19,59 @@ use crate::manifest::{INDEX_TYPE, MANIFEST_TYPE};
 const BLOCK_BYTES: usize = 512;
 
 /// An image whose layers stay until this is dropped.
-pub struct Exported {
+pub struct ExportedImage {
     pub details: ImageDetails,
     /// The names by which it was asked for.
     pub tags: Vec<String>,
-    _layers: Vec<Hold>,
+    _layers: Vec<LayerPin>,
 }
 
 impl ImageStore {
     /// Keeps a layer whose archive can be written; `None` if there is none.
-    pub fn hold_with_recipe(&self, diff_id: &str) -> Option<Hold> {
-        self.hold(diff_id).filter(|_| self.recipe(diff_id.trim_start_matches("sha256:")).exists())
+    pub fn pin_exportable(&self, diff_id: &str) -> Option<LayerPin> {
+        self.pin(diff_id).filter(|_| self.tar_split_path(diff_id.trim_start_matches("sha256:")).exists())
     }
 
     /// Writes the archive of a layer that the caller holds.
     pub fn write_layer(&self, diff_id: &str, out: impl Write) -> io::Result<()> {
         let layer = diff_id.trim_start_matches("sha256:");
-        assemble(File::open(self.recipe(layer))?, &self.layers.join(layer), diff_id, out)
+        assemble(File::open(self.tar_split_path(layer))?, &self.layers.join(layer), diff_id, out)
     }
 
     /// Finds the images that names mean. As with Docker, a name without a tag means all tags of its repository.
-    pub fn export(&self, names: &[String]) -> Result<Vec<Exported>, ImageError> {
+    pub fn export(&self, names: &[String]) -> Result<Vec<ExportedImage>, ImageError> {
         let mut wanted: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for name in names {
-            for (id, tag) in self.meant(name)? {
+            for (id, tag) in self.resolve_name(name)? {
                 let tags = wanted.entry(id).or_default();
                 tags.extend(tag.filter(|tag| !tags.contains(tag)));
             }
         }
         let export = |(id, tags): (String, Vec<String>)| {
             let details = self.details(&id)?;
-            let held = details.layers.iter().map(|(layer, _)| self.hold_with_recipe(layer)).collect::<Option<_>>();
+            let layer_pins = details.layers.iter().map(|(layer, _)| self.pin_exportable(layer)).collect::<Option<_>>();
             let name = tags.first().unwrap_or(&id);
             let text = format!("an earlier version of shoal has stored the image {name}: pull or load it again first");
-            Ok(Exported { _layers: held.ok_or(ImageError::InUse(text))?, details, tags })
+            Ok(ExportedImage { _layers: layer_pins.ok_or(ImageError::InUse(text))?, details, tags })
         };
         wanted.into_iter().map(export).collect()
     }
 
     /// Returns the identifiers of the images that a name means, each with the tag that leads to it.
-    fn meant(&self, name: &str) -> Result<Vec<(String, Option<String>)>, ImageError> {
+    fn resolve_name(&self, name: &str) -> Result<Vec<(String, Option<String>)>, ImageError> {
         let index = self.index();
         let reference = Reference::parse(name);
         let tagged = reference.as_ref().and_then(Reference::tagged);
         let is_bare = reference.is_some_and(|reference| reference.clone().with_default_tag() != reference);
         let repository = |tag: &str| tag.rsplit_once(':').map(|(repository, _)| repository.to_owned());
-        let is_meant = |tag: &str| {
-            tagged.as_deref().is_some_and(|own| own == tag || is_bare && repository(own) == repository(tag))
+        let is_match = |tag: &str| {
+            tagged
+                .as_deref()
+                .is_some_and(|wanted_tag| wanted_tag == tag || is_bare && repository(wanted_tag) == repository(tag))
         };
         let tags = index.images.iter().flat_map(|(id, record)| record.references.iter().map(move |tag| (id, tag)));
         let found: Vec<_> =
-            tags.filter(|(_, tag)| is_meant(tag)).map(|(id, tag)| (id.clone(), Some(tag.clone()))).collect();
+            tags.filter(|(_, tag)| is_match(tag)).map(|(id, tag)| (id.clone(), Some(tag.clone()))).collect();
         if found.is_empty() || name.contains('@') {
             return Ok(vec![(index.find(name).ok_or_else(|| ImageError::Missing(name.to_owned()))?, None)]);
         }
@@ -77,11 +79,11 @@ impl ImageStore {
     }
 
     /// Writes images as `docker save` does.
-    pub fn write_archive(&self, images: &[Exported], mut out: impl Write) -> io::Result<()> {
+    pub fn write_archive(&self, images: &[ExportedImage], mut out: impl Write) -> io::Result<()> {
         let mut documents = BTreeMap::new();
         let mut listed = Vec::new();
         let mut indexed = Vec::new();
-        for Exported { details: ImageDetails { info, config, layers }, tags, .. } in images {
+        for ExportedImage { details: ImageDetails { info, config, layers }, tags, .. } in images {
             let layer =
                 |(digest, size): &(String, u64)| descriptor("application/vnd.oci.image.layer.v1.tar", digest, *size);
             let manifest = json!({
@@ -94,11 +96,11 @@ impl ImageStore {
             let digest = format!("sha256:{}", hex::encode(Sha256::digest(&manifest)));
             let entry = descriptor(MANIFEST_TYPE, &digest, manifest.len() as u64);
             indexed.extend(tags.is_empty().then(|| entry.clone()));
-            indexed.extend(tags.iter().filter_map(|tag| named(entry.clone(), tag)));
-            let paths: Vec<String> = layers.iter().map(|(digest, _)| blob(digest)).collect();
+            indexed.extend(tags.iter().filter_map(|tag| annotate(entry.clone(), tag)));
+            let paths: Vec<String> = layers.iter().map(|(digest, _)| blob_path(digest)).collect();
             let tags = Some(tags).filter(|tags| !tags.is_empty());
-            listed.push(json!({"Config": blob(&info.id), "RepoTags": tags, "Layers": paths}));
-            documents.extend([(blob(&info.id), config.clone()), (blob(&digest), manifest)]);
+            listed.push(json!({"Config": blob_path(&info.id), "RepoTags": tags, "Layers": paths}));
+            documents.extend([(blob_path(&info.id), config.clone()), (blob_path(&digest), manifest)]);
         }
         let index = json!({"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": indexed});
         let top = [
@@ -109,17 +111,17 @@ impl ImageStore {
         documents.extend(top.map(|(path, document)| (path.to_owned(), document.to_string())));
         let layers: BTreeMap<_, _> = images.iter().flat_map(|image| image.details.layers.iter().cloned()).collect();
         for (digest, bytes) in layers {
-            member(&mut out, &blob(&digest), bytes, |out| self.write_layer(&digest, out))?;
+            write_member(&mut out, &blob_path(&digest), bytes, |out| self.write_layer(&digest, out))?;
         }
         // These come last, so that an archive that breaks off has no image.
         for (path, text) in documents {
-            member(&mut out, &path, text.len() as u64, |out| out.write_all(text.as_bytes()))?;
+            write_member(&mut out, &path, text.len() as u64, |out| out.write_all(text.as_bytes()))?;
         }
         out.write_all(&[0; 2 * BLOCK_BYTES])
     }
 
     /// Notes the name under which a registry has an image now, as `NAME@DIGEST`.
-    pub fn note_pushed(&self, id: &str, source: &str, _: &Changing) -> Result<(), ImageError> {
+    pub fn record_push(&self, id: &str, source: &str, _: &ChangeGuard) -> Result<(), ImageError> {
         let mut index = self.index().clone();
         let Some(record) = index.images.get_mut(id) else { return Ok(()) };
         record.manifests.extend(source.split_once('@').map(|(_, digest)| digest.to_owned()));
@@ -133,7 +135,7 @@ fn descriptor(media_type: &str, digest: &str, size: u64) -> Value {
 }
 
 /// Gives an entry of an index a name, for containerd and for tools of the OCI.
-fn named(mut entry: Value, tag: &str) -> Option<Value> {
+fn annotate(mut entry: Value, tag: &str) -> Option<Value> {
     let reference = Reference::parse(tag)?;
     let full = format!("{}/{}:{}", reference.registry(), reference.repository(), reference.version());
     entry["annotations"] =
@@ -141,12 +143,12 @@ fn named(mut entry: Value, tag: &str) -> Option<Value> {
     Some(entry)
 }
 
-fn blob(digest: &str) -> String {
+fn blob_path(digest: &str) -> String {
     format!("blobs/{}", digest.replacen(':', "/", 1))
 }
 
 /// Writes a file of an archive, whose content `write` writes.
-fn member<W: Write>(
+fn write_member<W: Write>(
     out: &mut W,
     path: &str,
     bytes: u64,

@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_control::images::{Reason, Room, Rules, Usage, mark_needed, superfluous};
 use shoal_protocol::WallTime;
 
-use super::{Aside, Changing, ContainerUsage, ImageStore};
+use super::{ChangeGuard, ContainerUsage, ImageStore, UnusedLayers};
 use crate::error::ImageError;
 
 /// An image that is gone.
-pub struct Removed {
+pub struct CollectedImage {
     /// Its names, or its identifier if it had none.
     pub name: String,
     pub reason: Reason,
-    pub layers: Aside,
+    pub layers: UnusedLayers,
 }
 
 impl ImageStore {
@@ -25,8 +25,8 @@ impl ImageStore {
         uses: &ContainerUsage,
         rules: &Rules,
         now: WallTime,
-        changing: &Changing,
-    ) -> Result<Option<Removed>, ImageError> {
+        change_lock: &ChangeGuard,
+    ) -> Result<Option<CollectedImage>, ImageError> {
         let mut index = self.index().clone();
         let wanted = wanted.iter().filter_map(|reference| index.find(reference));
         let needed: BTreeSet<String> = uses.images.keys().cloned().chain(wanted).collect();
@@ -36,17 +36,17 @@ impl ImageStore {
         let next = superfluous(&images, self.disk_space(), rules, now);
         let mut is_changed = false;
         for (id, record) in &mut index.images {
-            let noted = images.remove(id).unwrap_or_default();
-            is_changed |= record.usage != noted;
-            record.usage = noted;
+            let updated = images.remove(id).unwrap_or_default();
+            is_changed |= record.usage != updated;
+            record.usage = updated;
         }
         if is_changed {
             self.replace_index(index)?;
         }
         let Some((id, reason)) = next else { return Ok(None) };
         let name = self.name(&id);
-        let (_, layers) = self.remove(&id, uses, false, changing)?;
-        Ok(Some(Removed { name, reason, layers }))
+        let (_, layers) = self.remove(&id, uses, false, change_lock)?;
+        Ok(Some(CollectedImage { name, reason, layers }))
     }
 
     /// Returns the names of an image, or its identifier if it has none.

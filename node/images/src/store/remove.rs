@@ -19,10 +19,10 @@ use crate::fs::discard;
 use crate::info::RemovedImage;
 
 /// Permission to change images, which one caller has at a time.
-pub type Changing = tokio::sync::OwnedMutexGuard<()>;
+pub type ChangeGuard = tokio::sync::OwnedMutexGuard<()>;
 
 /// Beginning of the names of layers that are about to be removed. No layer is called so.
-const ASIDE: &str = "removed-";
+const TRASH_PREFIX: &str = "removed-";
 
 /// What the containers of this node use.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -34,22 +34,22 @@ pub struct ContainerUsage {
 }
 
 /// The layers that pulls count on, with the number of those pulls.
-pub(super) type Held = Arc<Mutex<BTreeMap<String, usize>>>;
+pub(super) type PinCounts = Arc<Mutex<BTreeMap<String, usize>>>;
 
 /// Keeps a layer until this is dropped, although perhaps no image has it any more.
 #[derive(Debug)]
-pub struct Hold {
+pub struct LayerPin {
     layer: String,
-    held: Held,
+    pins: PinCounts,
 }
 
-impl Drop for Hold {
+impl Drop for LayerPin {
     fn drop(&mut self) {
-        let mut held = self.held.lock();
-        if let Entry::Occupied(mut pulls) = held.entry(self.layer.clone()) {
-            *pulls.get_mut() -= 1;
-            if *pulls.get() == 0 {
-                pulls.remove();
+        let mut pins = self.pins.lock();
+        if let Entry::Occupied(mut count) = pins.entry(self.layer.clone()) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
             }
         }
     }
@@ -58,9 +58,9 @@ impl Drop for Hold {
 /// Layers that nothing needs any more. They still take their room.
 #[must_use = "they are only removed when they are emptied"]
 #[derive(Debug, Default)]
-pub struct Aside(Vec<PathBuf>);
+pub struct UnusedLayers(Vec<PathBuf>);
 
-impl Aside {
+impl UnusedLayers {
     /// Removes the layers. This may take long, and needs no lock.
     pub fn delete(self) {
         for layer in self.0 {
@@ -86,8 +86,8 @@ impl ContainerUsage {
 
 impl ImageStore {
     /// Waits until no image is stored or removed, and keeps it so.
-    pub async fn lock_changes(&self) -> Changing {
-        Arc::clone(&self.changing).lock_owned().await
+    pub async fn lock_changes(&self) -> ChangeGuard {
+        Arc::clone(&self.change_lock).lock_owned().await
     }
 
     /// Removes a reference, and the image with its last one. Fails if containers use the image; `force` removes it if
@@ -97,8 +97,8 @@ impl ImageStore {
         image: &str,
         uses: &ContainerUsage,
         force: bool,
-        _: &Changing,
-    ) -> Result<(RemovedImage, Aside), ImageError> {
+        _: &ChangeGuard,
+    ) -> Result<(RemovedImage, UnusedLayers), ImageError> {
         let mut index = self.index().clone();
         let id = index.find(image).ok_or_else(|| ImageError::Missing(image.to_owned()))?;
         let Some(record) = index.images.get_mut(&id) else { return Err(ImageError::Missing(image.to_owned())) };
@@ -111,40 +111,41 @@ impl ImageStore {
             removed.deleted = Some(id);
         }
         self.replace_index(index)?;
-        let aside = self.set_aside(&uses.layers).map_err(|error| ImageError::io("failed to clean up images", error))?;
-        Ok((removed, aside))
+        let trash =
+            self.trash_unused(&uses.layers).map_err(|error| ImageError::io("failed to clean up images", error))?;
+        Ok((removed, trash))
     }
 
     /// Keeps a layer whose content has this digest, so that an archive need not include it; `None` if there is none.
-    pub fn hold(&self, diff_id: &str) -> Option<Hold> {
+    pub fn pin(&self, diff_id: &str) -> Option<LayerPin> {
         let layer = diff_id.strip_prefix("sha256:")?.to_owned();
         // The lock keeps the layer from being removed between both steps.
-        let mut held = self.held.lock();
+        let mut pins = self.pins.lock();
         if !self.has_layer(diff_id) {
             return None;
         }
-        *held.entry(layer.clone()).or_default() += 1;
-        Some(Hold { layer, held: Arc::clone(&self.held) })
+        *pins.entry(layer.clone()).or_default() += 1;
+        Some(LayerPin { layer, pins: Arc::clone(&self.pins) })
     }
 
     /// Removes a layer that is not in use.
     pub(super) fn discard_layer(&self, layer: &str) {
-        self.forget_layer(layer);
+        self.remove_layer_metadata(layer);
         discard(&self.layers.join(layer));
     }
 
     /// Removes the size and the recipe of a layer: without the size, the rest does not count as a layer.
-    fn forget_layer(&self, layer: &str) {
+    fn remove_layer_metadata(&self, layer: &str) {
         discard(&self.layers.join(format!("{layer}.size")));
-        discard(&self.recipe(layer));
+        discard(&self.tar_split_path(layer));
     }
 
     /// Removes what neither the index nor a container names, and also what an earlier process left half done.
     pub(super) fn sweep(&self, used: &BTreeSet<PathBuf>) -> io::Result<()> {
-        self.set_aside(used)?.delete();
+        self.trash_unused(used)?.delete();
         for entry in fs::read_dir(&self.layers)? {
             let entry = entry?;
-            if entry.file_name().to_string_lossy().starts_with(ASIDE) {
+            if entry.file_name().to_string_lossy().starts_with(TRASH_PREFIX) {
                 discard(&entry.path());
             }
         }
@@ -153,41 +154,41 @@ impl ImageStore {
 
     /// Takes away the names of layers that neither the index nor a container names, and removes configurations that the
     /// index does not name.
-    fn set_aside(&self, used: &BTreeSet<PathBuf>) -> io::Result<Aside> {
+    fn trash_unused(&self, used: &BTreeSet<PathBuf>) -> io::Result<UnusedLayers> {
         let index = self.index().clone();
         let layers: BTreeSet<&String> = index.images.values().flat_map(|record| &record.layers).collect();
-        let held = self.held.lock();
-        let mut superfluous = BTreeSet::new();
+        let pins = self.pins.lock();
+        let mut unused = BTreeSet::new();
         for entry in fs::read_dir(&self.layers)? {
             let name = entry?.file_name().to_string_lossy().into_owned();
             let layer = name.trim_end_matches(".size").to_owned();
             let is_needed =
-                layers.contains(&layer) || used.contains(&self.layers.join(&layer)) || held.contains_key(&layer);
-            if !is_needed && !layer.starts_with(ASIDE) {
-                superfluous.insert(layer);
+                layers.contains(&layer) || used.contains(&self.layers.join(&layer)) || pins.contains_key(&layer);
+            if !is_needed && !layer.starts_with(TRASH_PREFIX) {
+                unused.insert(layer);
             }
         }
-        let aside = superfluous.iter().filter_map(|layer| self.set_layer_aside(layer)).collect();
-        drop(held);
+        let trash = unused.iter().filter_map(|layer| self.trash_layer(layer)).collect();
+        drop(pins);
         for entry in fs::read_dir(self.images.join("blobs/sha256"))? {
             let entry = entry?;
             if !index.images.contains_key(&format!("sha256:{}", entry.file_name().to_string_lossy())) {
                 discard(&entry.path());
             }
         }
-        Ok(Aside(aside))
+        Ok(UnusedLayers(trash))
     }
 
     /// Returns the new place of a layer; `None` if it had to be removed where it was, or is gone.
-    fn set_layer_aside(&self, layer: &str) -> Option<PathBuf> {
-        self.forget_layer(layer);
-        let place: &Path = &self.layers.join(layer);
-        let aside = self.layers.join(format!("{ASIDE}{}", self.counter.fetch_add(1, Ordering::Relaxed)));
-        match fs::rename(place, &aside) {
-            Ok(()) => Some(aside),
+    fn trash_layer(&self, layer: &str) -> Option<PathBuf> {
+        self.remove_layer_metadata(layer);
+        let directory: &Path = &self.layers.join(layer);
+        let trash = self.layers.join(format!("{TRASH_PREFIX}{}", self.counter.fetch_add(1, Ordering::Relaxed)));
+        match fs::rename(directory, &trash) {
+            Ok(()) => Some(trash),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(_) => {
-                discard(place);
+                discard(directory);
                 None
             }
         }

@@ -3,13 +3,13 @@
 use shoal_control::images::Usage;
 use shoal_protocol::image::Reference;
 
-use super::{Changing, ImageStore};
+use super::{ChangeGuard, ImageStore};
 use crate::error::ImageError;
 
 impl ImageStore {
     /// Gives an image another name, and takes it from the image that had it. No registry knows the image by that name,
     /// so it stays until a user removes it.
-    pub fn tag(&self, image: &str, name: &str, _: &Changing) -> Result<(), ImageError> {
+    pub fn tag(&self, image: &str, name: &str, _: &ChangeGuard) -> Result<(), ImageError> {
         let name =
             Reference::parse(name).filter(|_| !name.contains('@')).and_then(|name| name.tagged()).ok_or_else(|| {
                 ImageError::Invalid(format!("invalid reference format: '{name}' is not like 'registry/name:tag'"))

@@ -57,10 +57,10 @@ impl Fixture {
     }
 
     fn load(&self, archive: &[u8]) -> Result<Vec<String>, ImageError> {
-        let mut incoming = self.store.temp_file().unwrap();
-        incoming.file.write_all(archive).unwrap();
-        io::Seek::rewind(&mut incoming.file).unwrap();
-        self.store.load(incoming)
+        let mut input = self.store.temp_file().unwrap();
+        input.file.write_all(archive).unwrap();
+        io::Seek::rewind(&mut input.file).unwrap();
+        self.store.load(input)
     }
 
     fn remove(&self, image: &str) -> Result<RemovedImage, ImageError> {
@@ -68,9 +68,9 @@ impl Fixture {
     }
 
     fn remove_unless_used(&self, image: &str, uses: &ContainerUsage, force: bool) -> Result<RemovedImage, ImageError> {
-        let changing = Arc::clone(&self.store.changing).blocking_lock_owned();
-        let (removed, aside) = self.store.remove(image, uses, force, &changing)?;
-        aside.delete();
+        let change_lock = Arc::clone(&self.store.change_lock).blocking_lock_owned();
+        let (removed, trash) = self.store.remove(image, uses, force, &change_lock)?;
+        trash.delete();
         Ok(removed)
     }
 
@@ -87,7 +87,7 @@ impl Fixture {
 
 #[test]
 #[ignore = "needs root"]
-fn both_forms_are_loaded_compressed_or_not() {
+fn docker_and_oci_archives_load_with_any_compression() {
     let whole = image("shoal-test/a:1", "one");
     let docker = rewritten(&whole, |name, bytes| (name != "index.json" && name != "oci-layout").then_some(bytes));
     let oci = rewritten(&whole, |name, bytes| (name != "manifest.json").then_some(bytes));
@@ -190,7 +190,7 @@ fn an_image_with_a_wrong_digest_is_refused_and_leaves_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn layers_are_shared_and_go_with_their_last_user() {
+fn shared_layers_are_removed_with_their_last_image() {
     let fixture = Fixture::new();
     fixture.load(&image("shoal-test/a:1", "one")).unwrap();
     fixture.load(&image("shoal-test/b:1", "one")).unwrap();
@@ -217,27 +217,27 @@ fn containers_keep_their_image_while_they_run_and_their_layers_always() {
     let fixture = Fixture::new();
     fixture.load(&image("shoal-test/a:1", "one")).unwrap();
     let Image { id, layers, .. } = fixture.store.find("shoal-test/a:1").unwrap();
-    let uses = |runs| ContainerUsage {
-        images: BTreeMap::from([(id.clone(), runs)]),
+    let uses = |is_running| ContainerUsage {
+        images: BTreeMap::from([(id.clone(), is_running)]),
         layers: layers.iter().cloned().collect(),
     };
-    for (runs, force) in [(true, false), (true, true), (false, false)] {
-        let refused = fixture.remove_unless_used("shoal-test/a:1", &uses(runs), force);
-        assert!(matches!(refused, Err(ImageError::InUse(_))), "{runs} {force}: {refused:?}");
+    for (is_running, force) in [(true, false), (true, true), (false, false)] {
+        let refused = fixture.remove_unless_used("shoal-test/a:1", &uses(is_running), force);
+        assert!(matches!(refused, Err(ImageError::InUse(_))), "{is_running} {force}: {refused:?}");
         assert_eq!(fixture.store.list()[0].tags, ["shoal-test/a:1"], "it keeps its name");
     }
     let removed = fixture.remove_unless_used("shoal-test/a:1", &uses(false), true).unwrap();
     assert_eq!((removed.deleted, fixture.store.list().len()), (Some(id), 0));
     assert_eq!(fs::read_to_string(layers[0].join("file")).unwrap(), "one");
     let layer = format!("sha256:{}", layers[0].file_name().unwrap().to_str().unwrap());
-    let held = [fixture.store.hold(&layer).unwrap(), fixture.store.hold(&layer).unwrap()];
-    for (held, left) in [(Some(held), 2), (None, 0)] {
+    let pins = [fixture.store.pin(&layer).unwrap(), fixture.store.pin(&layer).unwrap()];
+    for (pins, left) in [(Some(pins), 2), (None, 0)] {
         fixture.load(&image("shoal-test/b:1", "two")).unwrap();
         fixture.remove("shoal-test/b:1").unwrap();
         assert_eq!(fixture.names("layers").len(), left, "they go once neither a container nor a pull needs them");
-        drop(held);
+        drop(pins);
     }
-    assert!(fixture.store.hold(&layer).is_none());
+    assert!(fixture.store.pin(&layer).is_none());
 }
 
 #[test]

@@ -14,12 +14,12 @@ use crate::fs::remove_tree;
 
 struct Pair {
     directory: tempfile::TempDir,
-    sent: Sent,
+    snapshot: Snapshot,
 }
 
 impl Pair {
     fn new() -> Self {
-        let pair = Self { directory: tempfile::tempdir().unwrap(), sent: Sent::default() };
+        let pair = Self { directory: tempfile::tempdir().unwrap(), snapshot: Snapshot::default() };
         fs::create_dir(pair.from("")).unwrap();
         fs::create_dir(pair.to("")).unwrap();
         pair
@@ -36,7 +36,7 @@ impl Pair {
     /// Sends the changes. Returns the size of the archive in bytes.
     fn send(&mut self) -> usize {
         let mut archive = Vec::new();
-        self.sent = pack_changes(&self.from(""), &self.sent, &mut archive).unwrap();
+        self.snapshot = pack_changes(&self.from(""), &self.snapshot, &mut archive).unwrap();
         unpack_volume(&*archive, &self.to(""), true).unwrap();
         assert_eq!(describe(&self.to("")), describe(&self.from("")));
         archive.len()
@@ -46,7 +46,7 @@ impl Pair {
     fn settle(&self) {
         let newest = fs::metadata(self.from("")).unwrap();
         let newest = Duration::new(newest.ctime().cast_unsigned(), 0) + Duration::from_secs(1);
-        while UNIX_EPOCH.elapsed().unwrap() < newest + TIME_STEP {
+        while UNIX_EPOCH.elapsed().unwrap() < newest + CTIME_GRANULARITY {
             std::thread::yield_now();
         }
     }
@@ -55,12 +55,12 @@ impl Pair {
 /// Describes the files below a directory, without the properties that differ in any copy.
 fn describe(directory: &Path) -> BTreeMap<PathBuf, String> {
     let mut found = BTreeMap::new();
-    let mut left = vec![directory.to_owned()];
-    while let Some(path) = left.pop() {
+    let mut remaining = vec![directory.to_owned()];
+    while let Some(path) = remaining.pop() {
         let status = fs::symlink_metadata(&path).unwrap();
         let content = match status.file_type() {
             kind if kind.is_dir() => {
-                left.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
+                remaining.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
                 String::new()
             }
             kind if kind.is_symlink() => fs::read_link(&path).unwrap().display().to_string(),
@@ -83,7 +83,7 @@ fn describe(directory: &Path) -> BTreeMap<PathBuf, String> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_volume_arrives_as_it_is() {
+fn a_volume_survives_packing_and_unpacking() {
     let mut pair = Pair::new();
     fs::create_dir_all(pair.from("deep/down")).unwrap();
     fs::write(pair.from("deep/down/file"), "content").unwrap();
@@ -158,20 +158,20 @@ fn a_file_that_changes_while_it_is_read_keeps_the_archive_whole() {
     let directory = tempfile::tempdir().unwrap();
     let file = File::create_new(directory.path().join("file")).unwrap();
     file.write_at(b"some", 0).unwrap();
-    let mut whole = Whole { file: File::open(directory.path().join("file")).unwrap(), offset: 0, size: 10 };
+    let mut reader = FixedSizeReader { file: File::open(directory.path().join("file")).unwrap(), offset: 0, size: 10 };
     let mut read = Vec::new();
-    whole.read_to_end(&mut read).unwrap();
+    reader.read_to_end(&mut read).unwrap();
     assert_eq!(read, b"some\0\0\0\0\0\0");
 }
 
 #[test]
-fn pieces_are_read_as_they_were_written() {
-    let piece = [&7_u64.to_le_bytes()[..], &2_u32.to_le_bytes(), b"ab"].concat();
-    assert_eq!(read_piece(&mut &piece[..]).unwrap(), Some((7, b"ab".to_vec())));
-    assert_eq!(read_piece(&mut &[][..]).unwrap(), None);
-    assert!(read_piece(&mut &piece[..13]).is_err());
+fn patch_blocks_are_decoded_and_bounded() {
+    let chunk = [&7_u64.to_le_bytes()[..], &2_u32.to_le_bytes(), b"ab"].concat();
+    assert_eq!(read_patch_block(&mut &chunk[..]).unwrap(), Some((7, b"ab".to_vec())));
+    assert_eq!(read_patch_block(&mut &[][..]).unwrap(), None);
+    assert!(read_patch_block(&mut &chunk[..13]).is_err());
     let endless = [&7_u64.to_le_bytes()[..], &u32::MAX.to_le_bytes()].concat();
-    assert!(read_piece(&mut &endless[..]).is_err());
+    assert!(read_patch_block(&mut &endless[..]).is_err());
 }
 
 /// Counts how often what was written is passed on.
@@ -189,10 +189,10 @@ impl Write for Flushes {
 }
 
 #[test]
-fn a_receiver_hears_of_a_large_file_that_has_nothing_to_send() {
+fn a_large_file_without_changes_sends_keepalives() {
     let pair = Pair::new();
-    File::create(pair.from("disk")).unwrap().set_len(2 * SILENT_BYTES).unwrap();
+    File::create(pair.from("disk")).unwrap().set_len(2 * KEEPALIVE_BYTES).unwrap();
     let mut out = Flushes(0);
-    pack_changes(&pair.from(""), &pair.sent, &mut out).unwrap();
+    pack_changes(&pair.from(""), &pair.snapshot, &mut out).unwrap();
     assert!(out.0 >= 2, "{} times", out.0);
 }

@@ -8,16 +8,16 @@ use std::io::{self, Read, Write};
 use tar::{Builder, EntryType, Header};
 
 /// The name of an entry that holds a long name or target for the next one.
-const LONG: &[u8] = b"././@LongLink";
+const LONG_LINK_NAME: &[u8] = b"././@LongLink";
 
 /// An archive that is being written.
-pub(super) struct Entries<W: Write> {
+pub(super) struct TarWriter<W: Write> {
     out: Builder<W>,
     /// The beginning of all names.
     prefix: Vec<u8>,
 }
 
-impl<W: Write> Entries<W> {
+impl<W: Write> TarWriter<W> {
     pub(super) fn new(out: W, prefix: Vec<u8>) -> Self {
         Self { out: Builder::new(out), prefix }
     }
@@ -65,7 +65,7 @@ impl<W: Write> Entries<W> {
             return Ok(());
         }
         let mut header = Header::new_gnu();
-        header.as_old_mut().name[..LONG.len()].copy_from_slice(LONG);
+        header.as_old_mut().name[..LONG_LINK_NAME.len()].copy_from_slice(LONG_LINK_NAME);
         header.set_entry_type(long);
         header.set_mode(0o644);
         header.set_uid(0);

@@ -9,9 +9,9 @@ use super::invalid;
 
 /// The records of one entry, all of which are well-formed.
 #[derive(Default)]
-pub struct Records(Vec<u8>);
+pub struct PaxRecords(Vec<u8>);
 
-impl Records {
+impl PaxRecords {
     pub(super) fn parse(bytes: Vec<u8>) -> io::Result<Self> {
         let mut rest = &bytes[..];
         while !rest.is_empty() {

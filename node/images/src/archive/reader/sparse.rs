@@ -8,16 +8,16 @@ use std::io::{self, Read};
 
 use tar::{GnuExtSparseHeader, GnuSparseHeader, Header};
 
-use super::pax::{Records, number};
-use super::{BLOCK_BYTES, Source, cut_short, invalid};
+use super::pax::{PaxRecords, number};
+use super::{BLOCK_BYTES, Source, invalid, truncated};
 
 /// A piece of data: where in the file it begins, and its length in bytes.
-type Piece = (u64, u64);
+type Extent = (u64, u64);
 
 /// The rest of a sparse file.
-pub(super) struct Map {
+pub(super) struct SparseMap {
     /// The data that is still to come.
-    pieces: VecDeque<Piece>,
+    extents: VecDeque<Extent>,
     at: u64,
     /// Length of the file in bytes.
     size: u64,
@@ -29,56 +29,56 @@ pub(super) enum Part {
     Hole(u64),
 }
 
-impl Map {
+impl SparseMap {
     /// Reads the map of an entry with a type of its own. The archive has `stored` bytes of data.
-    pub(super) fn of_header(header: &Header, source: &mut Source<impl Read>, stored: u64) -> io::Result<Self> {
+    pub(super) fn from_header(header: &Header, source: &mut Source<impl Read>, stored: u64) -> io::Result<Self> {
         let gnu = header.as_gnu().ok_or_else(|| invalid("a sparse file has no header of GNU tar"))?;
-        let mut pieces = VecDeque::new();
+        let mut extents = VecDeque::new();
         let mut add = |parts: &[GnuSparseHeader]| {
             for part in parts.iter().filter(|part| !part.is_empty()) {
-                pieces.push_back((part.offset()?, part.length()?));
+                extents.push_back((part.offset()?, part.length()?));
             }
             io::Result::Ok(())
         };
         add(&gnu.sparse)?;
-        let mut goes_on = gnu.is_extended();
-        while goes_on {
+        let mut is_extended = gnu.is_extended();
+        while is_extended {
             let mut more = GnuExtSparseHeader::new();
             if !source.header(more.as_mut_bytes())? {
-                return Err(cut_short());
+                return Err(truncated());
             }
             add(more.sparse())?;
-            goes_on = more.is_extended();
+            is_extended = more.is_extended();
         }
-        Self::new(pieces, gnu.real_size()?, stored)
+        Self::new(extents, gnu.real_size()?, stored)
     }
 
     /// Reads the map of a regular file, if its records say that it has one. `stored` are the bytes that the archive has
     /// for the file; those of the map are subtracted.
-    pub(super) fn of_records(
-        records: &Records,
+    pub(super) fn from_records(
+        records: &PaxRecords,
         source: &mut Source<impl Read>,
         stored: &mut u64,
     ) -> io::Result<Option<Self>> {
         if !records.iter().any(|(key, _)| key.starts_with(b"GNU.sparse.")) {
             return Ok(None);
         }
-        let pieces = match (records.get(b"GNU.sparse.major"), records.get(b"GNU.sparse.minor")) {
-            (Some(b"1"), Some(b"0")) => read_pieces(source, stored)?,
-            (None, None) | (Some(b"0"), Some(b"0" | b"1")) => recorded_pieces(records)?,
+        let extents = match (records.get(b"GNU.sparse.major"), records.get(b"GNU.sparse.minor")) {
+            (Some(b"1"), Some(b"0")) => read_extents(source, stored)?,
+            (None, None) | (Some(b"0"), Some(b"0" | b"1")) => pax_extents(records)?,
             _ => return Err(invalid("a sparse file has a version that is not known")),
         };
         let size = match records.number(b"GNU.sparse.realsize")? {
             Some(size) => size,
             None => records.number(b"GNU.sparse.size")?.ok_or_else(|| invalid("a sparse file has no size"))?,
         };
-        Self::new(pieces, size, *stored).map(Some)
+        Self::new(extents, size, *stored).map(Some)
     }
 
-    fn new(pieces: VecDeque<Piece>, size: u64, stored: u64) -> io::Result<Self> {
+    fn new(extents: VecDeque<Extent>, size: u64, stored: u64) -> io::Result<Self> {
         let mut end = 0;
         let mut bytes = 0u64;
-        for (offset, length) in &pieces {
+        for (offset, length) in &extents {
             let fits = offset.checked_add(*length).filter(|end| *end <= size);
             let Some(next) = fits.filter(|_| *offset >= end) else {
                 return Err(invalid("the pieces of a sparse file overlap or exceed it"));
@@ -89,25 +89,25 @@ impl Map {
         if bytes != stored {
             return Err(invalid("a sparse file has more or less data than its map says"));
         }
-        Ok(Self { pieces, at: 0, size })
+        Ok(Self { extents, at: 0, size })
     }
 
     /// Returns the rest of the file in bytes.
-    pub(super) fn left(&self) -> u64 {
+    pub(super) fn remaining(&self) -> u64 {
         self.size - self.at
     }
 
     pub(super) fn part(&mut self) -> Part {
-        while let Some((offset, length)) = self.pieces.front() {
+        while let Some((offset, length)) = self.extents.front() {
             if self.at < *offset {
                 return Part::Hole(offset - self.at);
             }
             if self.at < offset + length {
                 return Part::Data(offset + length - self.at);
             }
-            self.pieces.pop_front();
+            self.extents.pop_front();
         }
-        Part::Hole(self.left())
+        Part::Hole(self.remaining())
     }
 
     /// Goes on by some bytes of the present part.
@@ -117,7 +117,7 @@ impl Map {
 }
 
 /// Returns the map in the records: pairs of them, or one with all numbers.
-fn recorded_pieces(records: &Records) -> io::Result<VecDeque<Piece>> {
+fn pax_extents(records: &PaxRecords) -> io::Result<VecDeque<Extent>> {
     let mut numbers = Vec::new();
     for (key, value) in records.iter() {
         match key {
@@ -135,7 +135,7 @@ fn recorded_pieces(records: &Records) -> io::Result<VecDeque<Piece>> {
 
 /// Reads the map before the data: the number of pieces, and offset and length of each, one a line and filled up to
 /// whole blocks.
-fn read_pieces(source: &mut Source<impl Read>, stored: &mut u64) -> io::Result<VecDeque<Piece>> {
+fn read_extents(source: &mut Source<impl Read>, stored: &mut u64) -> io::Result<VecDeque<Extent>> {
     let mut numbers = Vec::new();
     let mut digits = Vec::new();
     loop {
@@ -143,7 +143,7 @@ fn read_pieces(source: &mut Source<impl Read>, stored: &mut u64) -> io::Result<V
         *stored =
             stored.checked_sub(BLOCK_BYTES).ok_or_else(|| invalid("the map of a sparse file exceeds its entry"))?;
         if !source.header(&mut block)? {
-            return Err(cut_short());
+            return Err(truncated());
         }
         for byte in block {
             if byte != b'\n' {
@@ -159,7 +159,7 @@ fn read_pieces(source: &mut Source<impl Read>, stored: &mut u64) -> io::Result<V
     }
 }
 
-fn pairs(numbers: &[u64]) -> io::Result<VecDeque<Piece>> {
+fn pairs(numbers: &[u64]) -> io::Result<VecDeque<Extent>> {
     let (pairs, rest) = numbers.as_chunks();
     if !rest.is_empty() {
         return Err(invalid("the map of a sparse file lacks a length"));

@@ -11,7 +11,7 @@ fn header(kind: EntryType, size: u64) -> Header {
 
 /// Returns the sizes of the entries, and how many bytes of the archive were read.
 fn read(archive: impl Read) -> (Result<Vec<u64>, String>, u64) {
-    let mut stream = Stream::new(archive);
+    let mut stream = ForwardSeek::new(archive);
     let mut sizes = Vec::new();
     let result = read_entries(
         &mut stream,
@@ -124,7 +124,7 @@ fn records_may_hold_any_bytes_and_the_last_one_counts() {
     assert_eq!(found(&[("path", b"")]).unwrap(), "", "an empty value leaves the header's own");
     assert!(found(&[("size", b"many")]).unwrap_err().contains("invalid number: many"));
     for damaged in ["5 a=b\n", "99 a=b\n", "6 a-b\n", "x a=b\n", "6a=bc\n", "0 a=b\n"] {
-        assert!(Records::parse(damaged.as_bytes().to_vec()).is_err(), "{damaged}");
+        assert!(PaxRecords::parse(damaged.as_bytes().to_vec()).is_err(), "{damaged}");
     }
 }
 
@@ -141,7 +141,7 @@ fn links_and_directories_have_no_content_whatever_their_header_says() {
 }
 
 #[test]
-fn names_tell_the_directories_of_old_archives() {
+fn a_trailing_slash_marks_a_directory_in_old_archives() {
     for (kind, name, want) in
         [(0, "a/", EntryType::Directory), (b'0', "a/", EntryType::Regular), (0, "a", EntryType::Regular)]
     {

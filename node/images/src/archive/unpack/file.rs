@@ -8,12 +8,12 @@ use std::os::unix::fs::FileExt;
 use rustix::fs::{Mode, OFlags, openat};
 
 use super::Unpacker;
-use crate::archive::pack::read_piece;
+use crate::archive::pack::read_patch_block;
 use crate::archive::reader::Entry;
 use crate::error::ImageError;
 
 /// Number of bytes that are copied at once. If all are zero, the file gets a hole, because databases have large ones.
-pub(super) const COPIED_AT_ONCE: usize = 128 * 1024;
+pub(super) const COPY_BUFFER_BYTES: usize = 128 * 1024;
 
 impl Unpacker {
     pub(super) fn write_file<R: Read>(
@@ -21,19 +21,19 @@ impl Unpacker {
         entry: &mut Entry<'_, R>,
         parent: &OwnedFd,
         name: &[u8],
-        shown: &str,
+        display_path: &str,
     ) -> Result<(), ImageError> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let file =
-            openat(parent, name, flags, Mode::from_raw_mode(0o600)).map_err(|error| ImageError::entry(shown, error))?;
+        let file = openat(parent, name, flags, Mode::from_raw_mode(0o600))
+            .map_err(|error| ImageError::entry(display_path, error))?;
         let file = File::from(file);
-        let room = self.bytes_max - self.written;
-        let copied = copy_with_holes(&mut entry.by_ref().take(room.saturating_add(1)), &file, shown)?;
-        if copied > room {
+        let bytes_left = self.bytes_max - self.written;
+        let copied = copy_with_holes(&mut entry.by_ref().take(bytes_left.saturating_add(1)), &file, display_path)?;
+        if copied > bytes_left {
             return Err(ImageError::Invalid(format!("{} exceeds {} bytes", self.content.noun(), self.bytes_max)));
         }
         self.written += copied;
-        self.finish(entry, &file.into(), shown)
+        self.set_metadata(entry, &file.into(), display_path)
     }
 
     /// Changes parts of a file from an earlier archive, or creates a file from its parts.
@@ -42,7 +42,7 @@ impl Unpacker {
         entry: &mut Entry<'_, R>,
         parent: &OwnedFd,
         name: &[u8],
-        shown: &str,
+        display_path: &str,
     ) -> Result<(), ImageError> {
         let mut head = [0; 9];
         entry.read_exact(&mut head).map_err(ImageError::archive)?;
@@ -50,24 +50,24 @@ impl Unpacker {
         let is_new = head[8] != 0;
         let mut flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         if is_new {
-            self.make_room(parent, name).map_err(|error| ImageError::entry(shown, error))?;
+            self.remove_existing(parent, name).map_err(|error| ImageError::entry(display_path, error))?;
             flags |= OFlags::CREATE | OFlags::EXCL;
         }
         let file = openat(parent, name, flags, Mode::from_raw_mode(0o600));
-        let file = File::from(file.map_err(|error| ImageError::entry(shown, error))?);
-        let failed = |error| ImageError::io(&format!("failed to unpack {shown}"), error);
+        let file = File::from(file.map_err(|error| ImageError::entry(display_path, error))?);
+        let failed = |error| ImageError::io(&format!("failed to unpack {display_path}"), error);
         file.set_len(size).map_err(failed)?;
-        while let Some((offset, bytes)) = read_piece(entry).map_err(ImageError::archive)? {
+        while let Some((offset, bytes)) = read_patch_block(entry).map_err(ImageError::archive)? {
             file.write_all_at(&bytes, offset).map_err(failed)?;
         }
-        self.finish(entry, &file.into(), shown)
+        self.set_metadata(entry, &file.into(), display_path)
     }
 }
 
 /// Copies a file, with holes where it is all zeros. Returns its length in bytes.
-fn copy_with_holes(from: &mut impl Read, to: &File, shown: &str) -> Result<u64, ImageError> {
-    let failed = |error| ImageError::io(&format!("failed to unpack {shown}"), error);
-    let mut buffer = vec![0; COPIED_AT_ONCE];
+fn copy_with_holes(from: &mut impl Read, to: &File, display_path: &str) -> Result<u64, ImageError> {
+    let failed = |error| ImageError::io(&format!("failed to unpack {display_path}"), error);
+    let mut buffer = vec![0; COPY_BUFFER_BYTES];
     let mut length = 0;
     loop {
         let mut filled = 0;

@@ -14,7 +14,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use super::{Content, Unpacker};
+use super::{ArchiveKind, Unpacker};
 use crate::error::ImageError;
 use crate::fs::remove_tree;
 
@@ -22,7 +22,7 @@ use crate::fs::remove_tree;
 pub(super) const DIRECTORY: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 /// Flags that open a directory to find entries in it.
-const PLACE: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+const LOOKUP: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 /// Upper bound on the symbolic links on the way to an entry, which is the kernel's own; an entry behind more is
 /// refused.
 const LINKS_MAX: usize = 40;
@@ -31,32 +31,32 @@ impl Unpacker {
     /// Opens a directory of the target.
     pub(super) fn open(&self, path: &[u8]) -> rustix::io::Result<OwnedFd> {
         let within = match self.content {
-            Content::Layer | Content::Copy => ResolveFlags::IN_ROOT,
-            Content::Volume => ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS,
+            ArchiveKind::Layer | ArchiveKind::Copy => ResolveFlags::IN_ROOT,
+            ArchiveKind::Volume => ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS,
         };
-        let place = if path.is_empty() { b"." } else { path };
-        openat2(&self.root, place, PLACE, Mode::empty(), within | ResolveFlags::NO_MAGICLINKS)
+        let current = if path.is_empty() { b"." } else { path };
+        openat2(&self.root, current, LOOKUP, Mode::empty(), within | ResolveFlags::NO_MAGICLINKS)
     }
 
     /// Opens the parent directory of an entry. Creates it if the archive has no entry for it.
     pub(super) fn parent(&mut self, path: &[u8]) -> Result<OwnedFd, ImageError> {
         let noun = self.content.noun();
-        let shown = String::from_utf8_lossy(path);
+        let display_path = String::from_utf8_lossy(path);
         let failed = |error: Errno| match error {
             Errno::LOOP | Errno::NOTDIR | Errno::XDEV => {
-                ImageError::Invalid(format!("{noun} holds an entry below {shown}, which is no directory of it"))
+                ImageError::Invalid(format!("{noun} holds an entry below {display_path}, which is no directory of it"))
             }
-            error => ImageError::entry(&shown, error),
+            error => ImageError::entry(&display_path, error),
         };
-        if let Some((known, directory)) = &self.parent
-            && known == path
+        if let Some((cached, directory)) = &self.parent
+            && cached == path
         {
             return directory.try_clone().map_err(|error| ImageError::io("failed to unpack", error));
         }
         let directory = match self.open(path) {
             Err(Errno::NOENT) => {
-                let (directory, made) = self.make_way(path).map_err(failed)?;
-                (0..made).try_for_each(|_| self.count_entry())?;
+                let (directory, created) = self.create_parents(path).map_err(failed)?;
+                (0..created).try_for_each(|_| self.count_entry())?;
                 directory
             }
             other => other.map_err(failed)?,
@@ -68,56 +68,56 @@ impl Unpacker {
 
     /// Opens a directory after creating what is missing on the way to it, also where a link leads. Returns how many
     /// directories were created.
-    fn make_way(&self, path: &[u8]) -> rustix::io::Result<(OwnedFd, usize)> {
-        let mut left: Vec<Vec<u8>> = path.rsplit(|byte| *byte == b'/').map(<[u8]>::to_owned).collect();
+    fn create_parents(&self, path: &[u8]) -> rustix::io::Result<(OwnedFd, usize)> {
+        let mut remaining: Vec<Vec<u8>> = path.rsplit(|byte| *byte == b'/').map(<[u8]>::to_owned).collect();
         // The way so far, without links.
-        let mut way: Vec<Vec<u8>> = Vec::new();
-        let mut place = self.open(b"")?;
+        let mut resolved: Vec<Vec<u8>> = Vec::new();
+        let mut current = self.open(b"")?;
         let mut links = 0;
-        let mut made = 0;
-        while let Some(name) = left.pop() {
+        let mut created = 0;
+        while let Some(name) = remaining.pop() {
             match &*name {
                 b"" | b"." => continue,
                 b".." => {
-                    way.pop();
-                    place = self.open(&way.join(&b'/'))?;
+                    resolved.pop();
+                    current = self.open(&resolved.join(&b'/'))?;
                     continue;
                 }
                 _ => {}
             }
-            let next = match openat(&place, &*name, PLACE | OFlags::NOFOLLOW, Mode::empty()) {
+            let next = match openat(&current, &*name, LOOKUP | OFlags::NOFOLLOW, Mode::empty()) {
                 Err(Errno::NOENT) => {
-                    self.make_new_directory(&place, &name)?;
-                    made += 1;
-                    openat(&place, &*name, PLACE | OFlags::NOFOLLOW, Mode::empty())?
+                    self.create_directory(&current, &name)?;
+                    created += 1;
+                    openat(&current, &*name, LOOKUP | OFlags::NOFOLLOW, Mode::empty())?
                 }
-                Err(Errno::NOTDIR) if self.content != Content::Volume => {
-                    let target = readlinkat(&place, &*name, Vec::new()).map_err(|_| Errno::NOTDIR)?;
+                Err(Errno::NOTDIR) if self.content != ArchiveKind::Volume => {
+                    let target = readlinkat(&current, &*name, Vec::new()).map_err(|_| Errno::NOTDIR)?;
                     links += 1;
                     if links > LINKS_MAX {
                         return Err(Errno::LOOP);
                     }
                     if target.as_bytes().starts_with(b"/") {
-                        way.clear();
-                        place = self.open(b"")?;
+                        resolved.clear();
+                        current = self.open(b"")?;
                     }
-                    left.extend(target.as_bytes().rsplit(|byte| *byte == b'/').map(<[u8]>::to_owned));
+                    remaining.extend(target.as_bytes().rsplit(|byte| *byte == b'/').map(<[u8]>::to_owned));
                     continue;
                 }
                 other => other?,
             };
-            place = next;
-            way.push(name);
+            current = next;
+            resolved.push(name);
         }
-        Ok((place, made))
+        Ok((current, created))
     }
 
     /// Makes a directory, unless there is one. Anything else of that name is replaced.
-    pub(super) fn make_directory(&mut self, parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<()> {
-        match self.make_new_directory(parent, name) {
+    pub(super) fn ensure_directory(&mut self, parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<()> {
+        match self.create_directory(parent, name) {
             Err(Errno::EXIST) if openat(parent, name, DIRECTORY, Mode::empty()).is_err() => {
-                self.make_room(parent, name)?;
-                self.make_new_directory(parent, name)
+                self.remove_existing(parent, name)?;
+                self.create_directory(parent, name)
             }
             Err(Errno::EXIST) => Ok(()),
             other => other,
@@ -125,15 +125,15 @@ impl Unpacker {
     }
 
     /// Makes a directory with the mode of those that have no entry of their own, whatever the daemon's umask is.
-    fn make_new_directory(&self, parent: impl AsFd, name: &[u8]) -> rustix::io::Result<()> {
-        let mode = Mode::from_raw_mode(if self.content == Content::Volume { 0o700 } else { 0o755 });
+    fn create_directory(&self, parent: impl AsFd, name: &[u8]) -> rustix::io::Result<()> {
+        let mode = Mode::from_raw_mode(if self.content == ArchiveKind::Volume { 0o700 } else { 0o755 });
         mkdirat(&parent, name, mode)?;
         // Not by name: a running container may have put a link there by now.
         fchmod(openat(&parent, name, DIRECTORY, Mode::empty())?, mode)
     }
 
     /// Removes what a later entry replaces.
-    pub(super) fn make_room(&mut self, parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<()> {
+    pub(super) fn remove_existing(&mut self, parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<()> {
         let removed = match unlinkat(parent, name, AtFlags::empty()) {
             Err(Errno::NOENT) => return Ok(()),
             Err(Errno::ISDIR) => remove(parent, name),
@@ -146,14 +146,19 @@ impl Unpacker {
 }
 
 /// Refuses to put a directory in the place of something else, and the other way round.
-pub(super) fn check_kind(parent: &OwnedFd, name: &[u8], is_directory: bool, shown: &str) -> Result<(), ImageError> {
+pub(super) fn check_kind(
+    parent: &OwnedFd,
+    name: &[u8],
+    is_directory: bool,
+    display_path: &str,
+) -> Result<(), ImageError> {
     let Ok(status) = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) else { return Ok(()) };
     let (old, new) = match (FileType::from_raw_mode(status.st_mode) == FileType::Directory, is_directory) {
         (true, false) => ("directory", "non-directory"),
         (false, true) => ("non-directory", "directory"),
         (true, true) | (false, false) => return Ok(()),
     };
-    Err(ImageError::Invalid(format!("cannot overwrite {old} \"/{shown}\" with a {new}")))
+    Err(ImageError::Invalid(format!("cannot overwrite {old} \"/{display_path}\" with a {new}")))
 }
 
 /// Removes an entry of a directory with everything in it.

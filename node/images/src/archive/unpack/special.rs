@@ -11,81 +11,85 @@ use rustix::fs::{
 use rustix::io::Errno;
 use tar::EntryType;
 
-use super::header::{attributes, mode, mtime, number, times};
-use super::{Content, Unpacker};
+use super::header::{mode, mtime, number, times, xattrs};
+use super::{ArchiveKind, Unpacker};
 use crate::archive::reader::Entry;
 use crate::error::ImageError;
 
 impl Unpacker {
-    pub(super) fn make_node<R: Read>(
+    pub(super) fn create_special<R: Read>(
         &mut self,
         entry: &Entry<'_, R>,
         parent: &OwnedFd,
         name: &[u8],
-        shown: &str,
+        display_path: &str,
     ) -> Result<(), ImageError> {
-        let failed = |error: Errno| ImageError::entry(shown, error);
+        let failed = |error: Errno| ImageError::entry(display_path, error);
         let (kind, device) = match entry.kind() {
-            EntryType::Link => return self.make_hard_link(entry, parent, name, shown),
+            EntryType::Link => return self.create_hard_link(entry, parent, name, display_path),
             EntryType::Symlink => {
                 if entry.link().is_empty() || entry.link().contains(&0) {
                     return Err(ImageError::Invalid(format!(
-                        "{} holds a link to nothing: {shown}",
+                        "{} holds a link to nothing: {display_path}",
                         self.content.noun()
                     )));
                 }
-                self.make_room(parent, name).map_err(failed)?;
+                self.remove_existing(parent, name).map_err(failed)?;
                 symlinkat(entry.link(), parent, name).map_err(failed)?;
-                return self.finish_node(entry, parent, name, shown);
+                return self.set_special_metadata(entry, parent, name, display_path);
             }
             EntryType::Fifo => (FileType::Fifo, 0),
             EntryType::Char => (FileType::CharacterDevice, device(entry)?),
             EntryType::Block => (FileType::BlockDevice, device(entry)?),
             other => {
-                let text = format!("{} holds {shown} of unknown type {other:?}", self.content.noun());
+                let text = format!("{} holds {display_path} of unknown type {other:?}", self.content.noun());
                 return Err(ImageError::Invalid(text));
             }
         };
-        self.make_room(parent, name).map_err(failed)?;
+        self.remove_existing(parent, name).map_err(failed)?;
         mknodat(parent, name, kind, Mode::empty(), device).map_err(failed)?;
-        self.finish_node(entry, parent, name, shown)
+        self.set_special_metadata(entry, parent, name, display_path)
     }
 
-    fn make_hard_link<R: Read>(
+    fn create_hard_link<R: Read>(
         &mut self,
         entry: &Entry<'_, R>,
         parent: &OwnedFd,
         name: &[u8],
-        shown: &str,
+        display_path: &str,
     ) -> Result<(), ImageError> {
         let noun = self.content.noun();
         let refused = |what: &str| {
             let target = String::from_utf8_lossy(entry.link());
-            ImageError::Invalid(format!("{noun} holds a hard link, {shown}, to {target}, {what}"))
+            ImageError::Invalid(format!("{noun} holds a hard link, {display_path}, to {target}, {what}"))
         };
-        let target = self.way_to(entry.link())?;
+        let target = self.target_components(entry.link())?;
         let (target_name, target_parents) = target.split_last().ok_or_else(|| refused("which is the root"))?;
         let failed = |error: Errno| match error {
             Errno::NOENT | Errno::NOTDIR | Errno::LOOP => refused("which is not in it before the link"),
             Errno::PERM => refused("which is a directory"),
-            error => ImageError::entry(shown, error),
+            error => ImageError::entry(display_path, error),
         };
         let target_parent = self.open(&target_parents.join(&b'/')).map_err(failed)?;
-        self.make_room(parent, name).map_err(failed)?;
+        self.remove_existing(parent, name).map_err(failed)?;
         linkat(&target_parent, target_name, parent, name, AtFlags::empty()).map_err(failed)?;
         // With Docker, the last entry of a file decides on its attributes. Volumes have them with the first one.
-        if self.content != Content::Volume { self.finish_node(entry, parent, name, shown) } else { Ok(()) }
+        if self.content != ArchiveKind::Volume {
+            self.set_special_metadata(entry, parent, name, display_path)
+        } else {
+            Ok(())
+        }
     }
 
-    /// Sets what [`Unpacker::finish`] sets, without opening the entry: opening a device may do something.
-    fn finish_node<R: Read>(
+    /// Sets what [`Unpacker::set_metadata`] sets, without opening the entry: opening a device may do something.
+    fn set_special_metadata<R: Read>(
         &self,
         entry: &Entry<'_, R>,
         parent: &OwnedFd,
         name: &[u8],
-        shown: &str,
+        display_path: &str,
     ) -> Result<(), ImageError> {
-        let failed = |error: Errno| ImageError::entry(shown, error);
+        let failed = |error: Errno| ImageError::entry(display_path, error);
         let (uid, gid) = self.owner(entry)?;
         chownat(parent, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW).map_err(failed)?;
         let status = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).map_err(failed)?;
@@ -93,7 +97,7 @@ impl Unpacker {
             let handle = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             let handle = openat(parent, name, handle, Mode::empty()).map_err(failed)?;
             let node = format!("/proc/self/fd/{}", handle.as_raw_fd());
-            for (attribute, value) in attributes(entry, self.content) {
+            for (attribute, value) in xattrs(entry, self.content) {
                 match setxattr(&*node, attribute, value, XattrFlags::empty()) {
                     // Only files and directories have attributes of users.
                     Err(Errno::PERM) if attribute.starts_with(b"user.") => {}

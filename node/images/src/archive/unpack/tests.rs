@@ -199,7 +199,7 @@ fn a_layer_cannot_be_endless() {
 #[test]
 fn directories_without_entries_are_counted_too() {
     let target = tempfile::tempdir().unwrap();
-    let mut unpacker = Unpacker::new(Content::Layer, open(target.path()).unwrap(), BYTES_MAX);
+    let mut unpacker = Unpacker::new(ArchiveKind::Layer, open(target.path()).unwrap(), BYTES_MAX);
     unpacker.entries = ENTRIES_MAX - 3;
     unpacker.parent(b"a/b").unwrap();
     let got = unpacker.parent(b"a/c/d").unwrap_err();
@@ -230,14 +230,14 @@ fn the_digest_covers_what_follows_the_last_entry() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_recipe_and_the_files_give_the_same_archive_or_an_error() {
+fn tar_split_rebuilds_the_same_archive_or_fails() {
     let again = |bytes: &[u8], change: fn(&Path)| {
         let target = tempfile::tempdir().unwrap();
-        let mut recipe = Vec::new();
+        let mut tar_split = Vec::new();
         let mut out = Vec::new();
-        let diff_id = format!("sha256:{}", unpack(bytes, target.path(), &mut recipe, BYTES_MAX).unwrap().diff_id);
+        let diff_id = format!("sha256:{}", unpack(bytes, target.path(), &mut tar_split, BYTES_MAX).unwrap().diff_id);
         change(target.path());
-        assemble(&*recipe, target.path(), &diff_id, &mut out).map(|()| (out, recipe.len())).ok()
+        assemble(&*tar_split, target.path(), &diff_id, &mut out).map(|()| (out, tar_split.len())).ok()
     };
     let noise: String = (0..2000).map(|number: u32| hex::encode(Sha256::digest(number.to_le_bytes()))).collect();
     let mut bytes = archive(&[

@@ -21,13 +21,13 @@ struct Row {
 }
 
 enum Want {
-    Arrives,
+    Succeeds,
     /// Parts of the errors of this node and of the engine.
     Errors(&'static str, &'static str),
     /// This node gets the image. The engine may not, for this reason.
-    ArrivesHere(&'static str),
+    SucceedsHere(&'static str),
 }
-use Want::{Arrives, ArrivesHere, Errors};
+use Want::{Errors, Succeeds, SucceedsHere};
 
 const MANIFEST: &str = "/v2/a/b/manifests/1";
 
@@ -55,12 +55,13 @@ fn registries_give_this_node_what_they_give_docker() {
 
 /// Pulls an image with this node, and with the engine if there is one. Returns what is not as it should be.
 async fn compare(row: Row, engine: Option<&str>) -> Vec<String> {
-    let start = async || Fake::start(row.replies.iter().map(|(path, reply)| (path.as_str(), reply.clone()))).await;
+    let start =
+        async || FakeRegistry::start(row.replies.iter().map(|(path, reply)| (path.as_str(), reply.clone()))).await;
     let fake = start().await;
     let fixture = Fixture::new();
     let own = fixture.puller.pull(&fake.image(), None).await.map_err(|error| error.to_string());
     let mut differences = Vec::new();
-    let mut judge = |who: &str, got: &Result<(), String>, part: Option<&str>| {
+    let mut check = |who: &str, got: &Result<(), String>, part: Option<&str>| {
         let is_right = match (got, part) {
             (Ok(()), None) => true,
             (Err(error), Some(part)) => error.contains(part),
@@ -71,10 +72,10 @@ async fn compare(row: Row, engine: Option<&str>) -> Vec<String> {
         }
     };
     let (here, there) = match row.want {
-        Arrives | ArrivesHere(_) => (None, None),
+        Succeeds | SucceedsHere(_) => (None, None),
         Errors(here, there) => (Some(here), Some(there)),
     };
-    judge("this node", &own, here);
+    check("this node", &own, here);
     if let Some(engine) = engine {
         let fake = start().await;
         let docker = async |arguments: &[&str]| {
@@ -84,8 +85,8 @@ async fn compare(row: Row, engine: Option<&str>) -> Vec<String> {
         };
         let pulled = docker(&["pull", "--quiet", &fake.image()]).await;
         match row.want {
-            ArrivesHere(reason) if pulled.is_err() => eprintln!("{}: not with this engine ({reason})", row.name),
-            _ => judge("Docker Engine", &pulled.clone().map(drop), there),
+            SucceedsHere(reason) if pulled.is_err() => eprintln!("{}: not with this engine ({reason})", row.name),
+            _ => check("Docker Engine", &pulled.clone().map(drop), there),
         }
         if pulled.is_ok() {
             let id = docker(&["image", "inspect", "--format", "{{.Id}}", &fake.image()]).await;
@@ -125,7 +126,7 @@ impl Sample {
     }
 
     /// Describes the image as Docker did before there was a common standard.
-    fn of_docker(mut self, config_type: &str) -> Self {
+    fn docker_schema(mut self, config_type: &str) -> Self {
         self.manifest["mediaType"] = DOCKER_MANIFEST.into();
         self.manifest["config"]["mediaType"] = config_type.into();
         self.manifest["layers"][0]["mediaType"] = "application/vnd.docker.image.rootfs.diff.tar.gzip".into();
@@ -151,7 +152,7 @@ impl Sample {
     }
 
     /// Returns the answers of a registry that has the image below indexes.
-    fn below(&self, indexes: usize, platform: &str) -> Vec<(String, Reply)> {
+    fn nested(&self, indexes: usize, platform: &str) -> Vec<(String, Reply)> {
         let mut replies = self.replies(Vec::new());
         let mut kind = self.manifest_type;
         let mut bytes = self.manifest.to_string().into_bytes();
@@ -176,7 +177,7 @@ fn plain(status: u16, headers: &str, body: &str) -> Reply {
 }
 
 /// Returns the answers of a registry that demands a login by `challenge` before it shows anything.
-fn locked(sample: &Sample, challenge: &str, token: Reply) -> Vec<(String, Reply)> {
+fn with_auth(sample: &Sample, challenge: &str, token: Reply) -> Vec<(String, Reply)> {
     let refusal = || plain(401, &format!("Www-AUTHENTICATE: {challenge}\r\n"), "");
     let open = sample.replies(Vec::new());
     let shown = open.into_iter().map(|(path, reply)| {
@@ -199,12 +200,12 @@ fn layers() -> Vec<Row> {
     let with = |name: &'static str, reply: &dyn Fn(&Sample) -> Vec<(String, Reply)>| {
         let one = Sample::new(name);
         let others = reply(&one);
-        row(name, one.replies(others), Arrives)
+        row(name, one.replies(others), Succeeds)
     };
     let alone = |name, reply: &dyn Fn(Vec<u8>) -> Reply| {
         with(name, &|one: &Sample| vec![(one.layer_path(), reply(one.layer.clone()))])
     };
-    let broken = |body: Vec<u8>, knows_ranges| Reply::Broken { body, bytes_at_once: 3000, knows_ranges };
+    let broken = |body: Vec<u8>, supports_ranges| Reply::Broken { body, bytes_per_response: 3000, supports_ranges };
     vec![
         with("a registry without peculiarities", &|_| Vec::new()),
         alone("a layer whose first byte is late", &|layer| {
@@ -212,7 +213,7 @@ fn layers() -> Vec<Row> {
         }),
         alone("connections that break off", &|layer| broken(layer, true)),
         alone("a broken connection and no ranges", &|layer| {
-            Reply::Each(vec![broken(layer.clone(), false), ok(&layer)])
+            Reply::Sequence(vec![broken(layer.clone(), false), ok(&layer)])
         }),
         alone("a layer in chunks", &|layer| {
             let bytes = layer.len();
@@ -224,7 +225,7 @@ fn layers() -> Vec<Row> {
             Reply::Raw(format!("HTTP/1.0 200 OK\r\n\r\n{}", String::from_utf8(layer).unwrap()))
         }),
         alone("a registry that is busy for a moment", &|layer| {
-            Reply::Each(vec![plain(503, "retry-after: 0\r\n", ""), ok(&layer)])
+            Reply::Sequence(vec![plain(503, "retry-after: 0\r\n", ""), ok(&layer)])
         }),
         with("a layer that is elsewhere", &|one| {
             let moved = plain(302, "LOCATION: http://HOST/blob\r\n", "");
@@ -235,18 +236,18 @@ fn layers() -> Vec<Row> {
 
 /// Types and kinds of manifests.
 fn documents() -> Vec<Row> {
-    let of_docker = |name, kind| row(name, Sample::new(name).of_docker(kind).replies(Vec::new()), Arrives);
+    let docker_schema = |name, kind| row(name, Sample::new(name).docker_schema(kind).replies(Vec::new()), Succeeds);
     let name = "a layer that is marked as foreign";
-    let mut foreign = Sample::new(name).of_docker("application/vnd.docker.container.image.v1+json");
+    let mut foreign = Sample::new(name).docker_schema("application/vnd.docker.container.image.v1+json");
     foreign.manifest["layers"][0]["mediaType"] = "application/vnd.docker.image.rootfs.foreign.diff.tar.gzip".into();
-    let nested = Sample::new("nested").below(2, platform_architecture());
+    let nested = Sample::new("nested").nested(2, platform_architecture());
     vec![
-        of_docker("a configuration that is a stream", "application/octet-stream"),
-        of_docker("a configuration that is JSON", "application/json"),
-        of_docker("a configuration that is a web page", "text/html"),
-        row(name, foreign.replies(Vec::new()), Arrives),
-        row("an index", Sample::new("index").below(1, platform_architecture()), Arrives),
-        row("an index within an index", nested, ArrivesHere("Docker 20.10 reads one index alone")),
+        docker_schema("a configuration that is a stream", "application/octet-stream"),
+        docker_schema("a configuration that is JSON", "application/json"),
+        docker_schema("a configuration that is a web page", "text/html"),
+        row(name, foreign.replies(Vec::new()), Succeeds),
+        row("an index", Sample::new("index").nested(1, platform_architecture()), Succeeds),
+        row("an index within an index", nested, SucceedsHere("Docker 20.10 reads one index alone")),
     ]
 }
 
@@ -255,13 +256,13 @@ fn logins() -> Vec<Row> {
     let moved = plain(307, "location: http://HOST/other\r\n", "");
     let none = "no basic auth credentials";
     [
-        ("a token server", r#"Bearer realm="http://HOST/token",service="s""#, token(), Arrives),
-        ("a token server that has moved", r#"Bearer realm="http://HOST/token",service="s""#, moved, Arrives),
-        ("an empty scope", r#"bearer realm="http://HOST/token",service="s",scope="""#, token(), Arrives),
+        ("a token server", r#"Bearer realm="http://HOST/token",service="s""#, token(), Succeeds),
+        ("a token server that has moved", r#"Bearer realm="http://HOST/token",service="s""#, moved, Succeeds),
+        ("an empty scope", r#"bearer realm="http://HOST/token",service="s",scope="""#, token(), Succeeds),
         ("a login that nobody has", r#"Basic realm="x""#, token(), Errors(none, none)),
     ]
     .into_iter()
-    .map(|(name, challenge, token, want)| row(name, locked(&Sample::new(name), challenge, token), want))
+    .map(|(name, challenge, token, want)| row(name, with_auth(&Sample::new(name), challenge, token), want))
     .collect()
 }
 
@@ -271,24 +272,24 @@ fn refusals() -> Vec<Row> {
         row(name, one.replies(vec![(one.layer_path(), reply(one.layer.clone()))]), want)
     };
     let manifest = |name, reply, want| row(name, vec![(MANIFEST.to_owned(), reply)], want);
-    let said = |code: &str, text: &str| format!(r#"{{"errors":[{{"code":"{code}","message":"{text}"}}]}}"#);
-    let chart = Sample::new("chart").of_docker("application/vnd.cncf.helm.config.v1+json").replies(Vec::new());
+    let error_body = |code: &str, text: &str| format!(r#"{{"errors":[{{"code":"{code}","message":"{text}"}}]}}"#);
+    let chart = Sample::new("chart").docker_schema("application/vnd.cncf.helm.config.v1+json").replies(Vec::new());
     let old = json!({"schemaVersion": 1, "name": "a/b", "tag": "1", "fsLayers": [], "history": []}).to_string();
     let old = typed("application/vnd.docker.distribution.manifest.v1+json", old.as_bytes());
     let unknown = "manifest unknown";
     let none = "no matching manifest for linux/";
     let limit = "toomanyrequests: You have reached your limit.";
-    let full = plain(429, "retry-after: 3600\r\n", &said("TOOMANYREQUESTS", "You have reached your limit."));
+    let full = plain(429, "retry-after: 3600\r\n", &error_body("TOOMANYREQUESTS", "You have reached your limit."));
     let other = |mut layer: Vec<u8>| {
         layer[600] ^= 1;
         ok(&layer)
     };
-    let gone = |_| plain(404, "", &said("BLOB_UNKNOWN", "blob unknown"));
+    let gone = |_| plain(404, "", &error_body("BLOB_UNKNOWN", "blob unknown"));
     vec![
         row("something that is no image", chart, Errors("it is no image", "application/vnd.cncf.helm.config")),
-        row("an index without this platform", Sample::new("other").below(1, "s390x"), Errors(none, none)),
+        row("an index without this platform", Sample::new("other").nested(1, "s390x"), Errors(none, none)),
         manifest("a manifest of schema 1", old, Errors("schema 1", "Error")),
-        manifest("no such tag", plain(404, "", &said("MANIFEST_UNKNOWN", unknown)), Errors(unknown, unknown)),
+        manifest("no such tag", plain(404, "", &error_body("MANIFEST_UNKNOWN", unknown)), Errors(unknown, unknown)),
         manifest("a limit that is reached", full, Errors(limit, limit)),
         layer("another layer", &other, Errors("match its digest", "verification failed for digest")),
         layer("a layer that is gone", &gone, Errors("blob unknown", "unknown blob")),

@@ -9,7 +9,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use super::*;
 
 /// A certificate as `openssl req -x509` makes it: signed by itself, and marked as an authority.
-fn own(names: &[&str], change: impl FnOnce(&mut CertificateParams)) -> (CertificateParams, KeyPair) {
+fn self_signed(names: &[&str], change: impl FnOnce(&mut CertificateParams)) -> (CertificateParams, KeyPair) {
     let mut params = CertificateParams::new(names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     change(&mut params);
@@ -32,7 +32,7 @@ fn server(chain: &rcgen::Certificate, key: &KeyPair, clients: Option<&Certificat
 }
 
 /// Exchanges a byte with a server that is known as `127.0.0.1`.
-async fn meet(server: Option<ServerConfig>, config: Arc<ClientConfig>) -> io::Result<()> {
+async fn handshake(server: Option<ServerConfig>, config: Arc<ClientConfig>) -> io::Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let stream = TcpStream::connect(listener.local_addr()?).await?;
     let (mut accepted, _) = listener.accept().await?;
@@ -46,39 +46,44 @@ async fn meet(server: Option<ServerConfig>, config: Arc<ClientConfig>) -> io::Re
             None => accepted.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await,
         }
     };
-    let ask = async {
+    let connect = async {
         let name = ServerName::try_from("127.0.0.1").unwrap();
         let mut stream = TlsConnector::from(config).connect(name, stream).await?;
         stream.read_u8().await.map(drop)
     };
-    let (_, asked) = tokio::join!(serve, ask);
-    asked.map_err(|error| explained(error, "a.example:5000"))
+    let (_, connected) = tokio::join!(serve, connect);
+    connected.map_err(|error| explain(error, "a.example:5000"))
 }
 
 #[tokio::test]
-async fn certificates_are_accepted_as_the_machine_says() {
+async fn only_trusted_and_valid_certificates_are_accepted() {
     const HERE: &[&str] = &["127.0.0.1"];
     let past = |params: &mut CertificateParams| params.not_after = date_time_ymd(2020, 1, 1);
     let future = |params: &mut CertificateParams| params.not_before = date_time_ymd(4000, 1, 1);
     for (name, (params, key), is_trusted, want) in [
-        ("signed by itself and trusted", own(HERE, |_| {}), true, None),
-        ("signed by itself and unknown", own(HERE, |_| {}), false, Some("/etc/docker/certs.d/a.example:5000/ca.crt")),
-        ("trusted and expired", own(HERE, past), true, Some("its certificate has expired")),
-        ("trusted and of the future", own(HERE, future), true, Some("not valid yet (compare the clocks)")),
-        ("trusted for another name", own(&["b.example"], |_| {}), true, Some("is for b.example (make one")),
-        ("trusted for no name", own(&[], |_| {}), true, Some("subjectAltName")),
+        ("signed by itself and trusted", self_signed(HERE, |_| {}), true, None),
+        (
+            "signed by itself and unknown",
+            self_signed(HERE, |_| {}),
+            false,
+            Some("/etc/docker/certs.d/a.example:5000/ca.crt"),
+        ),
+        ("trusted and expired", self_signed(HERE, past), true, Some("its certificate has expired")),
+        ("trusted and of the future", self_signed(HERE, future), true, Some("not valid yet (compare the clocks)")),
+        ("trusted for another name", self_signed(&["b.example"], |_| {}), true, Some("is for b.example (make one")),
+        ("trusted for no name", self_signed(&[], |_| {}), true, Some("subjectAltName")),
     ] {
         let directory = tempfile::tempdir().unwrap();
         let certificate = params.self_signed(&key).unwrap();
-        let (other, other_key) = own(HERE, |_| {});
+        let (other, other_key) = self_signed(HERE, |_| {});
         let trusted = if is_trusted { certificate.pem() } else { other.self_signed(&other_key).unwrap().pem() };
         fs::write(directory.path().join("ca.crt"), trusted).unwrap();
-        let trust = trust(directory.path()).unwrap();
-        let met = meet(Some(server(&certificate, &key, None)), trust.registry).await;
+        let tls_configs = load_configs(directory.path()).unwrap();
+        let result = handshake(Some(server(&certificate, &key, None)), tls_configs.registry).await;
         match want {
-            None => met.unwrap_or_else(|error| panic!("{name}: {error}")),
+            None => result.unwrap_or_else(|error| panic!("{name}: {error}")),
             Some(want) => {
-                let error = met.unwrap_err().to_string();
+                let error = result.unwrap_err().to_string();
                 assert!(error.contains(want), "{name}: {error}");
             }
         }
@@ -86,8 +91,8 @@ async fn certificates_are_accepted_as_the_machine_says() {
 }
 
 #[tokio::test]
-async fn a_registry_learns_who_its_client_is_and_others_do_not() {
-    let (params, key) = own(&["authority"], |_| {});
+async fn only_the_registry_gets_the_client_certificate() {
+    let (params, key) = self_signed(&["authority"], |_| {});
     let authority = params.self_signed(&key).unwrap();
     let issuer = Issuer::from_params(&params, &key);
     let leaf = |name: &str| {
@@ -101,23 +106,23 @@ async fn a_registry_learns_who_its_client_is_and_others_do_not() {
     let write = |name: &str, text: String| fs::write(directory.path().join(name), text).unwrap();
     write("ca.crt", authority.pem());
     write("client.cert", client.pem());
-    let error = trust(directory.path()).unwrap_err().to_string();
+    let error = load_configs(directory.path()).unwrap_err().to_string();
     assert!(error.contains("client.key"), "{error}");
     write("client.key", client_key.serialize_pem());
-    let trust = trust(directory.path()).unwrap();
+    let tls_configs = load_configs(directory.path()).unwrap();
     let server = || Some(server(&host, &host_key, Some(authority.der())));
-    meet(server(), trust.registry).await.unwrap();
-    meet(server(), trust.others).await.unwrap_err();
+    handshake(server(), tls_configs.registry).await.unwrap();
+    handshake(server(), tls_configs.others).await.unwrap_err();
 }
 
 #[tokio::test]
 async fn a_server_without_tls_is_named_as_such() {
-    let (params, key) = own(&["authority"], |_| {});
+    let (params, key) = self_signed(&["authority"], |_| {});
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("ca.crt"), params.self_signed(&key).unwrap().pem()).unwrap();
-    let error = meet(None, trust(directory.path()).unwrap().registry).await.unwrap_err().to_string();
+    let error = handshake(None, load_configs(directory.path()).unwrap().registry).await.unwrap_err().to_string();
     assert!(error.contains("--insecure-registry a.example:5000"), "{error}");
     fs::write(directory.path().join("ca.crt"), "-----BEGIN CERTIFICATE-----\n!\n").unwrap();
-    let error = trust(directory.path()).unwrap_err().to_string();
+    let error = load_configs(directory.path()).unwrap_err().to_string();
     assert!(error.contains("ca.crt"), "{error}");
 }

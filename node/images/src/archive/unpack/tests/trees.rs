@@ -8,7 +8,7 @@ use crate::fs::remove_tree;
 
 #[test]
 #[ignore = "needs root"]
-fn names_are_those_of_a_container() {
+fn paths_resolve_as_inside_a_container() {
     let long = ["d".repeat(200), "e".repeat(200), "f".repeat(255)].join("/");
     let long_lines = [
         format!("{} 755 directory", "d".repeat(200)),
@@ -41,7 +41,7 @@ fn names_are_those_of_a_container() {
 /// Guards against CVE-2021-32760, CVE-2021-41089, CVE-2025-47290: unpacking changes files of the host.
 #[test]
 #[ignore = "needs root"]
-fn links_of_the_layer_lead_on_within_its_root() {
+fn symlinks_resolve_within_the_root_of_the_layer() {
     check(&[
         (
             "a link",
@@ -139,7 +139,7 @@ fn whiteouts_become_those_of_overlayfs() {
 
 #[test]
 #[ignore = "needs root"]
-fn devices_modes_and_owners_arrive() {
+fn devices_modes_and_owners_are_preserved() {
     check(&[
         (
             "devices, also outside of /dev",
@@ -215,7 +215,7 @@ fn times_are_those_that_docker_can_set() {
 
 #[test]
 #[ignore = "needs root"]
-fn attributes_arrive_unless_they_steer_this_machine() {
+fn only_harmless_xattrs_are_preserved() {
     // Its owner may do all, user 10 may read and write: 10 is a line end.
     let entry = |tag: u16, permissions: u16, id: u32| {
         [&tag.to_le_bytes()[..], &permissions.to_le_bytes(), &id.to_le_bytes()].concat()
@@ -257,31 +257,31 @@ fn attributes_arrive_unless_they_steer_this_machine() {
 
 /// All forms in which GNU tar stores a file with holes.
 #[test]
-fn sparse_files_are_whole() {
+fn all_sparse_formats_are_unpacked() {
     let directory = tempfile::tempdir().unwrap();
     let from = directory.path().join("from");
     let to = directory.path().join("to");
     fs::create_dir_all(from.join("var")).unwrap();
     let mut content = vec![0; 900_000];
     // More pieces than the header has room for.
-    for piece in 0..40 {
-        content[piece * 20_000..][..5].copy_from_slice(b"piece");
+    for chunk in 0..40 {
+        content[chunk * 20_000..][..5].copy_from_slice(b"piece");
     }
     content.extend(b"end");
     let holed = fs::File::create(from.join("var/lastlog")).unwrap();
     for (number, block) in content.chunks(4096).enumerate().filter(|(_, block)| block.iter().any(|byte| *byte != 0)) {
         std::os::unix::fs::FileExt::write_all_at(&holed, block, number as u64 * 4096).unwrap();
     }
-    for form in ["--format=gnu", "--sparse-version=0.0", "--sparse-version=0.1", "--sparse-version=1.0"] {
+    for format in ["--format=gnu", "--sparse-version=0.0", "--sparse-version=0.1", "--sparse-version=1.0"] {
         let mut tar = Command::new("tar");
-        let format = if form == "--format=gnu" { form } else { "--format=posix" };
-        tar.args(["--create", "--sparse", format, form, "--directory"]).arg(&from).arg("var");
+        let format = if format == "--format=gnu" { format } else { "--format=posix" };
+        tar.args(["--create", "--sparse", format, format, "--directory"]).arg(&from).arg("var");
         let packed = tar.stderr(Stdio::inherit()).output().expect("this test needs GNU tar");
-        assert!(packed.status.success() && packed.stdout.len() < content.len() / 2, "{form}: no holes were found");
+        assert!(packed.status.success() && packed.stdout.len() < content.len() / 2, "{format}: no holes were found");
         fs::create_dir(&to).unwrap();
         unpack(&*packed.stdout, &to, io::sink(), BYTES_MAX).unwrap();
-        assert!(fs::read(to.join("var/lastlog")).unwrap() == content, "{form}: the content differs");
-        assert_eq!(fs::read_dir(to.join("var")).unwrap().count(), 1, "{form}");
+        assert!(fs::read(to.join("var/lastlog")).unwrap() == content, "{format}: the content differs");
+        assert_eq!(fs::read_dir(to.join("var")).unwrap().count(), 1, "{format}");
         remove_tree(&to).unwrap();
     }
 }

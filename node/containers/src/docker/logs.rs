@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_taken_apart() {
+    fn frames_are_split_into_timestamp_and_line() {
         let message = Bytes::from_static(b"2026-11-23T01:51:42.500000000Z hello world\n");
         let got = line(LogOutput::StdErr { message }).unwrap();
         let want = LogLine {

@@ -8,7 +8,7 @@ use anyhow::ensure;
 use shoal_control::task::PlannedFile;
 use shoal_protocol::{Kind, ObjectId};
 
-use super::{CALL_MAX, SLEEP, Suite, text, within};
+use super::{CALL_TIMEOUT, SLEEP, Suite, text, with_timeout};
 use crate::driver::files::{KnownFiles, TaskFiles, directories};
 use crate::driver::{LogQuery, LogStream};
 
@@ -36,21 +36,27 @@ impl Suite<'_> {
                     echo more 2> /dev/null >> /two || echo read-only; busybox rm -f /two 2> /dev/null || echo stays; \
                     busybox stat -f -c %T /run/secrets/one; exit 0";
         let mut plan = self.plan(&format!("look() {{ {look}; }}; trap look TERM; echo up; {SLEEP}"));
-        plan.stop_grace = CALL_MAX;
+        plan.stop_grace = CALL_TIMEOUT;
         plan.files = vec![
             file(Kind::Secret, 1, "/run/secrets/one", (33, 34, 0o400)),
             file(Kind::Config, 2, "/two", (0, 0, 0o644)),
             file(Kind::Config, 3, "/etc/app/three", (0, 7, 0o440)),
         ];
-        let place = self.places(&plan.task.to_string());
-        ensure!(place.is_empty(), "{place:?} was there before");
+        let directory = self.host_directories(&plan.task.to_string());
+        ensure!(directory.is_empty(), "{directory:?} was there before");
         let provided = files.provide(&plan).await?;
-        ensure!(self.places(&plan.task.to_string()).len() == 1, "the files are kept until the container was started");
+        ensure!(
+            self.host_directories(&plan.task.to_string()).len() == 1,
+            "the files are kept until the container was started"
+        );
         self.start(&provided).await?;
         files.remove(plan.task);
-        ensure!(self.places(&plan.task.to_string()).is_empty(), "the files were left outside of the container");
+        ensure!(
+            self.host_directories(&plan.task.to_string()).is_empty(),
+            "the files were left outside of the container"
+        );
         self.wait_for_line(&plan, "up").await?;
-        within(self.driver.stop(plan.task)).await?;
+        with_timeout(self.driver.stop(plan.task)).await?;
         let lines = self.lines(&plan, LogQuery::default()).await?;
         self.remove(&plan).await?;
         let want = ["up", "hidden", "conf=1", "deep", "400 33 34", "644 0 0", "440 0 7", "read-only", "stays", "tmpfs"];
@@ -66,7 +72,7 @@ impl Suite<'_> {
         ];
         let provided = files.provide(&plan).await?;
         self.start(&provided).await?;
-        within(self.driver.wait(plan.task)).await?;
+        with_timeout(self.driver.wait(plan.task)).await?;
         let lines = self.lines(&plan, LogQuery::default()).await?;
         self.remove(&plan).await?;
         files.remove(plan.task);
@@ -75,8 +81,8 @@ impl Suite<'_> {
     }
 
     /// Returns the directories outside of its container in which a task has files.
-    fn places(&self, task: &str) -> Vec<PathBuf> {
+    fn host_directories(&self, task: &str) -> Vec<PathBuf> {
         let roots = directories(&self.node.id.to_string()).into_iter();
-        roots.map(|root| root.join(task)).filter(|place| place.exists()).collect()
+        roots.map(|root| root.join(task)).filter(|directory| directory.exists()).collect()
     }
 }

@@ -12,10 +12,10 @@ use super::script::{self, Process};
 use super::{Container, HealthReport};
 
 /// Starts the checks of a container that was just started. They end with it.
-pub(super) fn begin(container: &Container, policy: Policy) {
+pub(super) fn start(container: &Container, policy: Policy) {
     let health = container.health.clone();
     let mut exit = container.exit.subscribe();
-    let is_well = Arc::clone(&container.is_well);
+    let forced_health = Arc::clone(&container.forced_health);
     health.send_replace(Some(HealthReport { status: HealthStatus::Starting, output: String::new() }));
     tokio::spawn(async move {
         let started = Instant::now();
@@ -24,14 +24,14 @@ pub(super) fn begin(container: &Container, policy: Policy) {
             let mut checks = Checks::new(&policy, now());
             loop {
                 tokio::time::sleep(checks.due().since(now())).await;
-                let began = now();
-                let (succeeded, output) = check(&policy, &is_well).await;
-                checks.take_result(&policy, began, succeeded, now());
+                let started = now();
+                let (succeeded, output) = check(&policy, &forced_health).await;
+                checks.take_result(&policy, started, succeeded, now());
                 let status = checks.status();
                 health.send_if_modified(|report| {
-                    let is_news = report.as_ref().is_none_or(|report| report.status != status);
+                    let has_changed = report.as_ref().is_none_or(|report| report.status != status);
                     *report = Some(HealthReport { status, output });
-                    is_news
+                    has_changed
                 });
             }
         };
@@ -42,12 +42,12 @@ pub(super) fn begin(container: &Container, policy: Policy) {
     });
 }
 
-async fn check(policy: &Policy, is_well: &Mutex<Option<bool>>) -> (bool, String) {
-    if let Some(is_well) = *is_well.lock() {
-        return (is_well, "told so".to_owned());
+async fn check(policy: &Policy, forced_health: &Mutex<Option<bool>>) -> (bool, String) {
+    if let Some(is_healthy) = *forced_health.lock() {
+        return (is_healthy, "told so".to_owned());
     }
     let words: Vec<&str> = policy.command.iter().map(String::as_str).collect();
-    let line = script::line_of(&words).map_or_else(|| words.join(" "), str::to_owned);
+    let line = script::shell_script(&words).map_or_else(|| words.join(" "), str::to_owned);
     let (_signals, received) = mpsc::channel(1);
     let mut output = String::new();
     let run = Process::new(&line, Vec::new(), received).run(|_, text| output.push_str(&text));

@@ -14,19 +14,19 @@ use tokio::sync::watch;
 
 use super::{Files, MoveError, Moves, Ticket};
 
-/// The volume is copied repeatedly while its containers run, until one copy took less than `COPY_SHORT` or there were
-/// `COPIES_MAX`. More copies would not shorten the last one, for which the containers have to stop.
-const COPY_SHORT: Duration = Duration::from_secs(1);
-const COPIES_MAX: usize = 5;
+/// The volume is copied repeatedly while its containers run, until one copy took less than `CONVERGED_COPY_TIME` or there were
+/// `PRECOPY_ROUNDS_MAX`. More copies would not shorten the last one, for which the containers have to stop.
+const CONVERGED_COPY_TIME: Duration = Duration::from_secs(1);
+const PRECOPY_ROUNDS_MAX: usize = 5;
 
 /// Upper bound on the time in which the volume's containers have to end.
-const STILL_MAX: Duration = Duration::from_secs(10 * 60);
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Pause between requests for the last copy while containers end.
-pub(super) const ASK_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A copy in progress. It fails once nobody receives its progress any more.
-pub(super) struct Copying {
+pub(super) struct Copier {
     pub(super) moves: Arc<Moves>,
     /// The ticket of the offer.
     pub(super) ticket: Ticket,
@@ -37,54 +37,54 @@ pub(super) struct Copying {
     pub(super) progress: watch::Sender<MoveProgress>,
 }
 
-impl Copying {
+impl Copier {
     pub(super) fn report(&self, stage: &str) {
         self.progress.send_modify(|progress| stage.clone_into(&mut progress.stage));
     }
 
     /// Copies the volume while its containers run, until little is left. Returns the number of the latest copy.
-    pub(super) async fn copy_in_use(&self) -> Result<u64, MoveError> {
-        let mut have = 0;
-        for _ in 0..COPIES_MAX {
-            let began = Instant::now();
-            have = self.copy_once(have, false, false).await?;
-            if began.elapsed() < COPY_SHORT {
+    pub(super) async fn precopy(&self) -> Result<u64, MoveError> {
+        let mut base_copy = 0;
+        for _ in 0..PRECOPY_ROUNDS_MAX {
+            let started = Instant::now();
+            base_copy = self.copy_once(base_copy, false, false).await?;
+            if started.elapsed() < CONVERGED_COPY_TIME {
                 break;
             }
         }
-        Ok(have)
+        Ok(base_copy)
     }
 
-    /// Waits until the volume's containers have ended, and copies what changed since the copy numbered `have`. Returns
+    /// Waits until the volume's containers have ended, and copies what changed since the copy numbered `base_copy`. Returns
     /// the number of this copy. With `durably`, the changes are on the disk then.
-    pub(super) async fn copy_rest(&self, have: u64, durably: bool) -> Result<u64, MoveError> {
+    pub(super) async fn final_copy(&self, base_copy: u64, durably: bool) -> Result<u64, MoveError> {
         self.report("waiting");
-        let deadline = Instant::now() + STILL_MAX;
+        let deadline = Instant::now() + QUIESCE_TIMEOUT;
         loop {
-            match self.copy_once(have, true, durably).await {
+            match self.copy_once(base_copy, true, durably).await {
                 Err(MoveError::InUse(_)) if Instant::now() < deadline && !self.progress.is_closed() => {
-                    self.moves.check_wanted(&self.ticket)?;
-                    tokio::time::sleep(ASK_INTERVAL).await;
+                    self.moves.check_not_refused(&self.ticket)?;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 other => return other,
             }
         }
     }
 
-    async fn copy_once(&self, have: u64, last: bool, durably: bool) -> Result<u64, MoveError> {
+    async fn copy_once(&self, base_copy: u64, is_final: bool, durably: bool) -> Result<u64, MoveError> {
         let (copy, files) = match self.from == self.moves.me {
-            true => self.moves.files(&self.ticket, self.from, have, last).await?,
-            false => self.moves.sources.files(self.from, &self.ticket, have, last).await?,
+            true => self.moves.files(&self.ticket, self.from, base_copy, is_final).await?,
+            false => self.moves.sources.files(self.from, &self.ticket, base_copy, is_final).await?,
         };
-        if last {
+        if is_final {
             self.report("finishing");
         }
         let progress = self.progress.clone();
-        let files = files.map(move |piece| {
+        let files = files.map(move |chunk| {
             if progress.is_closed() {
                 return Err(io::Error::other("the receiver of the copy has gone"));
             }
-            piece.inspect(|piece| progress.send_modify(|progress| progress.bytes += piece.len() as u64))
+            chunk.inspect(|chunk| progress.send_modify(|progress| progress.bytes += chunk.len() as u64))
         });
         unpack(files.boxed(), self.path.clone(), durably).await?;
         Ok(copy)

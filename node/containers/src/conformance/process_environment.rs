@@ -4,13 +4,13 @@
 use anyhow::{Context, ensure};
 use shoal_control::task::health::HealthStatus::{Healthy, Starting};
 
-use super::{LogQuery, LogStream, Suite, text, within};
+use super::{LogQuery, LogStream, Suite, text, with_timeout};
 
 /// Writes to each stream by its names. Fails if one cannot be opened.
 const WRITE: &str = "echo 1 > /dev/stdout && echo 2 > /proc/self/fd/1 && echo 3 >> /dev/fd/1 && echo 4 > /dev/stderr";
 
 /// Questions that a shell in a container answers, each with one line, and the answers that Docker's containers give.
-const SURROUNDINGS: [(&str, &str, &str); 7] = [
+const PROBES: [(&str, &str, &str); 7] = [
     ("open files", "busybox readlink /dev/fd", "/proc/self/fd"),
     ("new terminals", "busybox readlink /dev/ptmx", "pts/ptmx"),
     // Not every kernel has this file.
@@ -22,22 +22,22 @@ const SURROUNDINGS: [(&str, &str, &str); 7] = [
 ];
 
 impl Suite<'_> {
-    pub(super) async fn programs(&self) -> anyhow::Result<()> {
+    pub(super) async fn process_environment(&self) -> anyhow::Result<()> {
         for user in ["", "65534", "1234:5678"] {
             self.streams(user).await.with_context(|| format!("streams of user {user:?}"))?;
         }
-        self.program_that_is_missing().await.context("a program that does not exist")?;
-        let questions: Vec<&str> = SURROUNDINGS.iter().map(|(_, question, _)| *question).collect();
-        let answers = self.run_to_end(&self.plan(&questions.join("; "))).await?;
-        ensure!(answers.len() == SURROUNDINGS.len(), "{answers:?}");
-        for ((name, _, want), answer) in SURROUNDINGS.iter().zip(&answers) {
-            ensure!(answer == want, "{name}: {answer:?} is not {want:?}");
+        self.program_lookup().await.context("a program that does not exist")?;
+        let commands: Vec<&str> = PROBES.iter().map(|(_, command, _)| *command).collect();
+        let outputs = self.run_to_end(&self.plan(&commands.join("; "))).await?;
+        ensure!(outputs.len() == PROBES.len(), "{outputs:?}");
+        for ((name, _, want), output) in PROBES.iter().zip(&outputs) {
+            ensure!(output == want, "{name}: {output:?} is not {want:?}");
         }
         Ok(())
     }
 
     /// Checks that a program that does not exist is noticed before the container is started.
-    async fn program_that_is_missing(&self) -> anyhow::Result<()> {
+    async fn program_lookup(&self) -> anyhow::Result<()> {
         for (command, want) in [
             ("sh", None),
             ("/bin/sh", None),
@@ -46,8 +46,8 @@ impl Suite<'_> {
         ] {
             let mut plan = self.plan("");
             plan.spec.command = vec![command.to_owned()];
-            within(self.driver.prepare(&plan)).await.context("prepare")?;
-            let found = within(self.driver.find_program(plan.task, &[])).await;
+            with_timeout(self.driver.prepare(&plan)).await.context("prepare")?;
+            let found = with_timeout(self.driver.find_program(plan.task, &[])).await;
             ensure!(found.as_ref().err().map(ToString::to_string).as_deref() == want, "{command}: {found:?}");
             self.remove(&plan).await?;
         }
@@ -59,13 +59,13 @@ impl Suite<'_> {
         let mut plan = self.plan(WRITE);
         plan.spec.user = user.to_owned();
         self.start(&plan).await?;
-        within(self.driver.wait(plan.task)).await?;
+        with_timeout(self.driver.wait(plan.task)).await?;
         let lines = self.lines(&plan, LogQuery::default()).await?;
         ensure!(text(&lines, LogStream::Stdout) == ["1", "2", "3"], "{lines:?}");
         ensure!(text(&lines, LogStream::Stderr) == ["4"], "{lines:?}");
         self.remove(&plan).await?;
 
-        let mut plan = self.checked("sleep 1000", &["CMD-SHELL", WRITE], 1);
+        let mut plan = self.plan_with_healthcheck("sleep 1000", &["CMD-SHELL", WRITE], 1);
         plan.spec.user = user.to_owned();
         self.start(&plan).await?;
         let report = self.next_health(&plan, Some(Starting)).await?.context("it has a check")?;

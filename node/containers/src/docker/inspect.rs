@@ -25,9 +25,9 @@ pub(super) fn running(id: &str, inspected: &ContainerInspectResponse) -> Running
 
 /// Returns the volumes that the engine has made for this container alone. The next task gets new ones on any node.
 fn anonymous_volumes(inspected: &ContainerInspectResponse) -> Vec<String> {
-    let asked = || inspected.host_config.iter().flat_map(|host| host.mounts.iter().flatten());
+    let requested = || inspected.host_config.iter().flat_map(|host| host.mounts.iter().flatten());
     let names = inspected.mounts.iter().flatten().filter_map(|mount| mount.name.clone());
-    names.filter(|name| !asked().any(|mount| mount.source.as_ref() == Some(name))).collect()
+    names.filter(|name| !requested().any(|mount| mount.source.as_ref() == Some(name))).collect()
 }
 
 /// Returns the address at which a container is reached: that on the node's bridge or the engine's default one, else its

@@ -12,7 +12,7 @@ use crate::driver::{DriverError, lookup};
 impl DockerDriver {
     /// Fails if the program of a created container is in none of its places. `volumes` are not mounted yet, and what is
     /// in them is unknown.
-    pub(super) async fn look_for_program(&self, task: TaskId, volumes: &[Mount]) -> Result<(), DriverError> {
+    pub(super) async fn check_program_exists(&self, task: TaskId, volumes: &[Mount]) -> Result<(), DriverError> {
         let id = self.container(task).await?;
         let inspected = self.inspect(task, &id).await?;
         let config = inspected.config.unwrap_or_default();

@@ -16,7 +16,7 @@ use crate::driver::{DriverError, Exit, LogLine, LogQuery, LogStream};
 const LINES_MAX: usize = 1_000;
 
 /// Interval between two looks for new lines in output that is followed.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The last lines of a container, and the number of lines dropped before them.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ pub(super) struct Output {
 }
 
 /// Appends a line.
-pub(super) fn keep(output: &Mutex<Output>, stream: LogStream, text: String) {
+pub(super) fn append(output: &Mutex<Output>, stream: LogStream, text: String) {
     let mut output = output.lock();
     if output.lines.len() == LINES_MAX {
         output.lines.pop_front();
@@ -64,7 +64,7 @@ pub(super) fn stream(
                     Some(line) if query.follow || next < end => return Some((Ok(line), next + 1)),
                     Some(_) => return None,
                     None if is_last || !query.follow => return None,
-                    None => tokio::time::sleep(LOOK_EVERY).await,
+                    None => tokio::time::sleep(POLL_INTERVAL).await,
                 }
             }
         }

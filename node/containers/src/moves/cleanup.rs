@@ -16,8 +16,8 @@ use crate::driver::volumes::VolumeRemoval;
 impl Moves {
     /// Makes the empty volumes that remained here after a move usable again, except one that is being removed at this
     /// moment.
-    pub(super) fn begin_again(&self, volumes: &BTreeSet<String>) {
-        let begun: Vec<Ticket> = {
+    pub(super) fn reuse_emptied(&self, volumes: &BTreeSet<String>) {
+        let reused: Vec<Ticket> = {
             let mut state = self.lock();
             let State { records, emptied, clearing, is_clearing_awaited, .. } = &mut *state;
             let is_wanted =
@@ -27,24 +27,24 @@ impl Moves {
                 return;
             }
             let wanted = emptied.iter_mut().filter(|(ticket, _)| is_wanted(ticket));
-            let begin = |(ticket, is_begun): (&Ticket, &mut bool)| {
-                *is_begun = true;
+            let mark_reused = |(ticket, is_reused): (&Ticket, &mut bool)| {
+                *is_reused = true;
                 ticket.clone()
             };
-            wanted.map(begin).collect()
+            wanted.map(mark_reused).collect()
         };
-        for ticket in begun {
-            if let Err(error) = self.forget(&ticket) {
+        for ticket in reused {
+            if let Err(error) = self.delete_record(&ticket) {
                 tracing::error!(%error, "failed to record that a volume is in use again");
             }
         }
     }
 
-    /// Removes the files of all volumes in [`Stage::Gone`].
+    /// Removes the files of all volumes in [`Stage::Obsolete`].
     pub(super) async fn sweep(&self) {
         let gone: Vec<(Ticket, Record)> = {
             let state = self.lock();
-            let gone = state.records.iter().filter(|(_, record)| record.stage == Stage::Gone);
+            let gone = state.records.iter().filter(|(_, record)| record.stage == Stage::Obsolete);
             gone.map(|(ticket, record)| (ticket.clone(), record.clone())).collect()
         };
         for (ticket, record) in gone {
@@ -52,15 +52,15 @@ impl Moves {
             let _clearing = self.clearing.lock().await;
             let is_emptied = {
                 let mut state = self.lock();
-                let is_begun = state.emptied.get(&ticket).copied();
-                if !state.records.contains_key(&ticket) || is_begun == Some(true) {
+                let is_reused = state.emptied.get(&ticket).copied();
+                if !state.records.contains_key(&ticket) || is_reused == Some(true) {
                     continue; // the volume is being moved back to this node, or a task is about to use it
                 }
                 state.clearing = Some(volume.clone());
-                is_begun.is_some()
+                is_reused.is_some()
             };
             let cleared = match self.clear(&volume, is_emptied).await {
-                Ok(true) => self.forget(&ticket).map_err(MoveError::from),
+                Ok(true) => self.delete_record(&ticket).map_err(MoveError::from),
                 Ok(false) if is_emptied => Ok(()),
                 Ok(false) => {
                     self.lock().emptied.insert(ticket.clone(), false);
@@ -92,7 +92,7 @@ impl Moves {
                 return Ok(true); // a container that is no task has begun to use it
             }
         } else {
-            self.check_still(name).await?;
+            self.check_unused(name).await?;
             let empty = move || {
                 let children = fs::read_dir(&volume.path)?;
                 children.into_iter().try_for_each(|child| remove_tree(&child?.path()))

@@ -1,7 +1,7 @@
 //! Archives of volumes: copies a volume within its node for a backup, writes volumes as tar archives, and creates
 //! volumes from them.
 //!
-//! A copy is a volume itself. Its record in [`Stage::Coming`] hides it, and has it removed after a failure or a
+//! A copy is a volume itself. Its record in [`Stage::Receiving`] hides it, and has it removed after a failure or a
 //! restart. So nothing but the last copy waits for the volume's tasks to end, however slowly the archive is read.
 
 use std::future::ready;
@@ -16,16 +16,16 @@ use shoal_protocol::docker_api::MoveProgress;
 use shoal_protocol::units::human_size;
 use tokio::sync::watch;
 
-use super::copying::{Copying, unpack};
+use super::copy::{Copier, unpack};
 use super::destination::sync;
-use super::{Files, MoveError, Moves, NOBODY, Record, Stage, Ticket, progress};
+use super::{Files, MoveError, Moves, NO_PEER, Record, Stage, Ticket, progress};
 use crate::driver::volumes::{VolumeSettings, Volumes, tree_bytes};
 
 /// Beginning of the names of copies. The ticket of the offer follows.
 const COPY_PREFIX: &str = "backup-";
 
 /// Time within which a client has to begin to read a finished copy. Then the copy is removed.
-const READ_WITHIN: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Space that has to stay free beside a copy, in bytes, together with a tenth of the volume's size. A full disk would
 /// stop the tasks that write to it.
@@ -50,12 +50,12 @@ impl Moves {
         let moves = self.clone();
         let name = name.to_owned();
         tokio::spawn(async move {
-            moves.ended.run_until_cancelled(moves.back_up(&name, &ticket, progress)).await;
+            moves.shutdown.run_until_cancelled(moves.back_up(&name, &ticket, progress)).await;
         });
         Ok(receiver)
     }
 
-    /// Copies an offered volume, and keeps the copy until it was read or [`READ_WITHIN`] has passed.
+    /// Copies an offered volume, and keeps the copy until it was read or [`READ_TIMEOUT`] has passed.
     async fn back_up(self: &Arc<Self>, name: &str, ticket: &Ticket, progress: watch::Sender<MoveProgress>) {
         let copied = self.copy_offered(name, ticket, progress.clone()).await;
         // Ends the offer, so that the volume's tasks begin again. It was not handed over, so there is nothing to
@@ -68,7 +68,7 @@ impl Moves {
                     "ready".clone_into(&mut progress.stage);
                     progress.copy = format!("{COPY_PREFIX}{ticket}");
                 });
-                tokio::time::sleep(READ_WITHIN).await;
+                tokio::time::sleep(READ_TIMEOUT).await;
                 if self.lock().copies.remove(ticket).is_none() {
                     return; // `archive` has taken it
                 }
@@ -92,14 +92,14 @@ impl Moves {
         progress: watch::Sender<MoveProgress>,
     ) -> Result<PathBuf, MoveError> {
         let copy = format!("{COPY_PREFIX}{ticket}");
-        self.store_record(ticket, Record::new(&copy, NOBODY, Stage::Coming))?;
+        self.store_record(ticket, Record::new(&copy, NO_PEER, Stage::Receiving))?;
         let path = self.volumes.create_volume(&copy, &VolumeSettings::default()).await?.path;
-        check_room(name, self.find(name).await?.path, path.clone()).await?;
+        check_disk_space(name, self.find(name).await?.path, path.clone()).await?;
         let moves = self.clone();
         let ticket = ticket.clone();
-        let copying = Copying { moves, ticket, from: self.me, path: path.clone(), progress };
-        let have = copying.copy_in_use().await?;
-        copying.copy_rest(have, false).await?;
+        let copier = Copier { moves, ticket, from: self.me, path: path.clone(), progress };
+        let base_copy = copier.precopy().await?;
+        copier.final_copy(base_copy, false).await?;
         // Files may be missing if the volume was moved or removed meanwhile.
         self.find(name).await?;
         Ok(path)
@@ -127,12 +127,12 @@ impl Moves {
         // The end has to be recorded even if the client disconnects and nobody waits for the result any more.
         let moves = self.clone();
         let name = name.to_owned();
-        tokio::spawn(async move { moves.restore_here(&name, archive).await }).await.map_err(io::Error::other)?
+        tokio::spawn(async move { moves.run_restore(&name, archive).await }).await.map_err(io::Error::other)?
     }
 
-    async fn restore_here(&self, name: &str, archive: Files) -> Result<(), MoveError> {
+    async fn run_restore(&self, name: &str, archive: Files) -> Result<(), MoveError> {
         let clearing = self.clearing.lock().await;
-        self.begin_again(&[name.to_owned()].into());
+        self.reuse_emptied(&[name.to_owned()].into());
         if self.hidden().contains(name) {
             return Err(MoveError::Failed(format!("volume {name} is being moved")));
         }
@@ -143,11 +143,11 @@ impl Moves {
         }
         let ticket = format!("{:032x}", rand::random::<u128>());
         // This record hides the volume until it is complete, and has it removed after a failure or a restart.
-        self.store_record(&ticket, Record::new(name, NOBODY, Stage::Coming))?;
+        self.store_record(&ticket, Record::new(name, NO_PEER, Stage::Receiving))?;
         drop(clearing);
         let restored = async {
             let path = self.volumes.create_volume(name, &VolumeSettings::default()).await?.path;
-            let mut archive = Box::pin(archive.try_filter(|piece| ready(!piece.is_empty())).peekable());
+            let mut archive = Box::pin(archive.try_filter(|chunk| ready(!chunk.is_empty())).peekable());
             // Otherwise a service would start with an empty volume in the place of its data.
             if archive.as_mut().peek().await.is_none() {
                 let text = "the archive is empty, so no volume was made: did the backup fail?";
@@ -157,7 +157,7 @@ impl Moves {
             sync(path).await
         };
         match restored.await {
-            Ok(()) => Ok(self.forget(&ticket)?),
+            Ok(()) => Ok(self.delete_record(&ticket)?),
             Err(error) => {
                 self.discard(&ticket);
                 Err(error)
@@ -167,7 +167,7 @@ impl Moves {
 }
 
 /// Fails if there is too little room in the directory `copy` for a copy of a volume's files.
-async fn check_room(name: &str, volume: PathBuf, copy: PathBuf) -> Result<(), MoveError> {
+async fn check_disk_space(name: &str, volume: PathBuf, copy: PathBuf) -> Result<(), MoveError> {
     let measure = move || {
         let space = rustix::fs::statvfs(&copy)?;
         Ok::<_, io::Error>((tree_bytes(&volume)?, space.f_bavail.saturating_mul(space.f_frsize), copy))

@@ -5,9 +5,9 @@ use anyhow::{Context, ensure};
 use shoal_protocol::spec::LogDriver;
 use shoal_protocol::spec::container::{Dns, Ulimit};
 
-use super::{LogQuery, LogStream, Suite, text, within};
+use super::{LogQuery, LogStream, Suite, text, with_timeout};
 
-const LOOK: &str = "id -G; cat /etc/hosts /etc/resolv.conf /proc/sys/net/core/somaxconn /proc/sys/kernel/msgmax \
+const PRINT_SETTINGS: &str = "id -G; cat /etc/hosts /etc/resolv.conf /proc/sys/net/core/somaxconn /proc/sys/kernel/msgmax \
                     /proc/self/oom_score_adj; grep Cap /proc/self/status; ulimit -Sn; ulimit -Hn";
 
 /// Bits of capabilities, by their numbers. Source: capabilities(7).
@@ -15,8 +15,8 @@ const CHOWN: u64 = 1;
 const NET_ADMIN: u64 = 1 << 12;
 
 impl Suite<'_> {
-    pub(super) async fn further_settings(&self) -> anyhow::Result<()> {
-        let mut plan = self.plan(LOOK);
+    pub(super) async fn advanced_settings(&self) -> anyhow::Result<()> {
+        let mut plan = self.plan(PRINT_SETTINGS);
         let settings = &mut plan.spec;
         settings.groups = vec!["1234".to_owned()];
         settings.hosts = vec!["10.1.2.3 other alias".to_owned()];
@@ -58,7 +58,7 @@ impl Suite<'_> {
         let mut plan = self.plan("cat /proc/1/comm; exit 9");
         plan.spec.init = Some(true);
         self.start(&plan).await?;
-        let exit = within(self.driver.wait(plan.task)).await?;
+        let exit = with_timeout(self.driver.wait(plan.task)).await?;
         ensure!(exit.code == 9, "{exit:?}");
         let lines = self.lines(&plan, LogQuery::default()).await?;
         ensure!(text(&lines, LogStream::Stdout) == ["docker-init"], "{lines:?}");
@@ -68,7 +68,7 @@ impl Suite<'_> {
     async fn terminal(&self) -> anyhow::Result<()> {
         let mut plan = self.plan("[ -t 0 ] && [ -t 1 ] && echo a terminal, $TERM >/dev/tty");
         plan.spec.tty = true;
-        within(self.driver.prepare(&plan)).await?;
+        with_timeout(self.driver.prepare(&plan)).await?;
         let lines = self.run_to_end(&plan).await?;
         ensure!(lines == ["a terminal, xterm"], "{lines:?}");
         Ok(())
@@ -86,18 +86,19 @@ impl Suite<'_> {
         let mut plan = self.plan("echo unheard");
         plan.log_driver = driver("none", &[]);
         self.start(&plan).await?;
-        within(self.driver.wait(plan.task)).await?;
+        with_timeout(self.driver.wait(plan.task)).await?;
         let lines = self.lines(&plan, LogQuery::default()).await;
-        let said = lines.as_ref().err().map(|error| format!("{error:#}")).unwrap_or_default();
-        ensure!(said.contains("configured logging driver does not support reading"), "{lines:?}");
+        let message = lines.as_ref().err().map(|error| format!("{error:#}")).unwrap_or_default();
+        ensure!(message.contains("configured logging driver does not support reading"), "{lines:?}");
         self.remove(&plan).await?;
 
         let mut plan = self.plan("echo lost");
         plan.log_driver = driver("no-such-driver", &[]);
-        let prepared = within(self.driver.prepare(&plan)).await;
-        let started = if prepared.is_ok() { within(self.driver.start(plan.task)).await.map(drop) } else { Ok(()) };
-        let said = prepared.map(drop).and(started).err().map(|error| format!("{:#}", anyhow::Error::from(error)));
-        ensure!(said.as_ref().is_some_and(|said| said.contains("no-such-driver")), "{said:?}");
+        let prepared = with_timeout(self.driver.prepare(&plan)).await;
+        let started =
+            if prepared.is_ok() { with_timeout(self.driver.start(plan.task)).await.map(drop) } else { Ok(()) };
+        let message = prepared.map(drop).and(started).err().map(|error| format!("{:#}", anyhow::Error::from(error)));
+        ensure!(message.as_ref().is_some_and(|message| message.contains("no-such-driver")), "{message:?}");
         self.remove(&plan).await
     }
 }

@@ -3,16 +3,11 @@
 use std::error::Error;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::{
-    AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, InvalidMessage, RootCertStore,
-    SignatureScheme,
-};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{AlertDescription, CertificateError, ClientConfig, InvalidMessage, RootCertStore};
+use shoal_tls::{NoVerifier, client_builder, find_error, with_http1};
 
 use super::target::{Pair, TlsFiles};
 use crate::error::CliError;
@@ -22,21 +17,17 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Reads the certificate and key files and returns the TLS configuration.
 pub(super) fn config(files: &TlsFiles) -> Result<ClientConfig, CliError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider.clone())
-        .with_safe_default_protocol_versions()
-        .map_err(|error| CliError::Failed(error.to_string()))?;
     let builder = match &files.ca {
         Some(path) => {
             let mut roots = RootCertStore::empty();
             for certificate in certificates("CA certificate", path)? {
                 roots.add(certificate).map_err(|error| unusable("CA certificate", path, &error))?;
             }
-            builder.with_root_certificates(roots)
+            client_builder().with_root_certificates(roots)
         }
-        None => builder.dangerous().with_custom_certificate_verifier(Arc::new(Anyone(provider))),
+        None => client_builder().dangerous().with_custom_certificate_verifier(NoVerifier::new()),
     };
-    let mut config = match pair(&files.pair)? {
+    let config = match read_key_pair(&files.pair)? {
         None => builder.with_no_client_auth(),
         Some((chain, key)) => builder.with_client_auth_cert(chain, key).map_err(|error| match error {
             rustls::Error::InconsistentKeys(_) => CliError::Failed(format!(
@@ -47,14 +38,13 @@ pub(super) fn config(files: &TlsFiles) -> Result<ClientConfig, CliError> {
             error => unusable("TLS certificate", &files.pair.cert, &error),
         })?,
     };
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(config)
+    Ok(with_http1(config))
 }
 
 /// Reads this client's certificate and key; `None` if the user named none and the default files do not exist.
-fn pair(pair: &Pair) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, CliError> {
-    let is_there = |path: &Path| path.try_exists().unwrap_or(true);
-    if !pair.named && !is_there(&pair.cert) && !is_there(&pair.key) {
+fn read_key_pair(pair: &Pair) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, CliError> {
+    let exists = |path: &Path| path.try_exists().unwrap_or(true);
+    if !pair.named && !exists(&pair.cert) && !exists(&pair.key) {
         return Ok(None);
     }
     let chain = certificates("TLS certificate", &pair.cert)?;
@@ -88,7 +78,7 @@ fn unusable(what: &str, path: &Path, error: &dyn std::fmt::Display) -> CliError 
 
 /// Explains a failed connection if the cause is TLS. Searches `source` and its causes.
 pub(super) fn explain(source: &(dyn Error + 'static), files: &TlsFiles) -> Option<String> {
-    let error = find(source)?;
+    let error = find_error(source)?;
     let ca = files.ca.as_deref().unwrap_or(Path::new("")).display();
     let cert = files.pair.cert.display();
     Some(match error {
@@ -129,58 +119,4 @@ pub(super) fn explain(source: &(dyn Error + 'static), files: &TlsFiles) -> Optio
         }
         error => error.to_string(),
     })
-}
-
-/// Returns the TLS error among an error and its causes.
-fn find<'a>(mut error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
-    loop {
-        if let Some(found) = error.downcast_ref::<rustls::Error>() {
-            return Some(found);
-        }
-        // An I/O error's `source` skips the error that it wraps.
-        let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
-        error = match inner {
-            Some(inner) => inner,
-            None => error.source()?,
-        };
-    }
-}
-
-/// Accepts any certificate of the daemon, for `--tls` without `--tlsverify`, as Docker's client does.
-#[derive(Debug)]
-struct Anyone(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for Anyone {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signed, &self.0.signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signed, &self.0.signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
-    }
 }

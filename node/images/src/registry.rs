@@ -17,7 +17,7 @@ use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::sync::OnceCell;
 
 use self::circuit_breaker::CircuitBreaker;
-use self::connection::Response;
+use self::client::{Pool, Response};
 pub use self::download::{Download, DownloadState};
 use self::endpoint::Endpoint;
 pub use self::endpoint::Insecure;
@@ -30,8 +30,8 @@ pub use crate::manifest::{Descriptor, Document, Manifest, PlatformName};
 mod auth;
 mod challenge;
 mod circuit_breaker;
-mod connection;
-mod dial;
+mod client;
+mod connector;
 mod download;
 mod endpoint;
 mod login;
@@ -121,6 +121,7 @@ impl Registries {
             authorization: None,
             is_push: false,
             tls_configs: OnceCell::new(),
+            pool: Pool::default(),
         }
     }
 
@@ -163,6 +164,7 @@ pub struct Repository<'a> {
     is_push: bool,
     /// Whom this machine trusts. It is read for each access, so that a certificate that is added works at once.
     tls_configs: OnceCell<TlsConfigs>,
+    pool: Pool,
 }
 
 impl<'a> Repository<'a> {

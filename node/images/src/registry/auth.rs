@@ -19,8 +19,12 @@ const CLIENT: &str = "shoal";
 
 /// Returns the authorization header for a user name and password.
 pub(super) fn basic(auth: &RegistryAuth) -> HeaderValue {
-    let plain = Zeroizing::new(format!("{}:{}", auth.username, auth.password));
-    let text = Zeroizing::new(format!("Basic {}", STANDARD.encode(plain.as_bytes())));
+    basic_header(Zeroizing::new(format!("{}:{}", auth.username, auth.password)).as_bytes())
+}
+
+/// Returns the authorization header for `USER:PASSWORD`.
+pub(super) fn basic_header(credentials: &[u8]) -> HeaderValue {
+    let text = Zeroizing::new(format!("Basic {}", STANDARD.encode(credentials)));
     sensitive_header(&text).unwrap_or_else(|| HeaderValue::from_static("Basic Og=="))
 }
 

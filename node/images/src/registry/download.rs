@@ -7,7 +7,7 @@
 use bytes::{Buf, Bytes};
 use sha2::{Digest, Sha256};
 
-use super::connection::Response;
+use super::client::Response;
 use super::retry::{Retries, RetryPolicy};
 use super::{Descriptor, RegistryError, Repository};
 

@@ -5,22 +5,16 @@ use std::fmt;
 use std::io;
 use std::net::IpAddr;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use hyper::Uri;
+use hyper::header::HeaderValue;
 use ipnet::IpNet;
 use percent_encoding::percent_decode_str;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use zeroize::Zeroizing;
 
-use super::dial;
+use super::auth::basic_header;
 use super::endpoint::{Endpoint, split};
 
 /// Port of a proxy that is named without one.
 const PORT: u16 = 80;
-/// Upper bound on the answer of a proxy in bytes; longer ones are refused.
-const ANSWER_BYTES_MAX: usize = 8 << 10;
 
 /// The proxy for registries with TLS, and the hosts that are reached without it.
 #[derive(Debug, Default)]
@@ -33,10 +27,10 @@ pub(super) struct Proxies {
 /// A proxy that opens connections to other hosts.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Proxy {
-    host: String,
-    port: u16,
+    pub(super) host: String,
+    pub(super) port: u16,
     /// User name and password for the proxy, as its header has them.
-    login: Option<Zeroizing<String>>,
+    pub(super) authorization: Option<HeaderValue>,
 }
 
 impl fmt::Debug for Proxy {
@@ -51,7 +45,7 @@ impl Proxies {
         Self::read(|name| std::env::var(name).ok())
     }
 
-    fn read(variable: impl Fn(&str) -> Option<String>) -> Self {
+    pub(super) fn read(variable: impl Fn(&str) -> Option<String>) -> Self {
         let either = |name: &str| {
             let set = |name: &str| variable(name).filter(|value| !value.trim().is_empty());
             set(name).or_else(|| set(&name.to_ascii_lowercase()))
@@ -105,47 +99,15 @@ fn parse(text: &str) -> Result<Proxy, String> {
     let (login, address) =
         authority.rsplit_once('@').map_or((None, authority), |(login, address)| (Some(login), address));
     let (host, port) = split(address);
-    let login = login.map(|login| {
+    let authorization = login.map(|login| {
         let login = if login.contains(':') { login.to_owned() } else { format!("{login}:") };
-        Zeroizing::new(STANDARD.encode(percent_decode_str(&login).collect::<Vec<u8>>()))
+        basic_header(&percent_decode_str(&login).collect::<Vec<u8>>())
     });
-    Ok(Proxy { host, port: port.unwrap_or(PORT), login })
-}
-
-impl Proxy {
-    /// Connects to a host through the proxy. Source: RFC 9110, section 9.3.6, "CONNECT".
-    pub(super) async fn connect(&self, endpoint: &Endpoint) -> io::Result<TcpStream> {
-        let failed = |reason: String| io::Error::other(format!("proxy {self:?}: {reason}"));
-        let mut stream = dial::connect(&self.host, self.port).await.map_err(|error| failed(error.to_string()))?;
-        let host = if endpoint.host.contains(':') { format!("[{}]", endpoint.host) } else { endpoint.host.clone() };
-        let target = format!("{host}:{}", endpoint.port(true));
-        let login = self.login.as_ref().map_or_else(String::new, |login| {
-            let login: &str = login;
-            format!("Proxy-Authorization: Basic {login}\r\n")
-        });
-        let request = Zeroizing::new(format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{login}\r\n"));
-        stream.write_all(request.as_bytes()).await?;
-        // What follows the empty line belongs to the host, so it must not be read here.
-        let mut response = Vec::new();
-        while !response.ends_with(b"\r\n\r\n") {
-            if response.len() == ANSWER_BYTES_MAX {
-                return Err(failed(format!("its answer is longer than {ANSWER_BYTES_MAX} bytes")));
-            }
-            response.push(stream.read_u8().await.map_err(|error| failed(error.to_string()))?);
-        }
-        let response = String::from_utf8_lossy(&response);
-        let status = response.lines().next().unwrap_or_default();
-        match status.split_once(' ') {
-            Some((_, code)) if code.starts_with('2') => Ok(stream),
-            _ => Err(failed(format!("it answers '{status}'"))),
-        }
-    }
+    Ok(Proxy { host, port: port.unwrap_or(PORT), authorization })
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
-
     use super::*;
 
     fn proxies(https: &str, no_proxy: &str) -> Proxies {
@@ -192,8 +154,8 @@ mod tests {
     #[test]
     fn a_proxy_is_an_address_with_or_without_a_login() {
         let proxy = |host: &str, port, login: Option<&str>| {
-            let login = login.map(|login| Zeroizing::new(STANDARD.encode(login)));
-            Ok(Proxy { host: host.to_owned(), port, login })
+            let authorization = login.map(|login| basic_header(login.as_bytes()));
+            Ok(Proxy { host: host.to_owned(), port, authorization })
         };
         for (text, want) in [
             ("proxy.example:3128", proxy("proxy.example", 3128, None)),
@@ -209,46 +171,5 @@ mod tests {
             assert!(error.starts_with("HTTPS_PROXY "), "{error}");
         }
         assert!(Proxies::read(|_| Some(" ".to_owned())).proxy.is_none());
-    }
-
-    #[tokio::test]
-    async fn a_proxy_is_asked_for_a_connection() {
-        let endpoint = Endpoint::for_registry("a.example", &[]);
-        for (response, want) in [
-            ("HTTP/1.1 200 Connection established\r\nx: y\r\n\r\nhello", Ok("hello")),
-            (
-                "HTTP/1.1 407 Proxy Authentication Required\r\n\r\n",
-                Err("it answers 'HTTP/1.1 407 Proxy Authentication Required'"),
-            ),
-            ("", Err("proxy 127.0.0.1:")),
-        ] {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let address = format!("http://u:p@{}", listener.local_addr().unwrap());
-            let server = async {
-                let (mut stream, _) = listener.accept().await.unwrap();
-                let mut request = Vec::new();
-                while !request.ends_with(b"\r\n\r\n") {
-                    request.push(stream.read_u8().await.unwrap());
-                }
-                stream.write_all(response.as_bytes()).await.unwrap();
-                String::from_utf8(request).unwrap()
-            };
-            let proxy = parse(&address).unwrap();
-            let (connected, request) = tokio::join!(proxy.connect(&endpoint), server);
-            let host = "a.example:443";
-            assert_eq!(
-                request,
-                format!("CONNECT {host} HTTP/1.1\r\nHost: {host}\r\nProxy-Authorization: Basic dTpw\r\n\r\n")
-            );
-            match (connected, want) {
-                (Ok(mut stream), Ok(want)) => {
-                    let mut rest = String::new();
-                    stream.read_to_string(&mut rest).await.unwrap();
-                    assert_eq!(rest, want);
-                }
-                (Err(error), Err(want)) => assert!(error.to_string().contains(want), "{error}"),
-                (got, want) => panic!("{got:?} {want:?}"),
-            }
-        }
     }
 }

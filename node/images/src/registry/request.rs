@@ -5,25 +5,26 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::{Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
-use http_body_util::Full;
+use http_body_util::{BodyExt, Full};
 use hyper::header::{
     ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, HOST, HeaderValue, LOCATION, RANGE, RETRY_AFTER, USER_AGENT,
     WWW_AUTHENTICATE,
 };
-use hyper::{Method, Request, StatusCode};
+use hyper::{Method, Request, StatusCode, Uri};
 use rustls::ClientConfig;
 use serde::Deserialize;
 use shoal_protocol::WallTime;
 use shoal_protocol::registry_auth::RegistryAuth;
 
 use super::challenge::Challenge;
-use super::connection::{Response, Snapshot};
+use super::client::{Client, RequestBody, Response, SendError};
+use super::connector::Connector;
 use super::endpoint::Endpoint;
 use super::retry::RetryPolicy;
-use super::{RegistryError, Repository, auth, challenge, connection, retry, tls};
+use super::{RegistryError, Repository, auth, challenge, retry, tls};
 
 /// Upper bound on the text of a refusal in characters; the rest is cut off.
 const ERROR_CHARS_MAX: usize = 300;
@@ -180,7 +181,7 @@ impl Repository<'_> {
                     return Err(self.invalid(format!("it redirects a login from {first} to {endpoint}")));
                 }
             }
-            let response = self.send(&endpoint, request, policy).await?;
+            let response = self.send_pooled(&endpoint, request, policy).await?;
             if !response.status.is_redirection() {
                 return Ok((response, (endpoint, path)));
             }
@@ -190,40 +191,68 @@ impl Repository<'_> {
         Err(self.invalid(format!("it redirects more than {REDIRECTS_MAX} times")))
     }
 
-    pub(super) async fn send(
+    /// Sends a request, on a pooled connection if there is one.
+    async fn send_pooled(
         &self,
         endpoint: &Endpoint,
-        mut request: Request<impl Snapshot>,
+        request: Request<Full<Bytes>>,
         policy: RetryPolicy,
     ) -> Result<Response, RegistryError> {
-        let unreachable = |source| RegistryError::Unreachable { registry: endpoint.to_string(), source };
-        let host = HeaderValue::try_from(endpoint.authority()).map_err(|error| self.invalid(error.to_string()))?;
-        request.headers_mut().insert(HOST, host);
-        request
-            .headers_mut()
-            .insert(USER_AGENT, HeaderValue::from_static(concat!("shoal/", env!("CARGO_PKG_VERSION"))));
-        let (tls, proxy) = match endpoint {
-            Endpoint { is_insecure: true, .. } => (None, None),
-            Endpoint { is_insecure: false, .. } => {
-                let tls = self.tls_config(endpoint).await.map_err(unreachable)?;
-                (Some(tls), self.registries.proxies.get(endpoint).map_err(unreachable)?)
+        let request = || request.clone().map(|body| body.map_err(io::Error::other).boxed_unsync());
+        if let Some(client) = self.pool.take(endpoint) {
+            match self.send(&client, request(), policy.response_timeout).await {
+                // A server may close an idle connection at any moment (RFC 9112, section 9.5), so try a new one.
+                Err(RegistryError::Interrupted { .. }) => {}
+                result => return result.inspect(|_| self.pool.put(client)),
             }
-        };
-        let authority = endpoint.authority();
+        }
+        let client = self.new_client(endpoint).await?;
+        self.send(&client, request(), policy.response_timeout).await.inspect(|_| self.pool.put(client))
+    }
+
+    /// Sends a request whose URI is a path, unless the endpoint's circuit breaker is open.
+    pub(super) async fn send(
+        &self,
+        client: &Client,
+        mut request: Request<RequestBody>,
+        response_timeout: Duration,
+    ) -> Result<Response, RegistryError> {
+        let authority = client.endpoint.authority();
+        let unreachable = |source| RegistryError::Unreachable { registry: authority.clone(), source };
+        // The client needs an absolute URI, but its connector decides whether TLS is used.
+        let uri = Uri::try_from(format!("https://{authority}{}", request.uri()));
+        *request.uri_mut() = uri.map_err(|error| self.invalid(error.to_string()))?;
+        let headers = request.headers_mut();
+        headers.insert(HOST, HeaderValue::try_from(&authority).map_err(|error| self.invalid(error.to_string()))?);
+        headers.insert(USER_AGENT, HeaderValue::from_static(concat!("shoal/", env!("CARGO_PKG_VERSION"))));
         let started = Instant::now();
         self.registries.breaker.check(&authority, started).map_err(unreachable)?;
-        let stream = connection::connect(endpoint, tls, proxy).await.map_err(|error| {
-            let error = tls::explain(error, &self.endpoint.to_string());
-            self.registries.breaker.record_failure(&authority, &error, started, Instant::now());
-            unreachable(error)
-        })?;
-        connection::exchange(stream, request, policy.response_timeout)
-            .await
-            .map_err(|error| self.transport_error(error))
+        client.send(request, response_timeout).await.map_err(|error| match error {
+            SendError::Connect(error) => {
+                self.registries.breaker.record_failure(&authority, &error, started, Instant::now());
+                unreachable(error)
+            }
+            SendError::Request(error) => self.transport_error(error),
+        })
+    }
+
+    /// Creates a client for an endpoint. Insecure endpoints bypass the proxy.
+    pub(super) async fn new_client(&self, endpoint: &Endpoint) -> Result<Client, RegistryError> {
+        let unreachable = |source| RegistryError::Unreachable { registry: endpoint.to_string(), source };
+        let tls = self.tls_config(endpoint).await.map_err(unreachable)?;
+        let proxy = if endpoint.is_insecure {
+            None
+        } else {
+            self.registries.proxies.get(endpoint).map_err(unreachable)?.cloned()
+        };
+        Ok(Client::new(Connector { endpoint: endpoint.clone(), tls, proxy, registry: self.endpoint.to_string() }))
     }
 
     /// Returns how a host has to prove who it is, and who this node is to it.
     async fn tls_config(&self, endpoint: &Endpoint) -> io::Result<Arc<ClientConfig>> {
+        if endpoint.is_insecure {
+            return Ok(tls::insecure_config());
+        }
         let directory = self.registries.certificates.join(self.endpoint.to_string());
         let read = || async move { tokio::task::spawn_blocking(move || tls::load_configs(&directory)).await? };
         let tls_configs = self.tls_configs.get_or_try_init(read).await?;

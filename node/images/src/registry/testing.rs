@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use shoal_protocol::registry_auth::RegistryAuth;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{Registries, RegistryError, Resolved};
@@ -100,7 +100,8 @@ fn count(requests: &[String], path: &str) -> usize {
     requests.iter().filter(|request| request.split([' ', '?']).nth(1) == Some(path)).count()
 }
 
-async fn read_request(stream: &mut TcpStream) -> Option<String> {
+/// Reads the head of a request; `None` if the client closes the connection or starts a TLS handshake.
+pub async fn read_request(stream: &mut (impl AsyncRead + Unpin)) -> Option<String> {
     let mut request = Vec::new();
     // A TLS handshake has no such end. The client gives up TLS when the connection is closed.
     while !request.windows(4).any(|end| end == b"\r\n\r\n") {

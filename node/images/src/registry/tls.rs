@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use shoal_tls::{NoVerifier, client_builder, find_error, provider, with_http1};
 use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 
 /// Directory with a directory for each registry that has certificates of its own.
@@ -50,20 +50,16 @@ pub(super) fn load_configs(directory: &Path) -> io::Result<TlsConfigs> {
     }
     let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build();
     let verifier = Arc::new(SystemVerifier { webpki: webpki.map_err(io::Error::other)?, certificates });
-    let builder = || {
-        let builder = ClientConfig::builder_with_provider(provider());
-        let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
-        Ok::<_, io::Error>(builder.dangerous().with_custom_certificate_verifier(verifier.clone()))
-    };
-    let others = Arc::new(with_http(builder()?.with_no_client_auth()));
+    let builder = || client_builder().dangerous().with_custom_certificate_verifier(verifier.clone());
+    let others = Arc::new(with_http1(builder().with_no_client_auth()));
     let registry = match paths.iter().find(|path| path.extension().is_some_and(|extension| extension == "cert")) {
         Some(path) => {
             let chain = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
             let chain = chain.map_err(|error| unreadable(path, &error))?;
             let key_path = path.with_extension("key");
             let key = PrivateKeyDer::from_pem_file(&key_path).map_err(|error| unreadable(&key_path, &error))?;
-            let config = builder()?.with_client_auth_cert(chain, key).map_err(|error| unreadable(path, &error))?;
-            Arc::new(with_http(config))
+            let config = builder().with_client_auth_cert(chain, key).map_err(|error| unreadable(path, &error))?;
+            Arc::new(with_http1(config))
         }
         None => others.clone(),
     };
@@ -89,7 +85,7 @@ fn unreadable(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
 
 /// Returns the error of a handshake in words that say what to do about it. `host` is the registry as users name it.
 pub(super) fn explain(error: io::Error, host: &str) -> io::Error {
-    let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) else { return error };
+    let Some(cause) = find_error(&error) else { return error };
     let text = match cause {
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => format!(
             "this machine does not trust its certificate (save the certificate of its authority as \
@@ -118,20 +114,9 @@ pub(super) fn explain(error: io::Error, host: &str) -> io::Error {
 }
 
 /// Returns a configuration that accepts every certificate.
-pub(super) fn believing() -> io::Result<Arc<ClientConfig>> {
-    let builder = ClientConfig::builder_with_provider(provider());
-    let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
-    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(Anybody(provider())));
-    Ok(Arc::new(with_http(builder.with_no_client_auth())))
-}
-
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
-
-fn with_http(mut config: ClientConfig) -> ClientConfig {
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    config
+pub(super) fn insecure_config() -> Arc<ClientConfig> {
+    let builder = client_builder().dangerous().with_custom_certificate_verifier(NoVerifier::new());
+    Arc::new(with_http1(builder.with_no_client_auth()))
 }
 
 /// Accepts what this machine trusts: certificates of its authorities, and those that it has been given as they are. The
@@ -201,46 +186,6 @@ fn verify_time(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), ru
         Err(CertificateError::Expired.into())
     } else {
         Ok(())
-    }
-}
-
-/// Accepts every certificate, as the operator chose for insecure registries. That the server has the certificate's key
-/// is still verified.
-#[derive(Debug)]
-struct Anybody(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for Anybody {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signature, &self.0.signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &self.0.signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
     }
 }
 

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use http_body_util::{Full, StreamBody};
+use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
 use hyper::{Method, Request, StatusCode};
 
-use super::connection::Response;
-use super::retry::{Retries, RetryPolicy};
+use super::client::Response;
+use super::retry::Retries;
 use super::{Descriptor, RegistryError, Repository};
 use crate::archive::stream::Files;
 
@@ -58,12 +58,11 @@ impl Repository<'_> {
         if let Some(authorization) = self.authorization.as_ref().filter(|_| endpoint.is_same_origin(&self.endpoint)) {
             request = request.header(AUTHORIZATION, authorization);
         }
-        let request = request.body(StreamBody::new(content.map_ok(Frame::data)));
+        let request = request.body(StreamBody::new(content.map_ok(Frame::data)).boxed_unsync());
         let request = request.map_err(|error| self.invalid(error.to_string()))?;
-        // The answer comes after the last byte.
-        let response = self
-            .send(&endpoint, request, RetryPolicy { response_timeout: UPLOAD_TIMEOUT, ..self.registries.layer })
-            .await?;
+        // A streamed body cannot be replayed if a pooled connection is stale, so it gets a new connection.
+        let client = self.new_client(&endpoint).await?;
+        let response = self.send(&client, request, UPLOAD_TIMEOUT).await?;
         if response.status.is_success() { Ok(()) } else { Err(self.status_error(&path, response).await) }
     }
 

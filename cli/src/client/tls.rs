@@ -31,7 +31,7 @@ pub(super) fn config(files: &TlsFiles) -> Result<ClientConfig, CliError> {
         None => builder.with_no_client_auth(),
         Some((chain, key)) => builder.with_client_auth_cert(chain, key).map_err(|error| match error {
             rustls::Error::InconsistentKeys(_) => CliError::Failed(format!(
-                "could not use TLS key {}: it is not the key of {}",
+                "failed to use TLS key {}: it is not the key of {}",
                 files.pair.key.display(),
                 files.pair.cert.display()
             )),
@@ -69,11 +69,11 @@ fn read(what: &str, path: &Path) -> Result<Vec<u8>, CliError> {
     let bytes = std::fs::metadata(path).and_then(|metadata| {
         if metadata.len() > FILE_BYTES_MAX { Err(io::ErrorKind::FileTooLarge.into()) } else { std::fs::read(path) }
     });
-    bytes.map_err(|error| CliError::Failed(format!("could not read {what} {}: {error}", path.display())))
+    bytes.map_err(|error| CliError::Failed(format!("failed to read {what} {}: {error}", path.display())))
 }
 
 fn unusable(what: &str, path: &Path, error: &dyn std::fmt::Display) -> CliError {
-    CliError::Failed(format!("could not use {what} {}: {error}", path.display()))
+    CliError::Failed(format!("failed to use {what} {}: {error}", path.display()))
 }
 
 /// Explains a failed connection if the cause is TLS. Searches `source` and its causes.

@@ -1,4 +1,4 @@
-//! The requirements for every driver, as one suite. This is test support that the daemon never calls.
+//! The conformance suite that every driver must pass. This is test support that the daemon never calls.
 //!
 //! [`run`] applies to all drivers; [`run_isolated`] needs real containers. Both leave no container behind when they
 //! pass; the second leaves named volumes.
@@ -29,7 +29,7 @@ mod secrets;
 mod settings;
 mod stats;
 
-/// Time limit for a call. Also enough for a script that only prints.
+/// Timeout for a call. Also enough for a script that only prints.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Grace period of containers that ignore their stop signal.

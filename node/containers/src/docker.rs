@@ -63,17 +63,16 @@ mod volumes;
 /// The default address of the engine.
 pub const HOST_DEFAULT: &str = "unix:///var/run/docker.sock";
 
-/// Time limit for a query.
+/// Timeout for a query.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time limit for waiting, stopping and loading. These end by themselves, and their callers have time limits of their
-/// own.
+/// Timeout for waiting, stopping and loading. These end by themselves, and their callers have time limits of their own.
 const LONG_REQUEST_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Upper bound on containers that are inspected at the same time when all are listed.
 const INSPECT_CONCURRENCY: usize = 8;
 
-/// Time limit for a removal that another client has begun, and the interval at which it is checked.
+/// Timeout for a removal that another client has begun, and the interval at which it is checked.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -105,12 +104,11 @@ pub struct DockerDriver {
     config: DockerConfig,
     engine: String,
     docker: Docker,
-    /// The same client with a longer time limit, for calls that last.
+    /// The same client with [`LONG_REQUEST_TIMEOUT`].
     long_timeout: Docker,
     /// Container identifiers of known tasks. Others are looked up by label.
     containers: Mutex<BTreeMap<TaskId, String>>,
-    /// The directories in proc(5) of the first processes of containers that run, as far as the engine is on this
-    /// machine.
+    /// The `/proc` directory of each running container's first process, if the engine is on this machine.
     processes: Mutex<BTreeMap<TaskId, File>>,
     /// Locked while networks are made in the engine.
     network_lock: tokio::sync::Mutex<()>,
@@ -225,20 +223,19 @@ impl DockerDriver {
         self.processes.lock()
     }
 
-    /// Connects a running container with the router, and notes its first process, to see its end also without the
-    /// engine.
+    /// Connects a running container to the router, and opens its first process to detect its exit without the engine.
     async fn adopt(&self, task: TaskId, id: &str, inspected: &ContainerInspectResponse) -> Running {
         let running = running(id, inspected);
         let process = format!("/proc/{}", running.pid);
         match self.open_in_engine(&process, OFlags::PATH | OFlags::DIRECTORY).await {
             Ok(process) => drop(self.processes().insert(task, process)),
-            Err(error) => tracing::debug!(%task, %error, "found no process of a container"),
+            Err(error) => tracing::debug!(%task, %error, "failed to open the process of a container"),
         }
         self.connect_directly(task, inspected).await;
         running
     }
 
-    /// Returns the end of a container. Adds an explanation if it ran out of memory, which the exit code does not tell.
+    /// Returns the exit of a container. Adds an explanation if it ran out of memory, which the exit code does not tell.
     async fn describe_exit(&self, task: TaskId, id: &str, code: i32, error: String) -> Exit {
         let mut exit = Exit { code, error };
         if code == KILLED_CODE && exit.error.is_empty() {
@@ -380,7 +377,7 @@ impl Driver for DockerDriver {
     }
 
     fn has_ended(&self, task: TaskId) -> bool {
-        // The directory is that of the one process, and empty once it is gone, whatever process has its number then.
+        // The open directory is empty once its process is gone, even if the PID is reused.
         self.processes().get(&task).is_some_and(|process| statat(process, "stat", AtFlags::empty()).is_err())
     }
 

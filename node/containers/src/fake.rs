@@ -1,4 +1,4 @@
-//! A driver without an engine, for tests: containers are tasks of this process that follow a few words of shell.
+//! A fake driver for tests: containers are tokio tasks that interpret a tiny subset of the shell language.
 //!
 //! It passes the same suite as the real ones. The image decides how a container behaves: see [`Behaviour`]. Clones
 //! share their containers, like several clients of one engine, so a test can restart the daemon around them.
@@ -77,7 +77,7 @@ pub enum FakeCall {
     List,
 }
 
-/// A driver without an engine.
+/// A driver that simulates containers in memory.
 #[derive(Clone)]
 pub struct FakeDriver {
     hostname: String,
@@ -109,7 +109,7 @@ struct Container {
 }
 
 impl FakeDriver {
-    /// Creates a driver with an engine of its own.
+    /// Creates a driver with no images or containers.
     pub fn new(hostname: &str, capacity: Capacity) -> Self {
         Self { hostname: hostname.to_owned(), capacity, engine: Arc::default(), interrupted: watch::Sender::new(0) }
     }

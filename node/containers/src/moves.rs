@@ -51,8 +51,8 @@ mod source;
 
 pub use admission::Admission;
 
-/// Runs `write`, and has another thread take over the tasks of this one meanwhile. The caller does not yield, so it
-/// cannot be cancelled between the record on the disk and the one in memory.
+/// Runs blocking disk I/O while another thread takes over this one's tasks. The caller does not yield, so it cannot be
+/// cancelled between updating the disk and the memory.
 fn block_in_place<T>(write: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(write),
@@ -108,8 +108,8 @@ impl From<io::Error> for MoveError {
 /// Requests to other nodes for the volumes that they offered to this one.
 #[async_trait]
 pub trait Sources: Send + Sync + 'static {
-    /// Returns the number of a new copy and the files that changed since the copy numbered `base_copy`. With `is_final`, fails
-    /// while a container uses the volume.
+    /// Returns the number of a new copy and the files that changed since the copy numbered `base_copy`. With
+    /// `is_final`, fails while a container uses the volume.
     async fn files(
         &self,
         node: NodeId,
@@ -138,8 +138,7 @@ struct Record {
     /// The moves of the volumes that come to this node together with this one. Records of version 0.1 have none.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     with: BTreeSet<Ticket>,
-    /// True once the files of a volume in [`Stage::Obsolete`] were removed. What is in its directory later is not of the
-    /// move.
+    /// True once the files of a volume in [`Stage::Obsolete`] were removed. Files that appear there later are new data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_emptied: bool,
 }
@@ -203,7 +202,7 @@ struct State {
     emptied: BTreeMap<Ticket, bool>,
     /// The volume whose old files are being removed. It is not used again before that has ended.
     clearing: Option<String>,
-    /// True if a task waits for the end of that.
+    /// True if a task waits for that removal.
     is_clearing_awaited: bool,
     /// Volumes that failed to arrive here, with the time and the reason. They are refused to tasks for a while.
     failed: BTreeMap<String, (Instant, String)>,
@@ -257,7 +256,7 @@ impl Moves {
         let clearing = Default::default();
         let shutdown = CancellationToken::new();
         let moves = Arc::new(Self { me, directory, volumes, sources, state, changed, clearing, shutdown });
-        // All have to be known before the first one looks for those that move with it.
+        // Register all jobs before any starts, because volumes that move together look each other up.
         let resumed: Vec<ReceiveJob> =
             unfinished.into_iter().map(|(ticket, record)| moves.resume(ticket, record)).collect();
         resumed.into_iter().for_each(ReceiveJob::spawn);
@@ -304,8 +303,8 @@ impl Moves {
                     let _ = tokio::time::timeout(moves.next_refresh(), changes.changed()).await;
                 }
             };
-            // Files are removed beside this, because that may take long, and tasks may wait for what the managers are
-            // told.
+            // Cleanup runs concurrently, because it may be slow and tasks may be waiting for the report to the
+            // managers.
             let sweep = async {
                 let mut changes = moves.changed.subscribe();
                 loop {
@@ -338,7 +337,7 @@ impl Moves {
         let given = given.map(|record| (record.volume.clone(), Some(record.other)));
         // A volume with mount options has its files on a server, so it ties its tasks to no node.
         volumes.retain(|volume| volume.settings.options.is_empty());
-        // If there are too many to report, those without a name of a user's choice are left out.
+        // If there are too many to report, anonymous ones are left out.
         volumes.sort_by_key(|volume| volume.settings.labels.contains_key(LABEL_ANONYMOUS));
         let volumes = volumes
             .into_iter()
@@ -390,8 +389,8 @@ impl Moves {
         Ok(())
     }
 
-    /// Has the files of an incomplete copy removed. Returns false if that could not be recorded. If the record is still
-    /// in [`Stage::Receiving`], this works with a full disk, too: a restarted daemon removes such a copy anyway.
+    /// Marks an incomplete copy for removal. Returns false if that could not be recorded. If the record is still in
+    /// [`Stage::Receiving`], this works with a full disk, too: a restarted daemon removes such a copy anyway.
     fn discard(&self, ticket: &Ticket) -> bool {
         let Some(record) = self.lock().records.get(ticket).cloned() else { return true };
         let gone = Record { stage: Stage::Obsolete, ..record };
@@ -420,7 +419,7 @@ impl Moves {
 #[async_trait]
 impl Volumes for Moves {
     async fn volumes(&self, sizes: bool) -> Result<Vec<VolumeInfo>, DriverError> {
-        // The remains of a move may be listed, and then removed with their record, so this looks before and after.
+        // Leftovers of a move may be listed just before their record is deleted, so check both before and after.
         let mut hidden = self.hidden();
         let mut volumes = self.volumes.volumes(sizes).await?;
         hidden.extend(self.hidden());

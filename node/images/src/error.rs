@@ -34,7 +34,7 @@ impl ImageError {
     pub fn archive(error: io::Error) -> Self {
         match error.raw_os_error() {
             Some(_) => Self::io("failed to read the archive", error),
-            None => Self::Invalid(format!("cannot read the archive: {error}")),
+            None => Self::Invalid(format!("failed to read the archive: {error}")),
         }
     }
 
@@ -48,7 +48,7 @@ impl ImageError {
             | Errno::NOENT
             | Errno::LOOP
             | Errno::XDEV
-            | Errno::INVAL => Self::Invalid(format!("cannot unpack {path}: {error}")),
+            | Errno::INVAL => Self::Invalid(format!("failed to unpack {path}: {error}")),
             error => Self::io(&format!("failed to unpack {path}"), error),
         }
     }

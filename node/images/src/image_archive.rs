@@ -26,8 +26,8 @@ const MEMBERS_MAX: usize = 100_000;
 const NAMES_BYTES_MAX: usize = 16 << 20;
 /// Upper bound on a manifest, an index or a configuration in bytes; larger ones are refused.
 const DOCUMENT_BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// Upper bound on all documents that are read, in bytes. Each counts as often as it is named. Archives that need more
-/// are refused.
+/// Upper bound on all documents that are read, in bytes. Each counts once for every reference to it. Archives that need
+/// more are refused.
 const DOCUMENTS_BYTES_MAX: u64 = 32 * 1024 * 1024;
 /// Upper bound on the links that are followed from one member to the next.
 const LINKS_MAX: usize = 4;
@@ -40,7 +40,7 @@ const IMAGES_MAX: usize = 256;
 pub struct ImageArchive {
     file: File,
     members: BTreeMap<String, Member>,
-    /// Members that are in files of their own.
+    /// Blobs that are in separate files, by their path in the archive.
     blobs: BTreeMap<String, Arc<TempFile>>,
     /// Total size of the documents that were read, in bytes.
     read: Cell<u64>,
@@ -97,7 +97,7 @@ impl ImageArchive {
         Ok(Self { file, members, blobs: BTreeMap::new(), read: Cell::new(0) })
     }
 
-    /// Adds members that are in files of their own.
+    /// Adds blobs that are in separate files.
     pub fn with_blobs(mut self, members: &BTreeMap<String, Arc<TempFile>>) -> Self {
         self.blobs.clone_from(members);
         self
@@ -142,8 +142,8 @@ impl ImageArchive {
             return Err(ImageError::Invalid(format!("archive has more than {IMAGES_MAX} images")));
         }
         let image = |entry: Entry| {
-            // A blob has to be what its name says. Other names are only names, even if they are digests: users edit
-            // configurations of saved images, and Docker loads them.
+            // A file in `blobs/` must match the digest in its name. Other files are not verified, even if their names
+            // are digests: users edit configurations of saved images, and Docker loads them.
             let digest = entry.config.strip_prefix("blobs/sha256/");
             let config = self.bytes(&entry.config, digest)?;
             let references = entry.repo_tags.unwrap_or_default();
@@ -176,7 +176,9 @@ impl ImageArchive {
             let digests = [parent_digests, std::slice::from_ref(&entry.digest)].concat();
             if entry.media_type.contains("index") || entry.media_type.contains("manifest.list") {
                 if depth == 0 {
-                    return Err(ImageError::Invalid("archive has indexes within indexes without end".to_owned()));
+                    return Err(ImageError::Invalid(format!(
+                        "image index is nested deeper than {INDEX_DEPTH_MAX} levels"
+                    )));
                 }
                 let inner: AnnotatedIndex = self.document(&name, Some(digest))?;
                 self.index_images(&inner, &references, &digests, depth - 1, images)?;
@@ -195,7 +197,7 @@ impl ImageArchive {
 
     fn document<T: for<'a> Deserialize<'a>>(&self, name: &str, digest: Option<&str>) -> Result<T, ImageError> {
         serde_json::from_slice(&self.bytes(name, digest)?)
-            .map_err(|error| ImageError::Invalid(format!("cannot read {name} of the archive: {error}")))
+            .map_err(|error| ImageError::Invalid(format!("failed to parse {name} of the archive: {error}")))
     }
 
     /// Reads a small member. Checks its digest if that is known.
@@ -234,11 +236,11 @@ impl ImageArchive {
                 None => return Err(ImageError::Invalid(format!("the archive lacks {name}"))),
             }
         }
-        Err(ImageError::Invalid("the archive has links in a circle".to_owned()))
+        Err(ImageError::Invalid("the archive has too many levels of links".to_owned()))
     }
 }
 
-/// Resolves the path of a member, or a link from one to another, by names alone. So it never leaves the archive.
+/// Resolves a member's path or a link's target lexically, so the result never leaves the archive.
 fn resolve_path(name: &str, target: &str) -> String {
     let folder = name.rsplit_once('/').filter(|_| !target.starts_with('/')).map_or("", |(folder, _)| folder);
     let mut parts: Vec<&str> = folder.split('/').filter(|part| !part.is_empty()).collect();

@@ -21,10 +21,10 @@ pub struct ImageInfo {
     pub created: WallTime,
 }
 
-/// What went with the removal of an image. Source: Docker Engine API v1.50, `ImageDeleteResponseItem`.
+/// The result of removing an image. Source: Docker Engine API v1.50, `ImageDeleteResponseItem`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RemovedImage {
-    /// References that no longer lead to it.
+    /// The references that were removed.
     pub untagged: Vec<String>,
     /// Its identifier; `None` if other references keep it.
     pub deleted: Option<String>,
@@ -48,10 +48,10 @@ impl ImageDetails {
     }
 }
 
-/// An image that a user makes of files.
+/// An image to create by `commit` or `import`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewImage {
-    /// `NAME[:TAG]`; `None` if only its identifier finds it.
+    /// `NAME[:TAG]`; `None` for an untagged image.
     pub name: Option<String>,
     /// Its configuration without `rootfs`. Source: OCI image specification 1.1, "Image Configuration".
     pub config: serde_json::Map<String, Value>,

@@ -73,7 +73,7 @@ pub struct Manifest {
     pub layers: Vec<Descriptor>,
 }
 
-/// Returns this machine's architecture in the words of images, such as `amd64`.
+/// Returns this machine's architecture as the OCI names it, such as `amd64`.
 pub fn platform_architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -117,7 +117,7 @@ pub(crate) fn parse(bytes: &[u8], media_type: &str) -> Result<(Document, String)
         );
     }
     let any: RawDocument =
-        serde_json::from_slice(bytes).map_err(|error| format!("cannot read the manifest: {error}"))?;
+        serde_json::from_slice(bytes).map_err(|error| format!("failed to parse the manifest: {error}"))?;
     if any.schema_version == Some(1) {
         return Err("the image has a manifest of Docker's schema 1, which is no longer supported: pull it with Docker 27 or older, \
                     and push it again"
@@ -125,7 +125,7 @@ pub(crate) fn parse(bytes: &[u8], media_type: &str) -> Result<(Document, String)
     }
     let declared_type =
         any.media_type.unwrap_or_else(|| media_type.split(';').next().unwrap_or_default().trim().to_owned());
-    // Files on plain web servers have any type. What is inside decides.
+    // Plain web servers send arbitrary content types, so the content decides.
     let typed = |words: [&str; 2], otherwise: &str| {
         if words.iter().any(|word| declared_type.contains(word)) { declared_type.clone() } else { otherwise.to_owned() }
     };
@@ -146,7 +146,7 @@ pub(crate) fn parse(bytes: &[u8], media_type: &str) -> Result<(Document, String)
         return Err(format!("the manifest has more than {ENTRIES_MAX} entries"));
     }
     match named.iter().find(|entry| !is_digest(&entry.digest)) {
-        Some(entry) => Err(format!("the manifest has a digest that is no SHA-256: '{}'", entry.digest)),
+        Some(entry) => Err(format!("the manifest has a digest that is not SHA-256: '{}'", entry.digest)),
         None => Ok((document, media_type)),
     }
 }
@@ -157,7 +157,7 @@ impl Manifest {
         let config = &self.config.media_type;
         let is_image = config.contains("image.config") || config.contains("container.image");
         if !is_image && !LEGACY_CONFIG_TYPES.contains(&config.as_str()) {
-            return Err(format!("it is no image: its configuration is of the type {config}"));
+            return Err(format!("it is not an image: its configuration is of the type {config}"));
         }
         let is_tar = |name: &str| {
             let endings = ["tar", "gzip", "tar.gz", "zstd", "tar.zst", "octet-stream"];
@@ -193,9 +193,12 @@ mod tests {
             (r#"{"schemaVersion":1,"fsLayers":[]}"#.to_owned(), Err("schema 1")),
             (" <!DOCTYPE html>".to_owned(), Err("a web page")),
             (r#"{"schemaVersion":2}"#.to_owned(), Err("neither")),
-            (r#"{"schemaVersion":2,"manifests":[{"digest":"sha256:../../x","size":1}]}"#.to_owned(), Err("no SHA-256")),
-            (r#"{"schemaVersion":2,"manifests":[{"digest":"x","size":-1}]}"#.to_owned(), Err("cannot read")),
-            ("[".to_owned(), Err("cannot read")),
+            (
+                r#"{"schemaVersion":2,"manifests":[{"digest":"sha256:../../x","size":1}]}"#.to_owned(),
+                Err("not SHA-256"),
+            ),
+            (r#"{"schemaVersion":2,"manifests":[{"digest":"x","size":-1}]}"#.to_owned(), Err("failed to parse")),
+            ("[".to_owned(), Err("failed to parse")),
         ] {
             match (parse(text.as_bytes(), "type; charset=x"), want) {
                 (Ok((document, media_type)), Ok(index)) => {
@@ -254,6 +257,6 @@ mod tests {
         assert!(
             manifest(oci, "application/vnd.oci.image.layer.v1.tar+gzip+encrypted").unwrap_err().contains("encrypted")
         );
-        assert!(manifest("application/vnd.cncf.helm.config.v1+json", "").unwrap_err().contains("no image"));
+        assert!(manifest("application/vnd.cncf.helm.config.v1+json", "").unwrap_err().contains("not an image"));
     }
 }

@@ -1,9 +1,9 @@
 //! Pulls images from registries. A pulled image becomes an archive first, and is then stored like any other archive.
 //!
 //! The archive has the registry's manifests, so that the image is found by their digests, and only the layers that this
-//! node lacks. Pulls of one image at the same time with the same credentials are one pull, which ends when nobody waits
-//! for it any more. A pull that fails or ends early leaves no image, but what it has received is kept for a while.
-//! It goes sooner if the disk is short of room.
+//! node lacks. Concurrent pulls of an image with the same credentials are merged into one, which is cancelled when its
+//! last caller is dropped. A failed pull leaves no image, but its downloads are cached for a while if disk space
+//! allows.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -40,19 +40,19 @@ mod negative_cache;
 mod peers;
 mod progress;
 
-/// Time limit for pulling an image. When it passes, the task is rejected and tried on another node.
+/// Timeout for pulling an image. When it passes, the task is rejected and tried on another node.
 pub const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// Pulls at the same time: from all registries, and from one; further ones wait. Docker receives three layers at a
-/// time.
+/// Upper bounds on concurrent pulls, in total and for one registry; further ones wait. Docker downloads three layers at
+/// a time.
 const PULL_LIMITS: Limits = Limits::new(12, 3);
-/// Upper bound on indexes within each other; images below more are refused. The store reads as many.
+/// Upper bound on the depth of nested indexes; deeper images are refused. The store has the same limit.
 const INDEX_DEPTH_MAX: usize = 3;
 
-/// A layer that is received and unpacked takes so many times its compressed size, as a rule.
+/// Typical disk space for downloading and unpacking a layer, as a multiple of its compressed size.
 const DISK_SPACE_FACTOR: u64 = 5;
 
-/// A failed pull. There is no image of it.
+/// A failed pull. No image was stored.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum PullError {
     /// The registry did not deliver the image.
@@ -62,7 +62,7 @@ pub enum PullError {
     #[error(transparent)]
     Store(Arc<ImageError>),
     /// The pull exceeded its time limit.
-    #[error("it was not pulled within {} minutes", PULL_TIMEOUT.as_secs() / 60)]
+    #[error("the pull timed out after {} minutes", PULL_TIMEOUT.as_secs() / 60)]
     TimedOut,
 }
 
@@ -82,12 +82,12 @@ impl From<ImageError> for PullError {
 type PullKey = (String, [u8; 32]);
 type PullFuture = BoxFuture<'static, Result<(), PullError>>;
 
-/// A pull in progress: how far it is, and its end.
+/// The progress and the result of a running pull.
 type PullHandle = (watch::Receiver<PullState>, Shared<PullFuture>);
-/// The same for those who do not wait for it.
+/// A handle that does not keep the pull running.
 type WeakPullHandle = (watch::Receiver<PullState>, WeakShared<PullFuture>);
 
-/// The pulls of a node, from registries into its store.
+/// Pulls images from registries into the store.
 pub struct Puller {
     registries: Arc<Registries>,
     images: Arc<ImageStore>,
@@ -100,7 +100,7 @@ pub struct Puller {
 }
 
 impl Puller {
-    /// Creates the pulls into a store. Registries in `insecure` need neither a valid certificate nor TLS.
+    /// Creates a puller. Registries in `insecure` need neither a valid certificate nor TLS.
     pub fn new(images: Arc<ImageStore>, insecure: Vec<Insecure>) -> Arc<Self> {
         Arc::new(Self {
             registries: Arc::new(Registries::new(insecure)),
@@ -128,7 +128,7 @@ impl Puller {
         end.await
     }
 
-    /// Begins to pull an image, or joins the pull of it that is in progress.
+    /// Starts to pull an image, or joins the pull of it that is in progress.
     pub fn start(self: &Arc<Self>, image: &str, auth: Option<&RegistryAuth>) -> Result<PullHandle, PullError> {
         let reference = Reference::parse(image).ok_or_else(|| RegistryError::Name(image.to_owned()))?;
         let reference = reference.with_default_tag();
@@ -144,7 +144,7 @@ impl Puller {
         let auth = auth.cloned();
         let progress = Progress::default();
         let state = progress.watch();
-        // This is a task of its own, so that it goes on while the caller that began it does other things.
+        // Spawned, so that the pull continues while its caller is not polling it.
         let work = tokio::spawn(async move { this.run(&reference, auth.as_ref(), &progress).await });
         let future = AbortOnDropHandle::new(work)
             .map(|result| result.unwrap_or_else(|error| Err(failed(io::Error::other(error)).into())));
@@ -160,7 +160,7 @@ impl Puller {
         progress: &Progress,
     ) -> Result<(), PullError> {
         let _permit = self.permits.acquire(reference.registry().to_owned()).await;
-        self.downloads.enforce_limits(); // also if nobody waits for the end of this pull
+        self.downloads.enforce_limits(); // here too, because a cancelled pull never reaches its end
         let pull = async {
             let mut repository = self.registries.repository(reference, auth);
             let image = RemoteImage::fetch(&mut repository, reference).await?;
@@ -181,7 +181,7 @@ impl Puller {
         pulled
     }
 
-    /// Receives the layers that this node lacks, from other nodes or else from the registry, and stores the image.
+    /// Downloads the layers that this node lacks, from other nodes or else from the registry, and stores the image.
     async fn download_and_store(
         &self,
         image: RemoteImage,
@@ -196,7 +196,7 @@ impl Puller {
         progress.start(&digest, &layers);
         let mut pending = Vec::new();
         let mut present = Vec::new();
-        // A user who pulls an image again gets the recipes that version 0.1 did not write, if there is room.
+        // A user who pulls an image again gets the tar-split data that version 0.1 did not write, if there is room.
         let is_repeated = diff_ids.iter().all(|diff_id| self.images.has_layer(diff_id));
         for (layer, diff_id) in layers.iter().zip(&diff_ids) {
             let needs_tar_split = is_repeated && layer.size < self.images.free_bytes() / DISK_SPACE_FACTOR;
@@ -248,7 +248,7 @@ struct RemoteImage {
 }
 
 impl RemoteImage {
-    /// Asks for the manifest and the configuration of the image for this machine.
+    /// Fetches the manifest and the configuration of the image for this machine.
     async fn fetch(repository: &mut Repository<'_>, reference: &Reference) -> Result<Self, PullError> {
         let invalid = |reason: String| RegistryError::Invalid { registry: reference.registry().to_owned(), reason };
         let mut layout = Layout::default();
@@ -260,7 +260,7 @@ impl RemoteImage {
             let index = match document {
                 Document::Manifest(manifest) => break manifest,
                 Document::Index(_) if indexes == INDEX_DEPTH_MAX => {
-                    return Err(invalid(format!("it has more than {INDEX_DEPTH_MAX} indexes within each other")).into());
+                    return Err(invalid(format!("image index is nested deeper than {INDEX_DEPTH_MAX} levels")).into());
                 }
                 Document::Index(index) => index,
             };
@@ -282,7 +282,7 @@ impl RemoteImage {
         }
         let config = repository.document(&manifest.config).await?;
         let parsed: Config = serde_json::from_slice(&config)
-            .map_err(|error| invalid(format!("cannot read the configuration of the image: {error}")))?;
+            .map_err(|error| invalid(format!("failed to parse the image configuration: {error}")))?;
         layout.add(&manifest.config.digest, config);
         let diff_ids = parsed.diff_ids().to_vec();
         if diff_ids.len() != manifest.layers.len() {
@@ -297,7 +297,7 @@ impl RemoteImage {
     }
 }
 
-/// Returns a hash by which credentials are told apart without storing them.
+/// Returns a hash that distinguishes credentials without storing them.
 fn fingerprint(auth: Option<&RegistryAuth>) -> [u8; 32] {
     let json = auth.and_then(|auth| serde_json::to_vec(auth).ok()).map(zeroize::Zeroizing::new);
     Sha256::digest(json.as_deref().map_or(&[][..], Vec::as_slice)).into()
@@ -339,7 +339,7 @@ impl Layout {
     }
 }
 
-/// Returns the place of a blob in an image layout.
+/// Returns the path of a blob in an image layout.
 fn blob_path(digest: &str) -> String {
     format!("blobs/sha256/{}", digest.trim_start_matches("sha256:"))
 }

@@ -31,7 +31,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Upper bound on the steps of a push that wait for its client.
 const STEPS_MAX: usize = 16;
 
-/// What a push has done. Layers are named by the digest of their content.
+/// A progress event of a push. Layers are named by their diff IDs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PushStep {
     Preparing(String),
@@ -63,7 +63,8 @@ pub enum PushError {
     Store(#[from] ImageError),
 }
 
-/// Starts to push an image, or all tags of a repository, and returns its progress. Dropping the stream cancels the push.
+/// Starts to push an image, or all tags of a repository, and returns its progress. Dropping the stream cancels the
+/// push.
 pub fn push(
     images: Arc<ImageStore>,
     registries: Arc<Registries>,
@@ -123,7 +124,7 @@ impl Push {
             let id = image.details.info.id.clone();
             let source = first.pinned_by(&digest);
             let record = move || images.record_push(&id, &source, &guard).map_err(io::Error::other);
-            blocking("failed to note the image's digest", record).await?;
+            blocking("failed to record the image's digest", record).await?;
             self.report(PushStep::Tagged { tag: tag.to_owned(), digest: digest.clone(), bytes: manifest.len() }).await;
         }
         Ok(())
@@ -148,7 +149,7 @@ impl Push {
             let mut bytes = 0;
             let count = move |chunk: &Bytes| {
                 bytes += chunk.len() as u64;
-                // A client that is behind misses nothing but a figure.
+                // A slow client only misses a progress update.
                 let _ = steps.try_send(Ok(PushStep::Sending { layer: name.clone(), bytes, total }));
             };
             stream::iter([chunks]).try_flatten().inspect_ok(count).boxed()

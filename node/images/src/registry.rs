@@ -1,6 +1,7 @@
-//! A client for image registries, by the OCI distribution specification 1.1, and as Docker does where that is silent.
+//! A client for image registries, by the OCI distribution specification 1.1, with Docker's behaviour where that is
+//! silent.
 //!
-//! Registries are untrusted: every answer has a limit of size and time, and manifests and blobs have to match their
+//! Registries are untrusted: every response has a limit of size and time, and manifests and blobs have to match their
 //! digests. A user's credentials are sent only to the registry itself and to the token server that it names.
 //!
 //! The client follows no redirect from TLS to plain HTTP.
@@ -18,14 +19,15 @@ use tokio::sync::OnceCell;
 
 use self::circuit_breaker::CircuitBreaker;
 use self::client::{Pool, Response};
-pub use self::download::{Download, DownloadState};
+pub(crate) use self::download::{Download, DownloadState};
 use self::endpoint::Endpoint;
 pub use self::endpoint::Insecure;
 use self::proxy::Proxies;
 use self::retry::{DOCUMENT, LAYER, Retries, RetryPolicy};
 use self::tls::TlsConfigs;
 use crate::manifest;
-pub use crate::manifest::{Descriptor, Document, Manifest, PlatformName};
+pub(crate) use crate::manifest::Document;
+pub use crate::manifest::{Descriptor, PlatformName};
 
 mod auth;
 mod challenge;
@@ -43,13 +45,13 @@ mod tls;
 mod upload;
 
 /// Upper bound on a manifest, an index or a configuration in bytes; larger ones are refused.
-pub const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
-/// Time limit for resolving a reference, from the first request to the last answer.
-pub const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
+const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
+/// Timeout for resolving a reference, from the first request to the last response.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Host name of Docker Hub's registry.
 const HUB_HOST: &str = "registry-1.docker.io";
 
-/// The reason why a registry did not deliver.
+/// A failed request to a registry.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
     /// The name is not a valid reference.
@@ -61,13 +63,13 @@ pub enum RegistryError {
     /// The registry does not have it.
     #[error("{0}")]
     Missing(String),
-    /// The registry's answer is invalid or exceeds a limit.
+    /// The registry's response is invalid or exceeds a limit.
     #[error("{registry}: {reason}")]
     Invalid { registry: String, reason: String },
-    /// The registry has no time for this request. It may say when to repeat it.
+    /// The registry is overloaded or rate-limits this client. It may say when to retry.
     #[error("{registry}: {reason}")]
     Busy { registry: String, reason: String, retry_after: Option<Duration> },
-    /// The connection ended in the middle of an answer.
+    /// The connection ended in the middle of a response.
     #[error("{registry}: {reason}")]
     Interrupted { registry: String, reason: String },
     /// The registry does not answer.
@@ -75,16 +77,16 @@ pub enum RegistryError {
     Unreachable { registry: String, source: io::Error },
 }
 
-/// Access to all registries.
+/// The client for all registries.
 pub struct Registries {
     insecure: Vec<Insecure>,
     /// Directory with a directory of certificates for each registry that has its own.
     certificates: PathBuf,
     proxies: Proxies,
     breaker: CircuitBreaker,
-    /// Patience with manifests, configurations and tokens.
+    /// Retry policy for manifests, configurations and tokens.
     document: RetryPolicy,
-    /// Patience with layers.
+    /// Retry policy for layers.
     layer: RetryPolicy,
 }
 
@@ -98,7 +100,7 @@ pub struct Resolved {
 }
 
 impl Registries {
-    /// Creates the access to registries. Those in `insecure` need neither a valid certificate nor TLS.
+    /// Creates a client. Registries in `insecure` need neither a valid certificate nor TLS.
     pub fn new(insecure: Vec<Insecure>) -> Self {
         let certificates = tls::DOCKER_CERTIFICATES.into();
         let breaker = CircuitBreaker::default();
@@ -106,7 +108,7 @@ impl Registries {
     }
 
     /// Opens the repository of a reference, with the user's credentials if there are any. Sends no request yet.
-    pub fn repository(&self, reference: &Reference, auth: Option<&RegistryAuth>) -> Repository<'_> {
+    pub(crate) fn repository(&self, reference: &Reference, auth: Option<&RegistryAuth>) -> Repository<'_> {
         self.open(reference.registry(), reference.repository(), auth)
     }
 
@@ -150,7 +152,7 @@ impl Registries {
 }
 
 /// A repository of a registry, accessed by one user.
-pub struct Repository<'a> {
+pub(crate) struct Repository<'a> {
     registries: &'a Registries,
     /// Name of the registry, as in references.
     registry: String,
@@ -162,7 +164,7 @@ pub struct Repository<'a> {
     authorization: Option<HeaderValue>,
     /// True if the user wants to push.
     is_push: bool,
-    /// Whom this machine trusts. It is read for each access, so that a certificate that is added works at once.
+    /// Loaded for each operation, so that a new certificate takes effect at once.
     tls_configs: OnceCell<TlsConfigs>,
     pool: Pool,
 }
@@ -217,7 +219,7 @@ impl<'a> Repository<'a> {
         Ok(bytes.into())
     }
 
-    /// Begins or continues to receive a layer. `received` is where it stands, and is kept up to date.
+    /// Starts or resumes the download of a layer. `received` holds its state, and is kept up to date.
     pub fn layer<'b>(&'b mut self, descriptor: &'b Descriptor, received: &'b mut DownloadState) -> Download<'b, 'a> {
         let policy = self.registries.layer;
         Download::new(self, descriptor, received, policy)

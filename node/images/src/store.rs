@@ -1,9 +1,9 @@
-//! The images of this node: configurations and references in `images/`, unpacked layers in `layers/`.
+//! The image store: configurations and references in `images/`, unpacked layers in `layers/`.
 //!
-//! A layer is stored under the digest of its content and unpacked once, however many images share it. While it is being
-//! unpacked, it has a name that no finished layer has. The index is replaced as a whole, after everything that it names
-//! is in place. So a crash can leave too much on the disk, but never too little, and opening the store removes the
-//! rest. `images/recipes/` has the [recipe](crate::archive::tar_split) of each layer, unless version 0.1 has stored that.
+//! A layer is stored under its diff ID and unpacked once, however many images share it. It has a temporary name until
+//! it is complete. The index is replaced atomically, after everything that it references is on the disk. So a crash can
+//! only leave extra files, which are removed when the store is opened. `images/recipes/` has the [tar-split
+//! data](crate::archive::tar_split) of each layer, except those that version 0.1 stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -83,7 +83,7 @@ pub struct ImageStore {
     index: Mutex<Index>,
     /// Locked while layers are added or removed, so that loading the same image twice at once unpacks it once.
     change_lock: Arc<tokio::sync::Mutex<()>>,
-    /// The layers that pulls count on, with the number of those pulls.
+    /// The number of pins of each pinned layer.
     pins: remove::PinCounts,
     counter: AtomicU64,
 }
@@ -114,7 +114,7 @@ impl ImageStore {
         Ok(store)
     }
 
-    /// Returns the number of bytes that are free on the disk; all if that is unknown.
+    /// Returns the number of bytes that are free on the disk; `u64::MAX` if that is unknown.
     pub fn free_bytes(&self) -> u64 {
         rustix::fs::statvfs(&self.layers).map_or(u64::MAX, |space| space.f_bavail.saturating_mul(space.f_frsize))
     }
@@ -127,7 +127,7 @@ impl ImageStore {
         })
     }
 
-    /// Creates a file for an archive that is being received. Dropping the result removes the file.
+    /// Creates a temporary file on the store's disk.
     pub fn temp_file(&self) -> Result<TempFile, ImageError> {
         let name = format!("incoming-{}", self.counter.fetch_add(1, Ordering::Relaxed));
         TempFile::create(self.images.join("tmp").join(name))
@@ -166,7 +166,8 @@ impl ImageStore {
         self.store_atomically(&archive, &archive.images()?, source)
     }
 
-    /// Stores images whose layers are in an archive or here, all or none. The caller has the lock for changes.
+    /// Stores all of the images or none. Their layers are in the archive or in the store. The caller holds the change
+    /// lock.
     fn store_atomically(
         &self,
         archive: &ImageArchive,
@@ -176,7 +177,7 @@ impl ImageStore {
         let mut new_layers = Vec::new();
         let stored = self.store_all(archive, images, source, &mut new_layers);
         if stored.is_err() {
-            // No image names these layers, and none can begin to while the caller has the lock.
+            // No image references these layers, and none can while the caller holds the lock.
             for layer in new_layers {
                 self.discard_layer(&layer);
             }
@@ -214,7 +215,7 @@ impl ImageStore {
         new_layers: &mut Vec<String>,
     ) -> Result<Vec<String>, ImageError> {
         let config: Config = serde_json::from_slice(&image.config)
-            .map_err(|error| ImageError::Invalid(format!("cannot read the configuration of the image: {error}")))?;
+            .map_err(|error| ImageError::Invalid(format!("failed to parse the image configuration: {error}")))?;
         let diff_ids: Vec<&str> = config
             .diff_ids()
             .iter()
@@ -224,7 +225,7 @@ impl ImageStore {
                 })
             })
             .collect::<Option<_>>()
-            .ok_or_else(|| ImageError::Invalid("the image names a layer by something else than SHA-256".to_owned()))?;
+            .ok_or_else(|| ImageError::Invalid("the image has a layer digest that is not SHA-256".to_owned()))?;
         if diff_ids.len() != image.layers.len() || diff_ids.len() > LAYERS_MAX {
             let named = diff_ids.len();
             let present = image.layers.len();
@@ -264,7 +265,7 @@ impl ImageStore {
         Ok(if names.is_empty() { vec![id] } else { names })
     }
 
-    /// Unpacks a layer if it or its recipe does not exist yet. Returns the size of its archive in bytes.
+    /// Unpacks a layer if it or its tar-split data does not exist yet. Returns the size of its archive in bytes.
     fn store_layer(
         &self,
         archive: &ImageArchive,
@@ -292,7 +293,7 @@ impl ImageStore {
             // The index may name this layer already.
             stored_bytes.map_or(Ok(()), |_| tar_split.file.sync_all()).map_err(failed)?;
             fs::rename(&tar_split.path, self.tar_split_path(diff_id)).map_err(failed)?;
-            // Containers may use a layer that lacked only its recipe.
+            // Containers may use a layer that lacked only its tar-split data.
             if stored_bytes.is_none() {
                 write_json(&size, &unpacked.bytes).map_err(failed)?;
                 remove_tree(&directory).map_err(failed)?;
@@ -302,7 +303,7 @@ impl ImageStore {
             Ok(unpacked.bytes)
         });
         discard(&partial);
-        // A layer works without its recipe.
+        // A layer works without its tar-split data.
         result.or_else(|error| stored_bytes.ok_or(error))
     }
 
@@ -311,7 +312,7 @@ impl ImageStore {
         self.index().find(image).is_some()
     }
 
-    /// Finds an image by reference, identifier or the beginning of an identifier.
+    /// Finds an image by reference, identifier or an identifier prefix.
     pub fn find(&self, image: &str) -> Result<Image, ImageError> {
         let (id, layers) = {
             let index = self.index();
@@ -364,8 +365,8 @@ impl ImageStore {
 }
 
 impl Record {
-    /// Notes which registry has delivered the image; `None` if it came from an archive. Who loads one may know that the
-    /// registry is gone.
+    /// Records the registry that the image was pulled from; `None` if it was loaded from an archive. A loaded image
+    /// stops counting as pulled, because its registry may be gone.
     fn set_source(&mut self, source: Option<&str>) {
         match source {
             Some(source) => {
@@ -389,8 +390,8 @@ impl Record {
 
 impl Index {
     fn find(&self, image: &str) -> Option<String> {
-        /// Minimum length of the beginning of an identifier. Docker accepts fewer digits, but those could also be the
-        /// name of an image.
+        /// Minimum length of an identifier prefix. Docker accepts fewer digits, but those could also be the name of an
+        /// image.
         const PREFIX_DIGITS_MIN: usize = 12;
         if let Some(reference) = Reference::parse(image) {
             let name = reference.tagged();

@@ -1,4 +1,4 @@
-//! Health checks: requirements for every driver.
+//! Conformance tests for health checks.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The removal of images. Each is the suite's own, because other tests may use the image of the suite.
+//! Conformance tests for removing images. They build their own, because other tests may share the suite's image.
 
 use anyhow::ensure;
 

@@ -1,4 +1,4 @@
-//! Mounts: what every driver refuses, and how real containers see them.
+//! Conformance tests for bind mounts, volumes and tmpfs.
 
 use std::collections::BTreeMap;
 use std::fs;

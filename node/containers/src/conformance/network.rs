@@ -1,4 +1,4 @@
-//! The networks of a node itself: its bridge, that of the host, and none.
+//! Conformance tests for the node-local networks: `bridge`, `host` and `none`.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,4 @@
-//! What programs meet in their container, whatever the service says: streams that they open by name, and files, links
-//! and rights as with Docker.
+//! Conformance tests for the environment of a container's process: standard streams, `/dev`, umask and program lookup.
 
 use anyhow::{Context, ensure};
 use shoal_control::task::health::HealthStatus::{Healthy, Starting};
@@ -9,7 +8,7 @@ use super::{LogQuery, LogStream, Suite, text, with_timeout};
 /// Writes to each stream by its names. Fails if one cannot be opened.
 const WRITE: &str = "echo 1 > /dev/stdout && echo 2 > /proc/self/fd/1 && echo 3 >> /dev/fd/1 && echo 4 > /dev/stderr";
 
-/// Questions that a shell in a container answers, each with one line, and the answers that Docker's containers give.
+/// Shell commands that print one line each, with their output in Docker's containers.
 const PROBES: [(&str, &str, &str); 7] = [
     ("open files", "busybox readlink /dev/fd", "/proc/self/fd"),
     ("new terminals", "busybox readlink /dev/ptmx", "pts/ptmx"),

@@ -1,4 +1,5 @@
-//! Secrets and configs as files: their permissions, that nothing can write to them, and that they are only in memory.
+//! Conformance tests for secrets and configs: their files have the right permissions, are read-only, and stay in
+//! memory.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,5 +1,5 @@
-//! The settings of a container that only show inside it: groups, names, kernel parameters, capabilities, limits, init
-//! process, terminal, log driver.
+//! Conformance tests for settings that only show inside a container: groups, names, kernel parameters, capabilities,
+//! limits, init process, terminal, log driver.
 
 use anyhow::{Context, ensure};
 use shoal_protocol::spec::LogDriver;

@@ -1,4 +1,4 @@
-//! The resource usage of a container.
+//! Conformance tests for the resource usage of a container.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Holds back the start of a container until its client is attached, so that this one gets every byte. The engine's log
+//! Delays the start of a container until its client is attached, so that the client gets every byte. The engine's log
 //! would not do: it is rotated, and replaces bytes that are not UTF-8.
 
 use std::collections::HashMap;
@@ -19,6 +19,6 @@ pub(super) async fn await_client(docker: &Docker, id: &str, container: &Containe
     // The client may have been faster, so past events count too.
     let mut events = Box::pin(docker.events(Some(EventsOptionsBuilder::new().since("1").filters(&filters).build())));
     if !matches!(tokio::time::timeout(AWAIT_CLIENT_MAX, events.next()).await, Ok(Some(Ok(_)))) {
-        tracing::info!(container = id, "starting a container without the client that it awaits");
+        tracing::info!(container = id, "no client attached in time; starting the container anyway");
     }
 }

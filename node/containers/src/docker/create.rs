@@ -158,14 +158,13 @@ fn ulimit(limit: &Ulimit) -> ResourcesUlimits {
 pub(super) fn check_mounts(plan: &ContainerPlan, version: (usize, usize)) -> Result<(), DriverError> {
     let options = plan.spec.mounts.iter().filter_map(|mount| mount.volume_options.as_ref());
     if version < SUBPATH_SINCE && options.into_iter().any(|options| !options.subpath.is_empty()) {
-        return Err(DriverError::Refused("a part of a volume as a mount needs Docker Engine 26 or later".to_owned()));
+        return Err(DriverError::Refused("mounting a volume subpath needs Docker Engine 26 or later".to_owned()));
     }
     Ok(())
 }
 
-/// Returns true if an engine asks nobody for names that it does not know itself, such as those of services, on behalf
-/// of containers that are only in internal networks. Source: moby, pull request 47538, which 47821 mended in version
-/// 26.1.3.
+/// Returns true if this engine version does not forward DNS queries of containers that are only in internal networks,
+/// so that they cannot resolve services. Source: moby, pull request 47538, fixed by 47821 in version 26.1.3.
 pub(super) fn breaks_internal_dns(engine: &str) -> bool {
     let mut numbers = engine.split(['.', '-']).map(|number| number.parse().unwrap_or(0u32));
     let mut next = || numbers.next().unwrap_or(0);

@@ -1,10 +1,9 @@
-//! The way of containers in the cluster's networks to their machine: through the node's router, as with the embedded
-//! driver. So the engine connects them with their networks alone, and the first interface is that of a network from the
-//! first moment on.
+//! Egress of containers in overlay networks, through the node's router as with the embedded driver. The engine connects
+//! them only to their overlay networks, so their first interface is always in one of those.
 //!
 //! A container keeps its address on the node's bridge as a label, so a restarted daemon finds it again. The exceptions
-//! stay on the engine's own bridge: containers with ports in host mode, which the engine opens and leads there, and
-//! those in a bridge that an earlier version has made.
+//! stay on the engine's own bridge: containers with ports in host mode, which the engine publishes there, and those in
+//! a bridge that an earlier version has made.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,8 +23,7 @@ use crate::driver::DriverError;
 use crate::embedded::network::Network;
 use crate::embedded::subnet::Addresses;
 
-/// Label with a container's addresses on the node's bridge and in the network that leads it there, as in
-/// `10.212.7.2=10.0.1.2`.
+/// Label with a container's addresses on the node's bridge and in its egress network, as in `10.212.7.2=10.0.1.2`.
 const LABEL_EGRESS: &str = "shoal.task.outside";
 
 /// The node's bridge, with the addresses that containers have there.
@@ -44,7 +42,7 @@ impl NodeBridge {
         self.allocations.lock()
     }
 
-    /// Gives back the address of a container that was removed.
+    /// Releases the address of a container that was removed.
     pub(super) fn release(&self, task: TaskId) {
         let mut allocations = self.allocations();
         if let Some(address) = allocations.tasks.remove(&task) {
@@ -83,8 +81,8 @@ impl DockerDriver {
         removed.map_err(|error| io_failed("failed to remove the containers' network", error))
     }
 
-    /// Returns the way of a new container to the machine; `None` if it has to be on the engine's bridge for that, or
-    /// must not reach it. `networks` are those of the engine for its attachments.
+    /// Allocates the egress of a new container; `None` if it uses the engine's bridge or must have no egress.
+    /// `networks` are the engine's networks for its attachments.
     pub(super) async fn allocate_egress(
         &self,
         plan: &ContainerPlan,
@@ -92,7 +90,7 @@ impl DockerDriver {
     ) -> Result<Option<WayOut>, DriverError> {
         let attachments = plan.attachments.iter().zip(networks);
         let is_legacy = attachments.clone().any(|(attachment, network)| !attachment.is_internal && !network.has_egress);
-        // As the engine chooses it.
+        // The engine routes through the network whose name sorts first.
         let routed = attachments.filter(|(_, network)| network.has_egress).min_by_key(|(_, network)| &network.name);
         let Some((attachment, _)) = routed.filter(|_| !is_legacy && plan.host_ports.is_empty()) else {
             return Ok(None);
@@ -110,7 +108,7 @@ impl DockerDriver {
         Ok(Some(bridge.network.way_out(address, attachment.address)))
     }
 
-    /// Returns the way of a container that the engine has.
+    /// Returns the egress of an existing container.
     pub(super) async fn container_egress(
         &self,
         container: &ContainerInspectResponse,
@@ -124,13 +122,13 @@ fn io_failed(what: &str, error: io::Error) -> DriverError {
     DriverError::Failed { what: what.to_owned(), source: error.into() }
 }
 
-/// Returns the label for a way.
+/// Returns the label that stores a container's egress addresses.
 pub(super) fn label(egress: &WayOut) -> (String, String) {
     (LABEL_EGRESS.to_owned(), format!("{}={}", egress.outside, egress.inside))
 }
 
-/// Returns the addresses of a container on the node's bridge and in the network that leads it there; `None` if it is
-/// not led there.
+/// Returns the addresses of a container on the node's bridge and in its egress network; `None` if it has no egress
+/// through the router.
 pub(super) fn addresses(container: &ContainerInspectResponse) -> Option<(Ipv4Addr, Ipv4Addr)> {
     parse_label(container.config.as_ref()?.labels.as_ref()?.get(LABEL_EGRESS)?)
 }

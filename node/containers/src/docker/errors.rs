@@ -1,4 +1,4 @@
-//! What the errors of an engine mean.
+//! Classifies the errors of Docker Engine.
 
 use bollard::errors::Error;
 

@@ -10,8 +10,8 @@ use super::{DockerDriver, status};
 use crate::driver::{DriverError, lookup};
 
 impl DockerDriver {
-    /// Fails if the program of a created container is in none of its places. `volumes` are not mounted yet, and what is
-    /// in them is unknown.
+    /// Fails if the program of a created container is at none of its candidate paths. `volumes` are not mounted yet,
+    /// and what is in them is unknown.
     pub(super) async fn check_program_exists(&self, task: TaskId, volumes: &[Mount]) -> Result<(), DriverError> {
         let id = self.container(task).await?;
         let inspected = self.inspect(task, &id).await?;
@@ -28,8 +28,8 @@ impl DockerDriver {
                 Err(error) if status(&error) == Some(404) => {}
                 Ok(_) => return Ok(()),
                 Err(error) => {
-                    // The start will tell.
-                    tracing::debug!(%task, place, %error, "the engine did not say whether a program is there");
+                    // Starting the container will report a missing program.
+                    tracing::debug!(%task, place, %error, "failed to check whether a program exists");
                     return Ok(());
                 }
             }

@@ -14,8 +14,8 @@ use shoal_protocol::spec::Healthcheck;
 use super::DockerDriver;
 use crate::driver::{DriverError, HealthReport};
 
-/// Time limit for waiting for an event before the status is read again. An engine on another machine may have another
-/// time of day, so that its most recent events would be missed.
+/// Interval at which the status is polled if no event arrives. Events can be missed if the engine's machine has another
+/// clock.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Seconds in the past from which events are requested, so that none is lost between reading the status and listening.
@@ -45,7 +45,7 @@ impl DockerDriver {
                 }
                 match tokio::time::timeout(POLL_INTERVAL, events.next()).await {
                     Ok(Some(Ok(_))) | Err(_) => {}
-                    Ok(Some(Err(error))) => return Err(self.task_error(task, "failed to listen for health", error)),
+                    Ok(Some(Err(error))) => return Err(self.task_error(task, "failed to watch health events", error)),
                     Ok(None) => break, // the engine ended the answer
                 }
             }

@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use super::{create, failed, message, status};
 use crate::driver::{Arrived, DriverError, ImageInfo, PULL_TIMEOUT, RemovedImage};
 
-/// Size in bytes of the pieces in which an archive is read, and upper bound on the pieces that wait for the engine.
+/// Size in bytes of the chunks in which an archive is read, and upper bound on the chunks that wait for the engine.
 const CHUNK_BYTES: usize = 64 * 1024;
 const CHUNKS_MAX: usize = 4;
 
@@ -30,7 +30,7 @@ pub(super) async fn exists(docker: &Docker, image: &str) -> Result<bool, DriverE
     match docker.inspect_image(image).await {
         Ok(_) => Ok(true),
         Err(error) if status(&error) == Some(404) => Ok(false),
-        Err(error) => Err(failed("failed to look for the image", error)),
+        Err(error) => Err(failed("failed to inspect the image", error)),
     }
 }
 
@@ -73,7 +73,7 @@ pub(super) async fn pull(
         Ok(Ok(())) => Ok(()),
         Ok(Err(Error::DockerStreamError { error })) => Err(missing(error)),
         Ok(Err(error)) => Err(missing(message(error))),
-        Err(_) => Err(missing(format!("the engine did not pull it within {} minutes", PULL_TIMEOUT.as_secs() / 60))),
+        Err(_) => Err(missing(format!("the engine's pull timed out after {} minutes", PULL_TIMEOUT.as_secs() / 60))),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Reads what the engine tells of a container that runs.
+//! Extracts the state of a running container from the engine's inspect response.
 
 use std::net::IpAddr;
 

@@ -1,9 +1,8 @@
 //! Keeps containers of tasks from reaching each other on the engine's own bridge, which all of them share whatever
 //! networks they are in.
 //!
-//! The kernel does this for ports of a bridge that are isolated. The machine still reaches them, and they it: published
-//! ports go on, and so does the way out. Containers that users run themselves are not isolated, so they and tasks reach
-//! each other as with the engine alone.
+//! It uses the kernel's bridge port isolation. Traffic to and from the machine still passes, so published ports and
+//! egress work. Standalone containers are not isolated, so they and tasks reach each other as usual.
 
 use std::fs::File;
 use std::io;

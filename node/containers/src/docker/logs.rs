@@ -1,4 +1,4 @@
-//! Reads the output of a container, which the engine stores.
+//! Reads a container's logs from the engine.
 
 use bollard::Docker;
 use bollard::container::LogOutput;

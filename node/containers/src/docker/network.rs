@@ -40,7 +40,7 @@ impl DockerDriver {
         Ok(networks)
     }
 
-    /// Connects a container that has not been started yet to the cluster's networks, and to the machine by its way.
+    /// Connects a container that has not been started yet to the cluster's networks, and sets up its egress.
     pub(super) async fn attach(
         &self,
         plan: &ContainerPlan,
@@ -69,7 +69,7 @@ impl DockerDriver {
             .overlay
             .lead_out(plan.task, egress)
             .await
-            .map_err(|error| DriverError::Refused(format!("failed to lead the container to this machine: {error}")))
+            .map_err(|error| DriverError::Refused(format!("failed to set up the container's egress: {error}")))
     }
 
     /// Separates a running container from others on the engine's bridge, and connects it with the router directly. It
@@ -90,12 +90,11 @@ impl DockerDriver {
             if is_attached { self.config.overlay.take_over(task, namespace).await } else { Ok(()) }
         };
         if let Err(error) = connected.await {
-            tracing::debug!(%task, %error, "a container stays on its bridges");
+            tracing::debug!(%task, %error, "failed to connect a container directly to the router; it stays on its bridges");
         }
     }
 
-    /// Opens a file by its path in the engine, which may have mounts of its own, such as that of a container's network
-    /// namespace.
+    /// Opens a path in the engine's mount namespace, such as that of a container's network namespace.
     pub(super) async fn open_in_engine(&self, path: &str, flags: OFlags) -> io::Result<File> {
         let host = self.config.host.as_deref().unwrap_or(HOST_DEFAULT);
         let socket = host.strip_prefix("unix://").ok_or(io::ErrorKind::Unsupported)?;
@@ -117,8 +116,8 @@ impl DockerDriver {
         Ok(network)
     }
 
-    /// Returns the engine's network for a place. An earlier version has made one without a way out, which stays as long
-    /// as containers are in it.
+    /// Selects the engine's network for an attachment. A network without egress that an earlier version created is kept
+    /// while it has containers.
     async fn select_network(&self, attachment: &Attachment) -> Result<EngineNetwork, DriverError> {
         let [routed, internal] = engine_names(attachment.network, &attachment.name, attachment.subnet);
         let internal = EngineNetwork { name: internal, has_egress: false };
@@ -235,7 +234,7 @@ impl DockerDriver {
         match self.docker.inspect_network(name, None).await {
             Ok(_) => Ok(true),
             Err(error) if status(&error) == Some(404) => Ok(false),
-            Err(error) => Err(failed("failed to look for a network", error)),
+            Err(error) => Err(failed("failed to inspect a network", error)),
         }
     }
 
@@ -249,7 +248,7 @@ impl DockerDriver {
     async fn remove_bridges(&self, bridges: impl IntoIterator<Item = Network>) {
         for name in bridges.into_iter().filter_map(|network| network.name) {
             if let Err(error) = self.docker.remove_network(&name).await {
-                tracing::info!(name, %error, "the bridge of a cluster's network stays in the engine");
+                tracing::info!(name, %error, "failed to remove the Docker bridge of an overlay network");
             }
         }
     }
@@ -287,7 +286,7 @@ fn overlaps(network: &Network, addresses: Subnet) -> bool {
     })
 }
 
-/// A network of the engine for the cluster's one.
+/// The engine's network that backs an overlay network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineNetwork {
     pub name: String,
@@ -298,12 +297,12 @@ pub struct EngineNetwork {
 /// A part of all names that [`engine_names`] returns.
 pub const IN_ENGINE_NAMES: &str = "shoal-";
 
-/// Comes before it in the names of networks that lead out. The engine takes the default route and the published ports
-/// of a container to that of its networks whose name is the first, and users' own containers keep them in their own.
+/// Prefix of the networks with egress. The engine gives a container's default route and published ports to its network
+/// whose name sorts first, so standalone containers keep them in their own networks.
 const SORT_LAST_PREFIX: &str = "zz-";
 
-/// Returns the engine's names for the bridge of a block of a network's addresses: of one that leads out, and of one
-/// that does not. The engine has one of them. Nodes that share an engine share the bridge.
+/// Returns the two possible names of the engine's network for a subnet: with egress, and without. Nodes that share an
+/// engine share the network.
 pub fn engine_names(network: ObjectId, name: &str, subnet: Subnet) -> [String; 2] {
     let internal = format!("{IN_ENGINE_NAMES}{name}-{}", &kernel::digest(&format!("{network} {subnet}"))[..8]);
     [format!("{SORT_LAST_PREFIX}{internal}"), internal]

@@ -1,4 +1,4 @@
-//! Containers that users run with the engine and connect to networks of the cluster.
+//! Standalone containers of Docker Engine that are attached to overlay networks.
 //!
 //! The engine stores everything about them: a container's endpoint has its address and, as an option, the node that
 //! assigned it. So a daemon finds all of them after a restart, and nothing is left over when a container is removed,
@@ -20,7 +20,7 @@ use super::{DockerDriver, INSPECT_CONCURRENCY, failed, status};
 use crate::driver::DriverError;
 use crate::driver::standalone::StandaloneContainers;
 
-/// Length of the beginning of an identifier by which other containers find a container. Source: Docker.
+/// Length of the identifier prefix by which other containers find a container. Source: Docker.
 const SHORT_ID_CHARS: usize = 12;
 
 /// Events of the engine that can change the list of containers or their names.
@@ -106,7 +106,7 @@ fn bridge(network: Network) -> Option<(String, (ObjectId, Option<Ipv4Addr>))> {
     Some((network.name?, (id, gateway)))
 }
 
-/// Returns the places of a container in networks of the cluster that this node has assigned.
+/// Returns the endpoints of a container in networks of the cluster that this node has assigned.
 fn endpoints<'a>(
     container: &'a ContainerInspectResponse,
     bridges: &'a Bridges,
@@ -139,8 +139,8 @@ fn standalone(container: &ContainerInspectResponse, bridges: &Bridges, node: Nod
     (!places.is_empty()).then(|| (task, Standalone { places, servers: upstream_servers(container, bridges) }))
 }
 
-/// Returns the servers for names that no network has: those that the user named, without the networks' own. `None`
-/// means the machine's.
+/// Returns the upstream DNS servers: those that the user set, without the networks' gateways. `None` means the
+/// machine's.
 fn upstream_servers(container: &ContainerInspectResponse, bridges: &Bridges) -> Option<Vec<String>> {
     let networks = container.network_settings.as_ref().and_then(|settings| settings.networks.as_ref());
     if networks.into_iter().flatten().all(|(name, _)| bridges.contains_key(name)) {

@@ -117,7 +117,7 @@ fn user(container: ContainerSummary) -> VolumeUser {
     }
 }
 
-/// Refuses a task that names other options for a volume than the engine has: it would keep its own without a word.
+/// Refuses a task whose volume options differ from those of the existing volume. The engine would silently ignore them.
 pub(super) async fn check_options(
     docker: &bollard::Docker,
     plan: &shoal_control::task::ContainerPlan,
@@ -128,7 +128,7 @@ pub(super) async fn check_options(
         let present = match docker.inspect_volume(&mount.source).await {
             Ok(volume) => volume.options,
             Err(error) if super::status(&error) == Some(404) => continue,
-            Err(error) => return Err(super::failed("failed to look at a volume", error)),
+            Err(error) => return Err(super::failed("failed to inspect a volume", error)),
         };
         if present.len() != wanted.len() || wanted.iter().any(|(name, value)| present.get(name) != Some(value)) {
             let name = &mount.source;

@@ -1,4 +1,4 @@
-//! The output of a fake container.
+//! The logs of a fake container.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::driver::{DriverError, Exit, LogLine, LogQuery, LogStream};
 /// Upper bound on the lines that a container keeps; older ones are dropped.
 const LINES_MAX: usize = 1_000;
 
-/// Interval between two looks for new lines in output that is followed.
+/// Interval at which followed logs are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The last lines of a container, and the number of lines dropped before them.
@@ -54,7 +54,7 @@ pub(super) fn stream(
         let exit = exit.clone();
         async move {
             loop {
-                // Asked before reading, so that everything written before the end is read after it.
+                // Checked before reading, so that no line written before the exit is missed.
                 let is_last = exit.borrow().is_some();
                 let line = {
                     let output = output.lock();

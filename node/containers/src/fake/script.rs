@@ -1,5 +1,5 @@
-//! The few words of shell that fake containers understand: `echo`, `env`, `sleep`, `trap` and `exit`, enough for the
-//! suite that every driver passes. Other commands fail as if they were missing.
+//! The shell subset that fake containers interpret: `echo`, `env`, `sleep`, `trap` and `exit`, enough for the suite
+//! that every driver passes. Other commands fail as if they were missing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

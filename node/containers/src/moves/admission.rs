@@ -82,8 +82,9 @@ impl State {
 }
 
 impl Moves {
-    /// Waits until all `volumes` of a task can be used here, for `ADMIT_TIMEOUT` at most. Fails with [`Withheld::NotYet`] if
-    /// the task has to try again, and with [`Withheld::Refused`] if one of them failed to arrive.
+    /// Waits until all `volumes` of a task can be used here, for `ADMIT_TIMEOUT` at most. Fails with
+    /// [`Withheld::NotYet`] if the task has to try again, and with [`Withheld::Refused`] if one of them failed to
+    /// arrive.
     pub async fn admit(self: &Arc<Self>, volumes: BTreeSet<String>) -> Result<Admission, Withheld> {
         let deadline = tokio::time::Instant::now() + ADMIT_TIMEOUT;
         let mut changes = self.changed.subscribe();

@@ -1,5 +1,4 @@
-//! Archives of volumes: copies a volume within its node for a backup, writes volumes as tar archives, and creates
-//! volumes from them.
+//! Backup and restore of volumes: takes a consistent local copy, exports it as a tar archive, and imports archives.
 //!
 //! A copy is a volume itself. Its record in [`Stage::Receiving`] hides it, and has it removed after a failure or a
 //! restart. So nothing but the last copy waits for the volume's tasks to end, however slowly the archive is read.
@@ -21,7 +20,7 @@ use super::destination::sync;
 use super::{Files, MoveError, Moves, NO_PEER, Record, Stage, Ticket, progress};
 use crate::driver::volumes::{VolumeSettings, Volumes, tree_bytes};
 
-/// Beginning of the names of copies. The ticket of the offer follows.
+/// Name prefix of copies. The ticket of the offer follows.
 const COPY_PREFIX: &str = "backup-";
 
 /// Time within which a client has to begin to read a finished copy. Then the copy is removed.
@@ -41,8 +40,9 @@ impl Moves {
         let others: Vec<String> = others.map(|user| user.name).collect();
         if !others.is_empty() {
             let others = others.join(", ");
-            let text =
-                format!("volume {name} is in use by {others}, which is no task of the cluster: stop it, or use --live");
+            let text = format!(
+                "volume {name} is in use by {others}, which is not a task of the cluster: stop it, or use --live"
+            );
             return Err(MoveError::Failed(text));
         }
         let ticket = self.offer(name, self.me).await?;

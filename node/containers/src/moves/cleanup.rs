@@ -1,5 +1,4 @@
-//! Removes the files that moved volumes left behind on this node, and lets tasks begin again with volumes of the same
-//! names.
+//! Cleans up the files that moved volumes left on this node, and frees their names for reuse.
 //!
 //! Ended containers still refer to most of these volumes, so they remain for a while without files. What is in their
 //! directories later was written since, and is never removed.
@@ -83,7 +82,7 @@ impl Moves {
     }
 
     /// Empties a volume and removes it. Returns false if it is empty but remains, because ended containers still refer
-    /// to it. Files are removed only once: those in a volume that was emptied before are not of the move.
+    /// to it. Files are removed only once: those in a volume that was emptied before are new data.
     async fn clear(&self, name: &str, is_emptied: bool) -> Result<bool, MoveError> {
         let found = self.volumes.volumes(false).await?.into_iter().find(|volume| volume.name == name);
         let Some(volume) = found else { return Ok(true) };

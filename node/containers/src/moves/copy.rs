@@ -14,15 +14,15 @@ use tokio::sync::watch;
 
 use super::{Files, MoveError, Moves, Ticket};
 
-/// The volume is copied repeatedly while its containers run, until one copy took less than `CONVERGED_COPY_TIME` or there were
-/// `PRECOPY_ROUNDS_MAX`. More copies would not shorten the last one, for which the containers have to stop.
+/// The volume is copied repeatedly while its containers run, until one copy took less than `CONVERGED_COPY_TIME` or
+/// there were `PRECOPY_ROUNDS_MAX`. More copies would not shorten the last one, for which the containers have to stop.
 const CONVERGED_COPY_TIME: Duration = Duration::from_secs(1);
 const PRECOPY_ROUNDS_MAX: usize = 5;
 
 /// Upper bound on the time in which the volume's containers have to end.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// Pause between requests for the last copy while containers end.
+/// Interval between requests for the last copy while containers end.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A copy in progress. It fails once nobody receives its progress any more.
@@ -55,8 +55,8 @@ impl Copier {
         Ok(base_copy)
     }
 
-    /// Waits until the volume's containers have ended, and copies what changed since the copy numbered `base_copy`. Returns
-    /// the number of this copy. With `durably`, the changes are on the disk then.
+    /// Waits until the volume's containers have ended, and copies what changed since the copy numbered `base_copy`.
+    /// Returns the number of this copy. With `durably`, the changes are on the disk then.
     pub(super) async fn final_copy(&self, base_copy: u64, durably: bool) -> Result<u64, MoveError> {
         self.report("waiting");
         let deadline = Instant::now() + QUIESCE_TIMEOUT;
@@ -82,7 +82,7 @@ impl Copier {
         let progress = self.progress.clone();
         let files = files.map(move |chunk| {
             if progress.is_closed() {
-                return Err(io::Error::other("the receiver of the copy has gone"));
+                return Err(io::Error::other("the client of the copy has disconnected"));
             }
             chunk.inspect(|chunk| progress.send_modify(|progress| progress.bytes += chunk.len() as u64))
         });

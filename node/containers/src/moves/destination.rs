@@ -26,10 +26,10 @@ const DEMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// other node goes on to treat this one as leaving.
 const RECOPY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Pause before the other node is asked again if it does not answer.
+/// Interval between retries while the other node does not answer.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How far a volume is on its way to this node.
+/// The progress of a move to this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
     /// It is being copied while its containers run.
@@ -91,7 +91,7 @@ impl Moves {
             previous
         };
         if let Err(error) = self.store_record(&ticket, record.clone()) {
-            self.delete_record(&ticket)?; // or every later move would find this one in its way
+            self.delete_record(&ticket)?; // otherwise it would block every later move
             return Err(MoveError::Failed(format!("{}: {error}", self.directory.display())));
         }
         if let Some((previous, _)) = previous {
@@ -100,7 +100,7 @@ impl Moves {
         let path = match self.volumes.create_volume(name, &VolumeSettings::default()).await {
             Ok(created) => created.path,
             Err(error) => {
-                self.discard(&ticket); // or it would be in the way, too
+                self.discard(&ticket); // otherwise it would block every later move
                 return Err(error.into());
             }
         };
@@ -141,8 +141,8 @@ impl Moves {
     }
 
     /// Tells the node that gave a volume away that this one has it, so that the files there can be removed. Retries
-    /// until that node has answered or was removed from the cluster. The record in [`Stage::Owned`] has a restarted
-    /// daemon continue.
+    /// until that node has answered or was removed from the cluster. The record in [`Stage::Owned`] makes a restarted
+    /// daemon resume this.
     pub(super) fn confirm(self: &Arc<Self>, ticket: Ticket, other: NodeId) {
         let moves = self.clone();
         tokio::spawn(async move {
@@ -173,9 +173,9 @@ impl Moves {
         });
     }
 
-    /// Returns a volume that the other node may have handed over already. The copy here is kept until that node has
-    /// answered, or was removed from the cluster: then the volume is this node's. The record in [`Stage::Complete`] has a
-    /// restarted daemon continue.
+    /// Rolls back a move whose source may have handed the volume over already. The copy here is kept until that node
+    /// has answered, or was removed from the cluster: then the volume is this node's. The record in [`Stage::Complete`]
+    /// makes a restarted daemon resume this.
     fn roll_back(self: &Arc<Self>, ticket: Ticket, other: NodeId) {
         let moves = self.clone();
         tokio::spawn(async move {
@@ -184,7 +184,9 @@ impl Moves {
                     match moves.sources.decline(other, &ticket).await {
                         Ok(()) if moves.discard(&ticket) => return,
                         Ok(()) => {}
-                        Err(error) => tracing::debug!(%other, %error, "failed to return a volume; will be retried"),
+                        Err(error) => {
+                            tracing::debug!(%other, %error, "failed to roll back the move of a volume; will be retried")
+                        }
                     }
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
@@ -222,12 +224,13 @@ impl ReceiveJob {
         self.copier.report("copied");
         self.advance(Step::Copied);
         while tokio::time::timeout(DEMAND_TIMEOUT, self.wanted.notified()).await.is_err() {
-            // Besides the record of the move, the manager listens that still waits for other volumes of the same tasks.
+            // One receiver is in `IncomingMove`. A second one is a manager that still waits for other volumes of the
+            // same tasks.
             if progress.receiver_count() < 2 {
                 return Err(MoveError::Failed("no task needed the volume on this node in time".to_owned()));
             }
         }
-        // Who needs one of the volumes needs all, even if the manager that directs the move has died.
+        // A task that needs one of the volumes needs all, even if the manager that directs the move has died.
         {
             let state = moves.lock();
             let others = self.record.with.iter().filter_map(|other| state.incoming.get(other));
@@ -249,8 +252,7 @@ impl ReceiveJob {
     async fn commit_handover(&self) -> Result<(), MoveError> {
         let Copier { moves, ticket, .. } = &self.copier;
         self.barrier(Step::Complete).await?;
-        // `part_from` deletes the record if the other node is removed from the cluster: the copy here is the volume
-        // then.
+        // The record is deleted if the other node is removed from the cluster: the copy here is the volume then.
         let is_source_removed = || !moves.lock().records.contains_key(ticket);
         while !is_source_removed() {
             match moves.sources.give(self.record.other, ticket).await {
@@ -296,7 +298,7 @@ impl ReceiveJob {
                     match (state.incoming.get(other), state.records.get(other).map(|record| record.stage)) {
                         (Some(incoming), _) => is_reached &= incoming.step >= step,
                         (None, Some(Stage::Owned)) => {}
-                        // Once this volume is taken, so are the others, or they were before.
+                        // Once this node owns the volume, it owns the others too; their records may be deleted already.
                         (None, _) if step == Step::Owned => {}
                         // The manager may not have told this node of it yet.
                         (None, None) if step == Step::Copied && started.elapsed() < DEMAND_TIMEOUT => {

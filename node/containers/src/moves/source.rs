@@ -10,8 +10,7 @@ use shoal_protocol::NodeId;
 use super::{Files, MoveError, Moves, Record, Stage, Ticket};
 use crate::driver::volumes::{VolumeInfo, Volumes};
 
-/// Upper bound on the volumes that a node offers at a time. A new offer beyond it takes the place of one that nobody
-/// asks for any more.
+/// Upper bound on the volumes that a node offers at a time. A new offer beyond it replaces an idle one.
 const OFFERS_MAX: usize = 16;
 
 /// Time for which a volume counts as leaving after the last request of the other node, which may have crashed.
@@ -116,9 +115,9 @@ impl Moves {
         if users.is_empty() { Ok(()) } else { Err(MoveError::InUse(users.join(", "))) }
     }
 
-    /// Returns the number of a new copy and the files that changed since the copy numbered `base_copy`; all files if that
-    /// was not the last copy. With `is_final`, which asks for the final copy, marks the volume as leaving and fails while a
-    /// container uses it.
+    /// Returns the number of a new copy and the files that changed since the copy numbered `base_copy`; all files if
+    /// that was not the last copy. With `is_final`, which asks for the final copy, marks the volume as leaving and
+    /// fails while a container uses it.
     pub async fn files(
         self: &Arc<Self>,
         ticket: &str,
@@ -167,8 +166,8 @@ impl Moves {
         self.lock().offers.get_mut(ticket).map(update).ok_or(MoveError::Unknown)
     }
 
-    /// Hands an offered volume over to the node `requester`, which owns it from then on. Fails if a container uses the volume
-    /// or was created with it since the final copy. Idempotent.
+    /// Hands an offered volume over to the node `requester`, which owns it from then on. Fails if a container uses the
+    /// volume or was created with it since the final copy. Idempotent.
     pub async fn give(&self, ticket: &str, requester: NodeId) -> Result<(), MoveError> {
         let is_given =
             |record: &&Record| record.other == requester && matches!(record.stage, Stage::HandedOver | Stage::Obsolete);

@@ -176,7 +176,7 @@ fn single_ticket(ticket: &str) -> (Ticket, BTreeSet<Ticket>) {
     (ticket.to_owned(), BTreeSet::new())
 }
 
-/// The way from a node to the other one.
+/// The connection from one node to the other.
 struct Link(Arc<Pair>, NodeId);
 
 #[async_trait]
@@ -505,8 +505,8 @@ async fn volumes_of_the_same_tasks_arrive_together_or_not_at_all() {
     assert!(stayed > 0 && moved > 0, "{stayed} stayed and {moved} moved: the crashes came at one side of the handover");
 }
 
-/// Tasks begin again and again while their volumes go to and fro between two nodes that crash, and the cleaners of what
-/// they leave behind come at any time.
+/// Tasks restart repeatedly while their volumes move back and forth between two crashing nodes, and cleanup runs at any
+/// time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_task_finds_all_that_the_one_before_it_wrote() {
     for seed in 0..8 {
@@ -657,7 +657,7 @@ async fn a_backup_refuses_a_volume_that_a_standalone_container_uses() {
     write(&pair, "one");
     use_volume(&pair, None);
     let refused = pair.on(A).unwrap().copy("db").await.map(drop).unwrap_err().to_string();
-    assert!(refused.contains("in use by db.1, which is no task of the cluster"), "{refused}");
+    assert!(refused.contains("in use by db.1, which is not a task of the cluster"), "{refused}");
 }
 
 #[tokio::test]

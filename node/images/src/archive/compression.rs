@@ -1,4 +1,4 @@
-//! Decompresses archives of images and their layers: whatever form Docker takes, told by its first bytes.
+//! Detects and decodes the compression formats that Docker accepts: gzip, bzip2, xz and zstd.
 
 use std::io::{self, BufReader, Read};
 
@@ -14,7 +14,7 @@ const XZ_KIB_MAX: u32 = (1 << (WINDOW_LOG_MAX - 10)) + 1024;
 /// Size of the buffer for compressed bytes.
 const BUFFER_BYTES: usize = 256 * 1024;
 
-/// A form of compression.
+/// A compression format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     Plain,
@@ -25,7 +25,7 @@ pub enum Format {
 }
 
 impl Format {
-    /// Number of bytes by which a form is told.
+    /// Number of leading bytes that identify a format.
     const MAGIC_BYTES: u64 = 10;
 
     fn detect(magic: &[u8]) -> Self {
@@ -35,14 +35,14 @@ impl Format {
             [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, 0x59, 0x26, 0x53, 0x59, ..]
             | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72, 0x45, 0x38, 0x50, 0x90, ..] => Self::Bzip2,
             [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Self::Xz,
-            // A frame of data, or one to be skipped before it.
+            // A data frame or a skippable frame.
             [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Self::Zstd,
             _ => Self::Plain,
         }
     }
 }
 
-/// Returns a form of compression, and what it holds.
+/// Returns the detected format and a reader of the decompressed content.
 pub fn decompress<'a>(mut from: impl Read + 'a) -> io::Result<(Format, Box<dyn Read + 'a>)> {
     let mut magic = Vec::new();
     from.by_ref().take(Format::MAGIC_BYTES).read_to_end(&mut magic)?;

@@ -1,5 +1,5 @@
-//! Writes the files of a volume as a tar archive: all files, for users, or the changes since an earlier archive, for
-//! [`super::unpack`]. Files of containers are written in the same way.
+//! Packs directories into tar archives: a full archive for users, an image layer, or the changes since an earlier
+//! archive, which [`crate::archive::unpack`] applies.
 //!
 //! Containers may write at the same time. Every path is opened strictly below the volume and through no symbolic link,
 //! so no other file of the node is ever read. A file that changes while it is read has a later change time, and is sent
@@ -31,13 +31,13 @@ mod writer;
 pub const LISTING: u8 = b'D';
 
 /// Type of an entry that changes a file. Its content is the file's length in 8 bytes, a byte that is 1 if the file is
-/// new, and pieces as [`read_patch_block`] reads them. Numbers are little-endian.
+/// new, and blocks as [`read_patch_block`] reads them. Numbers are little-endian.
 pub const PATCH: u8 = b'P';
 
 /// Size in bytes of the blocks by which files are compared.
 const BLOCK_BYTES: usize = 128 * 1024;
 
-/// Upper bound on one [`PATCH`] in bytes, not counting its last piece.
+/// Upper bound on one [`PATCH`] in bytes, not counting its last block.
 const PATCH_BYTES: usize = 4 << 20;
 
 /// Upper bound on the bytes of a file that are read before something is sent. A receiver gives up if nothing arrives
@@ -51,12 +51,12 @@ const CTIME_GRANULARITY: Duration = Duration::from_millis(50);
 /// A file in which a container differs from its image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// From the root on, without a `/` at its beginning.
+    /// Relative to the root, without a leading `/`.
     pub path: Vec<u8>,
     pub kind: ChangeKind,
 }
 
-/// What has happened to a file, with Docker's number for it.
+/// The kind of a change, numbered as in Docker's API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeKind {
     Modified = 0,
@@ -64,7 +64,7 @@ pub enum ChangeKind {
     Deleted = 2,
 }
 
-/// The files of a volume that a receiver has after the archives that were sent to it.
+/// The state of a volume's files at the receiver, from which the next changes are computed.
 #[derive(Default)]
 pub struct Snapshot(HashMap<Vec<u8>, FileVersion>);
 
@@ -72,7 +72,7 @@ pub struct Snapshot(HashMap<Vec<u8>, FileVersion>);
 #[derive(Clone)]
 struct FileVersion {
     inode: u64,
-    /// Change time in seconds and nanoseconds; `None` if it was too recent to tell later changes by it.
+    /// Change time in seconds and nanoseconds; `None` if it was too recent to reveal later changes.
     changed: Option<(i64, u64)>,
     /// Hashes of its blocks.
     blocks: std::sync::Arc<[u64]>,
@@ -95,8 +95,7 @@ pub fn pack_entry(directory: OwnedFd, name: &[u8], out: impl Write) -> io::Resul
     packer.out.finish()
 }
 
-/// Writes the changes since the archives after which a receiver has `snapshot`. Returns what the receiver has after this
-/// one.
+/// Writes the changes since `snapshot`, and returns the new snapshot.
 pub fn pack_changes(volume: &Path, snapshot: &Snapshot, out: impl Write) -> io::Result<Snapshot> {
     Packer::new(open(volume)?, Some(snapshot), TarWriter::new(out, Vec::new())).run()
 }
@@ -124,7 +123,7 @@ fn open(volume: &Path) -> io::Result<OwnedFd> {
     Ok(openat(CWD, volume, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
 }
 
-/// Reads a piece of a [`PATCH`]: its offset in the file and its bytes. Returns `None` at the end.
+/// Reads a block of a [`PATCH`]: its offset in the file and its bytes. Returns `None` at the end.
 pub fn read_patch_block(from: &mut impl Read) -> io::Result<Option<(u64, Vec<u8>)>> {
     let mut head = [0; 12];
     if from.read(&mut head[..1])? == 0 {
@@ -135,7 +134,7 @@ pub fn read_patch_block(from: &mut impl Read) -> io::Result<Option<(u64, Vec<u8>
     let offset = offset.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte));
     let length = length.iter().rev().fold(0, |number, byte| number << 8 | usize::from(*byte));
     if length > BLOCK_BYTES {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "a piece of a file is too long"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "a block of a file patch is too long"));
     }
     let mut bytes = vec![0; length];
     from.read_exact(&mut bytes)?;
@@ -173,7 +172,7 @@ impl<'a, W: Write> Packer<'a, W> {
     fn directory(&mut self, path: &[u8], remaining: &mut Vec<Vec<u8>>) -> io::Result<()> {
         let directory = open_beneath(&self.root, path)?;
         let mut names = Vec::new();
-        // Those of the kernel are no files, and reading some has effects.
+        // Entries of procfs and sysfs are not real files, and reading some has side effects.
         let is_pseudo_fs = matches!(fstatfs(&directory)?.f_type, PROC_SUPER_MAGIC | libc::SYSFS_MAGIC);
         for entry in Dir::read_from(&directory)?.take_while(|_| !is_pseudo_fs) {
             let name = entry?.file_name().to_bytes().to_vec();
@@ -209,7 +208,7 @@ impl<'a, W: Write> Packer<'a, W> {
         }
         let mut directories = Vec::new();
         self.entry(&directory, name, path.clone(), &mut directories)?;
-        // What has changed in a directory has entries of its own.
+        // Changes inside a directory have their own entries.
         for path in directories {
             let directory = open_beneath(&self.root, &path)?;
             let status = fstat(&directory)?;
@@ -329,8 +328,7 @@ impl<'a, W: Write> Packer<'a, W> {
         self.out.file(header(status, EntryType::new(PATCH), patch.len() as u64), path, patch)
     }
 
-    /// Writes what a header has no room for: fractions of a second, and extended attributes, which include access
-    /// control lists.
+    /// Writes PAX records: fractions of a second, and extended attributes, which include access control lists.
     fn attributes(&mut self, status: &Stat, file: Option<&impl AsFd>) -> io::Result<()> {
         let time = format!("{}.{:09}", status.st_mtime, status.st_mtime_nsec);
         let mut extensions = vec![("mtime".to_owned(), time.into_bytes())];
@@ -396,7 +394,7 @@ pub fn is_gone(error: &io::Error) -> bool {
     error.raw_os_error().is_some_and(|code| gone.iter().any(|gone| gone.raw_os_error() == code))
 }
 
-/// A file of the size that was announced. If the file shrinks meanwhile, zeros fill the rest.
+/// Reads exactly `size` bytes of a file. If the file shrinks meanwhile, zeros fill the rest.
 struct FixedSizeReader {
     file: File,
     offset: u64,

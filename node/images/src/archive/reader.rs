@@ -1,6 +1,6 @@
 //! Reads tar archives from untrusted sources with bounded memory.
 //!
-//! What Docker's reader understands, this one does, with the same result. Fields of headers are decoded by the `tar`
+//! It accepts the same archives as Docker's reader, with the same result. Fields of headers are decoded by the `tar`
 //! crate. Its own reader is not used: it ends a PAX record at the first line end, which binary attributes contain, and
 //! knows one of the four forms of sparse files. Sources: POSIX, `pax`; GNU tar, "Basic Tar Format" and "Storing Sparse
 //! Files"; Go, `archive/tar`.
@@ -50,7 +50,7 @@ pub struct Entry<'a, R> {
     remaining: u64,
     /// Bytes after the content, up to the next block.
     padding: u64,
-    /// Where the content belongs, if the file is sparse.
+    /// The map of data and holes, if the file is sparse.
     map: Option<SparseMap>,
 }
 
@@ -83,7 +83,7 @@ impl<R> Entry<'_, R> {
         self.map.as_ref().map_or(self.remaining, SparseMap::remaining)
     }
 
-    /// Returns where in the archive the content goes on; `None` for a sparse file, whose content is not in one piece.
+    /// Returns the offset of the unread content in the archive; `None` for a sparse file, which is not contiguous.
     pub fn position(&self) -> Option<u64> {
         self.map.is_none().then_some(self.source.position)
     }
@@ -103,7 +103,7 @@ impl<R: Read> Read for Entry<'_, R> {
         let (Part::Data(length) | Part::Hole(length)) = part;
         let budget = buffer.len().min(usize::try_from(length).unwrap_or(usize::MAX));
         let buffer = &mut buffer[..budget];
-        // A decoder of zstd fails if it is asked for nothing again and again.
+        // The zstd decoder fails after repeated empty reads.
         if budget == 0 {
             return Ok(0);
         }
@@ -141,7 +141,7 @@ fn next_entry<R: Read + Seek>(source: &mut Source<R>) -> io::Result<Option<Entry
             EntryType::GNULongName => long_path = Some(until_nul(source.extension(&header)?)),
             EntryType::GNULongLink => long_link = Some(until_nul(source.extension(&header)?)),
             EntryType::XHeader => records = Some(PaxRecords::parse(source.extension(&header)?)?),
-            // Docker ignores records for all entries.
+            // Docker ignores global records.
             EntryType::XGlobalHeader => source.skip(padded_size(header.entry_size()?)?)?,
             _ => {
                 let records = records.unwrap_or_default();
@@ -164,7 +164,7 @@ impl<'a, R: Read> Entry<'a, R> {
         link: Vec<u8>,
         records: PaxRecords,
     ) -> io::Result<Self> {
-        // Before there was a type for directories, they were told by their names.
+        // Old archives mark a directory only by a trailing slash.
         let is_old_directory = header.as_old().linkflag == [0] && path.ends_with(b"/");
         let kind = if is_old_directory { EntryType::Directory } else { header.entry_type() };
         let mut remaining = match kind {
@@ -186,7 +186,7 @@ impl<'a, R: Read> Entry<'a, R> {
     }
 }
 
-/// An archive, and how much of it may still be read as headers of one entry.
+/// An archive being read, with the header budget of its current entry.
 struct Source<R> {
     inner: R,
     /// Number of bytes before the next one that is read.
@@ -246,12 +246,12 @@ impl<R: Read> Read for Source<R> {
     }
 }
 
-/// Returns the size of the blocks that an archive uses for some bytes.
+/// Rounds a size up to whole blocks.
 fn padded_size(bytes: u64) -> io::Result<u64> {
     bytes.checked_next_multiple_of(BLOCK_BYTES).ok_or_else(|| invalid("the archive has an entry that is too large"))
 }
 
-/// Old programs sum the bytes up as signed numbers.
+/// Verifies a header's checksum. Old programs sum the bytes as signed numbers.
 fn verify_checksum(header: &Header) -> io::Result<()> {
     let bytes = header.as_bytes().iter().enumerate();
     let counted = bytes.map(|(index, byte)| if (148..156).contains(&index) { b' ' } else { *byte });
@@ -262,7 +262,7 @@ fn verify_checksum(header: &Header) -> io::Result<()> {
     if want == unsigned || want == signed { Ok(()) } else { Err(invalid("archive header checksum mismatch")) }
 }
 
-/// Returns what precedes the zero byte that ends a text.
+/// Truncates a text at its first zero byte.
 fn until_nul(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes.truncate(bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len()));
     bytes

@@ -1,4 +1,4 @@
-//! Archives on their way, between streams and the blocking code that writes and reads them.
+//! Bridges between async byte streams and the blocking code that reads and writes archives.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -9,14 +9,14 @@ use futures::stream::{self, BoxStream};
 use tokio::sync::mpsc;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
-/// Size of the pieces in bytes, and the number of them that wait for a slow receiver.
+/// Size of a chunk in bytes, and the number of chunks that are buffered for a slow receiver.
 const CHUNK_BYTES: usize = 256 * 1024;
 const CHUNKS_MAX: usize = 8;
 
-/// Time without a piece after which a sender counts as gone.
+/// Timeout for the next chunk from a sender.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Files as a tar archive.
+/// A tar archive as a stream of chunks.
 pub type Files = BoxStream<'static, io::Result<Bytes>>;
 
 /// Runs `write` on a blocking thread and returns its output as a stream. `write` gets an error once the stream was
@@ -42,7 +42,7 @@ pub fn blocking_reader(files: Files) -> impl Read + Send + use<> {
             Err(_) => Some((Err(io::ErrorKind::TimedOut.into()), files)),
         }
     };
-    // Readers of archives ask again after the end.
+    // Fused, because archive readers read again after the end.
     SyncIoBridge::new_with_handle(StreamReader::new(stream::unfold(files, next).fuse().boxed()), runtime)
 }
 

@@ -1,10 +1,9 @@
-//! The recipe of a layer: its archive without the content of its files. From the recipe and the unpacked files the
-//! same archive comes out again, with the same digest, so a node need not keep both. Docker does the same with
-//! `tar-split`.
+//! Records a layer's tar-split data, its archive without file contents, and rebuilds the archive from it. The result
+//! has the same digest, so a node keeps only the unpacked files. Docker uses the same method with another format.
 //!
-//! A recipe is a stream of gzip with steps. Each has a kind of one byte, a size of eight bytes, and a text that begins
-//! with its length in four bytes; numbers are little-endian. [`BYTES`] stands for its text, [`FILE`] for so many bytes
-//! of the file whose path is the text.
+//! The data is a gzip stream of segments. Each has a kind (1 byte), a size (8 bytes), a text length (4 bytes) and the
+//! text; numbers are little-endian. A [`BYTES`] segment stands for its text, and a [`FILE`] segment for `size` bytes of
+//! the file whose path is the text.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -20,10 +19,10 @@ use sha2::{Digest, Sha256};
 const BYTES: u8 = 0;
 const FILE: u8 = 1;
 
-/// Writes a recipe while its archive is read.
+/// Records the tar-split data of an archive while it is read.
 pub struct Recorder<W: Write> {
     out: BufWriter<GzEncoder<W>>,
-    /// Number of the archive's next bytes that a file has.
+    /// Remaining bytes of the current file, which are not recorded.
     file_bytes_left: u64,
 }
 
@@ -32,13 +31,13 @@ impl<W: Write> Recorder<W> {
         Self { out: BufWriter::new(GzEncoder::new(out, Compression::fast())), file_bytes_left: 0 }
     }
 
-    /// Notes that the next bytes of the archive are the content of a file.
+    /// Records that the next bytes of the archive are the content of a file.
     pub fn file(&mut self, path: &[u8], bytes: u64) -> io::Result<()> {
         self.file_bytes_left = bytes;
         self.write_segment(FILE, bytes, path)
     }
 
-    /// Notes the next bytes of the archive.
+    /// Records the next bytes of the archive.
     pub fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         let skipped = bytes.len().min(usize::try_from(self.file_bytes_left).unwrap_or(usize::MAX));
         self.file_bytes_left -= skipped as u64;
@@ -57,7 +56,7 @@ impl<W: Write> Recorder<W> {
     }
 }
 
-/// Passes bytes on, and hashes and counts them.
+/// A writer that hashes and counts the bytes that it forwards.
 pub struct HashingWriter<W> {
     inner: W,
     hash: Sha256,
@@ -112,7 +111,7 @@ pub fn assemble(tar_split: impl Read, tree: &Path, diff_id: &str, out: impl Writ
     if out.finish().0 == diff_id { Ok(()) } else { Err(mismatch(diff_id)) }
 }
 
-/// Opens a regular file of a layer. Its links lead nowhere else, and none of its devices is opened.
+/// Opens a regular file of a layer, without following links out of the layer or opening a device.
 fn open(tree: &File, path: &[u8]) -> io::Result<File> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let handle = openat2(tree, path, flags, Mode::empty(), ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS)?;
@@ -124,6 +123,6 @@ fn open(tree: &File, path: &[u8]) -> io::Result<File> {
 
 fn mismatch(diff_id: &str) -> io::Error {
     let text =
-        format!("the files of the layer {diff_id} do not give its archive again: copy the image from its source");
+        format!("failed to rebuild layer {diff_id}: its files do not match its digest; copy the image from its source");
     io::Error::new(io::ErrorKind::InvalidData, text)
 }

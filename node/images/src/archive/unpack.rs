@@ -73,7 +73,7 @@ pub struct Destination {
     pub below: Vec<u8>,
     /// The owner of all entries; `None` leaves that to the archive.
     pub owner: Option<(Uid, Gid)>,
-    /// True to refuse a directory in the place of something else, and the other way round.
+    /// True to refuse replacing a directory with a non-directory, or the reverse.
     pub keeps_kinds: bool,
 }
 
@@ -87,7 +87,7 @@ impl ArchiveKind {
     }
 
     /// Returns true if an archive of this kind may set an extended attribute. Those of images must not control
-    /// overlayfs, nor what this machine's security modules think of a file.
+    /// overlayfs, nor set security labels.
     fn is_allowed(self, attribute: &[u8]) -> bool {
         let is_harmless =
             matches!(attribute, b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default");
@@ -108,8 +108,8 @@ pub fn unpack_volume(archive: impl Read, target: &Path, durably: bool) -> Result
     io::copy(&mut archive, &mut io::sink()).map(drop).map_err(ImageError::archive)
 }
 
-/// Unpacks an uncompressed layer into an empty directory, and writes its recipe. After an error, the directory has some
-/// of the files.
+/// Unpacks an uncompressed layer into an empty directory, and writes its tar-split data. After an error, the directory
+/// has some of the files.
 pub fn unpack(
     archive: impl Read,
     target: &Path,
@@ -117,7 +117,7 @@ pub fn unpack(
     bytes_max: u64,
 ) -> Result<Unpacked, ImageError> {
     let tar_split = RefCell::new(Recorder::new(tar_split));
-    let record_failed = |error| ImageError::io("failed to store the layer's recipe", error);
+    let record_failed = |error| ImageError::io("failed to store the layer's tar-split data", error);
     let mut reader = LayerReader { inner: archive, hash: Sha256::new(), bytes: 0, bytes_max, tar_split: &tar_split };
     let mut unpacker = Unpacker::new(ArchiveKind::Layer, open(target)?, bytes_max);
     read_entries(ForwardSeek::new(&mut reader), ImageError::archive, |entry| {
@@ -133,7 +133,7 @@ pub fn unpack(
     tar_split.into_inner().finish().map(|()| unpacked).map_err(record_failed)
 }
 
-/// Returns the path of the file that gets the content of a layer's entry as the archive has it; `None` if none does.
+/// Returns the path of the file that stores an entry's content unchanged; `None` if there is no such file.
 fn content_path<R>(entry: &Entry<'_, R>) -> Result<Option<Vec<u8>>, ImageError> {
     if !matches!(entry.kind(), EntryType::Regular | EntryType::Continuous) || entry.position().is_none() {
         return Ok(None);
@@ -157,7 +157,7 @@ fn open(target: &Path) -> Result<OwnedFd, ImageError> {
     opened.map_err(|error| ImageError::io(&format!("failed to open {}", target.display()), error))
 }
 
-/// Counts, hashes and notes what it reads, and fails after `bytes_max` bytes, which ends an endless stream.
+/// Counts, hashes and records what it reads, and fails after `bytes_max` bytes, which ends an endless stream.
 struct LayerReader<'a, R, W: Write> {
     inner: R,
     tar_split: &'a RefCell<Recorder<W>>,
@@ -180,7 +180,7 @@ impl<R: Read, W: Write> Read for LayerReader<'_, R, W> {
 }
 
 struct Unpacker {
-    content: ArchiveKind,
+    archive_kind: ArchiveKind,
     root: OwnedFd,
     destination: Destination,
     /// The directory of the last entry, kept open because archives list the entries of a directory one after another.
@@ -197,9 +197,9 @@ struct Unpacker {
 }
 
 impl Unpacker {
-    fn new(content: ArchiveKind, root: OwnedFd, bytes_max: u64) -> Self {
+    fn new(archive_kind: ArchiveKind, root: OwnedFd, bytes_max: u64) -> Self {
         Self {
-            content,
+            archive_kind,
             root,
             destination: Destination::default(),
             parent: None,
@@ -212,13 +212,13 @@ impl Unpacker {
         }
     }
 
-    /// Returns the names on the way from the target to an entry; none if the entry is the archive's top.
+    /// Returns the path components of an entry, relative to the target; empty for the archive's root.
     fn target_components(&self, path: &[u8]) -> Result<Vec<Vec<u8>>, ImageError> {
-        let names = components(path, self.content)?;
+        let names = components(path, self.archive_kind)?;
         if names.is_empty() {
             return Ok(names);
         }
-        Ok([components(&self.destination.below, self.content)?, names].concat())
+        Ok([components(&self.destination.below, self.archive_kind)?, names].concat())
     }
 
     fn owner<R>(&self, entry: &Entry<'_, R>) -> Result<(Uid, Gid), ImageError> {
@@ -229,17 +229,21 @@ impl Unpacker {
         self.count_entry()?;
         let kind = entry.kind();
         let is_directory =
-            kind == EntryType::Directory || (self.content == ArchiveKind::Volume && kind.as_byte() == LISTING);
+            kind == EntryType::Directory || (self.archive_kind == ArchiveKind::Volume && kind.as_byte() == LISTING);
         let path = self.target_components(entry.path())?;
         let Some((name, parents)) = path.split_last() else {
             // This is the target itself. A volume decides on its attributes; the root of an image always has the same
             // ones.
-            return if is_directory && self.content == ArchiveKind::Volume { self.finish_root(entry) } else { Ok(()) };
+            return if is_directory && self.archive_kind == ArchiveKind::Volume {
+                self.finish_root(entry)
+            } else {
+                Ok(())
+            };
         };
         let display_path = String::from_utf8_lossy(&path.join(&b'/')).into_owned();
         let failed = |error: Errno| ImageError::entry(&display_path, error);
         let parent = self.parent(&parents.join(&b'/'))?;
-        if self.content == ArchiveKind::Layer && whiteout::unpack(&parent, name).map_err(failed)? {
+        if self.archive_kind == ArchiveKind::Layer && whiteout::unpack(&parent, name).map_err(failed)? {
             return Ok(());
         }
         if self.destination.keeps_kinds {
@@ -247,7 +251,7 @@ impl Unpacker {
         }
         if is_directory {
             self.ensure_directory(&parent, name).map_err(failed)?;
-            self.defer_mtime(path.join(&b'/'), mtime(entry, self.content))?;
+            self.defer_mtime(path.join(&b'/'), mtime(entry, self.archive_kind))?;
             let directory = openat(&parent, name, DIRECTORY, Mode::empty()).map_err(failed)?;
             return self.finish_directory(entry, &directory, &display_path);
         }
@@ -256,7 +260,7 @@ impl Unpacker {
                 self.remove_existing(&parent, name).map_err(failed)?;
                 self.write_file(entry, &parent, name, &display_path)
             }
-            other if self.content == ArchiveKind::Volume && other.as_byte() == PATCH => {
+            other if self.archive_kind == ArchiveKind::Volume && other.as_byte() == PATCH => {
                 self.patch_file(entry, &parent, name, &display_path)
             }
             _ => self.create_special(entry, &parent, name, &display_path),
@@ -266,15 +270,18 @@ impl Unpacker {
     /// Counts an entry of a layer, or a directory that is made without one.
     fn count_entry(&mut self) -> Result<(), ImageError> {
         self.entries += 1;
-        if self.content != ArchiveKind::Volume && self.entries > ENTRIES_MAX {
-            return Err(ImageError::Invalid(format!("{} has more than {ENTRIES_MAX} entries", self.content.noun())));
+        if self.archive_kind != ArchiveKind::Volume && self.entries > ENTRIES_MAX {
+            return Err(ImageError::Invalid(format!(
+                "{} has more than {ENTRIES_MAX} entries",
+                self.archive_kind.noun()
+            )));
         }
         Ok(())
     }
 
     fn finish_root<R: Read>(&mut self, entry: &mut Entry<'_, R>) -> Result<(), ImageError> {
         let root = openat(&self.root, ".", DIRECTORY, Mode::empty()).map_err(|error| ImageError::entry("/", error))?;
-        self.defer_mtime(Vec::new(), mtime(entry, self.content))?;
+        self.defer_mtime(Vec::new(), mtime(entry, self.archive_kind))?;
         self.finish_directory(entry, &root, "/")
     }
 
@@ -302,7 +309,7 @@ impl Unpacker {
     }
 
     /// Sets owner, attributes, mode and time, in Docker's order: changing the owner clears mode bits and capabilities,
-    /// and the mode has the last word on what an ACL allows.
+    /// and the mode overrides the mask of an ACL.
     fn set_metadata<R: Read>(
         &self,
         entry: &Entry<'_, R>,
@@ -312,18 +319,18 @@ impl Unpacker {
         let failed = |error: Errno| ImageError::entry(display_path, error);
         let (uid, gid) = self.owner(entry)?;
         fchown(file, Some(uid), Some(gid)).map_err(failed)?;
-        for (name, value) in xattrs(entry, self.content) {
+        for (name, value) in xattrs(entry, self.archive_kind) {
             fsetxattr(file, name, value, XattrFlags::empty()).map_err(failed)?;
         }
         fchmod(file, Mode::from_raw_mode(mode(entry)?)).map_err(failed)?;
-        rustix::fs::futimens(file, &times(mtime(entry, self.content))).map_err(failed)?;
+        rustix::fs::futimens(file, &times(mtime(entry, self.archive_kind))).map_err(failed)?;
         if self.durably { fsync(file).map_err(failed) } else { Ok(()) }
     }
 
     fn defer_mtime(&mut self, path: Vec<u8>, time: Timespec) -> Result<(), ImageError> {
         self.path_bytes += path.len();
         if self.path_bytes > PATHS_BYTES_MAX {
-            let noun = self.content.noun();
+            let noun = self.archive_kind.noun();
             let limit = format!("the paths of the {noun}'s directories exceed {PATHS_BYTES_MAX} bytes");
             return Err(ImageError::Invalid(limit));
         }

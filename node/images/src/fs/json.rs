@@ -8,7 +8,7 @@ use std::path::Path;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Number of times that a file is read before an error of the disk counts as its damage.
+/// Number of reads that must fail with a disk error before a file counts as corrupt.
 const READ_ATTEMPTS_MAX: usize = 3;
 
 /// Returns true for an error of [`read_json`] that is about the file, and not about the state of the daemon, such as a
@@ -37,8 +37,7 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     }
 }
 
-/// Replaces a JSON file as a whole. This survives a crash of the process. A power loss may undo it, but that ends the
-/// containers anyway.
+/// Replaces a JSON file atomically. This survives a crash of the process. A power loss may undo it.
 pub fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     let partial = path.with_extension("partial");
     let mut file = File::create(&partial)?;
@@ -46,7 +45,7 @@ pub fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     fs::rename(partial, path)
 }
 
-/// Replaces a JSON file as a whole, so that not even a power loss undoes it.
+/// Replaces a JSON file atomically, so that not even a power loss undoes it.
 pub fn write_json_durably<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     let partial = path.with_extension("partial");
     let mut file = File::create(&partial)?;

@@ -1,4 +1,4 @@
-//! Removes directory trees whose content others write, such as containers.
+//! Safely removes directory trees with untrusted content, such as the files of containers.
 //!
 //! A container can nest directories to any depth. So this neither recurses nor keeps more than a few directories open:
 //! deeper ones are moved to the top of the tree first. Every call names one entry of an open directory, and never `..`.

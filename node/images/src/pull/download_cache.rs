@@ -1,10 +1,9 @@
-//! Layers that were received, or begun to be, and are not unpacked yet.
+//! A cache of complete and partial layer downloads that are not unpacked yet.
 //!
-//! They outlive the pull that received them, so that the next attempt goes on where the last one ended. Pulls of images
-//! that share a layer receive it once. Layers are told apart by registry, too: a registry that stalls or lies is in
-//! nobody else's way.
+//! Entries outlive their pull, so that the next attempt resumes them. Pulls that share a layer download it once. The
+//! registry is part of the key, so a stalled or malicious registry does not affect pulls from others.
 //!
-//! Each is in a file that the store of images removes when it is opened. So nothing of this has to survive a crash.
+//! Entries are temporary files, which the store removes when it is opened, so the cache need not survive a crash.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,9 +21,9 @@ use crate::registry::{Descriptor, DownloadState, Repository};
 use crate::store::ImageStore;
 use crate::temp_file::TempFile;
 
-/// Time for which a layer is kept that no pull asks for.
+/// Time after which an unused entry is evicted.
 const TTL: Duration = Duration::from_secs(60 * 60);
-/// Upper bound on the layers that are kept for later pulls; those that were not asked for the longest go first.
+/// Upper bound on the layers that are kept for later pulls; the least recently used are evicted first.
 const LAYERS_MAX: usize = 256;
 /// Upper bound on their size in bytes.
 const BYTES_MAX: u64 = 16 << 30;
@@ -32,7 +31,7 @@ const BYTES_MAX: u64 = 16 << 30;
 /// A registry, and the digest of a layer.
 type Key = (String, String);
 
-/// The received layers of a node.
+/// The layer downloads of a node.
 pub(super) struct DownloadCache {
     images: Arc<ImageStore>,
     state: Mutex<State>,
@@ -41,7 +40,7 @@ pub(super) struct DownloadCache {
 #[derive(Default)]
 struct State {
     layers: BTreeMap<Key, Entry>,
-    /// True while a task waits for layers to become too old.
+    /// True while the task that evicts expired entries runs.
     has_evictor: bool,
 }
 
@@ -69,8 +68,7 @@ impl DownloadCache {
         Arc::new(Self { images, state: Mutex::default() })
     }
 
-    /// Returns a layer that has the right digest. Receives it from one of `nodes`, or else as much of it as is
-    /// missing from the registry.
+    /// Returns a verified layer. Downloads it from one of `nodes`, or else its missing part from the registry.
     pub(super) async fn get(
         &self,
         pending: &PendingLayer<'_>,
@@ -101,7 +99,7 @@ impl DownloadCache {
             }
             let received = receive(pending, repository, &mut layer.received, &file).await;
             if matches!(received, Err(PullError::Store(_))) {
-                // What the file has is unknown, and the disk may need the room.
+                // The file's content is unknown, and the disk may be full.
                 *layer = Layer::default();
             }
             received?;
@@ -118,7 +116,7 @@ impl DownloadCache {
         }
     }
 
-    /// Bounds what is kept after a failed pull: in time, number and size, and to the room that is left on the disk.
+    /// Evicts entries by age, number, size and free disk space, now and periodically until the cache is empty.
     pub(super) fn enforce_limits(self: &Arc<Self>) {
         let has_evictor = {
             let mut state = self.state();
@@ -149,7 +147,7 @@ impl DownloadCache {
 }
 
 impl State {
-    /// Removes what is too old or too much. Layers that are being received stay, and count for nothing.
+    /// Evicts expired and excess entries. Running downloads are neither evicted nor counted.
     fn evict(&mut self, now: Instant, bytes_max: u64) {
         let idle = self.layers.iter().filter_map(|(key, entry)| {
             let layer = entry.layer.try_lock().ok()?;
@@ -169,7 +167,7 @@ struct Idle {
     bytes: u64,
 }
 
-/// Chooses the layers that are not worth their room.
+/// Chooses the entries to evict.
 fn choose_evictions(mut idle: Vec<Idle>, bytes_max: u64) -> Vec<Key> {
     idle.sort_by_key(|layer| layer.age);
     let mut kept = (0, 0u64);
@@ -184,7 +182,7 @@ fn choose_evictions(mut idle: Vec<Idle>, bytes_max: u64) -> Vec<Key> {
     idle.into_iter().map(|layer| layer.key).collect()
 }
 
-/// Receives what is missing of a layer into its file.
+/// Downloads the missing part of a layer into its file.
 async fn receive(
     pending: &PendingLayer<'_>,
     repository: &mut Repository<'_>,
@@ -195,7 +193,7 @@ async fn receive(
     while let Some(chunk) = download.next().await? {
         let target = Arc::clone(file);
         let end = chunk.offset + chunk.bytes.len() as u64;
-        // Each piece is written before the next one is asked for, as that counts it as received.
+        // Requesting the next chunk acknowledges this one, so it must be written first.
         let write = tokio::task::spawn_blocking(move || target.file.write_all_at(&chunk.bytes, chunk.offset));
         write.await.map_err(|error| failed(error.into()))?.map_err(failed)?;
         pending.mark_received(file, end);

@@ -1,7 +1,7 @@
-//! Remembers images that were received and could not be unpacked, so that the next attempts fail at once.
+//! A negative cache of images that failed to unpack, so that further pulls fail at once.
 //!
-//! An image is known by the digest of its manifest, which stands for all of its content. A single layer is no key: an
-//! image that describes it wrongly would spoil it for others.
+//! The key is the manifest's digest, which covers the whole image. With a layer as the key, an image that describes it
+//! wrongly would block other images.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,9 +1,8 @@
-//! Takes layers from other nodes, and sends them this node's, so that a cluster asks its registry for each layer once.
+//! Peer-to-peer exchange of layers, so that a cluster downloads each layer from its registry once.
 //!
-//! A node names a layer by the digest of its content, which it has from the image's configuration. That always comes
-//! from the registry: so a node without the right to pull an image gets none of its layers, and no node can make
-//! another one run something else. A layer that is still arriving here goes on as it comes, so nobody waits until it is
-//! unpacked.
+//! A node requests a layer by its diff ID, which it takes from the image's configuration. That always comes from the
+//! registry, so a node that may not pull an image gets none of its layers, and a peer cannot substitute other content.
+//! A layer that is still downloading is forwarded as it arrives.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek};
@@ -31,14 +30,13 @@ use crate::registry::Descriptor;
 use crate::store::ImageStore;
 use crate::temp_file::TempFile;
 
-/// Upper bound on the layers that this node sends at once, to all nodes and to one. Further ones are asked for
-/// elsewhere.
+/// Upper bound on the layers that this node sends at once, to all nodes and to one. Further requests are refused.
 const UPLOAD_LIMITS: Limits = Limits { total: 12, each: 4, own: 0 };
 
-/// Time in which a pull begins here that has begun on another node.
+/// How long a peer's request waits for this node's own pull to start.
 const PULL_START_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Another node is left for the registry if it sends less than so many bytes in this time.
+/// A peer is abandoned if it sends less than `PROGRESS_BYTES` within `STALL_TIMEOUT`.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_BYTES: u64 = 10 << 20;
 
@@ -72,7 +70,7 @@ pub struct PeerExchange {
     uploads: Room<NodeId>,
 }
 
-/// A layer that a pull receives. Other nodes can have it until this is dropped.
+/// A layer that a pull is downloading. Peers can request it until this is dropped.
 pub(super) struct PendingLayer<'a> {
     pub(super) blob: &'a Descriptor,
     diff_id: &'a str,
@@ -82,13 +80,13 @@ pub(super) struct PendingLayer<'a> {
 }
 
 impl PendingLayer<'_> {
-    /// Notes that a file has the first bytes of the layer.
+    /// Records that a file has the first bytes of the layer.
     pub(super) fn mark_received(&self, file: &Arc<TempFile>, bytes: u64) {
         self.progress.set(&self.blob.digest, LayerStage::Receiving(bytes.min(self.blob.size)));
         self.transfer.send_replace(Transfer { file: Some(file.clone()), bytes, is_complete: false });
     }
 
-    /// Notes that a file has all of the layer.
+    /// Records that a file has all of the layer.
     pub(super) fn mark_complete(&self, file: &Arc<TempFile>) -> io::Result<()> {
         self.progress.set(&self.blob.digest, LayerStage::Received);
         let bytes = file.file.metadata()?.len();
@@ -96,12 +94,14 @@ impl PendingLayer<'_> {
         Ok(())
     }
 
-    /// Receives the layer from the first of `nodes` that sends it. Takes those that do not out of the list.
+    /// Receives the layer from the first of `nodes` that sends it. Removes those that fail from the list.
     pub(super) async fn receive(&self, nodes: &mut Vec<NodeId>) -> Option<Arc<TempFile>> {
         while let Some(node) = nodes.first().copied() {
             match self.download_from(node).await {
                 Ok(file) => return Some(file),
-                Err(error) => tracing::info!(%node, layer = self.diff_id, %error, "got no layer from another node"),
+                Err(error) => {
+                    tracing::info!(%node, layer = self.diff_id, %error, "failed to download a layer from a peer; trying the next source")
+                }
             }
             self.transfer.send_replace(Transfer::default());
             nodes.remove(0);
@@ -113,7 +113,7 @@ impl PendingLayer<'_> {
         let PeerExchange { images, peers, .. } = self.sharing;
         let request = peers.get().ok_or(io::ErrorKind::NotConnected)?.layer(node, self.diff_id);
         let mut chunks = timeout(STALL_TIMEOUT, request).await?.ok_or(io::ErrorKind::NotFound)?;
-        // A layer that was compressed in a hurry is larger than the registry's.
+        // Peers use zstd level 1, so their blob may be larger than the registry's.
         let bytes_max = self.blob.size.saturating_mul(3).saturating_add(CHUNK_BYTES).min(images.free_bytes());
         let file = Arc::new(images.temp_file().map_err(io::Error::other)?);
         let mut bytes = 0;
@@ -132,7 +132,7 @@ impl PendingLayer<'_> {
                 (goal, deadline) = (bytes + PROGRESS_BYTES, Instant::now() + STALL_TIMEOUT);
             }
         }
-        // Nodes that get it from here check it at the same time.
+        // Marked complete first, so that downstream peers verify it in parallel.
         self.mark_complete(&file)?;
         let checked = file.clone();
         let digests = (self.blob.digest.clone(), self.diff_id.to_owned());
@@ -158,7 +158,7 @@ impl PeerExchange {
         Self { images, peers: OnceLock::new(), transfers: watch::Sender::default(), uploads: Room::new(UPLOAD_LIMITS) }
     }
 
-    /// Sets the way to other nodes. Only the first call has an effect.
+    /// Enables the exchange with peers. Only the first call has an effect.
     pub fn set_peers(&self, peers: Arc<dyn Neighbours>) {
         let _ = self.peers.set(peers);
     }
@@ -196,7 +196,7 @@ impl PeerExchange {
         };
         let mut chunks = timeout(PULL_START_TIMEOUT, find).await.ok()??;
         let (sender, mut receiver) = mpsc::channel(1);
-        // A node that takes no more gives its place back. It gets a part, which has the wrong digest.
+        // A stalled receiver loses its permit. It gets a truncated layer, which fails its digest check.
         tokio::spawn(async move {
             while let Ok(Some(chunk)) = timeout(STALL_TIMEOUT, chunks.next()).await
                 && sender.send_timeout(chunk, STALL_TIMEOUT).await.is_ok()
@@ -219,13 +219,13 @@ impl PeerExchange {
     }
 }
 
-/// Streams a layer as it arrives. Fails if its pull ends, or begins with another file.
+/// Streams a layer as it arrives. Fails if its pull ends, or restarts the download.
 fn follow(transfer: watch::Receiver<Transfer>) -> Files {
     let next = async |(mut transfer, previous, offset): (watch::Receiver<Transfer>, Option<Arc<TempFile>>, u64)| {
         let has_more = |transfer: &Transfer| transfer.bytes > offset || transfer.is_complete;
         let Transfer { file, bytes, .. } = transfer.wait_for(has_more).await.map_err(io::Error::other)?.clone();
         let file = file.filter(|file| previous.as_ref().is_none_or(|previous| Arc::ptr_eq(previous, file)));
-        let file = file.ok_or_else(|| io::Error::other("the layer began again"))?;
+        let file = file.ok_or_else(|| io::Error::other("the download of the layer was restarted"))?;
         if bytes <= offset {
             return Ok(None);
         }
@@ -238,7 +238,7 @@ fn follow(transfer: watch::Receiver<Transfer>) -> Files {
     stream::try_unfold((transfer, None, 0), next).boxed()
 }
 
-/// Fails unless a file is the registry's blob, or has the same content in another form.
+/// Fails unless a file is the registry's blob, or has the same content with another compression.
 fn verify_digest(received: &TempFile, (blob, diff_id): &(String, String)) -> io::Result<()> {
     let digest = |from: &mut dyn Read| {
         let mut hashing = HashingWriter::new(io::sink());
@@ -250,5 +250,9 @@ fn verify_digest(received: &TempFile, (blob, diff_id): &(String, String)) -> io:
         return Ok(());
     }
     file.rewind()?;
-    if digest(&mut decompress(file)?.1)? == *diff_id { Ok(()) } else { Err(io::Error::other("it has another digest")) }
+    if digest(&mut decompress(file)?.1)? == *diff_id {
+        Ok(())
+    } else {
+        Err(io::Error::other("the layer does not match its digest"))
+    }
 }

@@ -1,10 +1,10 @@
-//! Tells those who wait for a pull how far it is.
+//! Progress reports of a pull.
 
 use tokio::sync::watch;
 
 use crate::registry::Descriptor;
 
-/// What a pull has done so far.
+/// The progress of a pull.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PullState {
     /// Digest that the registry has given for the reference; `None` before it has answered.
@@ -25,12 +25,12 @@ impl PullState {
     }
 }
 
-/// Adds up the bytes that have arrived of layers, and their sizes, which a registry may have made up.
+/// Sums the received and total bytes of layers. It saturates, because the sizes come from the registry.
 pub fn sum_progress(layers: impl Iterator<Item = (u64, u64)>) -> (u64, u64) {
     layers.fold((0, 0), |all, layer| (all.0.saturating_add(layer.0), all.1.saturating_add(layer.1)))
 }
 
-/// What a pull has done with a layer.
+/// The progress of one layer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LayerState {
     /// Digest of the layer as the registry sends it.
@@ -40,12 +40,12 @@ pub struct LayerState {
     pub stage: LayerStage,
 }
 
-/// How far a layer is.
+/// The stage of a layer in a pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LayerStage {
     /// Other layers come first, or another pull receives it.
     Waiting,
-    /// So many bytes have arrived.
+    /// Downloading, with the number of bytes received.
     Receiving(u64),
     /// All of it has arrived.
     Received,
@@ -64,7 +64,7 @@ impl Progress {
         self.0.subscribe()
     }
 
-    /// Notes what the registry has said of the image.
+    /// Publishes the image's digest and layers.
     pub(super) fn start(&self, digest: &str, layers: &[Descriptor]) {
         let waiting = |layer: &Descriptor| LayerState {
             digest: layer.digest.clone(),
@@ -75,14 +75,14 @@ impl Progress {
         self.0.send_replace(PullState { digest: Some(digest.to_owned()), layers });
     }
 
-    /// Notes how far a layer is. An image may have one several times.
+    /// Sets the stage of a layer, which may occur several times in an image.
     pub(super) fn set(&self, digest: &str, stage: LayerStage) {
         self.0.send_modify(|state| {
             state.layers.iter_mut().filter(|layer| layer.digest == digest).for_each(|layer| layer.stage = stage);
         });
     }
 
-    /// Notes that the image is stored.
+    /// Records that the image is stored.
     pub(super) fn finish(&self) {
         self.0.send_modify(|state| {
             for layer in &mut state.layers {

@@ -44,7 +44,7 @@ fn layer(content: &str) -> Vec<u8> {
     builder.into_inner().unwrap()
 }
 
-/// A test image: its manifest, and the answers of a registry that has it.
+/// A test image: its manifest, and the responses of a registry that has it.
 struct Image {
     manifest: Vec<u8>,
     replies: Vec<(String, Reply)>,
@@ -197,7 +197,7 @@ async fn an_image_that_cannot_be_unpacked_is_received_once() {
         errors.push(fixture.puller.pull(&fake.image(), None).await.unwrap_err().to_string());
     }
     assert!(errors[0].contains("does not match its digest") && errors[1..] == [&*errors[0]; 2], "{errors:?}");
-    // An image that describes the same layer rightly is none the worse for it.
+    // An image that describes the same layer correctly is not affected.
     fixture.puller.pull(&format!("{}/a/b:2", fake.host), None).await.unwrap();
     assert_eq!(count(&fake, &format!("GET /v2/a/b/blobs/{}", digest(&one))), 1);
 }
@@ -329,7 +329,7 @@ async fn a_node_that_takes_many_layers_leaves_room_for_another() {
     let wanted = digest(b"a layer that is about to arrive");
     let sharing = fixture.puller.sharing();
     sharing.set_peers(Arc::new(FakePeers(Default::default())));
-    // A request that has a place waits for the layer, and one without is answered at once.
+    // A request that has a permit waits for the layer, and one without is answered at once.
     let mut waiting = Vec::new();
     for node in [1, 1, 1, 1, 1, 1, 2] {
         let mut request = Box::pin(sharing.send(&wanted, NodeId(node)));

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use shoal_protocol::registry_auth::RegistryAuth;
 use zeroize::Zeroizing;
 
-/// Upper bound on the answer of a token server in bytes; larger ones are refused.
+/// Upper bound on the response of a token server in bytes; larger ones are refused.
 pub(super) const TOKEN_BYTES_MAX: u64 = 256 << 10;
 /// Name of this client for OAuth2.
 const CLIENT: &str = "shoal";
@@ -77,7 +77,7 @@ fn form_encoded(fields: &[(&str, &str)]) -> String {
     fields.join("&")
 }
 
-/// Reads the token from an answer and returns the authorization header for it.
+/// Reads the token from a response and returns the authorization header for it.
 pub(super) fn parse_token(bytes: &[u8]) -> Option<HeaderValue> {
     #[derive(Deserialize, Default)]
     #[serde(default)]

@@ -22,7 +22,7 @@ pub(super) enum Challenge {
     },
 }
 
-/// Chooses among the challenges of an answer, and prefers tokens to passwords. Fails with the reason if none is
+/// Chooses among the challenges of a response, and prefers tokens to passwords. Fails with the reason if none is
 /// supported.
 pub(super) fn choose(headers: &[String]) -> Result<Challenge, String> {
     let challenges: Vec<Challenge> = headers.iter().flat_map(|header| parse(header)).collect();
@@ -30,7 +30,7 @@ pub(super) fn choose(headers: &[String]) -> Result<Challenge, String> {
     bearer
         .or(challenges.first())
         .cloned()
-        .ok_or_else(|| "its way of authentication is not supported: neither Bearer nor Basic".to_owned())
+        .ok_or_else(|| "its authentication scheme is not supported: neither Bearer nor Basic".to_owned())
 }
 
 /// A scheme with its parameters, which are named in lowercase.

@@ -1,5 +1,4 @@
-//! Remembers hosts that were slow to refuse a connection. For a while, requests to them fail at once instead of waiting
-//! again.
+//! A circuit breaker for each host: after a slow connection failure, requests fail at once for a while.
 //!
 //! Without this, on a node that reaches no registry, a silent name server would delay every service that is created and
 //! every task whose image is missing, one after another.

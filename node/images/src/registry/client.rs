@@ -142,24 +142,24 @@ impl Response {
         self.headers.get_all(name).iter().filter_map(|value| Some(value.to_str().ok()?.to_owned())).collect()
     }
 
-    /// Returns true if the server has said where the body ends, so that its end is no broken connection.
+    /// Returns true if the body's end is explicit, and so can be distinguished from a broken connection.
     pub(super) fn has_length(&self) -> bool {
         self.headers.contains_key(CONTENT_LENGTH) || self.headers.contains_key(TRANSFER_ENCODING)
     }
 
-    /// Returns true if the answer is a part of what was asked for.
+    /// Returns true for a range response.
     pub(super) fn is_partial(&self) -> bool {
         self.status == StatusCode::PARTIAL_CONTENT
     }
 
-    /// Returns the place at which a part begins; `None` if the server does not say so.
+    /// Returns the offset at which a range response starts; `None` if the server does not state it.
     pub(super) fn range_start(&self) -> Option<u64> {
         let range = self.header(CONTENT_RANGE)?;
         let (start, _) = range.trim().strip_prefix("bytes")?.trim_start().split_once('-')?;
         start.trim().parse().ok()
     }
 
-    /// Returns the next piece of the body; `None` at its end.
+    /// Returns the next chunk of the body; `None` at its end.
     pub(super) async fn chunk(&mut self) -> io::Result<Option<Bytes>> {
         loop {
             let Some(frame) = timeout(READ_TIMEOUT, self.body.frame()).await? else { return Ok(None) };
@@ -177,13 +177,13 @@ impl Response {
             while let Some(chunk) = self.chunk().await? {
                 bytes.extend_from_slice(&chunk);
                 if bytes.len() as u64 > limit {
-                    let text = format!("an answer is larger than {limit} bytes");
+                    let text = format!("a response is larger than {limit} bytes");
                     return Err(io::Error::new(io::ErrorKind::InvalidData, text));
                 }
             }
             Ok(bytes.into())
         };
-        // Without this, a server that sends a piece now and then could make it endless.
+        // Without this, a server that sends a chunk now and then could make it endless.
         timeout(BODY_TIMEOUT, read).await?
     }
 }

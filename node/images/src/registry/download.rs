@@ -1,8 +1,8 @@
-//! Receives a blob in as many requests as that takes. Source: RFC 9110, section 14, "Range Requests".
+//! Resumable downloads of blobs. Source: RFC 9110, section 14, "Range Requests".
 //!
-//! Connections break off, and registries that fetch a blob from elsewhere may need minutes for its first byte. What has
-//! arrived is not sent again by registries that know ranges, and passed over otherwise. The digest is that of the
-//! whole, however many answers it came from.
+//! Connections break, and a pull-through cache may need minutes for the first byte. A download resumes with a range
+//! request; if the registry ignores ranges, the bytes that are here already are skipped. The digest is verified over
+//! the whole blob.
 
 use bytes::{Buf, Bytes};
 use sha2::{Digest, Sha256};
@@ -11,7 +11,7 @@ use super::client::Response;
 use super::retry::{Retries, RetryPolicy};
 use super::{Descriptor, RegistryError, Repository};
 
-/// Number of bytes that count as progress. A registry that delivers less in all repetitions of a request is given up.
+/// Number of downloaded bytes that reset the retry count.
 const PROGRESS_BYTES: u64 = 1 << 20;
 
 /// The state of a blob that was received in part. It can be continued later, and with other credentials.
@@ -19,7 +19,7 @@ const PROGRESS_BYTES: u64 = 1 << 20;
 pub struct DownloadState {
     hash: Sha256,
     bytes: u64,
-    /// Number of answers that the bytes are from.
+    /// Number of responses that the bytes are from.
     responses: u32,
 }
 
@@ -30,11 +30,10 @@ impl DownloadState {
     }
 }
 
-/// A piece of a blob.
+/// A chunk of a blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chunk {
-    /// The place in the blob that the piece belongs to. It is where the last piece ended, or 0 if the blob had to be
-    /// begun again.
+    /// Offset in the blob: the end of the previous chunk, or 0 if the download was restarted.
     pub offset: u64,
     pub bytes: Bytes,
 }
@@ -45,19 +44,19 @@ pub struct Download<'b, 'a> {
     descriptor: &'b Descriptor,
     received: &'b mut DownloadState,
     response: Option<OpenBody>,
-    /// The piece that was returned last. It counts when the caller asks for the next one, and so has stored it.
+    /// The last chunk returned. It counts as received when the caller requests the next one.
     last_chunk: Bytes,
     policy: RetryPolicy,
     retries: Retries,
-    /// Number of bytes when the repetitions were last reset.
+    /// Number of bytes when the retries were last reset.
     checkpoint_bytes: u64,
     /// True if the registry refuses ranges of this blob.
     is_range_unsupported: bool,
-    /// True if the blob was begun again because its parts did not fit together.
+    /// True if the download was restarted because its combined parts had the wrong digest.
     is_restarted: bool,
 }
 
-/// An answer, and how much of it is already there.
+/// A response, and the number of its leading bytes that were received before.
 struct OpenBody {
     response: Response,
     skip_bytes: u64,
@@ -84,8 +83,8 @@ impl<'b, 'a> Download<'b, 'a> {
         }
     }
 
-    /// Returns the next piece; `None` once the blob is whole and has the right digest. To ask for the next piece
-    /// confirms that the last one is stored. There are never more bytes than the descriptor says.
+    /// Returns the next chunk; `None` once the blob is complete and verified. Each call acknowledges that the previous
+    /// chunk is stored. It never returns more bytes than the descriptor states.
     pub async fn next(&mut self) -> Result<Option<Chunk>, RegistryError> {
         let stored = std::mem::take(&mut self.last_chunk);
         self.received.hash.update(&stored);
@@ -104,7 +103,7 @@ impl<'b, 'a> Download<'b, 'a> {
                     return Err(error);
                 }
                 // The parts may be of different blobs, each sent by a server that answers for the same name.
-                tracing::debug!(%error, "receiving a blob from the start");
+                tracing::debug!(%error, "restarting the download of a blob");
                 *self.received = DownloadState::default();
                 (self.response, self.is_restarted) = (None, true);
             }
@@ -143,7 +142,7 @@ impl<'b, 'a> Download<'b, 'a> {
                         return Ok(chunk);
                     }
                 }
-                // A part may be shorter than what was asked for; a whole may not.
+                // A range response may be short, but a full response may not.
                 Ok(None) if body.response.has_length() && !body.response.is_partial() => {
                     return Err(self.repository.invalid(self.mismatch()));
                 }
@@ -167,7 +166,7 @@ impl<'b, 'a> Download<'b, 'a> {
         let start = if response.is_partial() { response.range_start() } else { Some(0) };
         let Some(skip_bytes) = start.and_then(|start| self.received.bytes.checked_sub(start)) else {
             self.is_range_unsupported = true;
-            return Err(self.interrupted(&"the registry sent another part than it was asked for"));
+            return Err(self.interrupted(&"the registry sent the wrong range"));
         };
         self.received.responses = self.received.responses.saturating_add(1);
         Ok(OpenBody { response, skip_bytes })

@@ -1,4 +1,4 @@
-//! The address of a registry, how far its identity is verified, and where it may redirect requests. Pure.
+//! The address of a registry, whether its certificate is verified, and where it may redirect requests. Pure.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -53,7 +53,7 @@ impl Endpoint {
         Self { host, port, is_insecure: is_listed || is_loopback }
     }
 
-    /// Returns the address of a URI that this host named. A host with a verified identity must not lead to one without.
+    /// Returns the endpoint of a URI that this one has sent. A secure endpoint must not lead to an insecure one.
     pub(super) fn for_uri(&self, uri: &Uri) -> Result<Self, String> {
         let authority = uri.authority().ok_or_else(|| format!("{uri} names no host"))?;
         if authority.as_str().contains('@') {

@@ -1,5 +1,4 @@
-//! Checks a user's login, as `docker login` asks for. Source: OCI distribution specification 1.1, "Determining
-//! Support".
+//! Verifies credentials for `docker login`. Source: OCI distribution specification 1.1, "Determining Support".
 
 use std::io;
 
@@ -8,7 +7,7 @@ use shoal_protocol::registry_auth::RegistryAuth;
 use super::{Insecure, RESOLVE_TIMEOUT, Registries, RegistryError};
 
 impl Registries {
-    /// Asks a registry whether it accepts a user's credentials. One that asks nobody for a password accepts all.
+    /// Asks a registry whether it accepts a user's credentials. One without authentication accepts any.
     pub async fn log_in(&self, auth: &RegistryAuth) -> Result<(), RegistryError> {
         let registry = auth.registry();
         if registry.parse::<Insecure>().is_err() {
@@ -22,7 +21,7 @@ impl Registries {
         match requests {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RegistryError::Missing(_))) => {
-                let reason = "it is no image registry: it has no /v2/".to_owned();
+                let reason = "it is not an image registry: it has no /v2/".to_owned();
                 Err(RegistryError::Invalid { registry: registry.to_owned(), reason })
             }
             Ok(Err(error)) => Err(error),
@@ -58,7 +57,7 @@ mod tests {
             ("right", by_password(ok(b"{}")), "u", None),
             ("wrong", by_password(ok(b"{}")), "other", Some("refused the login: authentication required")),
             ("no password needed", ok(b"{}"), "u", None),
-            ("no registry", Reply::Plain(404, String::new(), Vec::new()), "u", Some("it is no image registry")),
+            ("no registry", Reply::Plain(404, String::new(), Vec::new()), "u", Some("it is not an image registry")),
             ("no user", ok(b"{}"), "", Some("a login needs a user name")),
         ] {
             let fake = FakeRegistry::start([("/v2/", reply)]).await;

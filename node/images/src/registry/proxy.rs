@@ -1,5 +1,5 @@
-//! The proxy through which registries are reached. Source: Go, `golang.org/x/net/http/httpproxy`, whose rules Docker
-//! Engine follows.
+//! Chooses the proxy for a registry by `HTTPS_PROXY` and `NO_PROXY`. Source: Go, `golang.org/x/net/http/httpproxy`,
+//! whose rules Docker Engine follows.
 
 use std::fmt;
 use std::io;
@@ -29,7 +29,7 @@ pub(super) struct Proxies {
 pub(super) struct Proxy {
     pub(super) host: String,
     pub(super) port: u16,
-    /// User name and password for the proxy, as its header has them.
+    /// Value of the `Proxy-Authorization` header.
     pub(super) authorization: Option<HeaderValue>,
 }
 
@@ -93,7 +93,7 @@ fn parse(text: &str) -> Result<Proxy, String> {
     let with_scheme = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
     let uri = with_scheme.parse::<Uri>().map_err(|_| "HTTPS_PROXY is not a valid address".to_owned())?;
     if uri.scheme_str() != Some("http") {
-        return Err("HTTPS_PROXY names a proxy of another kind than http://, which is not supported".to_owned());
+        return Err("HTTPS_PROXY has an unsupported scheme; use a proxy with http://".to_owned());
     }
     let authority = uri.authority().map_or("", |authority| authority.as_str());
     let (login, address) =

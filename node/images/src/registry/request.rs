@@ -1,7 +1,7 @@
-//! Sends the requests of a repository: with authentication if that is demanded, and through redirects.
+//! Sends requests to a registry, handling authentication, redirects and error responses.
 //!
 //! The registry itself gets the user's authorization. Hosts that it redirects to do not, and do not decide where
-//! credentials go: they get a token only if they give it to anybody.
+//! credentials go: they only get anonymous tokens.
 
 use std::io;
 use std::sync::Arc;
@@ -26,15 +26,15 @@ use super::endpoint::Endpoint;
 use super::retry::RetryPolicy;
 use super::{RegistryError, Repository, auth, challenge, retry, tls};
 
-/// Upper bound on the text of a refusal in characters; the rest is cut off.
+/// Upper bound on an error message from a registry in characters; the rest is cut off.
 const ERROR_CHARS_MAX: usize = 300;
-/// Upper bound on the text of a refusal in bytes; longer texts are ignored.
+/// Upper bound on an error message from a registry in bytes; longer texts are ignored.
 const ERROR_BYTES_MAX: u64 = 64 << 10;
 /// Upper bound on the redirects of one request. Source: Go's and containerd's clients.
 const REDIRECTS_MAX: usize = 10;
 
 impl Repository<'_> {
-    /// Asks for a manifest or a blob. `from` is the place in a blob at which the answer may begin.
+    /// Requests a manifest or a blob. `from` is the offset for a range request.
     pub(super) async fn fetch(
         &mut self,
         path: &str,
@@ -42,7 +42,7 @@ impl Repository<'_> {
         from: u64,
         policy: RetryPolicy,
     ) -> Result<Response, RegistryError> {
-        // Digests are of the bytes as they are stored, so no server may compress them for the way.
+        // Digests are of the bytes as they are stored, so no server may compress them in transit.
         let request = Request::builder().uri(path).header(ACCEPT, accept).header(ACCEPT_ENCODING, "identity");
         let request = if from > 0 { request.header(RANGE, format!("bytes={from}-")) } else { request };
         let request = request.body(Full::default()).map_err(|error| self.invalid(error.to_string()))?;
@@ -87,7 +87,7 @@ impl Repository<'_> {
         Ok(response)
     }
 
-    /// Returns the error for an answer that is none.
+    /// Converts a response with an error status.
     pub(super) async fn status_error(&self, path: &str, response: Response) -> RegistryError {
         let status = response.status;
         let registry = self.registry.clone();
@@ -156,13 +156,12 @@ impl Repository<'_> {
                 }
                 let bytes =
                     response.read_to_end(auth::TOKEN_BYTES_MAX).await.map_err(|error| self.transport_error(error))?;
-                auth::parse_token(&bytes)
-                    .ok_or_else(|| self.invalid(format!("{realm} returned no token that can be read")))
+                auth::parse_token(&bytes).ok_or_else(|| self.invalid(format!("{realm} returned no valid token")))
             }
         }
     }
 
-    /// Sends a request to a host and those that it redirects to. Only the first one gets what proves who the user is.
+    /// Sends a request to a host and those that it redirects to. Only the first one gets the `Authorization` header.
     /// Also returns the host that answered, and the path there.
     async fn follow_redirects(
         &self,
@@ -248,7 +247,7 @@ impl Repository<'_> {
         Ok(Client::new(Connector { endpoint: endpoint.clone(), tls, proxy, registry: self.endpoint.to_string() }))
     }
 
-    /// Returns how a host has to prove who it is, and who this node is to it.
+    /// Returns the TLS configuration for an endpoint. Only the registry itself gets the client certificate.
     async fn tls_config(&self, endpoint: &Endpoint) -> io::Result<Arc<ClientConfig>> {
         if endpoint.is_insecure {
             return Ok(tls::insecure_config());
@@ -267,7 +266,7 @@ impl Repository<'_> {
         RegistryError::Invalid { registry: self.registry.clone(), reason }
     }
 
-    /// Returns the error for an answer that did not arrive as a whole.
+    /// Converts an I/O error during a request or its response.
     pub(super) fn transport_error(&self, source: io::Error) -> RegistryError {
         let registry = self.registry.clone();
         match source.kind() {
@@ -296,14 +295,14 @@ fn wall_now() -> WallTime {
     WallTime(u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos()).unwrap_or(u64::MAX))
 }
 
-/// Reads the reason for a refusal, as far as it is readable.
+/// Reads the message of an error response; empty if it is unreadable.
 async fn read_error(response: Response) -> String {
     let bytes = response.read_to_end(ERROR_BYTES_MAX).await.unwrap_or_default();
     parse_error(&bytes)
 }
 
-/// Returns the reason for a refusal in Docker's words; empty if the registry gives none. Source: OCI distribution
-/// specification 1.1, "Error Codes".
+/// Returns the message of an error response as Docker prints it; empty if the registry gives none. Source: OCI
+/// distribution specification 1.1, "Error Codes".
 fn parse_error(bytes: &[u8]) -> String {
     #[derive(Deserialize)]
     struct ErrorBody {

@@ -1,4 +1,4 @@
-//! How often a request is repeated that may succeed later, and when.
+//! Retries of registry requests, with exponential backoff and `Retry-After`.
 
 use std::time::Duration;
 
@@ -7,18 +7,18 @@ use shoal_protocol::WallTime;
 
 use super::RegistryError;
 
-/// How much patience a request deserves.
+/// The timeout and retry limits for one kind of request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RetryPolicy {
-    /// Time limit for the beginning of an answer.
+    /// Timeout for the response headers.
     pub(super) response_timeout: Duration,
-    /// Upper bound on repetitions; after them, the last error is returned.
+    /// Upper bound on retries; after them, the last error is returned.
     pub(super) retries_max: u32,
-    /// Pause before the first repetition. Each further pause is twice as long.
+    /// Delay before the first retry. It doubles with each further one.
     pub(super) initial_backoff: Duration,
-    /// Upper bound on a pause that a registry asks for. If it asks for more, its refusal is returned.
+    /// Upper bound on `Retry-After`; above it, the error is returned.
     pub(super) retry_after_max: Duration,
-    /// True if a registry that cannot be reached is asked again, too.
+    /// True to retry when the registry is unreachable, too.
     pub(super) retries_unreachable: bool,
 }
 
@@ -48,27 +48,27 @@ pub(super) fn retry_after(text: &str, now: WallTime) -> Option<Duration> {
     seconds.or_else(|| Some(WallTime::parse_http(text.trim())?.since(now)))
 }
 
-/// The repetitions of one request.
+/// The retries of one request.
 pub(super) struct Retries {
     policy: RetryPolicy,
     count: u32,
 }
 
 impl Retries {
-    /// Begins to count the repetitions of a request.
+    /// Starts to count the retries of a request.
     pub(super) fn new(policy: RetryPolicy) -> Self {
         Self { policy, count: 0 }
     }
 
-    /// Forgets former repetitions, as one of them has brought the request forward.
+    /// Resets the count, because the request has made progress.
     pub(super) fn reset(&mut self) {
         self.count = 0;
     }
 
-    /// Waits until the request may be repeated. Returns its error if it must not be.
+    /// Waits for the backoff, or returns the error if the request must not be retried.
     pub(super) async fn back_off(&mut self, error: RegistryError) -> Result<(), RegistryError> {
         let Some(pause) = self.next(&error) else { return Err(error) };
-        tracing::debug!(%error, pause_ms = pause.as_millis(), "asking a registry again");
+        tracing::debug!(%error, pause_ms = pause.as_millis(), "retrying a registry request");
         tokio::time::sleep(pause).await;
         Ok(())
     }

@@ -48,7 +48,7 @@ impl Repository<'_> {
             let next = response.header(LINK).and_then(|link| next_query(&link));
             let bytes = response.read_to_end(DOCUMENT_BYTES_MAX).await.map_err(|error| self.transport_error(error))?;
             let page: Page = serde_json::from_slice(&bytes)
-                .map_err(|error| self.invalid(format!("cannot read the list of tags: {error}")))?;
+                .map_err(|error| self.invalid(format!("failed to parse the tag list: {error}")))?;
             let page = page.tags.unwrap_or_default();
             let next = next.filter(|_| !page.is_empty());
             tags.extend(page);
@@ -101,7 +101,7 @@ mod tests {
             (with_next(&endless), "more than 1000 tags: name the one to pull"),
             (with_next(r#"{"tags":null}"#), "has no tags"),
             (ok(br#"{"tags":["5000/b"]}"#), "a tag that is invalid"),
-            (ok(b"<html>"), "cannot read the list of tags"),
+            (ok(b"<html>"), "failed to parse the tag list"),
             (Reply::Endless, "larger than 4194304 bytes"),
         ] {
             let error = listed(reply).await.0.unwrap_err();

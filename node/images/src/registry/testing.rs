@@ -1,4 +1,4 @@
-//! A registry for tests on this machine. It speaks plain HTTP and gives the answers that a test has set.
+//! A registry for tests on this machine. It speaks plain HTTP and gives the responses that a test has set.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,22 +12,23 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::{Registries, RegistryError, Resolved};
 
-/// The answer to requests for a path.
+/// The response to requests for a path.
 #[derive(Clone)]
 pub enum Reply {
     /// Status code, additional headers, body.
     Plain(u16, String, Vec<u8>),
-    /// All bytes of an answer, as the server sends them.
+    /// All bytes of a response, as the server sends them.
     Raw(String),
     /// A body that never ends.
     Endless,
-    /// A body of which each connection brings this many bytes, and then breaks off. Honours `Range` if `supports_ranges`.
+    /// A body of which each connection brings this many bytes, and then breaks off. Honours `Range` if
+    /// `supports_ranges`.
     Broken { body: Vec<u8>, bytes_per_response: usize, supports_ranges: bool },
-    /// An answer whose first byte takes this long.
+    /// A response whose first byte takes this long.
     Slow(Duration, Box<Self>),
-    /// An answer for others, and one for those with this authorization.
+    /// The response without, and the response with, this `Authorization` header.
     ForToken(String, Box<Self>, Box<Self>),
-    /// Another answer to each request; the last one to all that follow.
+    /// One response for each request; the last one repeats.
     Sequence(Vec<Self>),
 }
 
@@ -38,7 +39,7 @@ pub struct FakeRegistry {
 }
 
 impl FakeRegistry {
-    /// Starts a registry with an answer for each path. Headers may name the registry's own address as `HOST`.
+    /// Starts a registry with a response for each path. Headers may name the registry's own address as `HOST`.
     pub async fn start(replies: impl IntoIterator<Item = (&str, Reply)>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let host = listener.local_addr().unwrap().to_string();
@@ -87,7 +88,7 @@ impl FakeRegistry {
     }
 }
 
-/// Returns an access to registries that repeats requests almost at once.
+/// Returns a client that retries almost at once.
 pub fn fast_retries() -> Registries {
     let mut registries = Registries::new(Vec::new());
     for policy in [&mut registries.document, &mut registries.layer] {

@@ -40,7 +40,7 @@ async fn malformed_answers_of_a_registry_are_refused() {
     let to = |endpoint: &str| Reply::Plain(307, format!("location: {endpoint}\r\n"), Vec::new());
     let status_error = |status, body: &str| Reply::Plain(status, String::new(), body.as_bytes().to_vec());
     for (name, first, blob, want) in [
-        ("no JSON", ok(b"nothing"), ok(CONFIG), "cannot read the manifest"),
+        ("no JSON", ok(b"nothing"), ok(CONFIG), "failed to parse the manifest"),
         ("an endless manifest", Reply::Endless, ok(CONFIG), "larger than 4194304 bytes"),
         ("an endless configuration", ok(&good), Reply::Endless, "is larger than its"),
         ("a size beyond the limit", ok(&large), ok(CONFIG), "exceeds 4194304 bytes"),
@@ -187,7 +187,7 @@ async fn a_token_is_fetched_where_the_registry_says() {
     let requests = fake.requests.lock()[1].clone();
     assert!(requests.starts_with("GET /token?scope=repository%3Aa%2Fb%3Apull&service=s&account=u"), "{requests}");
     for (response, want) in [
-        (ok(b"{}"), "no token that can be read"),
+        (ok(b"{}"), "no valid token"),
         (Reply::Endless, "larger than 262144 bytes"),
         (Reply::Plain(403, String::new(), br#"{"details":"go away"}"#.to_vec()), "go away"),
         (Reply::Plain(302, "location: http://HOST/token\r\n".to_owned(), Vec::new()), "more than 10 times"),

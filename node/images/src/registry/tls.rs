@@ -1,7 +1,7 @@
 //! TLS configurations for registries: with verified certificates, and without for insecure registries.
 //!
-//! Whom a node trusts, its machine says: by the system's certificate authorities, and by Docker's directories for
-//! single registries. Source: Docker, "Verify repository client with certificates".
+//! A node trusts the system's certificate authorities, and those in Docker's directory for each registry. Source:
+//! Docker, "Verify repository client with certificates".
 
 use std::fs;
 use std::io;
@@ -20,16 +20,16 @@ use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 /// Directory with a directory for each registry that has certificates of its own.
 pub(super) const DOCKER_CERTIFICATES: &str = "/etc/docker/certs.d";
 
-/// How the hosts of one registry prove who they are.
+/// The TLS configurations for one registry.
 #[derive(Debug, Clone)]
 pub(super) struct TlsConfigs {
-    /// For the registry itself, which may want a certificate of its clients, too.
+    /// For the registry itself, with the client certificate if there is one.
     pub(super) registry: Arc<ClientConfig>,
-    /// For other hosts that it leads to.
+    /// For its token server and the targets of its redirects.
     pub(super) others: Arc<ClientConfig>,
 }
 
-/// Reads whom this machine trusts. `directory` has further certificates for one registry, and may be missing.
+/// Loads the trusted certificates. `directory` has further certificates for one registry, and may be missing.
 pub(super) fn load_configs(directory: &Path) -> io::Result<TlsConfigs> {
     let paths = files(directory)?;
     let mut certificates = Vec::new();
@@ -80,10 +80,10 @@ fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 fn unreadable(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
-    io::Error::other(format!("cannot read {}: {error}", path.display()))
+    io::Error::other(format!("failed to read {}: {error}", path.display()))
 }
 
-/// Returns the error of a handshake in words that say what to do about it. `host` is the registry as users name it.
+/// Adds a remedy to a handshake error. `host` is the registry as users name it.
 pub(super) fn explain(error: io::Error, host: &str) -> io::Error {
     let Some(cause) = find_error(&error) else { return error };
     let text = match cause {
@@ -119,8 +119,8 @@ pub(super) fn insecure_config() -> Arc<ClientConfig> {
     Arc::new(with_http1(builder.with_no_client_auth()))
 }
 
-/// Accepts what this machine trusts: certificates of its authorities, and those that it has been given as they are. The
-/// latter may be marked as authorities themselves, as those are that OpenSSL makes by default.
+/// Accepts certificates that a trusted authority has signed, and those that are in the trust store themselves. The
+/// latter may be marked as authorities, as OpenSSL's self-signed certificates are by default.
 #[derive(Debug)]
 struct SystemVerifier {
     webpki: Arc<WebPkiServerVerifier>,
@@ -141,8 +141,7 @@ impl ServerCertVerifier for SystemVerifier {
             return verify_time(certificate, now).map(|()| ServerCertVerified::assertion());
         }
         self.webpki.verify_server_cert(certificate, intermediates, name, ocsp, now).map_err(|error| {
-            // Why an authority's certificate cannot be a server's does not matter to somebody who has to make it
-            // trusted.
+            // Report a server that presents an authority's certificate as untrusted, because trusting it is the remedy.
             let is_authority = X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.is_ca());
             match error {
                 rustls::Error::InvalidCertificate(CertificateError::Other(_)) if is_authority => {

@@ -1,6 +1,6 @@
-//! Sends blobs and manifests to a repository. Source: OCI distribution specification 1.1, "Push".
+//! Uploads blobs and manifests to a repository. Source: OCI distribution specification 1.1, "Push".
 //!
-//! A blob goes in one request: every registry takes that, and some take no chunks.
+//! Uploads are monolithic, because some registries do not support chunked ones.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::archive::stream::Files;
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 impl Repository<'_> {
-    /// Returns the repository for a user who wants to push.
+    /// Makes the repository request push access.
     pub fn for_push(self) -> Self {
         Self { is_push: true, ..self }
     }
@@ -28,14 +28,14 @@ impl Repository<'_> {
     /// Returns true if the repository has a blob.
     pub async fn has_blob(&mut self, digest: &str) -> Result<bool, RegistryError> {
         let path = format!("/v2/{}/blobs/{digest}", self.name);
-        // Some registries refuse to say that of a repository that does not exist yet. An upload tells the reason.
+        // Some registries fail this for a repository that does not exist yet. The upload reports any real error.
         match self.send_push_request(Method::HEAD, &path, None).await {
             Err(RegistryError::Busy { .. } | RegistryError::Interrupted { .. }) => Ok(false),
             response => Ok(response?.status.is_success()),
         }
     }
 
-    /// Uploads a blob, and begins again after an error that may pass. `content` returns it from its start each time.
+    /// Uploads a blob, and retries after transient errors. `content` returns it from its start each time.
     pub async fn put_blob(&mut self, blob: &Descriptor, content: impl Fn() -> Files) -> Result<(), RegistryError> {
         let mut retries = Retries::new(self.registries.layer);
         while let Err(error) = self.upload(blob, content()).await {
@@ -46,9 +46,9 @@ impl Repository<'_> {
 
     async fn upload(&mut self, blob: &Descriptor, content: Files) -> Result<(), RegistryError> {
         let path = format!("/v2/{}/blobs/uploads/", self.name);
-        let started = self.send_push_request(Method::POST, &path, None).await?;
-        let Some(location) = started.header(LOCATION).filter(|_| started.status == StatusCode::ACCEPTED) else {
-            return Err(self.status_error(&path, started).await);
+        let session = self.send_push_request(Method::POST, &path, None).await?;
+        let Some(location) = session.header(LOCATION).filter(|_| session.status == StatusCode::ACCEPTED) else {
+            return Err(self.status_error(&path, session).await);
         };
         let (endpoint, target) = self.endpoint.resolve(&location).map_err(|reason| self.invalid(reason))?;
         let separator = if target.contains('?') { '&' } else { '?' };

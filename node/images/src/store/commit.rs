@@ -1,4 +1,4 @@
-//! Makes an image of one new layer above some that are here, for `docker commit` and `docker import`.
+//! Creates an image from existing layers and one new layer, for `docker commit` and `docker import`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,8 +16,8 @@ use crate::image_archive::{ArchivedImage, ImageArchive};
 use crate::info::NewImage;
 
 impl ImageStore {
-    /// Stores an image and returns its identifier. `lower_layers` are directories of layers, lowest first, and `write` writes
-    /// the archive of the layer above them.
+    /// Stores an image and returns its identifier. `lower_layers` are directories of layers, lowest first, and `write`
+    /// writes the archive of the layer above them.
     pub fn commit(
         &self,
         NewImage { name, mut config }: NewImage,
@@ -47,7 +47,7 @@ impl ImageStore {
     }
 }
 
-/// A file that takes no more than a layer may have, and knows the digest of that.
+/// Writes a layer to a file, hashes it and enforces the size limit.
 struct LayerWriter<'a> {
     file: BufWriter<&'a File>,
     hash: Sha256,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer};
 /// Configuration".
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct Config {
-    /// Architecture in the words of images, such as `amd64`; empty if the builder did not say.
+    /// Architecture as the OCI names it, such as `amd64`; empty if the builder did not say.
     #[serde(default)]
     pub architecture: String,
     /// Operating system, such as `linux`; empty if the builder did not say.

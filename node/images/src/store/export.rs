@@ -1,4 +1,4 @@
-//! Gives images and layers back as the archives that they came in. Sources: OCI image specification 1.1, "Image
+//! Exports images and layers as archives, for `docker save` and pushes. Sources: OCI image specification 1.1, "Image
 //! Layout"; Docker image specification 1.3, which adds `manifest.json`.
 
 use std::collections::BTreeMap;
@@ -18,27 +18,28 @@ use crate::manifest::{INDEX_TYPE, MANIFEST_TYPE};
 /// Size of a block of an archive in bytes.
 const BLOCK_BYTES: usize = 512;
 
-/// An image whose layers stay until this is dropped.
+/// An image whose layers are pinned until it is dropped.
 pub struct ExportedImage {
     pub details: ImageDetails,
-    /// The names by which it was asked for.
+    /// The tags that were requested.
     pub tags: Vec<String>,
     _layers: Vec<LayerPin>,
 }
 
 impl ImageStore {
-    /// Keeps a layer whose archive can be written; `None` if there is none.
+    /// Pins a layer; `None` if the store lacks it or its tar-split data.
     pub fn pin_exportable(&self, diff_id: &str) -> Option<LayerPin> {
         self.pin(diff_id).filter(|_| self.tar_split_path(diff_id.trim_start_matches("sha256:")).exists())
     }
 
-    /// Writes the archive of a layer that the caller holds.
+    /// Writes the archive of a layer that the caller has pinned.
     pub fn write_layer(&self, diff_id: &str, out: impl Write) -> io::Result<()> {
         let layer = diff_id.trim_start_matches("sha256:");
         assemble(File::open(self.tar_split_path(layer))?, &self.layers.join(layer), diff_id, out)
     }
 
-    /// Finds the images that names mean. As with Docker, a name without a tag means all tags of its repository.
+    /// Resolves names to images, and pins their layers. As with Docker, a name without a tag means all tags of its
+    /// repository.
     pub fn export(&self, names: &[String]) -> Result<Vec<ExportedImage>, ImageError> {
         let mut wanted: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for name in names {
@@ -57,7 +58,7 @@ impl ImageStore {
         wanted.into_iter().map(export).collect()
     }
 
-    /// Returns the identifiers of the images that a name means, each with the tag that leads to it.
+    /// Returns the identifier and the matching tag of each image that a name matches.
     fn resolve_name(&self, name: &str) -> Result<Vec<(String, Option<String>)>, ImageError> {
         let index = self.index();
         let reference = Reference::parse(name);
@@ -113,14 +114,14 @@ impl ImageStore {
         for (digest, bytes) in layers {
             write_member(&mut out, &blob_path(&digest), bytes, |out| self.write_layer(&digest, out))?;
         }
-        // These come last, so that an archive that breaks off has no image.
+        // These come last, so that a truncated archive has no image.
         for (path, text) in documents {
             write_member(&mut out, &path, text.len() as u64, |out| out.write_all(text.as_bytes()))?;
         }
         out.write_all(&[0; 2 * BLOCK_BYTES])
     }
 
-    /// Notes the name under which a registry has an image now, as `NAME@DIGEST`.
+    /// Records the name under which a registry has an image now, as `NAME@DIGEST`.
     pub fn record_push(&self, id: &str, source: &str, _: &ChangeGuard) -> Result<(), ImageError> {
         let mut index = self.index().clone();
         let Some(record) = index.images.get_mut(id) else { return Ok(()) };
@@ -134,7 +135,7 @@ fn descriptor(media_type: &str, digest: &str, size: u64) -> Value {
     json!({"mediaType": media_type, "digest": digest, "size": size})
 }
 
-/// Gives an entry of an index a name, for containerd and for tools of the OCI.
+/// Annotates an index entry with a name, for containerd and for tools of the OCI.
 fn annotate(mut entry: Value, tag: &str) -> Option<Value> {
     let reference = Reference::parse(tag)?;
     let full = format!("{}/{}:{}", reference.registry(), reference.repository(), reference.version());

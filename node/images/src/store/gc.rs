@@ -1,4 +1,4 @@
-//! Removes images that nothing needs, one at a time. [`shoal_control::images`] decides which.
+//! Garbage collection of unused images, one at a time. [`shoal_control::images`] decides which.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use shoal_protocol::WallTime;
 use super::{ChangeGuard, ContainerUsage, ImageStore, UnusedLayers};
 use crate::error::ImageError;
 
-/// An image that is gone.
+/// An image that garbage collection has removed.
 pub struct CollectedImage {
     /// Its names, or its identifier if it had none.
     pub name: String,
@@ -17,19 +17,19 @@ pub struct CollectedImage {
 }
 
 impl ImageStore {
-    /// Notes which images are needed, and removes the next one that is not; `None` if all stay. `wanted` are references
-    /// of images that are needed besides those of the containers.
+    /// Records which images are needed, and removes the next one that is not; `None` if all stay. `wanted` are
+    /// references of images that are needed besides those of the containers.
     pub fn remove_idle(
         &self,
         wanted: &BTreeSet<String>,
-        uses: &ContainerUsage,
+        in_use: &ContainerUsage,
         rules: &Rules,
         now: WallTime,
         change_lock: &ChangeGuard,
     ) -> Result<Option<CollectedImage>, ImageError> {
         let mut index = self.index().clone();
         let wanted = wanted.iter().filter_map(|reference| index.find(reference));
-        let needed: BTreeSet<String> = uses.images.keys().cloned().chain(wanted).collect();
+        let needed: BTreeSet<String> = in_use.images.keys().cloned().chain(wanted).collect();
         let usage = |(id, record): (&String, &super::Record)| (id.clone(), record.usage.clone());
         let mut images: BTreeMap<String, Usage> = index.images.iter().map(usage).collect();
         mark_needed(&mut images, &needed, now);
@@ -45,7 +45,7 @@ impl ImageStore {
         }
         let Some((id, reason)) = next else { return Ok(None) };
         let name = self.name(&id);
-        let (_, layers) = self.remove(&id, uses, false, change_lock)?;
+        let (_, layers) = self.remove(&id, in_use, false, change_lock)?;
         Ok(Some(CollectedImage { name, reason, layers }))
     }
 
@@ -61,7 +61,7 @@ impl ImageStore {
         if names.is_empty() { id.to_owned() } else { names.join(", ") }
     }
 
-    /// Returns the room on the disk. If that is unknown, there is enough.
+    /// Returns the free and total disk space. If that is unknown, reports enough.
     pub fn disk_space(&self) -> Room {
         let total = rustix::fs::statvfs(&self.layers).map_or(0, |space| space.f_blocks.saturating_mul(space.f_frsize));
         Room { free: self.free_bytes(), total }

@@ -1,6 +1,6 @@
 //! Removes images, and the layers that no other image and no container needs.
 //!
-//! Containers need layers alone. So an image whose containers have all stopped can go, and they keep their files.
+//! Containers need only layers, so removing the image of a stopped container does not affect its files.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,13 +18,13 @@ use crate::error::ImageError;
 use crate::fs::discard;
 use crate::info::RemovedImage;
 
-/// Permission to change images, which one caller has at a time.
+/// The exclusive lock for changes to the store.
 pub type ChangeGuard = tokio::sync::OwnedMutexGuard<()>;
 
-/// Beginning of the names of layers that are about to be removed. No layer is called so.
+/// Name prefix of layers that await deletion.
 const TRASH_PREFIX: &str = "removed-";
 
-/// What the containers of this node use.
+/// The images and layers that containers use.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContainerUsage {
     /// Identifiers of the images of containers, with true if one of those containers runs.
@@ -33,10 +33,10 @@ pub struct ContainerUsage {
     pub layers: BTreeSet<PathBuf>,
 }
 
-/// The layers that pulls count on, with the number of those pulls.
+/// The number of pins of each pinned layer.
 pub(super) type PinCounts = Arc<Mutex<BTreeMap<String, usize>>>;
 
-/// Keeps a layer until this is dropped, although perhaps no image has it any more.
+/// Protects a layer from removal until it is dropped, even if no image references the layer.
 #[derive(Debug)]
 pub struct LayerPin {
     layer: String,
@@ -55,8 +55,8 @@ impl Drop for LayerPin {
     }
 }
 
-/// Layers that nothing needs any more. They still take their room.
-#[must_use = "they are only removed when they are emptied"]
+/// Unused layers whose files await deletion.
+#[must_use = "the files stay until `delete` is called"]
 #[derive(Debug, Default)]
 pub struct UnusedLayers(Vec<PathBuf>);
 
@@ -85,7 +85,7 @@ impl ContainerUsage {
 }
 
 impl ImageStore {
-    /// Waits until no image is stored or removed, and keeps it so.
+    /// Acquires the lock for changes to the store.
     pub async fn lock_changes(&self) -> ChangeGuard {
         Arc::clone(&self.change_lock).lock_owned().await
     }
@@ -95,7 +95,7 @@ impl ImageStore {
     pub fn remove(
         &self,
         image: &str,
-        uses: &ContainerUsage,
+        in_use: &ContainerUsage,
         force: bool,
         _: &ChangeGuard,
     ) -> Result<(RemovedImage, UnusedLayers), ImageError> {
@@ -106,17 +106,17 @@ impl ImageStore {
         let name = name.filter(|name| record.references.remove(name));
         let mut removed = RemovedImage { untagged: name.into_iter().collect(), deleted: None };
         if removed.untagged.is_empty() || record.references.is_empty() {
-            uses.check(image, &id, force)?;
+            in_use.check(image, &id, force)?;
             removed.untagged.extend(index.images.remove(&id).into_iter().flat_map(|record| record.references));
             removed.deleted = Some(id);
         }
         self.replace_index(index)?;
         let trash =
-            self.trash_unused(&uses.layers).map_err(|error| ImageError::io("failed to clean up images", error))?;
+            self.trash_unused(&in_use.layers).map_err(|error| ImageError::io("failed to clean up images", error))?;
         Ok((removed, trash))
     }
 
-    /// Keeps a layer whose content has this digest, so that an archive need not include it; `None` if there is none.
+    /// Pins a layer, so that an archive need not include it; `None` if the store lacks it.
     pub fn pin(&self, diff_id: &str) -> Option<LayerPin> {
         let layer = diff_id.strip_prefix("sha256:")?.to_owned();
         // The lock keeps the layer from being removed between both steps.
@@ -134,13 +134,13 @@ impl ImageStore {
         discard(&self.layers.join(layer));
     }
 
-    /// Removes the size and the recipe of a layer: without the size, the rest does not count as a layer.
+    /// Removes the size and the tar-split data of a layer: without the size, the rest does not count as a layer.
     fn remove_layer_metadata(&self, layer: &str) {
         discard(&self.layers.join(format!("{layer}.size")));
         discard(&self.tar_split_path(layer));
     }
 
-    /// Removes what neither the index nor a container names, and also what an earlier process left half done.
+    /// Removes unused layers and configurations, and finishes the deletions of an earlier process.
     pub(super) fn sweep(&self, used: &BTreeSet<PathBuf>) -> io::Result<()> {
         self.trash_unused(used)?.delete();
         for entry in fs::read_dir(&self.layers)? {
@@ -152,8 +152,7 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Takes away the names of layers that neither the index nor a container names, and removes configurations that the
-    /// index does not name.
+    /// Renames unused layers for later deletion, and removes unused configurations.
     fn trash_unused(&self, used: &BTreeSet<PathBuf>) -> io::Result<UnusedLayers> {
         let index = self.index().clone();
         let layers: BTreeSet<&String> = index.images.values().flat_map(|record| &record.layers).collect();
@@ -179,7 +178,7 @@ impl ImageStore {
         Ok(UnusedLayers(trash))
     }
 
-    /// Returns the new place of a layer; `None` if it had to be removed where it was, or is gone.
+    /// Renames a layer for deletion and returns its new path; `None` if it is gone, or had to be deleted in place.
     fn trash_layer(&self, layer: &str) -> Option<PathBuf> {
         self.remove_layer_metadata(layer);
         let directory: &Path = &self.layers.join(layer);

@@ -1,4 +1,4 @@
-//! Gives images further names.
+//! Tags images.
 
 use shoal_control::images::Usage;
 use shoal_protocol::image::Reference;
@@ -7,8 +7,8 @@ use super::{ChangeGuard, ImageStore};
 use crate::error::ImageError;
 
 impl ImageStore {
-    /// Gives an image another name, and takes it from the image that had it. No registry knows the image by that name,
-    /// so it stays until a user removes it.
+    /// Tags an image, moving the tag from any other image. No registry has the image under this tag, so it is exempt
+    /// from garbage collection.
     pub fn tag(&self, image: &str, name: &str, _: &ChangeGuard) -> Result<(), ImageError> {
         let name =
             Reference::parse(name).filter(|_| !name.contains('@')).and_then(|name| name.tagged()).ok_or_else(|| {

@@ -174,7 +174,7 @@ fn patch_blocks_are_decoded_and_bounded() {
     assert!(read_patch_block(&mut &endless[..]).is_err());
 }
 
-/// Counts how often what was written is passed on.
+/// Counts flushes.
 struct Flushes(usize);
 
 impl Write for Flushes {

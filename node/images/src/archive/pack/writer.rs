@@ -1,7 +1,7 @@
-//! Writes the entries of an archive with their names and targets as they are.
+//! A tar writer that keeps paths and link targets unchanged.
 //!
-//! The library would tidy both. But a link's target has to stay as it is, and Docker's client relies on names that
-//! begin with `./` or `/`. Source for long names: GNU tar, "Basic Tar Format".
+//! The `tar` crate would normalize both. But a link's target has to stay as it is, and Docker's client relies on names
+//! that begin with `./` or `/`. Source for long names: GNU tar, "Basic Tar Format".
 
 use std::io::{self, Read, Write};
 
@@ -13,7 +13,7 @@ const LONG_LINK_NAME: &[u8] = b"././@LongLink";
 /// An archive that is being written.
 pub(super) struct TarWriter<W: Write> {
     out: Builder<W>,
-    /// The beginning of all names.
+    /// Prefix of all paths.
     prefix: Vec<u8>,
 }
 
@@ -31,7 +31,7 @@ impl<W: Write> TarWriter<W> {
         }
     }
 
-    /// Writes a symbolic link, or a further name of an earlier entry.
+    /// Writes a symbolic link, or a hard link to an earlier entry.
     pub(super) fn link(&mut self, mut header: Header, path: &[u8], target: &[u8]) -> io::Result<()> {
         let prefix = if header.entry_type() == EntryType::Link { &self.prefix[..] } else { &[] };
         self.name(&mut header.as_old_mut().linkname, &[prefix, target].concat(), EntryType::GNULongLink)?;
@@ -44,7 +44,7 @@ impl<W: Write> TarWriter<W> {
         self.out.append(&header, content)
     }
 
-    /// Writes what the header of the next entry has no room for.
+    /// Writes PAX records for the next entry.
     pub(super) fn extensions(&mut self, extensions: &[(String, Vec<u8>)]) -> io::Result<()> {
         self.out.append_pax_extensions(extensions.iter().map(|(name, value)| (name.as_str(), value.as_slice())))
     }

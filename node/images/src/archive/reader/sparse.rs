@@ -1,4 +1,4 @@
-//! Files with holes: an archive has only their data, and a map that tells where it belongs.
+//! Sparse files in tar archives, which store only the data and a map of its offsets.
 //!
 //! GNU tar has written the map in four forms: in blocks after the header, in records (versions 0.0 and 0.1), and before
 //! the data (1.0). Source: GNU tar, "Storing Sparse Files".
@@ -11,7 +11,7 @@ use tar::{GnuExtSparseHeader, GnuSparseHeader, Header};
 use super::pax::{PaxRecords, number};
 use super::{BLOCK_BYTES, Source, invalid, truncated};
 
-/// A piece of data: where in the file it begins, and its length in bytes.
+/// The offset and length of a run of data, in bytes.
 type Extent = (u64, u64);
 
 /// The rest of a sparse file.
@@ -30,7 +30,7 @@ pub(super) enum Part {
 }
 
 impl SparseMap {
-    /// Reads the map of an entry with a type of its own. The archive has `stored` bytes of data.
+    /// Reads the map of a GNU sparse entry. The archive has `stored` bytes of data.
     pub(super) fn from_header(header: &Header, source: &mut Source<impl Read>, stored: u64) -> io::Result<Self> {
         let gnu = header.as_gnu().ok_or_else(|| invalid("a sparse file has no header of GNU tar"))?;
         let mut extents = VecDeque::new();
@@ -81,7 +81,7 @@ impl SparseMap {
         for (offset, length) in &extents {
             let fits = offset.checked_add(*length).filter(|end| *end <= size);
             let Some(next) = fits.filter(|_| *offset >= end) else {
-                return Err(invalid("the pieces of a sparse file overlap or exceed it"));
+                return Err(invalid("the extents of a sparse file overlap or exceed it"));
             };
             end = next;
             bytes += length;
@@ -110,7 +110,7 @@ impl SparseMap {
         Part::Hole(self.remaining())
     }
 
-    /// Goes on by some bytes of the present part.
+    /// Advances within the current part.
     pub(super) fn advance(&mut self, bytes: u64) {
         self.at += bytes;
     }
@@ -133,7 +133,7 @@ fn pax_extents(records: &PaxRecords) -> io::Result<VecDeque<Extent>> {
     pairs(&numbers)
 }
 
-/// Reads the map before the data: the number of pieces, and offset and length of each, one a line and filled up to
+/// Reads the map before the data: the number of extents, and offset and length of each, one a line and filled up to
 /// whole blocks.
 fn read_extents(source: &mut Source<impl Read>, stored: &mut u64) -> io::Result<VecDeque<Extent>> {
     let mut numbers = Vec::new();

@@ -30,7 +30,7 @@ impl Unpacker {
         let bytes_left = self.bytes_max - self.written;
         let copied = copy_with_holes(&mut entry.by_ref().take(bytes_left.saturating_add(1)), &file, display_path)?;
         if copied > bytes_left {
-            return Err(ImageError::Invalid(format!("{} exceeds {} bytes", self.content.noun(), self.bytes_max)));
+            return Err(ImageError::Invalid(format!("{} exceeds {} bytes", self.archive_kind.noun(), self.bytes_max)));
         }
         self.written += copied;
         self.set_metadata(entry, &file.into(), display_path)

@@ -1,8 +1,8 @@
-//! Finds the place of an entry below the target, and makes it free.
+//! Resolves and creates the parent directories of an entry, without leaving the target.
 //!
-//! The kernel looks paths up with the target as root. Those of volumes lead through no symbolic link. Those of layers
-//! may, because builders write files through links of the same layer; a link to above the root leads to the root, as in
-//! a container. The last name of a path is created, never followed.
+//! The kernel resolves paths with the target as root. Paths in volumes must not pass through symbolic links. Paths in
+//! layers may, because builders write files through links of the same layer; a link above the root resolves to the
+//! root, as in a container. The last component is created, never followed.
 
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -30,7 +30,7 @@ const LINKS_MAX: usize = 40;
 impl Unpacker {
     /// Opens a directory of the target.
     pub(super) fn open(&self, path: &[u8]) -> rustix::io::Result<OwnedFd> {
-        let within = match self.content {
+        let within = match self.archive_kind {
             ArchiveKind::Layer | ArchiveKind::Copy => ResolveFlags::IN_ROOT,
             ArchiveKind::Volume => ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS,
         };
@@ -40,11 +40,11 @@ impl Unpacker {
 
     /// Opens the parent directory of an entry. Creates it if the archive has no entry for it.
     pub(super) fn parent(&mut self, path: &[u8]) -> Result<OwnedFd, ImageError> {
-        let noun = self.content.noun();
+        let noun = self.archive_kind.noun();
         let display_path = String::from_utf8_lossy(path);
         let failed = |error: Errno| match error {
             Errno::LOOP | Errno::NOTDIR | Errno::XDEV => {
-                ImageError::Invalid(format!("{noun} holds an entry below {display_path}, which is no directory of it"))
+                ImageError::Invalid(format!("{noun} holds an entry below {display_path}, which is not a directory"))
             }
             error => ImageError::entry(&display_path, error),
         };
@@ -66,11 +66,11 @@ impl Unpacker {
         Ok(directory)
     }
 
-    /// Opens a directory after creating what is missing on the way to it, also where a link leads. Returns how many
-    /// directories were created.
+    /// Opens a directory after creating its missing ancestors, including link targets. Returns how many directories
+    /// were created.
     fn create_parents(&self, path: &[u8]) -> rustix::io::Result<(OwnedFd, usize)> {
         let mut remaining: Vec<Vec<u8>> = path.rsplit(|byte| *byte == b'/').map(<[u8]>::to_owned).collect();
-        // The way so far, without links.
+        // The components resolved so far, without links.
         let mut resolved: Vec<Vec<u8>> = Vec::new();
         let mut current = self.open(b"")?;
         let mut links = 0;
@@ -91,7 +91,7 @@ impl Unpacker {
                     created += 1;
                     openat(&current, &*name, LOOKUP | OFlags::NOFOLLOW, Mode::empty())?
                 }
-                Err(Errno::NOTDIR) if self.content != ArchiveKind::Volume => {
+                Err(Errno::NOTDIR) if self.archive_kind != ArchiveKind::Volume => {
                     let target = readlinkat(&current, &*name, Vec::new()).map_err(|_| Errno::NOTDIR)?;
                     links += 1;
                     if links > LINKS_MAX {
@@ -124,9 +124,9 @@ impl Unpacker {
         }
     }
 
-    /// Makes a directory with the mode of those that have no entry of their own, whatever the daemon's umask is.
+    /// Creates a directory with the default mode, regardless of the daemon's umask.
     fn create_directory(&self, parent: impl AsFd, name: &[u8]) -> rustix::io::Result<()> {
-        let mode = Mode::from_raw_mode(if self.content == ArchiveKind::Volume { 0o700 } else { 0o755 });
+        let mode = Mode::from_raw_mode(if self.archive_kind == ArchiveKind::Volume { 0o700 } else { 0o755 });
         mkdirat(&parent, name, mode)?;
         // Not by name: a running container may have put a link there by now.
         fchmod(openat(&parent, name, DIRECTORY, Mode::empty())?, mode)
@@ -139,13 +139,13 @@ impl Unpacker {
             Err(Errno::ISDIR) => remove(parent, name),
             other => other,
         };
-        // The way to the last entry may have led through it.
+        // The cached parent may have been resolved through it.
         self.parent = None;
         removed
     }
 }
 
-/// Refuses to put a directory in the place of something else, and the other way round.
+/// Refuses to replace a directory with a non-directory, or the reverse.
 pub(super) fn check_kind(
     parent: &OwnedFd,
     name: &[u8],

@@ -1,4 +1,4 @@
-//! Creates entries that have no content of their own: links, FIFOs and devices.
+//! Unpacks special files: links, FIFOs and devices.
 
 use std::io::{self, Read};
 use std::ops::Range;
@@ -30,8 +30,8 @@ impl Unpacker {
             EntryType::Symlink => {
                 if entry.link().is_empty() || entry.link().contains(&0) {
                     return Err(ImageError::Invalid(format!(
-                        "{} holds a link to nothing: {display_path}",
-                        self.content.noun()
+                        "{} holds a symbolic link with an invalid target: {display_path}",
+                        self.archive_kind.noun()
                     )));
                 }
                 self.remove_existing(parent, name).map_err(failed)?;
@@ -42,7 +42,7 @@ impl Unpacker {
             EntryType::Char => (FileType::CharacterDevice, device(entry)?),
             EntryType::Block => (FileType::BlockDevice, device(entry)?),
             other => {
-                let text = format!("{} holds {display_path} of unknown type {other:?}", self.content.noun());
+                let text = format!("{} holds {display_path} of unknown type {other:?}", self.archive_kind.noun());
                 return Err(ImageError::Invalid(text));
             }
         };
@@ -58,7 +58,7 @@ impl Unpacker {
         name: &[u8],
         display_path: &str,
     ) -> Result<(), ImageError> {
-        let noun = self.content.noun();
+        let noun = self.archive_kind.noun();
         let refused = |what: &str| {
             let target = String::from_utf8_lossy(entry.link());
             ImageError::Invalid(format!("{noun} holds a hard link, {display_path}, to {target}, {what}"))
@@ -74,14 +74,14 @@ impl Unpacker {
         self.remove_existing(parent, name).map_err(failed)?;
         linkat(&target_parent, target_name, parent, name, AtFlags::empty()).map_err(failed)?;
         // With Docker, the last entry of a file decides on its attributes. Volumes have them with the first one.
-        if self.content != ArchiveKind::Volume {
+        if self.archive_kind != ArchiveKind::Volume {
             self.set_special_metadata(entry, parent, name, display_path)
         } else {
             Ok(())
         }
     }
 
-    /// Sets what [`Unpacker::set_metadata`] sets, without opening the entry: opening a device may do something.
+    /// Sets what [`Unpacker::set_metadata`] sets, without opening the entry: opening a device may have side effects.
     fn set_special_metadata<R: Read>(
         &self,
         entry: &Entry<'_, R>,
@@ -97,9 +97,9 @@ impl Unpacker {
             let handle = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             let handle = openat(parent, name, handle, Mode::empty()).map_err(failed)?;
             let node = format!("/proc/self/fd/{}", handle.as_raw_fd());
-            for (attribute, value) in xattrs(entry, self.content) {
+            for (attribute, value) in xattrs(entry, self.archive_kind) {
                 match setxattr(&*node, attribute, value, XattrFlags::empty()) {
-                    // Only files and directories have attributes of users.
+                    // Only files and directories have `user.*` attributes.
                     Err(Errno::PERM) if attribute.starts_with(b"user.") => {}
                     other => other.map_err(failed)?,
                 }
@@ -108,12 +108,12 @@ impl Unpacker {
         } else if entry.kind() == EntryType::Link {
             return Ok(());
         }
-        let times = times(mtime(entry, self.content));
+        let times = times(mtime(entry, self.archive_kind));
         utimensat(parent, name, &times, AtFlags::SYMLINK_NOFOLLOW).map_err(failed)
     }
 }
 
-/// Returns the number of a device. Headers from before there were devices have none.
+/// Returns the number of a device. Old headers have none.
 fn device<R>(entry: &Entry<'_, R>) -> Result<u64, ImageError> {
     let header = entry.header();
     let major = 329..337;

@@ -158,12 +158,8 @@ fn list(root: &Path, directory: &Path, lines: &mut Vec<String>) {
 #[ignore = "needs root"]
 fn layers_that_docker_refuses_are_refused_with_a_reason() {
     for (name, items, want) in [
-        ("below a file", vec![file("a", "x"), file("a/b", "x")], "below a, which is no directory of it"),
-        (
-            "through links in a circle",
-            vec![symlink("a", "b"), symlink("b", "a"), file("a/x", "x")],
-            "no directory of it",
-        ),
+        ("below a file", vec![file("a", "x"), file("a/b", "x")], "below a, which is not a directory"),
+        ("through links in a circle", vec![symlink("a", "b"), symlink("b", "a"), file("a/x", "x")], "not a directory"),
         ("a hard link before its file", vec![link("a", "b"), file("b", "x")], "a, to b, which is not in it before"),
         ("a hard link to a lower layer", vec![link("a", "lower/file")], "to lower/file, which is not in it before"),
         ("a hard link to a directory", vec![dir("b"), link("a", "b")], "to b, which is a directory"),
@@ -195,7 +191,7 @@ fn a_layer_cannot_be_endless() {
     assert!(got.to_string().contains("exceeds"), "holes count as well: {got}");
 }
 
-/// An archive has few bytes for each, but each takes an inode.
+/// Implicit directories cost an archive few bytes, but each takes an inode.
 #[test]
 fn directories_without_entries_are_counted_too() {
     let target = tempfile::tempdir().unwrap();

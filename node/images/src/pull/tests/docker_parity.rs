@@ -1,4 +1,4 @@
-//! Registries as they behave in the world: this node and Docker Engine have to get the same from each.
+//! Compares pulls with those of Docker Engine, for the quirks of real registries.
 //!
 //! Each row is a registry on this machine. Without `SHOAL_TEST_DOCKER_HOST`, which `scripts/test docker` sets, the
 //! results of this node are compared with the written ones alone.
@@ -138,7 +138,7 @@ impl Sample {
         format!("/v2/a/b/blobs/{}", digest(&self.layer))
     }
 
-    /// Returns the answers of a registry that has the image. Those in `others` come first.
+    /// Returns the responses of a registry that has the image. Those in `others` come first.
     fn replies(&self, others: Vec<(String, Reply)>) -> Vec<(String, Reply)> {
         let manifest = self.manifest.to_string().into_bytes();
         let own = [
@@ -151,7 +151,7 @@ impl Sample {
         own.into_iter().chain(others).collect()
     }
 
-    /// Returns the answers of a registry that has the image below indexes.
+    /// Returns the responses of a registry that has the image below indexes.
     fn nested(&self, indexes: usize, platform: &str) -> Vec<(String, Reply)> {
         let mut replies = self.replies(Vec::new());
         let mut kind = self.manifest_type;
@@ -176,7 +176,7 @@ fn plain(status: u16, headers: &str, body: &str) -> Reply {
     Reply::Plain(status, headers.to_owned(), body.as_bytes().to_vec())
 }
 
-/// Returns the answers of a registry that demands a login by `challenge` before it shows anything.
+/// Returns the responses of a registry that demands a login by `challenge` before it shows anything.
 fn with_auth(sample: &Sample, challenge: &str, token: Reply) -> Vec<(String, Reply)> {
     let refusal = || plain(401, &format!("Www-AUTHENTICATE: {challenge}\r\n"), "");
     let open = sample.replies(Vec::new());
@@ -286,7 +286,7 @@ fn refusals() -> Vec<Row> {
     };
     let gone = |_| plain(404, "", &error_body("BLOB_UNKNOWN", "blob unknown"));
     vec![
-        row("something that is no image", chart, Errors("it is no image", "application/vnd.cncf.helm.config")),
+        row("something that is no image", chart, Errors("it is not an image", "application/vnd.cncf.helm.config")),
         row("an index without this platform", Sample::new("other").nested(1, "s390x"), Errors(none, none)),
         manifest("a manifest of schema 1", old, Errors("schema 1", "Error")),
         manifest("no such tag", plain(404, "", &error_body("MANIFEST_UNKNOWN", unknown)), Errors(unknown, unknown)),

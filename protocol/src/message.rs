@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use crate::catalog::{Ballot, Position, Proposal, Report, RequestNumber};
 use crate::codec::{self, CodecError};
@@ -21,6 +22,14 @@ pub const RECORDS_MAX: usize = 4096;
 
 /// Number of buckets that the digest of the replicated state is divided into.
 pub const BUCKETS: usize = 256;
+
+impl Key {
+    /// Returns the digest bucket of this key, below [`BUCKETS`]. The same on every node and in every version.
+    pub fn bucket(&self) -> u16 {
+        let hash = Sha256::digest(self.canonical());
+        u16::from_le_bytes([hash[0], hash[1]]) % BUCKETS as u16
+    }
+}
 
 /// A message between two nodes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

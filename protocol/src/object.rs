@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::json::Unsupported;
-use crate::record::BODY_BYTES_MAX;
 use crate::spec::SpecError;
-use crate::spec::validate::{self, invalid, unsupported};
+use crate::spec::encoding;
+use crate::spec::error::{invalid, unsupported};
 use crate::time::WallTime;
 
 pub mod network;
@@ -28,8 +28,6 @@ pub const SPEC_BYTES_MAX: usize = 8 * 1024;
 /// Upper bound on the length of a secret's or config's name. Source: SwarmKit, `validateConfigOrSecretAnnotations`.
 const NAME_CHARS_MAX: usize = 64;
 
-// The largest object fits into a record.
-const _: () = assert!(DATA_BYTES_LIMIT + SEAL_BYTES + SPEC_BYTES_MAX + 256 <= BODY_BYTES_MAX);
 // Templates in such data are expanded whole.
 const _: () = assert!(DATA_BYTES_LIMIT <= shoal_template::PAYLOAD_BYTES_MAX);
 
@@ -167,12 +165,12 @@ impl FileSpec {
 
     /// Parses a stored spec without checking it again.
     pub fn read(json: &str) -> Result<Self, SpecError> {
-        validate::read(json, SPEC_BYTES_MAX)
+        encoding::read(json, SPEC_BYTES_MAX)
     }
 
     /// Returns the spec as the JSON that is stored.
     pub fn to_json(&self) -> String {
-        validate::to_json(self)
+        encoding::to_json(self)
     }
 
     /// Returns true if the data are a template, which each task's node expands.

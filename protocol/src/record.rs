@@ -11,11 +11,13 @@ use sha2::{Digest, Sha256};
 use crate::id::{NodeId, ObjectId, ServiceId, TaskId};
 use crate::lease::LeaseId;
 use crate::level::Level;
-use crate::message::BUCKETS;
-use crate::object::Kind;
+use crate::object::{DATA_BYTES_LIMIT, Kind, SEAL_BYTES, SPEC_BYTES_MAX};
 
 /// Upper bound on a record's body in bytes. Larger ones are refused when written and when received.
 pub const BODY_BYTES_MAX: usize = 512 * 1024;
+
+// The largest object fits into a record.
+const _: () = assert!(DATA_BYTES_LIMIT + SEAL_BYTES + SPEC_BYTES_MAX + 256 <= BODY_BYTES_MAX);
 
 /// The schema of a tombstone that every listed node has on disk. No older record of the key can come back, so it need
 /// not be kept.
@@ -148,12 +150,6 @@ impl Key {
             | Self::Demand(_) => false,
             Self::Other { tag, .. } => *tag < STATUS_TAGS,
         }
-    }
-
-    /// Returns the digest bucket of this key, below [`BUCKETS`]. The same on every node and in every version.
-    pub fn bucket(&self) -> u16 {
-        let hash = Sha256::digest(self.canonical());
-        u16::from_le_bytes([hash[0], hash[1]]) % BUCKETS as u16
     }
 
     /// Returns true if every node with the record keeps it on disk. Node statuses are kept, so that missing nodes are

@@ -17,6 +17,8 @@ use crate::token::Role;
 pub mod cluster;
 pub mod constraint;
 pub mod container;
+pub(crate) mod encoding;
+pub(crate) mod error;
 pub mod file;
 pub mod generic;
 mod health;
@@ -35,6 +37,7 @@ pub mod volume_sharing;
 
 pub use constraint::Constraint;
 pub use container::{ContainerSpec, Isolation, LogDriver, STOP_GRACE_NANOS_DEFAULT};
+pub use error::SpecError;
 pub use file::{ConfigReference, FileReference, FileTarget, SecretReference};
 pub use generic::{GenericResource, GenericResources};
 pub use health::Healthcheck;
@@ -46,8 +49,8 @@ pub use placement::{PREFERENCES_MAX, Placement, Platform, Preference, Spread, Sp
 pub use port_labels::{PortSettings, ProxyVersion};
 pub use ports::{EndpointMode, PublishMode, PublishedPort, Transport};
 pub use update::{FailureAction, UpdateConfig, UpdateOrder};
+pub use validate::validate;
 pub(crate) use validate::validate_name;
-pub use validate::{SpecError, validate};
 
 /// Label with the name of the stack that an object belongs to. Source: Docker, `docker stack deploy`.
 pub const LABEL_STACK: &str = "com.docker.stack.namespace";

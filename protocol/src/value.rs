@@ -19,7 +19,7 @@ use crate::subnet::Subnet;
 use crate::task::TaskState;
 use crate::time::WallTime;
 use crate::token::RoleGrant;
-use crate::write::Written;
+use crate::write::outcome::Written;
 
 mod cluster;
 mod template_ref;

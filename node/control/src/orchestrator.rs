@@ -192,7 +192,7 @@ pub fn desired_tasks(spec: &ServiceSpec, cluster: &Cluster) -> u64 {
             let eligible = cluster
                 .nodes
                 .iter()
-                .filter(|(id, node)| !node.failed && !global::is_drained(node) && request.is_wanted_on(**id, node));
+                .filter(|(id, node)| !node.failed && !node.is_drained() && request.is_wanted_on(**id, node));
             eligible.count() as u64
         }
     }

@@ -112,6 +112,14 @@ impl Node {
             ..node
         }
     }
+
+    /// Returns whether the node is drained, so that its tasks have to leave it.
+    pub fn is_drained(&self) -> bool {
+        match self.availability {
+            Availability::Active | Availability::Pause => false,
+            Availability::Drain => true,
+        }
+    }
 }
 
 impl Default for Node {

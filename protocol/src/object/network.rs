@@ -12,7 +12,8 @@ use super::SPEC_BYTES_MAX;
 use crate::id::{ClusterId, ObjectId};
 use crate::ipv6::Ipv6Subnet;
 use crate::json::Unsupported;
-use crate::spec::validate::{self, invalid, unsupported};
+use crate::spec::encoding;
+use crate::spec::error::{invalid, unsupported};
 use crate::spec::{NodeNetwork, SpecError, is_zero, validate_name};
 use crate::subnet::Subnet;
 
@@ -184,12 +185,12 @@ pub struct IpamConfig {
 impl NetworkRequest {
     /// Parses a request from a user or from a stored record.
     pub fn read(json: &str) -> Result<Self, SpecError> {
-        validate::read(json, SPEC_BYTES_MAX)
+        encoding::read(json, SPEC_BYTES_MAX)
     }
 
     /// Returns the request as the JSON that is stored.
     pub fn to_json(&self) -> String {
-        validate::to_json(self)
+        encoding::to_json(self)
     }
 
     /// Returns the IPv6 block of the network with this identifier; `None` if the network has no IPv6.

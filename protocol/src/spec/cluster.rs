@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::error::{SpecError, invalid, unsupported};
 use super::node_loss::{RESCHEDULE, WAIT};
-use super::validate::{SpecError, invalid, unsupported};
 use super::{LogDriver, is_zero};
 use crate::json::Unsupported;
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::validate::{SpecError, invalid, unsupported};
+use super::error::{SpecError, invalid, unsupported};
 use super::{ConfigReference, Healthcheck, Maybe, Mount, SecretReference, is_zero};
 use crate::json::Unsupported;
 

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::error::{invalid, unsupported};
 use super::mount::clean_path;
-use super::validate::{invalid, unsupported};
 use super::{ContainerSpec, SpecError};
 use crate::json::Unsupported;
 use crate::object::Kind;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::SpecError;
-use super::validate::invalid;
+use super::error::invalid;
 
 /// Upper bound on the kinds of generic resources of one node or service.
 pub const KINDS_MAX: usize = 64;

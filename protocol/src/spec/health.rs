@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::error::{SpecError, invalid};
 use super::is_zero;
-use super::validate::{SpecError, invalid};
 
 /// The shortest interval or timeout in nanoseconds. Source: SwarmKit, `minimumDuration`.
 const NANOS_MIN: u64 = 1_000_000;

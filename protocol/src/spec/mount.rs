@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::error::{SpecError, invalid, unsupported};
 use super::is_zero;
-use super::validate::{SpecError, invalid, unsupported};
 use crate::json::Unsupported;
 
 /// Upper bound on the mounts of one container.

@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::constraint::{ConstraintKey, parse_key};
-use super::validate::invalid;
+use super::error::invalid;
 use super::{Constraint, SpecError, is_zero};
 
 /// Upper bound on the placement preferences of one service, each nested in the one before.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::validate::{SpecError, invalid};
+use super::error::{SpecError, invalid};
 use super::{ContainerSpec, Mount, ServiceSpec, file, mount};
 use shoal_template::{Dialect, Template, TemplateError};
 

@@ -5,16 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde::Deserialize;
 
+use super::encoding::{read, to_json};
+use super::error::{SpecError, invalid, unsupported};
 use super::{
     ContainerSpec, EndpointMode, FailureAction, Limits, ModeKind, NodeSpec, OnNodeLoss, PublishMode, Runtime,
     SPEC_BYTES_MAX, ServiceSpec, TaskTemplate, Transport, UpdateConfig, container, generic, health, mount, templates,
 };
 use crate::image::Reference;
-use crate::json;
 
 /// Upper bound on the networks of one service.
 pub const NETWORKS_MAX: usize = 32;
@@ -30,26 +29,6 @@ pub const NANO_CPUS_MIN: u64 = 1_000_000;
 
 /// Upper bound on the length of a service's name, which is a DNS label.
 pub const NAME_CHARS_MAX: usize = 63;
-
-/// The reasons to refuse a spec.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum SpecError {
-    /// The spec contradicts itself or has an invalid value.
-    #[error("{0}")]
-    Invalid(String),
-    /// The spec requests something that is not supported. The text is the subject with its verb, such as
-    /// `networks are`.
-    #[error("{0} not supported yet")]
-    Unsupported(String),
-}
-
-pub(crate) fn invalid<T>(message: impl Into<String>) -> Result<T, SpecError> {
-    Err(SpecError::Invalid(message.into()))
-}
-
-pub(crate) fn unsupported<T>(what: &str) -> Result<T, SpecError> {
-    Err(SpecError::Unsupported(what.to_owned()))
-}
 
 impl ServiceSpec {
     /// Parses a spec from a user. Refuses malformed, invalid and unsupported ones.
@@ -111,29 +90,11 @@ pub fn read_template(json: &str) -> Result<TaskTemplate, SpecError> {
     read(json, SPEC_BYTES_MAX)
 }
 
-/// Parses JSON of at most `limit` bytes.
-pub(crate) fn read<T: DeserializeOwned>(json: &str, limit: usize) -> Result<T, SpecError> {
-    if json.len() > limit {
-        return invalid(format!("spec of {} bytes is larger than the limit of {limit}", json.len()));
-    }
-    let value: Value =
-        serde_json::from_str(json).map_err(|error| SpecError::Invalid(format!("spec is not JSON: {error}")))?;
-    if !value.is_object() {
-        return invalid("spec is not a JSON object");
-    }
-    json::read_value(value).map_err(|error| SpecError::Invalid(format!("spec is malformed: {error}")))
-}
-
 impl TaskTemplate {
     /// Returns the template as the JSON that is stored with each task.
     pub fn to_json(&self) -> String {
         to_json(self)
     }
-}
-
-/// Returns a spec as JSON. This cannot fail, because specs consist of texts, numbers, lists and maps with text keys.
-pub(crate) fn to_json<T: Serialize>(spec: &T) -> String {
-    serde_json::to_string(spec).unwrap_or_default()
 }
 
 /// Checks the values of a service's spec.

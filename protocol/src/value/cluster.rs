@@ -73,7 +73,7 @@ impl ClusterObject {
         if spec.on_node_loss.is_empty() {
             WAIT.clone_into(&mut spec.on_node_loss);
         }
-        Self { shown: crate::spec::validate::to_json(&spec), ..self }
+        Self { shown: crate::spec::encoding::to_json(&spec), ..self }
     }
 
     /// Returns the record of a new cluster, whose founder created the managers' key.

@@ -1,19 +1,9 @@
 //! Keeps one slot for each node on which a global service should run.
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::Availability;
 
 use super::reconcile::Reconciler;
 use super::{names_in_use, replicas, slot};
-use crate::scheduler::Node;
-
-/// Returns whether a node is drained, so that its tasks have to leave it.
-pub(super) fn is_drained(node: &Node) -> bool {
-    match node.availability {
-        Availability::Active | Availability::Pause => false,
-        Availability::Drain => true,
-    }
-}
 
 /// Adds slots for new nodes and removes the slots of nodes that are no longer members. Tasks on drained nodes and on
 /// nodes that no longer satisfy the constraints end but stay as history. Tasks on failed nodes are left alone, so that
@@ -26,7 +16,7 @@ pub(super) fn ensure_per_node(reconciler: &mut Reconciler<'_, '_>) {
         };
         match reconciler.cluster.nodes.get(&id) {
             None => replicas::discard(reconciler, name),
-            Some(node) if is_drained(node) || (node.ready && !reconciler.request.is_wanted_on(id, node)) => {
+            Some(node) if node.is_drained() || (node.ready && !reconciler.request.is_wanted_on(id, node)) => {
                 end(reconciler, name)
             }
             Some(_) => {}

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use shoal_protocol::address::Share;
-use shoal_protocol::{ObjectId, TaskId};
+use shoal_protocol::{NodeId, ObjectId, TaskId};
+
+use crate::store::Store;
 
 /// The addresses of a node's containers, by network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -80,6 +82,12 @@ impl AssignedAddresses {
         }
         spare
     }
+}
+
+/// Returns whether an address in a network is in a node's shares. Other addresses in its reports do not count, so that
+/// no node gets or ends connections that are for another.
+pub(super) fn node_owns(store: &Store, node: NodeId, network: ObjectId, address: Ipv4Addr) -> bool {
+    store.shares(network).is_some_and(|shares| shares.is_of(node, address))
 }
 
 #[cfg(test)]

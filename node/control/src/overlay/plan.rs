@@ -12,7 +12,7 @@ use shoal_protocol::spec::{ContainerSpec, EndpointMode, NetworkAttachment, Publi
 use shoal_protocol::value::{ServiceObject, SlotTask, Value};
 use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, Record, ServiceId, TaskId, TaskState};
 
-use super::assigned::AssignedAddresses;
+use super::assigned::{AssignedAddresses, node_owns};
 use super::standalone::{self, Standalones};
 use super::{MTU_DEFAULT, Plan, PlannedNetwork, TASKS};
 use crate::routes::reachable;
@@ -110,7 +110,7 @@ fn gone(store: &Store, plan: &Plan, health: &impl Fn(NodeId) -> Health) -> BTree
         if is_lost { &mut gone } else { &mut there }.extend(standalone.map(|(address, _)| address));
         for (_, report) in store.reports_of(node).filter(|(_, report)| !report.networks.is_empty()) {
             let of_task = report.networks.iter().filter(|(network, address)| {
-                plan.networks.contains_key(network) && is_own(store, node, **network, **address)
+                plan.networks.contains_key(network) && node_owns(store, node, **network, **address)
             });
             let is_gone = is_lost || report.state.is_terminal();
             if is_gone { &mut gone } else { &mut there }.extend(of_task.map(|(_, address)| *address));
@@ -213,13 +213,7 @@ fn address<'a>(
 ) -> Option<(Ipv4Addr, &'a str, bool)> {
     let (node, report, is_suspect) = reachable(task, store, health)?;
     let address = *report.networks.get(&network)?;
-    is_own(store, node, network, address).then_some((address, &*report.container_id, is_suspect))
-}
-
-/// Returns whether an address in a network is in a node's shares. Other addresses in its reports do not count, so that
-/// no node gets or ends connections that are for another.
-pub(super) fn is_own(store: &Store, node: NodeId, network: ObjectId, address: Ipv4Addr) -> bool {
-    store.shares(network).is_some_and(|shares| shares.is_of(node, address))
+    node_owns(store, node, network, address).then_some((address, &*report.container_id, is_suspect))
 }
 
 /// Returns the networks in which a service has a virtual address: its own, and `ingress` if it publishes ports there.

@@ -11,8 +11,7 @@ use shoal_protocol::address::{NAME_BYTES_MAX, NAMES_MAX, STANDALONE_MAX};
 use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::{Kind, NodeId, ObjectId, TaskId, Time};
 
-use super::assigned::AssignedAddresses;
-use super::plan::is_own;
+use super::assigned::{AssignedAddresses, node_owns};
 use super::{Attachment, PlannedNetwork};
 use crate::store::Store;
 
@@ -149,7 +148,7 @@ pub fn room(store: &Store, network: ObjectId) -> usize {
 pub fn running(store: &Store, node: NodeId, network: ObjectId) -> impl Iterator<Item = (Ipv4Addr, &[String])> {
     let said = store.demand(node).and_then(|demand| demand.networks.get(&network));
     let said = said.into_iter().flat_map(|demand| &demand.standalone).take(STANDALONE_MAX);
-    let own = said.filter(move |(address, _)| is_own(store, node, network, **address));
+    let own = said.filter(move |(address, _)| node_owns(store, node, network, **address));
     own.map(|(address, names)| (*address, &names[..names.len().min(NAMES_MAX)]))
 }
 

@@ -1,3 +1,5 @@
+use serde_json::Value;
+
 use super::*;
 
 /// Returns the request that `docker service create --name plain lab/web:1` of Docker 28.2 sends, with `patch` merged

@@ -5,7 +5,7 @@ use shoal_protocol::value::{Slot, SlotTask};
 
 use super::Reconciler;
 use crate::orchestrator::slot::{Until, should_run};
-use crate::orchestrator::{global, template_of};
+use crate::orchestrator::template_of;
 use crate::scheduler::Request;
 
 impl Reconciler<'_, '_> {
@@ -14,7 +14,7 @@ impl Reconciler<'_, '_> {
     pub(in crate::orchestrator) fn must_leave(&self, task: &SlotTask) -> Option<&'static str> {
         let id = task.node?;
         let node = self.cluster.nodes.get(&id)?;
-        if global::is_drained(node) {
+        if node.is_drained() {
             return Some("its node is drained");
         }
         if let Some(to) = self.volume_copied_for(task) {

@@ -11,9 +11,9 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-mod grown;
+mod schema_evolution;
 
-use grown::Frame;
+use schema_evolution::Frame;
 
 /// First byte of every frame. Raised when a message changes in a way that older nodes cannot read.
 pub const VERSION: u8 = 1;

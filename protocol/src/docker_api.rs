@@ -9,24 +9,23 @@ use serde::{Deserialize, Serialize};
 
 mod error;
 pub mod frame;
-mod moves;
 mod network;
 mod node;
 mod object;
-mod reach;
+mod reachability;
 mod service;
 mod stats;
 mod swarm;
 mod task;
 mod upgrade;
 mod usage;
+mod volume;
 
 pub use error::KnownError;
-pub use moves::{MoveProgress, NodeVolumes, PlacedVolume};
 pub use network::{Network, NetworkContainer, NetworkPeer, NetworkService, NetworkTask};
 pub use node::{Description, EngineDescription, ManagerStatus, Node, NodeState, NodeStatus, Plugin, Reachability};
 pub use object::{File, FileBody};
-pub use reach::{NodeReach, TaskReach};
+pub use reachability::{NodeReach, TaskReach};
 pub use service::{Endpoint, JobStatus, Service, ServiceStatus, UpdateStatus, VirtualIp};
 pub use stats::{
     BlockIo, BlockIoStats, ContainerStats, CpuStats, CpuUsage, InterfaceStats, MemoryStats, PidsStats, Throttling,
@@ -35,6 +34,7 @@ pub use swarm::{Info, JoinTokens, LocalNodeState, Peer, Swarm, SwarmInfo, TlsInf
 pub use task::{ContainerStatus, Driver, NetworkOfTask, NetworkOfTaskSpec, NetworkPlace, PortStatus, Task, TaskStatus};
 pub use upgrade::{NodeVersion, Upgrade};
 pub use usage::{NodeUsage, TaskUsage};
+pub use volume::{MoveProgress, NodeVolumes, PlacedVolume};
 
 /// A header of `exec` and `attach`. In a request it asks for an empty piece after the last output, and in the response
 /// it promises one. Without that piece, output that broke off looks like the whole.

@@ -13,9 +13,9 @@ use serde::de::{
 use serde::{Deserialize, Serialize, forward_to_deserialize_any};
 use serde_json::{Map, Value};
 
-mod zeros;
+mod zero_values;
 
-pub use zeros::Zeros;
+pub use zero_values::Zeros;
 
 /// Error of reading JSON as a type: the path of the field and the reason.
 #[derive(Debug, Clone, PartialEq, Eq)]

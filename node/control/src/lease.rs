@@ -14,10 +14,10 @@
 //! only. This module does not know what is written under a lease; [`Leases::may_append`] is the fence for such writes.
 
 mod candidate;
-mod change;
 mod journal;
 mod rank;
 mod recollection;
+mod reconfiguration;
 mod voter;
 
 #[cfg(test)]
@@ -36,8 +36,8 @@ pub use recollection::Recollection;
 pub use voter::{Granted, Holder};
 
 use candidate::Candidate;
-use change::Change;
 use journal::Journal;
+use reconfiguration::Change;
 use voter::{Slot, Verdict};
 
 /// Duration of a voter's grant.

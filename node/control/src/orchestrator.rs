@@ -23,19 +23,17 @@ use shoal_protocol::{NodeId, Now, ServiceId, TaskId, TaskState, Time, WallTime};
 use crate::allocator;
 use crate::scheduler::{Cluster, Request};
 
-mod effective;
-mod global;
-mod memory;
+mod observations;
 mod reconcile;
-mod replicas;
-mod sharers;
 mod slot;
+mod task_state;
 mod usage;
+mod volume_sharers;
 
-pub use effective::{TaskView, effective, is_complete, occupies};
-pub use memory::Memory;
-pub use sharers::Sharers;
+pub use observations::Memory;
+pub use task_state::{TaskView, effective, is_complete, occupies};
 pub use usage::occupy;
+pub use volume_sharers::Sharers;
 
 use reconcile::Reconciler;
 

@@ -17,13 +17,13 @@ use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{Level, NodeId, ServiceId, Time, WallTime};
 
-mod account;
 mod filter;
+mod generic_resources;
 mod rank;
 mod spread;
 
-pub use account::{GenericUsage, beyond, conflict};
 pub use filter::{Filter, Refusals};
+pub use generic_resources::{GenericUsage, beyond, conflict};
 
 use spread::{Branches, Tree};
 

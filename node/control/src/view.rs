@@ -11,9 +11,9 @@
 //! the consequences of its findings.
 
 mod health;
-mod hearsay;
-mod judging;
+mod probes;
 mod queries;
+mod reported_health;
 mod suspicion;
 mod ticks;
 

@@ -10,19 +10,19 @@ use libp2p::identity::{Keypair, ed25519};
 use shoal_protocol::NodeId;
 use zeroize::Zeroizing;
 
+mod autolock;
 mod backup;
 mod certificate;
 mod cluster;
-mod lock;
+mod key_wrap;
 mod membership;
 mod seal;
 mod trust;
-mod wrap;
 
+pub use autolock::{AtRest, InvalidUnlockKey, Lock, UnlockKey};
 pub use backup::{BACKUP_BYTES_MAX, Backup, BackupError};
 pub use certificate::{Certificate, CertificateError, Root};
 pub use cluster::{ClusterSecrets, create_cluster, next_edition};
-pub use lock::{AtRest, InvalidUnlockKey, Lock, UnlockKey};
 pub use membership::{ManagerKey, Membership};
 pub use seal::{Purpose, open_secret, seal_secret};
 pub use trust::Trust;

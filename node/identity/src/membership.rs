@@ -8,7 +8,8 @@ use shoal_protocol::value::ClusterObject;
 use shoal_protocol::{ClusterId, codec};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
-use super::{Certificate, IdentityError, Lock, NodeKey, Root, random, wrap};
+use super::{Certificate, IdentityError, Lock, NodeKey, Root, random};
+use crate::key_wrap;
 
 /// The key that only managers have. It opens [`super::ClusterSecrets`]. Its `Debug` form hides it, and dropping it
 /// erases it.
@@ -24,13 +25,13 @@ impl ManagerKey {
     /// Returns the managers' key of the cluster's present generation; `None` if it is not sealed to this node.
     pub fn sealed_to(node: &NodeKey, cluster: &ClusterObject) -> Option<Result<Self, IdentityError>> {
         let sealed = cluster.keys.get(&node.node_id()).filter(|sealed| !sealed.is_empty())?;
-        let opened = wrap::open_with(node, &Self::purpose(cluster), sealed);
+        let opened = key_wrap::open_with(node, &Self::purpose(cluster), sealed);
         Some(opened.and_then(|key| key.as_slice().try_into().map(Self).map_err(|_| IdentityError::Sealed)))
     }
 
     /// Seals the key to the owner of a public key, as the managers' key of the cluster's present generation.
     pub(super) fn seal_to(&self, public_key: &[u8; 32], cluster: &ClusterObject) -> Result<Vec<u8>, IdentityError> {
-        wrap::seal_to(public_key, &Self::purpose(cluster), &self.0)
+        key_wrap::seal_to(public_key, &Self::purpose(cluster), &self.0)
     }
 
     /// Returns the purpose that ties a sealed key to its cluster and generation.

@@ -1,4 +1,4 @@
-mod clocks;
+mod clock_skew;
 
 use shoal_protocol::WallTime;
 use shoal_protocol::settings::{CERTIFICATE_DEFAULT, ClusterSettings};

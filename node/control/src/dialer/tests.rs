@@ -1,6 +1,6 @@
 //! Tests of one dialer, then of a cluster whose machines are short of processor time.
 
-mod shortage;
+mod overload;
 
 use super::*;
 

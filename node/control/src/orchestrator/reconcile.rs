@@ -12,17 +12,19 @@ use shoal_protocol::value::{Progress, Slot, SlotTask, UpdateState};
 use shoal_protocol::{NodeId, TaskId, TaskState, Time};
 
 use super::slot::{Until, head, is_held, should_run, shut_down};
-use super::{Desired, Input, Memory, Plan, global, replicas, reported, slot, template_of};
+use super::{Desired, Input, Memory, Plan, reported, slot, template_of};
 use crate::backoff;
 use crate::scheduler::{Cluster, Node, Placer, Refusals, Request, TaskResources};
 
+mod colocation;
+mod global;
 mod jobs;
 mod locality;
-mod moving;
+mod node_loss;
+mod replacement;
+mod replicas;
 mod successor;
-mod together;
-mod updating;
-mod waiting;
+mod update;
 
 /// Time for which a slot waits after a node rejected its task. It doubles with each rejection in a row, up to
 /// [`REJECTED_DELAY_MAX`].
@@ -30,12 +32,12 @@ const REJECTED_DELAY: Duration = Duration::from_millis(250);
 const REJECTED_DELAY_MAX: Duration = Duration::from_secs(30);
 
 pub(super) struct Reconciler<'a, 'w> {
-    pub(super) input: Input<'a>,
-    pub(super) desired: &'a Desired,
-    pub(super) cluster: &'w mut Cluster,
+    input: Input<'a>,
+    desired: &'a Desired,
+    cluster: &'w mut Cluster,
     memory: &'w mut Memory,
     ids: &'w mut dyn FnMut() -> TaskId,
-    pub(super) request: Request<'a>,
+    request: Request<'a>,
     placer: Option<Placer>,
     policy: UpdateConfig,
     /// True if a task that has to move keeps running until its successor runs. Otherwise a slot never has two running
@@ -44,9 +46,9 @@ pub(super) struct Reconciler<'a, 'w> {
     /// True if a task that may not run beside its successor goes on until that is ready to start.
     prepares: bool,
     mode: ModeKind,
-    pub(super) slots: BTreeMap<SlotName, Slot>,
+    slots: BTreeMap<SlotName, Slot>,
     /// Slots of a replicated service that may get a new task with this plan.
-    pub(super) fillable: BTreeSet<SlotName>,
+    fillable: BTreeSet<SlotName>,
     progress: Option<Progress>,
     /// True if this round freed resources on a node, a place among a job's concurrent tasks, or a turn in the update,
     /// so that slots which had to wait may now proceed.
@@ -136,13 +138,13 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     }
 
     /// Tells a task to end. If its node has not reported the task yet, its resources are free at once.
-    pub(super) fn shut_down(&mut self, task: &mut SlotTask, last_seen: Option<TaskState>, note: &str) {
+    fn shut_down(&mut self, task: &mut SlotTask, last_seen: Option<TaskState>, note: &str) {
         self.free(task);
         shut_down(task, last_seen, note);
     }
 
     /// Removes a task that is about to end from its node's account, if the node has not reported the task yet.
-    pub(super) fn free(&mut self, task: &SlotTask) {
+    fn free(&mut self, task: &SlotTask) {
         let Some(node) = task.node.filter(|_| should_run(task) && self.state(task).is_none()) else { return };
         let reservations = |task: &SlotTask| {
             template_of(task).map(|template| Reservations::clone(&template.resources.reservations)).unwrap_or_default()
@@ -161,13 +163,13 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         self.needs_another_round = true;
     }
 
-    pub(super) fn wake_at(&mut self, time: Time) {
+    fn wake_at(&mut self, time: Time) {
         self.wake = Some(self.wake.map_or(time, |wake| wake.min(time)));
     }
 
     /// Returns whether a node may get a new task of a global service. A node that joined after the last change of a
     /// global job does not take part in the job's present run.
-    pub(super) fn takes_tasks(&self, id: NodeId, node: &Node) -> bool {
+    fn takes_tasks(&self, id: NodeId, node: &Node) -> bool {
         let is_up = node.ready && !node.failed && node.availability == Availability::Active;
         let takes_part = self.mode != ModeKind::GlobalJob || node.joined < self.desired.updated;
         is_up && takes_part && self.request.is_wanted_on(id, node)
@@ -187,7 +189,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         self.slots.insert(name, slot);
     }
 
-    pub(super) fn state(&self, task: &SlotTask) -> Option<TaskState> {
+    fn state(&self, task: &SlotTask) -> Option<TaskState> {
         reported(task, &self.input)
     }
 
@@ -253,7 +255,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     }
 
     /// Returns whether a task that was told to end may still run on a live node, so that its successor has to wait.
-    pub(super) fn is_stopping(&self, slot: &Slot) -> bool {
+    fn is_stopping(&self, slot: &Slot) -> bool {
         slot.tasks.iter().any(|task| {
             let counts = task.desired == TaskState::Shutdown || !self.starts_first;
             counts && !should_run(task) && !self.runs_nowhere(task)

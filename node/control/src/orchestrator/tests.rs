@@ -11,11 +11,11 @@ use shoal_protocol::value::{UpdateState, Value};
 use super::*;
 use crate::scheduler::{Node, Usage};
 
-mod data;
+mod data_policy;
 mod jobs;
 mod locality;
-mod lost;
-mod moves;
+mod node_loss;
+mod replacement;
 mod restarts;
 mod spread;
 mod successors;
@@ -439,21 +439,21 @@ proptest! {
     /// A slot whose task waits for a lost node never gets a second task, whatever fails and whichever holder plans.
     #[test]
     fn waiting_for_lost_nodes_no_slot_runs_twice(steps in proptest::collection::vec(any_step(), 0..60)) {
-        let mut world = World::new(4, &lost::with_label(1, "a", "shoal.on-node-loss", "wait"));
+        let mut world = World::new(4, &node_loss::with_label(1, "a", "shoal.on-node-loss", "wait"));
         for step in steps {
             match step {
                 Step::Fail(node) => world.set_failed(node, true),
                 Step::Return(node) => world.set_failed(node, false),
                 Step::Availability(node, availability) => world.set_availability(node, availability),
-                Step::Scale(count) => world.set(&lost::with_label(count, "a", "shoal.on-node-loss", "wait")),
-                Step::Image(_) => world.set(&lost::with_label(2, "b", "shoal.on-node-loss", "wait")),
+                Step::Scale(count) => world.set(&node_loss::with_label(count, "a", "shoal.on-node-loss", "wait")),
+                Step::Image(_) => world.set(&node_loss::with_label(2, "b", "shoal.on-node-loss", "wait")),
                 Step::StartFirst(_) | Step::End(..) => {}
                 Step::Agents => world.agents(),
                 Step::Pass(millis) => world.pass(Duration::from_millis(millis)),
                 Step::NewHolder => world.memory = Memory::default(),
             }
             world.plan();
-            prop_assert!(moves::at_once(&world) <= 1, "{:?}", world.slots);
+            prop_assert!(replacement::at_once(&world) <= 1, "{:?}", world.slots);
         }
     }
 
@@ -484,7 +484,7 @@ proptest! {
                 world.set(&spec);
             }
             world.plan();
-            prop_assert!(moves::at_once(&world) <= 1, "{:?}", world.slots);
+            prop_assert!(replacement::at_once(&world) <= 1, "{:?}", world.slots);
         }
     }
 

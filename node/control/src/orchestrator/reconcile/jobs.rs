@@ -9,9 +9,9 @@ use shoal_protocol::TaskState;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::value::{Slot, SlotTask};
 
-use super::Reconciler;
+use super::{Reconciler, replicas};
 use crate::orchestrator::slot::{self, should_run};
-use crate::orchestrator::{SLOTS_CREATED_MAX, is_complete, names_in_use, replicas};
+use crate::orchestrator::{SLOTS_CREATED_MAX, is_complete, names_in_use};
 
 impl Reconciler<'_, '_> {
     /// Chooses the slots of a replicated job that get a task now: the lowest ones that are not done, up to the limit of

@@ -14,9 +14,9 @@ use shoal_protocol::spec::Reservations;
 use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, TaskState};
 
-use super::Reconciler;
+use super::{Reconciler, replicas};
 use crate::orchestrator::slot::{is_held, should_run};
-use crate::orchestrator::{is_lost, occupies, replicas, template_of};
+use crate::orchestrator::{is_lost, occupies, template_of};
 use crate::scheduler::{self, Placed, Placer, TaskResources};
 
 /// A task that leaves its place to its successor, which is held until then.

@@ -10,7 +10,7 @@ fn with_volumes(replicas: u32, image: &str, sources: &[&str], label: &str) -> St
     let mount = |source: &&str| format!(r#"{{"Type":"volume","Source":"{source}","Target":"/{}"}}"#, source.len());
     let mounts: Vec<String> = sources.iter().map(mount).collect();
     let mounts = format!(r#""Mounts":[{}],"Image""#, mounts.join(","));
-    lost::with_label(replicas, image, "shoal.node", label).replace(r#""Image""#, &mounts)
+    node_loss::with_label(replicas, image, "shoal.node", label).replace(r#""Image""#, &mounts)
 }
 
 impl World {
@@ -184,12 +184,12 @@ fn a_service_is_sent_to_a_node_once() {
 
 #[test]
 fn a_service_that_is_sent_away_does_not_wait_for_its_lost_node() {
-    let mut world = World::new(3, &lost::with_label(1, "a", "shoal.on-node-loss", "wait"));
+    let mut world = World::new(3, &node_loss::with_label(1, "a", "shoal.on-node-loss", "wait"));
     world.settle();
     world.set_failed(1, true);
     world.settle_and_wait(3);
     assert_eq!(world.nodes_used(), [1]);
-    let sent = lost::with_label(1, "b", "shoal.on-node-loss", "wait");
+    let sent = node_loss::with_label(1, "b", "shoal.on-node-loss", "wait");
     world.set(&sent.replace(r#""Labels":{"#, r#""Labels":{"shoal.node":"n2","#));
     world.settle_and_wait(3);
     assert_eq!(world.nodes_used(), [2]);

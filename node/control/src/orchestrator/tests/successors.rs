@@ -15,7 +15,7 @@ const PLANNED: [(&str, Change); 5] = [
     ("a changed constraint", |world, _| {
         world.set(&spec(1, "a", r#","Placement":{"Constraints":["node.hostname!=n1"]}"#));
     }),
-    ("a moved service", |world, _| world.set(&lost::with_label(1, "a2", "shoal.node", "n2"))),
+    ("a moved service", |world, _| world.set(&node_loss::with_label(1, "a2", "shoal.node", "n2"))),
 ];
 
 /// Returns a world whose only task runs on node 1.

@@ -7,9 +7,9 @@ use super::*;
 use crate::task::health::HealthStatus;
 use crate::task::{ContainerPlan, Farewell, Running};
 
+mod admission;
 mod random;
 mod restarts;
-mod room;
 
 fn at(secs: u64) -> Now {
     Now { time: Time(secs * 1000), wall: WallTime(secs * 1_000_000_000) }

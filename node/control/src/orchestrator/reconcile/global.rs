@@ -2,8 +2,8 @@
 
 use shoal_protocol::record::SlotName;
 
-use super::reconcile::Reconciler;
-use super::{names_in_use, replicas, slot};
+use super::{Reconciler, replicas};
+use crate::orchestrator::{names_in_use, slot};
 
 /// Adds slots for new nodes and removes the slots of nodes that are no longer members. Tasks on drained nodes and on
 /// nodes that no longer satisfy the constraints end but stay as history. Tasks on failed nodes are left alone, so that

@@ -6,8 +6,8 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::value::Slot;
 use shoal_protocol::{NodeId, TaskState};
 
-use super::reconcile::Reconciler;
-use super::{SLOTS_CREATED_MAX, is_lost, names_in_use, occupies, reported, slot};
+use super::Reconciler;
+use crate::orchestrator::{SLOTS_CREATED_MAX, is_lost, names_in_use, occupies, reported, slot};
 
 /// Adds or removes slots until there are `replicas` live ones. Slots that belong to another service mode are removed.
 pub(super) fn scale(reconciler: &mut Reconciler<'_, '_>, replicas: u64) {

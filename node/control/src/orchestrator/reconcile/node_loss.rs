@@ -15,12 +15,12 @@ const NEVER: Time = Time(u64::MAX);
 
 impl Reconciler<'_, '_> {
     /// Returns whether the node of a task is lost and no longer waited for.
-    pub(in crate::orchestrator) fn is_given_up(&self, task: &SlotTask) -> bool {
+    pub(super) fn is_given_up(&self, task: &SlotTask) -> bool {
         is_lost(task, self.cluster) && self.node_waited_for_until(task).is_none()
     }
 
     /// Returns whether a task has no container on any node that is live or waited for.
-    pub(in crate::orchestrator) fn runs_nowhere(&self, task: &SlotTask) -> bool {
+    pub(super) fn runs_nowhere(&self, task: &SlotTask) -> bool {
         task.node.is_none() || self.is_given_up(task) || has_ended(task, &self.input)
     }
 

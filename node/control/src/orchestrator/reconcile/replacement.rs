@@ -11,7 +11,7 @@ use crate::scheduler::Request;
 impl Reconciler<'_, '_> {
     /// Returns the reason why a task has to leave its node, if there is one. A task of an older version is checked
     /// against its own template, so that an update replaces it at the update's pace.
-    pub(in crate::orchestrator) fn must_leave(&self, task: &SlotTask) -> Option<&'static str> {
+    pub(super) fn must_leave(&self, task: &SlotTask) -> Option<&'static str> {
         let id = task.node?;
         let node = self.cluster.nodes.get(&id)?;
         if node.is_drained() {

@@ -1,4 +1,4 @@
-//! Assignment of a network's addresses to nodes and services.
+//! IP address management (IPAM) records: which node and which service has which addresses of a network.
 //!
 //! A node has *shares* of a network: blocks of addresses that only this node gives to its containers. So a task that is
 //! replaced on its node needs no write by a manager, and a packet finds its node by the block that its destination is
@@ -17,9 +17,9 @@ use crate::subnet::Subnet;
 /// engine. Further ones are refused.
 pub const STANDALONE_MAX: usize = 128;
 
-/// Upper bound on the addresses in a network that rest after they were in use, so that who remembers them reaches
-/// nobody else: on each node those of containers, and those of services in the whole network. Beyond that, the first
-/// ones are free at once.
+/// Upper bound on the quarantined addresses of a network. A released address is not reused at once, so that clients
+/// that cached it do not reach another service. The bound applies to the container addresses of each node, and to the
+/// virtual addresses of the whole network. Beyond it, the oldest are freed at once.
 pub const RESTING_MAX: usize = 32;
 
 /// Upper bound on the names by which other containers find a standalone container in a network. Further names are left
@@ -62,8 +62,8 @@ impl Share {
 pub struct Shares {
     /// The shares of each node, from which it gives addresses to its containers.
     pub nodes: BTreeMap<NodeId, Vec<Share>>,
-    /// The virtual address of each service, which leads to all of its tasks. Also has services that are gone, up to
-    /// [`RESTING_MAX`]: nobody else gets their addresses yet.
+    /// The virtual address (VIP) of each service, which balances over its tasks. Includes up to [`RESTING_MAX`] removed
+    /// services whose addresses are still quarantined.
     pub services: BTreeMap<ServiceId, Ipv4Addr>,
 }
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::level::Level;
 use crate::record::{Record, Stamp};
 
-/// The place of one write in the history. It stays the same even if a later holder finishes the write.
+/// The position of one write in the history. It stays the same even if a later holder finishes the write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Position {
     /// The stamp of the write's records: the epoch that first proposed the write, and the number of the proposal in
@@ -39,7 +39,7 @@ pub struct Proposal {
     pub after: Position,
     /// Position that the write will have.
     pub at: Position,
-    /// The records that the write changes. Empty if the proposal only takes the place of a write that was given up.
+    /// The records that the write changes. Empty for a no-op that only supersedes an abandoned write.
     pub records: Vec<Record>,
 }
 
@@ -50,7 +50,7 @@ impl Proposal {
     }
 }
 
-/// The extent of a voter's replicated state.
+/// A voter's report of how much of the catalog's history it has.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct Report {
     /// Position of the last write that the state contains; all earlier ones are in it too.

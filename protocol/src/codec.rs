@@ -1,12 +1,12 @@
 //! The wire codec: the only module that names bincode.
 //!
 //! Every frame begins with [`VERSION`]. Decoding is limited in size and never panics. bincode is unmaintained
-//! (RUSTSEC-2025-0141) but was asked for; replacing it changes this module alone.
+//! (RUSTSEC-2025-0141); replacing it changes this module alone.
 //!
-//! Types grow at their end, so that nodes of two versions understand each other. Fields that a frame lacks are zero,
-//! which has to mean the same as before there was such a field. What a frame has behind the fields that this version
-//! knows was added by a later one: [`decode`] reports it, because this node may write the value again and would lose
-//! it, and [`decode_known`] ignores it.
+//! New fields are only appended, so that nodes of two versions understand each other. Fields that a frame lacks decode
+//! as zero, which has to mean the behaviour from before the field existed. Trailing bytes are fields of a later
+//! version. [`decode`] reports them, because this node would drop them if it wrote the value again; [`decode_known`]
+//! ignores them.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -74,8 +74,8 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
     Ok(frame)
 }
 
-/// Encodes a value without its last `bytes`, which are those of fields that versions before this one do not know. All
-/// of these fields have to be zero. Versions that refuse further bytes can then read the frame.
+/// Encodes a value and cuts off its last `bytes`, which belong to fields that older versions do not know. These fields
+/// have to be zero. Versions that refuse trailing bytes can then read the frame.
 pub fn encode_without<T: Serialize>(bytes: usize, value: &T) -> Result<Vec<u8>, CodecError> {
     let mut frame = encode(value)?;
     let cut = frame.split_off(frame.len().saturating_sub(bytes));
@@ -91,7 +91,8 @@ pub fn decode<T: DeserializeOwned>(frame: &[u8]) -> Result<T, CodecError> {
     }
 }
 
-/// Decodes one frame, without the fields that this version does not know. For what only its author writes.
+/// Decodes one frame and ignores fields that this version does not know. Use it only for values that this node never
+/// writes back.
 pub fn decode_known<T: DeserializeOwned>(frame: &[u8]) -> Result<T, CodecError> {
     read(frame).map(|(value, _)| value)
 }

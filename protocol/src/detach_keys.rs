@@ -37,7 +37,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Begins with no key typed.
+    /// Returns a detector that has seen no key yet.
     pub fn new(keys: DetachKeys) -> Self {
         Self { keys: keys.0, seen: 0 }
     }

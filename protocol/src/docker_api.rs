@@ -1,4 +1,4 @@
-//! The answers of Docker's API: one type for each object, written by the daemon and read by clients.
+//! Response bodies of Docker's API: one type for each object, written by the daemon and read by clients.
 //!
 //! The parts that users write are in [`crate::spec`] and [`crate::object`]. Points in time are texts in RFC 3339
 //! format. Source: Docker Engine API v1.50, field by field as Docker Engine 20.10 answers.
@@ -36,8 +36,8 @@ pub use upgrade::{NodeVersion, Upgrade};
 pub use usage::{NodeUsage, TaskUsage};
 pub use volume::{MoveProgress, NodeVolumes, PlacedVolume};
 
-/// A header of `exec` and `attach`. In a request it asks for an empty piece after the last output, and in the response
-/// it promises one. Without that piece, output that broke off looks like the whole.
+/// A header of `exec` and `attach`. In a request it asks for an empty frame after the last output, and in the response
+/// it promises one. Without that frame, a client cannot tell truncated output from complete output.
 pub const MARK_END: &str = "x-shoal-mark-end";
 
 /// The version of an object, which an update has to name in `?version=`.

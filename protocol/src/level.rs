@@ -1,14 +1,15 @@
-//! The level of a cluster: what all of its members can read.
+//! The cluster level (cluster version): gates the formats and features that all members have to understand.
 //!
 //! Nodes are upgraded one by one, so for a while two versions share a cluster. Until an operator finishes the upgrade,
-//! all nodes write only what the older version reads, and every node can go back to it. What a version adds counts from
-//! its own level on.
+//! all nodes write only what the older version reads, and every node can be downgraded. A new feature is enabled once
+//! the cluster has the level of the version that added it.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// What a version can read. Version 0.N has level N + 1, so that a node's level follows from the version in its status.
+/// A set of formats and features. Version 0.N has level N + 1, so a node's level follows from the version in its
+/// status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Level(pub u16);
 
@@ -19,15 +20,15 @@ impl Level {
     /// The level of this version, the highest at which it works.
     pub const OWN: Level = Level(4);
 
-    /// From this level on, all members prepare the successor of a task that goes on meanwhile
-    /// ([`crate::TaskState::Ready`] as desired state).
+    /// From this level on, nodes prepare a task's successor while the task still runs (desired state
+    /// [`crate::TaskState::Ready`]).
     pub const PREPARES: Level = Level(3);
 
-    /// From this level on, managers let nodes keep addresses in networks that nobody uses
-    /// ([`crate::address::RESTING_MAX`]), and nodes report which ranges their machines use.
+    /// From this level on, managers grant nodes extra addresses for the quarantine ([`crate::address::RESTING_MAX`]),
+    /// and nodes report the address ranges that their machines use.
     pub const NETWORKS: Level = Level(3);
 
-    /// From this level on, managers report since when a majority has gone on
+    /// From this level on, managers report since when they have had a quorum
     /// ([`crate::value::NodeStatus::quorum_since`]).
     pub const CONTINUITY: Level = Level(3);
 
@@ -39,10 +40,10 @@ impl Level {
     /// ([`crate::message::PeerMessage::Inherited`]).
     pub const STAR: Level = Level(3);
 
-    /// Nodes of this level give containers terminals without Docker Engine, too.
+    /// Nodes of this level support terminals with the embedded driver, too.
     pub const TERMINALS: Level = Level(3);
 
-    /// Between nodes of this level, a stream tells its end from the loss of its other side.
+    /// Between nodes of this level, streams are framed, so a clean end differs from the loss of the peer.
     pub const FRAMED_STREAMS: Level = Level(4);
 
     /// From this level on, a cluster can wait for nodes with data
@@ -50,7 +51,7 @@ impl Level {
     /// ([`crate::spec::volume_sharing`]).
     pub const DATA_RULES: Level = Level(4);
 
-    /// From this level on, a service has the image that its tag led to
+    /// From this level on, a service is pinned to the image that its tag resolved to
     /// ([`crate::spec::ContainerSpec::resolved_images`]).
     pub const RESOLVED_IMAGES: Level = Level(4);
 
@@ -70,7 +71,7 @@ impl Default for Level {
     }
 }
 
-/// Shows the version that has the level, without its last number.
+/// Formats the level as the major and minor version that introduced it.
 impl fmt::Display for Level {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "0.{}", self.0.saturating_sub(1))

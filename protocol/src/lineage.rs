@@ -1,5 +1,4 @@
-//! The lineage of a cluster's state: the manager's state from which the cluster was recovered after it lost a majority
-//! of its voters.
+//! Lineages: each recovery from a lost quorum starts a new branch of the cluster's history, from one manager's state.
 
 use std::collections::BTreeSet;
 
@@ -15,17 +14,16 @@ const FORMER_LINEAGES_MAX: usize = 64;
 /// the writes before and after it, so that a node that was away does not mix them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
-    /// Time of the recovery in milliseconds since 1970 in the upper 44 bits, random bits in the lower 20. The latest
-    /// recovery wins everywhere. So this is the time by the clock that is furthest ahead, as far as the recovered node
-    /// knows.
+    /// Time of the recovery in milliseconds since 1970 in the upper 44 bits, random bits in the lower 20. The greatest
+    /// ID wins everywhere, so the time is taken from the known clock that is furthest ahead.
     pub id: u64,
     /// Time of the recovery by the node's own clock.
     pub since: WallTime,
     /// The manager whose state was kept.
     pub from: NodeId,
-    /// Earlier lineages, oldest first, each with the index of the last write that was taken over from it. 0 marks a
-    /// stray one: a recovery of which a majority that lived had no part. That majority went on in this lineage and took
-    /// nothing over from the stray one.
+    /// Earlier lineages, oldest first, each with the index of the last write that was taken over from it. Index 0 marks
+    /// a stray lineage: a recovery that was made although a majority was still alive. That majority continued in this
+    /// lineage and took over none of the stray one's writes.
     pub former: Vec<(u64, u64)>,
 }
 
@@ -46,8 +44,8 @@ impl Lineage {
         Self { id: milliseconds << 20 | random & 0xf_ffff, since: now, from, former }.shortened()
     }
 
-    /// Makes this the lineage in which a majority goes on that had no part of the `strays`. It is later than those, so
-    /// everyone follows it.
+    /// Turns this into the lineage with which a live majority rejects `strays`. Its ID is greater than theirs, so all
+    /// nodes follow it.
     pub fn against(mut self, strays: &BTreeSet<u64>) -> Self {
         let latest = strays.last().map_or(0, |stray| stray >> 20) + 1;
         self.id = self.id.max(latest << 20 | self.id & 0xf_ffff);
@@ -60,17 +58,18 @@ impl Lineage {
         self
     }
 
-    /// Returns whether a majority went on in this lineage that had no part of the lineage `id`.
+    /// Returns whether this lineage rejects the lineage `id` as stray.
     pub fn is_against(&self, id: u64) -> bool {
         self.former.contains(&(id, 0))
     }
 
-    /// Returns whether this is a lineage in which a majority went on, rather than a recovery after the loss of one.
+    /// Returns whether a live majority started this lineage to reject a stray one, rather than an operator after the
+    /// loss of the quorum.
     pub fn is_of_majority(&self) -> bool {
         self.former.last().is_some_and(|(_, index)| *index == 0)
     }
 
-    /// Returns whether the majority of the lineage `id` went on in this one or in an earlier one.
+    /// Returns whether the live majority of the lineage `id` started this lineage or one of its ancestors.
     pub fn has_majority_of(&self, id: u64) -> bool {
         self.former.windows(2).any(|pair| pair[0].0 == id && pair[0].1 > 0 && pair[1].1 == 0)
     }

@@ -1,7 +1,7 @@
 //! Messages between two members of a cluster: one ordered stream of frames in each direction.
 //!
-//! Two nodes agree on the level of their stream when it begins: what both of them can read. A message of a higher level
-//! is not sent there.
+//! Two nodes negotiate the highest level that both support when their stream opens. Messages of a higher level are not
+//! sent on that stream.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +38,7 @@ pub enum PeerMessage {
     Ping {
         /// Root digest of the sender's replicated state, by which both nodes notice a difference.
         digest: u128,
-        /// The sender's wall clock, which the receiver compares with its own; 0 from versions that do not tell it.
+        /// The sender's wall clock, which the receiver compares with its own; 0 from versions that do not send it.
         clock: WallTime,
     },
     /// The answer to a ping.
@@ -74,7 +74,7 @@ pub enum PeerMessage {
     WriteReply {
         /// The manager that took the write. Another node that gets this answer passes it on to that manager.
         node: NodeId,
-        /// Request ID as it was sent. It tells restarts of the manager apart, which counts its requests from 1 again.
+        /// Request ID as it was sent. It includes the incarnation, because a restarted manager counts from 1 again.
         request: RequestNumber,
         /// Epoch that the request named. An answer for an earlier epoch says nothing about a retry that was sent since.
         epoch: u64,
@@ -124,7 +124,7 @@ pub enum PeerMessage {
         /// The records that the write changed.
         records: Vec<Record>,
     },
-    /// Asks for the extent of the receiver's replicated state. Sent by a new holder of the catalog lease to the voters
+    /// Asks how much of the catalog's history the receiver has. Sent by a new holder of the catalog lease to the voters
     /// that granted it, and by a new voter to the voters that were replaced.
     ReportWanted {
         /// Number of the request, repeated in the answer.
@@ -134,7 +134,7 @@ pub enum PeerMessage {
     Reported {
         /// Number of the request.
         round: u64,
-        /// Extent of the sender's replicated state.
+        /// The sender's last applied write and its pending proposal.
         report: Report,
     },
     /// Tells a node of a large cluster that another one, which the sender watches closely, has fallen silent.
@@ -142,8 +142,8 @@ pub enum PeerMessage {
         /// The suspected node.
         node: NodeId,
     },
-    /// A worker that is linked to a few nodes only asks a manager for the statuses and the health of the others.
-    /// Repeated for as long as it wants them.
+    /// A spoke subscribes to the statuses and the health of the other nodes at a manager. It repeats this message to
+    /// keep the subscription.
     Follow {
         /// Number of the last [`PeerMessage::Absent`] of that manager; 0 if none has arrived.
         seen: u64,
@@ -152,24 +152,24 @@ pub enum PeerMessage {
     Absent {
         /// Number of the list.
         number: u64,
-        /// The members, with what the manager thinks of them.
+        /// The members, with their health as the manager sees it.
         nodes: BTreeMap<NodeId, Absence>,
     },
-    /// The sender holds the lease of a shard from now on, and has given the shard's records its first stamp.
+    /// The sender has acquired the lease of a shard, and has restamped the shard's records with its first stamp.
     Inherited {
         /// The lease of the shard.
         lease: LeaseId,
         /// The stamp of the sender's claim, and of the records.
         stamp: Stamp,
-        /// Sum of the hashes that the records had before. A node with the same sum gives them the stamp, too.
+        /// Sum of the records' hashes before they were restamped. A node with the same sum restamps its own copies.
         digest: u128,
     },
 }
 
-/// What a manager thinks of a member that is not alive.
+/// The health of a member that is not alive, as a manager reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Absence {
-    /// It was not heard yet.
+    /// No message has arrived from it yet.
     Unknown,
     /// It is silent, but not confirmed as failed.
     Suspect,

@@ -1,4 +1,4 @@
-//! Order of names in lists: `n2` comes before `n10`. Docker's client has the same, from
+//! Natural sort order of names: `n2` comes before `n10`. Docker's client sorts the same way, with
 //! `github.com/fvbommel/sortorder`.
 
 use std::cmp::Ordering;

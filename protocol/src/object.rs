@@ -28,7 +28,7 @@ pub const SPEC_BYTES_MAX: usize = 8 * 1024;
 /// Upper bound on the length of a secret's or config's name. Source: SwarmKit, `validateConfigOrSecretAnnotations`.
 const NAME_CHARS_MAX: usize = 64;
 
-// Templates in such data are expanded whole.
+// The largest object can be expanded as a template.
 const _: () = assert!(DATA_BYTES_LIMIT <= shoal_template::PAYLOAD_BYTES_MAX);
 
 /// The kinds of objects. Variants are appended and never reordered, because their position is part of the wire format.

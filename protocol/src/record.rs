@@ -196,8 +196,8 @@ pub struct Record {
 }
 
 impl Record {
-    /// Returns the lowest level at which a version may have this record. No version before a cluster's level may have
-    /// the record that names it.
+    /// Returns the lowest level that a node needs to store this record. The record of the cluster level needs the level
+    /// that it names.
     pub fn level(&self) -> Level {
         let named = self.body.as_deref().filter(|_| self.key == Key::LEVEL);
         let named = named.and_then(|body| crate::codec::decode::<Level>(body).ok());

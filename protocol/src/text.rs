@@ -1,10 +1,10 @@
-//! Reads text files as people save them. Editors and shells on Windows write a byte order mark, or UTF-16; old ones on
-//! Macs end lines with a carriage return alone.
+//! Decodes text files: UTF-8 with or without a byte order mark, and UTF-16, which editors and shells on Windows write.
+//! Lines may end with a carriage return alone, as on old Macs.
 
 use std::borrow::Cow;
 use std::io;
 
-/// Why the bytes of a file are no text.
+/// Error for a file whose encoding is not supported.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{cause}: save the file with the encoding UTF-8")]
 pub struct NoText {
@@ -19,7 +19,8 @@ impl From<NoText> for io::Error {
     }
 }
 
-/// Returns the text of a file, without a byte order mark. In a file without line feeds, carriage returns become such.
+/// Returns the text of a file, without a byte order mark. In a file without line feeds, carriage returns are converted
+/// to line feeds.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
     let text = match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest),

@@ -1,4 +1,4 @@
-//! Time as the decisions use it: always passed in, never read from a clock.
+//! Monotonic and wall-clock time types, with parsing and formatting. Nothing here reads a clock.
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -51,7 +51,7 @@ impl WallTime {
         u64::try_from(OffsetDateTime::parse(text, &Rfc2822).ok()?.unix_timestamp_nanos()).ok().map(Self)
     }
 
-    /// Parses a time as users of Docker write it: RFC 3339, of which all behind the date may be left out, or seconds
+    /// Parses a time as Docker's client does: RFC 3339, in which everything after the date is optional, or seconds
     /// since 1970. A time without a zone is in UTC. Source: moby, `GetTimestamp`.
     pub fn parse_loosely(text: &str) -> Option<Self> {
         let (seconds, fraction) = text.split_once('.').unwrap_or((text, "0"));

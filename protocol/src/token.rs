@@ -121,7 +121,7 @@ impl FromStr for JoinToken {
     type Err = InvalidToken;
 
     fn from_str(text: &str) -> Result<Self, InvalidToken> {
-        // Chats and mails break lines, and put invisible characters where they might.
+        // Chat and mail programs insert line breaks and invisible characters into long words.
         let is_added = |char: char| {
             char.is_whitespace() || matches!(char, '\u{ad}' | '\u{200b}'..='\u{200d}' | '\u{2060}' | '\u{feff}')
         };

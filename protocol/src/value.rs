@@ -97,7 +97,8 @@ impl Value {
     }
 
     /// Decodes a body that belongs to `key`. Fields that a newer version added are ignored in statuses, because only
-    /// the node itself writes them. Other records are not read then: a node that changed one would lose these fields.
+    /// their own node writes them. In other records they are an error, since this node would drop them when it updates
+    /// the record.
     pub fn read(key: &Key, schema: u16, body: &[u8]) -> Result<Self, ValueError> {
         if schema != SCHEMA {
             return Err(ValueError::Schema(schema));
@@ -225,9 +226,9 @@ pub struct ServiceObject {
     pub updated: WallTime,
     /// JSON of [`crate::spec::ServiceSpec`], as the user sent it.
     pub spec: String,
-    /// The spec that a rollback restores: the one before the last write; while an update is unfinished, one with the
-    /// tasks from before it. `None` if the service was never changed, or was rolled back from a version that did not
-    /// run well.
+    /// The spec that a rollback restores: the one before the last write. While an update is unfinished, it has the task
+    /// template from before that update. `None` if the service was never changed, or was rolled back from a failed
+    /// version.
     pub previous_spec: Option<String>,
     /// True if the last update is a rollback, for which the rollback policy applies.
     pub rolled_back: bool,
@@ -238,8 +239,8 @@ pub struct ServiceObject {
     pub credentials: Option<Sealed>,
     /// Encrypted login for the previous spec.
     pub previous_credentials: Option<Sealed>,
-    /// Index of the write that began the update in progress, if later writes left the tasks' spec alone; `None` if the
-    /// last write did.
+    /// Index of the write that started the current update, if later writes did not change the tasks; `None` if the last
+    /// write started it.
     pub update: Option<u64>,
 }
 
@@ -249,7 +250,7 @@ impl ServiceObject {
         self.update.unwrap_or(self.index)
     }
 
-    /// Returns the progress of the last update, if that is what the stored progress is about.
+    /// Returns the stored progress if it belongs to the last update.
     pub fn progress_of_update<'a>(&self, stored: Option<&'a Progress>) -> Option<&'a Progress> {
         stored.filter(|progress| progress.index == self.update_index())
     }
@@ -365,7 +366,7 @@ pub struct SlotTask {
     pub created: WallTime,
     /// Index of the service whose spec the task runs.
     pub index: u64,
-    /// Template that the task runs. The store returns its JSON, wherever that is.
+    /// Template that the task runs, inline or by hash. The store resolves both forms to JSON.
     pub template: TemplateRef,
     /// Published ports of the service at that index.
     pub ports: Vec<PortConfig>,
@@ -418,16 +419,15 @@ pub struct NodeStatus {
     /// The ranges of addresses that the machine's interfaces and routes use, at most [`RANGES_MAX`]: a network with the
     /// same addresses would hide other machines from containers.
     pub ranges: Vec<Subnet>,
-    /// The moment at which a majority of the voters came together that has gone on without a gap since, by the clock of
-    /// the manager that noticed it first. So all of its managers name the same moment. 0 on workers, and on managers
-    /// without such a majority.
+    /// Start of the current uninterrupted quorum, by the clock of the manager that noticed it first, so all managers of
+    /// the quorum report the same time. 0 on workers, and on managers without a quorum.
     pub quorum_since: WallTime,
-    /// The later lineages of which that majority had no part, at most [`STRAYS_MAX`].
+    /// The newer lineages that were started without this quorum, at most [`STRAYS_MAX`].
     pub strays: BTreeSet<u64>,
 }
 
-/// Upper bound on the lineages that a node reports as stray. The oldest are left out, as the cluster goes on in a later
-/// one soon.
+/// Upper bound on the lineages that a node reports as stray. The oldest are left out, since the cluster soon starts a
+/// lineage that is newer than all of them.
 pub const STRAYS_MAX: usize = 8;
 
 /// Upper bound on the ranges of addresses that a node reports. Further ones are left out.
@@ -446,7 +446,7 @@ impl NodeStatus {
         !self.engine.starts_with(EMBEDDED)
     }
 
-    /// Returns the number of fields at the end that say nothing. Each takes one byte.
+    /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     fn unset(&self) -> usize {
         let unset = [self.strays.is_empty(), self.quorum_since == WallTime(0), self.ranges.is_empty()];
         unset.into_iter().take_while(|is_unset| *is_unset).count()

@@ -135,8 +135,8 @@ pub enum Write {
         /// Identifier of the object.
         id: ObjectId,
     },
-    /// Finishes an upgrade: from then on all nodes write what only versions of this level can read. Versions below
-    /// level 3 do not know this request.
+    /// Finishes an upgrade: from then on nodes may write formats that need this level. Versions below level 3 do not
+    /// know this request.
     RaiseLevel {
         /// The new level of the cluster.
         to: Level,

@@ -1,4 +1,5 @@
-//! Chooses the backend for each new connection to a published port, and ejects backends that fail.
+//! Load balancer: chooses the backend for each new connection to a published port (power of two choices), and ejects
+//! backends that fail.
 //!
 //! One [`Balancer`] serves one port. Its caller has to report every connection that it opens, ends or fails to open.
 //! The balancer does not know how backends are reached and does not judge nodes: the route tells which nodes are

@@ -1,4 +1,4 @@
-//! The history of the catalog as one node knows it, and what a new holder does with the reports of the voters.
+//! The replicated log of the catalog as one node stores it, and its takeover by a new holder.
 //!
 //! `docs/design/catalog.md` describes the protocol and why it is safe; the model in `catalog/tests/model.rs` explores
 //! it. In short:

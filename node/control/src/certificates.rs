@@ -1,4 +1,4 @@
-//! Decides which certificates prove membership while the cluster's root changes, whatever the clocks say.
+//! Decides which certificates prove membership, during a root rotation and in spite of clock skew.
 //!
 //! A connection proves a peer's key. The certificate adds what the replicated state may not have yet: that the owner of
 //! the key was admitted, and with which role. For the newest known root both are trusted. The key of a former root may
@@ -6,10 +6,9 @@
 //! root may be a later one that this node has not heard of. Its certificates admit only nodes that the replicated state
 //! lists as managers, from which this node then learns the new root.
 //!
-//! A certificate that has expired admits listed members too, who then get another one. Whether it has expired is only
-//! what this node's clock says, or what the clock of its issuer said: if that locked out members, a clock that was
-//! wrong once could end a cluster. What ends a membership is the removal of the node. A node that has no list yet has
-//! nothing but certificates to go by, whatever its clock says.
+//! An expired certificate still admits a listed member, which then renews it. Expiry depends on the clocks of this node
+//! and of the issuer, so enforcing it would let one wrong clock lock all members out. Only the removal of a node ends
+//! its membership. A node that has no member list yet relies on certificates alone and ignores their expiry.
 //!
 //! Does not verify signatures: the caller tells which root signed a certificate. When a node gets its next one is
 //! decided in [`crate::renewal`].
@@ -24,9 +23,9 @@ use shoal_protocol::{NodeId, WallTime};
 pub enum Signer {
     /// The newest root that this node knows.
     Newest,
-    /// An earlier one.
+    /// A root of an earlier key generation.
     Former,
-    /// None that this node knows.
+    /// A root that this node does not know.
     Unknown,
 }
 
@@ -36,7 +35,7 @@ pub enum Signer {
 pub struct Members(pub BTreeMap<NodeId, Role>);
 
 impl Members {
-    /// Returns whether a certificate of this node proves its membership, apart from its end.
+    /// Returns whether a certificate of this node proves its membership. Expiry is not checked.
     pub fn admit(&self, node: NodeId, signer: Signer) -> bool {
         match signer {
             Signer::Newest => true,
@@ -45,7 +44,7 @@ impl Members {
         }
     }
 
-    /// Returns whether a certificate of this node has not expired, or that does not matter.
+    /// Returns whether a certificate of this node is unexpired, or exempt from expiry.
     pub fn is_in_time(&self, node: NodeId, expires: WallTime, now: WallTime) -> bool {
         expires > now || self.0.is_empty() || self.0.contains_key(&node)
     }

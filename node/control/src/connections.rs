@@ -1,5 +1,4 @@
-//! Limits the TCP connections that a node forwards at the same time, and decides which one is closed to make room for a
-//! new one.
+//! Limits the TCP connections that a node forwards at the same time, and decides which one to evict for a new one.
 //!
 //! One [`ConnectionTable`] serves all published ports of a node, so that no single port or client can keep the others
 //! out. Nothing is reserved: shares only matter once the table is full. For each connection the table keeps a handle
@@ -19,10 +18,10 @@ pub(crate) const CLIENT_SHARE: usize = 8;
 /// A port exceeds its share if it has more than 1/2 of all connections.
 const PORT_SHARE: usize = 2;
 
-/// Time without traffic after which a connection may be closed in favour of any other.
+/// Idle time after which a connection may be evicted for any other.
 pub const SILENCE_MIN: Duration = Duration::from_secs(10);
 
-/// Upper bound on the candidates for closing that are chosen at a time, since choosing them looks at all connections.
+/// Upper bound on the eviction candidates that are cached, since choosing them scans all connections.
 const CHOSEN_MAX: usize = 64;
 
 /// Age at which the list of candidates is chosen again.
@@ -40,7 +39,7 @@ pub struct ConnectionTable<T> {
     of_client: Quota<IpAddr>,
     max: usize,
     next: u64,
-    /// Candidates for closing, first to last, and the time at which they were chosen. Some may have ended since.
+    /// Eviction candidates in order, and the time at which they were chosen. Some may have ended since.
     chosen: (VecDeque<ConnectionId>, Time),
 }
 
@@ -58,7 +57,7 @@ struct Excess {
     port: bool,
 }
 
-/// The error for a full table in which no connection has to make room for the new one.
+/// The error for a full table in which no connection may be evicted for the new one.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Full;
 
@@ -112,7 +111,7 @@ impl<T> ConnectionTable<T> {
         Ok((id, ended))
     }
 
-    /// Removes a connection and returns its handle. Returns `None` if it was already closed to make room.
+    /// Removes a connection and returns its handle. Returns `None` if it was already evicted.
     pub fn remove(&mut self, id: ConnectionId) -> Option<T> {
         let Connection { port, client, handle } = self.open.remove(&id)?;
         self.of_port.give_back(&port, 1);
@@ -136,7 +135,7 @@ impl<T> ConnectionTable<T> {
         self.remove(id)
     }
 
-    /// Returns the candidates for closing, first to last.
+    /// Returns the eviction candidates in order.
     fn choose(&self, used: impl Fn(&T) -> Time) -> VecDeque<ConnectionId> {
         let rank = |(id, open): (&ConnectionId, &Connection<T>)| {
             (std::cmp::Reverse(self.excess(open.port, open.client, 0)), used(&open.handle), *id)

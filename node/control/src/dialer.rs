@@ -1,11 +1,11 @@
-//! Decides when to dial which member, and keeps what fails from costing much.
+//! Decides when to dial which member, with backoff and a rate limit for failed attempts.
 //!
-//! A member without a link is dialled until there is one, with one attempt at a time. An attempt that reaches the
-//! member is given time, as its handshake may only be slow because one end is short of processor time: beginning again
-//! would take more of that. While the member itself is about to link to this node, this node does not dial. So the more
-//! attempts fail for want of processor time, the fewer are made.
+//! A member without a link is dialled until there is one, with one attempt at a time. An attempt that connects gets a
+//! long timeout: its handshake may only be slow because one end is short of CPU, and starting again would cost more
+//! CPU. This node does not dial while a connection from the member is in its handshake. So an overloaded cluster makes
+//! fewer attempts, not more.
 //!
-//! A member that is *far* is dialled only when something asks for it, once.
+//! An *on-demand* member has no permanent link. It is dialled once for each request.
 //!
 //! Attempts that are refused become rarer, and all failed ones together draw on a [`TokenBucket`]. The caller makes the
 //! connections and reports how each attempt ended. Time is an argument.
@@ -24,37 +24,37 @@ use crate::token_bucket::TokenBucket;
 #[cfg(test)]
 mod tests;
 
-/// Time in which a TCP connection has to come about. Linux sends the first packet again after a second, so each attempt
-/// tries twice, and a member is found within a second after its network is back.
+/// Timeout for a TCP connect. Linux retransmits the SYN after a second, so each attempt sends two, and a member is
+/// found within a second after its network is back.
 pub const REACH_MAX: Duration = Duration::from_millis(1500);
 
-/// Time for the handshake on a connection. Machines that share a processor with many others need some seconds.
+/// Timeout for the handshake on a connection. Machines with a heavily shared CPU need several seconds.
 pub const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
-/// Shortest time between the beginnings of two attempts. It doubles with each failure.
+/// Initial backoff between the starts of two attempts. It doubles with each failure.
 const SPACING_MIN: Duration = Duration::from_millis(50);
 
-/// Longest time between the beginnings of two attempts to reach a member, before jitter.
+/// Upper bound on that backoff, before jitter.
 const SPACING_MAX: Duration = Duration::from_millis(700);
 
-/// The same for a member that answers but does not admit this node, or is not admitted.
+/// Upper bound on the backoff if the member answers but one end does not admit the other.
 const REFUSED_SPACING_MAX: Duration = Duration::from_secs(5);
 
-/// Upper bound on the random time that is added to each pause, so that nodes that lost each other at the same moment do
-/// not dial at the same moment.
+/// Upper bound on the jitter that is added to each backoff, so that two nodes that lost their link do not dial at the
+/// same moment.
 const JITTER: Duration = Duration::from_millis(300);
 
 /// Head start that the member with the higher identifier gives the other one, which avoids most double connections.
 const POLITENESS: Duration = Duration::from_millis(150);
 
-/// Upper bound on the attempts under way. Other members wait.
+/// Upper bound on the attempts in flight. Other members wait.
 const UNDER_WAY_MAX: usize = 64;
 
 /// Upper bound on the addresses that are tried for one member. The rest of the list is ignored.
 const ADDRESSES_MAX: usize = 8;
 
-/// Failed attempts that are allowed at once, and the time after which one more is. Members wait longer if there are too
-/// many: up to about 32 missing members are dialled as often as a single one.
+/// Rate limit for failed attempts: the burst, and the refill interval. It only slows down dialling if more than about
+/// 32 members are missing.
 const FAILURES: (u32, Duration) = (128, Duration::from_millis(50));
 
 /// How an attempt ended.
@@ -62,7 +62,7 @@ const FAILURES: (u32, Duration) = (128, Duration::from_millis(50));
 pub enum Outcome {
     /// Both ends admit each other, so that a link follows or exists.
     Admitted,
-    /// The member is about to link to this node, and prefers its own connection.
+    /// Both ends dialled at once, and the member prefers its own connection.
     Crossed,
     /// One end does not admit the other, or another node has the address.
     Refused,
@@ -83,13 +83,13 @@ pub struct Dialer {
 #[derive(Debug)]
 struct Target {
     addresses: Vec<SocketAddr>,
-    /// Number of attempts, by which the addresses take turns.
+    /// Number of attempts so far, which selects the next address round-robin.
     tried: usize,
     failures: u32,
     /// The address that is being dialled, and since when.
     attempt: Option<(SocketAddr, Time)>,
     is_linked: bool,
-    /// True if the member is to be dialled: always, unless it is far.
+    /// True if the member should be dialled. False only for an on-demand member that nothing has requested.
     is_sought: bool,
     due: Time,
 }
@@ -103,7 +103,7 @@ impl Target {
         self.addresses[self.tried % self.addresses.len()]
     }
 
-    /// Has an address dialled at once. An attempt at another one goes on, but is not waited for.
+    /// Makes the address at `index` due at once. An attempt at another address continues, but is no longer waited for.
     fn turn_to(&mut self, index: usize, now: Time) {
         (self.tried, self.failures, self.attempt, self.due) = (index, 0, None, now);
     }
@@ -145,7 +145,7 @@ impl Dialer {
         }
     }
 
-    /// Replaces the members to which no link is kept.
+    /// Replaces the set of members that are dialled on demand only.
     pub fn set_far(&mut self, far: BTreeSet<NodeId>) {
         for node in self.far.symmetric_difference(&far) {
             if let Some(target) = self.targets.get_mut(node) {
@@ -155,18 +155,18 @@ impl Dialer {
         self.far = far;
     }
 
-    /// Returns whether no link is kept to a member.
+    /// Returns whether a member is dialled on demand only.
     pub fn is_far(&self, node: NodeId) -> bool {
         self.far.contains(&node)
     }
 
-    /// Returns whether any member is far.
+    /// Returns whether any member is dialled on demand only.
     pub fn has_far(&self) -> bool {
         !self.far.is_empty()
     }
 
-    /// Has a far member dialled once: at once, or after the pause if the last attempt failed. Returns false if the node
-    /// is not such a member.
+    /// Requests one attempt at an on-demand member: at once, or after the backoff if the last attempt failed. Returns
+    /// false if the node is not such a member.
     pub fn ask_for(&mut self, node: NodeId, now: Time) -> bool {
         let Some(target) = self.targets.get_mut(&node).filter(|_| self.far.contains(&node)) else { return false };
         if !std::mem::replace(&mut target.is_sought, true) && target.failures == 0 {
@@ -180,8 +180,8 @@ impl Dialer {
         self.targets.contains_key(&node)
     }
 
-    /// Notes that a node may be at an address. Returns whether that is left to the attempts for a member: it has no
-    /// link, and is dialled there already or from now on.
+    /// Handles a discovered address. Returns true if it belongs to a member without a link, in which case the dialer
+    /// takes care of dialling it.
     pub fn heard(&mut self, address: SocketAddr, now: Time) -> bool {
         let mut missing = self.targets.values_mut().filter(|target| target.is_sought && !target.is_linked);
         let found = missing.find_map(|target| {
@@ -197,8 +197,8 @@ impl Dialer {
         true
     }
 
-    /// Returns the attempts that are due, those that have waited longest first, and counts them as begun. `is_coming`
-    /// tells whether a connection with a member is about to become a link.
+    /// Returns the attempts that are due, the longest waiting first, and marks them as in flight. `is_coming` returns
+    /// whether a connection with a member is about to become a link.
     pub fn take_due(&mut self, now: Time, is_coming: impl Fn(NodeId) -> bool) -> Vec<(NodeId, SocketAddr)> {
         let is_due = |target: &&Target| target.is_waiting() && target.due <= now;
         let due = self.targets.iter().filter(|(_, target)| is_due(target));
@@ -245,7 +245,7 @@ impl Dialer {
         target.due = now.max(began + spacing) + jitter;
     }
 
-    /// Has members that refused this node, or were refused, dialled at once, as certificates have changed.
+    /// Resets all backoffs, because certificates have changed and refused attempts may now succeed.
     pub fn try_again(&mut self, now: Time) {
         for target in self.targets.values_mut() {
             (target.failures, target.due) = (0, target.due.min(now));

@@ -1,8 +1,8 @@
-//! Finds members of the cluster again after their addresses have changed: decides when to announce this node on the
-//! local link, when to resolve the names that it joined by, and which announcing nodes to dial.
+//! Peer discovery after addresses have changed: decides when to announce this node by multicast, when to resolve the
+//! DNS names that it joined by, and which announcing nodes to dial.
 //!
-//! Known addresses are dialled by the transport itself. Announcements are not trusted: they only lead to a dial, and
-//! the handshake proves which node answers. A stranger on the link can therefore only cause dials, and these are
+//! Known addresses are dialled by the transport itself. Announcements are not trusted: they only trigger a dial, and
+//! the handshake proves which node answers. An attacker on the link can therefore only cause dials, and these are
 //! limited for each member and in total. Time and randomness are arguments.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -13,27 +13,26 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal_protocol::{NodeId, Time};
 
-/// Pause between two announcements, and between two name lookups, while members are missing. Including [`JITTER`] it is
-/// at most a second.
+/// Interval of announcements and name lookups while members are missing. Including [`JITTER`] it is at most a second.
 const EAGER: Duration = Duration::from_millis(700);
 
-/// Time for which the short pause applies after another member went missing. A node without any connection keeps it.
+/// Time for which the fast interval applies after another member went missing. A node without any connection never
+/// slows down.
 const EAGER_FOR: Duration = Duration::from_secs(30);
 
-/// Pause between two announcements once the same members have been missing for long. A member that returns announces
-/// itself.
+/// Interval of announcements once the same members have been missing for long. A member that returns announces itself.
 const PATIENT: Duration = Duration::from_secs(10);
 
-/// Pause between two announcements while no member is missing.
+/// Interval of announcements while no member is missing.
 const CONTENT: Duration = Duration::from_secs(60);
 
-/// Upper bound on the random time that is added to each pause, so that nodes which start together do not announce
+/// Upper bound on the jitter that is added to each interval, so that nodes that start together do not announce
 /// themselves together.
 const JITTER: Duration = Duration::from_millis(300);
 
-/// Time by which each far member delays an announcement, at least; at most it is twice that. Every node reads every
-/// announcement, and all workers of a star miss a lost manager at once. Together they so send five a second at most.
-/// Managers have no far members, so their workers still find them within a second.
+/// Delay of an announcement for each member without a permanent link; jitter may double it. Every node reads every
+/// announcement, and all workers of a star miss a lost manager at once. With this delay they send at most five a second
+/// in total. Managers are linked to all members and have no delay, so their workers still find them within a second.
 const DELAY_PER_FAR: Duration = Duration::from_millis(200);
 
 /// Time in which an announcing node is dialled at most once. Its other announcements are dropped.

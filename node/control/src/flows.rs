@@ -1,4 +1,4 @@
-//! Tracks UDP flows: which datagrams belong together, when a flow ends, and which flow makes room for a new one.
+//! Connection tracking for UDP: groups datagrams into flows, expires idle flows, and evicts one when the table is full.
 //!
 //! UDP has no connections, so a flow consists of all datagrams between one client and one published port until both
 //! sides are silent. One [`Flows`] serves a node. The caller chooses the backend, and [`Flows`] keeps the caller's
@@ -16,10 +16,10 @@ use crate::connections::{CLIENT_SHARE, network};
 use crate::quota::{Limits, Quota};
 use crate::routes::Route;
 
-/// Upper bound on the flows of a node. At this limit a new flow replaces one of a client that has more than 1/8 of
-/// them, the new flow's own client first, or else any. Among these the oldest one without an answer from its backend
-/// goes first, or else the oldest one. Flows with forged client addresses, which no backend answers, thus only replace
-/// each other. The limit is lower than the number of streams on a link to another node, which leaves some for TCP
+/// Upper bound on the flows of a node. At this limit a new flow evicts one of a client that has more than 1/8 of them,
+/// its own client first, or else of any client. Among these, the oldest flow without an answer from its backend is
+/// evicted, or else the oldest one. So flows with forged client addresses, which no backend answers, only evict each
+/// other. The limit is lower than the number of streams on a link to another node, which leaves some for TCP
 /// connections.
 pub const FLOWS_MAX: usize = 1024;
 
@@ -51,8 +51,7 @@ pub struct FlowId(u64);
 #[derive(Debug)]
 pub struct Flows<T> {
     flows: BTreeMap<FlowKey, Flow<T>>,
-    /// Flows in the order in which they make room: those without an answer first, then by the time of their last
-    /// datagram.
+    /// Flows in eviction order: those without an answer first, then by the time of their last datagram.
     order: BTreeSet<(bool, Time, FlowKey)>,
     of_client: Quota<IpAddr>,
     max: usize,
@@ -165,7 +164,7 @@ impl<T> Flows<T> {
         keys.iter().filter_map(|key| self.take(key)).collect()
     }
 
-    /// Returns the flow that makes room for a new one of a client.
+    /// Returns the flow to evict for a new flow of a client.
     fn dispensable(&self, client: IpAddr) -> Option<FlowKey> {
         let greedy = if self.of_client.exceeds(&client, 1) { Some(client) } else { self.of_client.greedy().copied() };
         let mut keys = self.order.iter().map(|(.., key)| *key);
@@ -185,7 +184,7 @@ impl<T> Flows<T> {
 pub struct Ended<T> {
     /// Handle of the client's previous flow.
     pub before: Option<T>,
-    /// Handle of the flow that made room.
+    /// Handle of the evicted flow.
     pub evicted: Option<T>,
 }
 

@@ -1,14 +1,15 @@
-//! Decides which images of a node go, because nothing has needed them for long, or because the disk is short of room.
+//! Image garbage collection: decides which images a node removes, because they have been unused for long or because
+//! disk space is low.
 //!
-//! Images are needed by containers, and by the versions of services that may start on this node: the present one and
-//! the one that a rollback returns to. What a user brought stays until a task has needed it. What no registry delivered
-//! stays in any case, as it may exist nowhere else, unless the rules say otherwise.
+//! An image is in use if a container has it, or a version of a service that may start on this node: the current one, or
+//! the one that a rollback restores. An image that a user added is kept until a task has used it. Images that did not
+//! come from a registry may exist nowhere else, so they are kept unless the policy allows their removal.
 //!
-//! This does not know which images share layers. So it names one image at a time, and is asked again with the room that
-//! this has made.
+//! This module does not know which images share layers. So it picks one image at a time, and the caller asks again with
+//! the new free space.
 //!
-//! The daemon asks every 30 s, and when a task's pull leaves little room; all unneeded images go if the new one does
-//! not fit otherwise. None goes while the node has no quorum, or cannot read a service.
+//! The daemon collects every 30 s, and when a task's pull leaves little space. If a new image does not fit, all unused
+//! ones are removed. Nothing is removed while the node has no quorum or cannot read a service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,15 +22,14 @@ use crate::store::Store;
 
 pub mod sources;
 
-/// The rules by which images go.
+/// The policy for image garbage collection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// Time for which an image is kept that nothing needs; `None` means for ever.
+    /// Time for which an unused image is kept; `None` means for ever.
     pub kept: Option<Duration>,
-    /// Part of the disk in per cent that is to be free. While less is, images that nothing needs go at once. 0 means
-    /// that the room does not matter.
+    /// Percentage of the disk to keep free. Below it, unused images are removed at once. 0 disables this rule.
     pub free_percent: u64,
-    /// True if images go, too, that no registry has delivered.
+    /// True if images that did not come from a registry may be removed, too.
     pub takes_loaded: bool,
 }
 
@@ -37,29 +37,29 @@ pub struct Rules {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Usage {
-    /// True if a registry has delivered the image, and not an archive.
+    /// True if the image was pulled from a registry, false if it was loaded from an archive.
     pub is_pulled: bool,
     /// True once a task has needed the image.
     pub was_needed: bool,
-    /// Time since which nothing needs the image; `None` while something does, or if that is not known yet.
+    /// Time since which the image is unused; `None` while it is in use, or if that is not known yet.
     pub idle_since: Option<WallTime>,
 }
 
-/// The room on the disk of the images, in bytes.
+/// The space on the disk that holds the images, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Room {
-    /// What is free.
+    /// Free space.
     pub free: u64,
     /// The size of the disk.
     pub total: u64,
 }
 
-/// Why an image goes.
+/// The reason to remove an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
-    /// Nothing has needed it for this time.
+    /// It has been unused for this time.
     Unused(Duration),
-    /// Only this part of the disk is free, in per cent.
+    /// Only this percentage of the disk is free.
     Room(u64),
 }
 
@@ -72,18 +72,18 @@ pub struct ServiceImages {
 }
 
 impl Rules {
-    /// Returns whether all images stay whatever happens.
+    /// Returns whether the policy never removes an image.
     pub fn keep_all(&self) -> bool {
         self.kept.is_none() && self.free_percent == 0
     }
 
-    /// Returns whether images go for lack of room.
+    /// Returns whether free space is below the threshold.
     pub fn is_short(&self, room: Room) -> bool {
         room.free_percent() < self.free_percent
     }
 
-    /// Returns the rules for a disk that an image did not fit on. Its size is not known before it is unpacked, so all
-    /// go that may, unless the room does not matter.
+    /// Returns the policy to use after an image did not fit on the disk. Its size is not known before it is unpacked,
+    /// so all removable images are removed, unless the rule for free space is disabled.
     pub fn when_full(self) -> Self {
         Self { free_percent: if self.free_percent == 0 { 0 } else { 100 }, ..self }
     }
@@ -97,8 +97,8 @@ impl Room {
 }
 
 impl ServiceImages {
-    /// Copies what [`ServiceImages::references`] needs. `None` if a service cannot be read, whose images are not known
-    /// then.
+    /// Copies what [`ServiceImages::references`] needs. Returns `None` if a service cannot be read, since its images
+    /// are then unknown.
     pub fn from_store(store: &Store) -> Option<Self> {
         if store.unreadable_services().next().is_some() {
             return None;
@@ -137,8 +137,7 @@ pub fn mark_needed(images: &mut BTreeMap<String, Usage>, needed: &BTreeSet<Strin
     }
 }
 
-/// Returns the image that goes next, if any does: of those that nothing needs, the one that was needed last the longest
-/// ago.
+/// Returns the next image to remove, if any: the least recently used one.
 pub fn superfluous(
     images: &BTreeMap<String, Usage>,
     room: Room,
@@ -172,7 +171,7 @@ mod tests {
         WallTime(hours * HOUR.as_nanos() as u64)
     }
 
-    /// An image that a task has needed, up to an hour.
+    /// Returns a pulled image that a task used until the given hour.
     fn pulled(hours: u64) -> Usage {
         Usage { is_pulled: true, was_needed: true, idle_since: Some(at(hours)) }
     }

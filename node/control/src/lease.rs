@@ -65,8 +65,8 @@ const QUORUM_WINDOW: Duration = Duration::from_millis(2500);
 /// Remaining time of a grant below which its renewal is overdue. Voters then tell candidates when the grant ends.
 const OVERDUE: Duration = Duration::from_millis(1500);
 
-/// Upper bound on the asks, and on the releases, that a voter reads from one message: every lease twice. It ignores the
-/// rest.
+/// Upper bound on the requests, and on the releases, that a voter reads from one message: every lease twice. It ignores
+/// the rest.
 const ITEMS_MAX: usize = 34;
 
 /// An input of [`Leases`].

@@ -43,9 +43,9 @@ pub const SLOTS_CREATED_MAX: usize = 5_000;
 /// The desired state of a service, parsed from its object.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Desired {
-    /// Index of the service's last change; one from before the update while that is paused.
+    /// Index of the service's last change. While an update is paused, an index from before that update.
     pub index: u64,
-    /// Index of the change that began the last update. Later ones left the tasks' spec alone.
+    /// Index of the change that started the last update. Later changes did not affect the tasks.
     pub update: u64,
     /// Time of the service's last change.
     pub updated: WallTime,
@@ -53,7 +53,7 @@ pub struct Desired {
     pub spec: ServiceSpec,
     /// True if the spec is the service's previous one, restored by a rollback.
     pub rolled_back: bool,
-    /// True if the last update has no progress yet, and the spec before it had other tasks.
+    /// True if the last update changed the tasks and has no progress record yet.
     pub has_new_tasks: bool,
     /// JSON of the task template.
     pub template: String,
@@ -62,9 +62,8 @@ pub struct Desired {
 }
 
 impl Desired {
-    /// Parses the object of a service. While its update is paused, what is desired is the version from before the
-    /// update: new tasks are of that version, and those of the other one stay as long as they run. `progress` is that
-    /// of the last update.
+    /// Parses the object of a service; `progress` is that of its last update. While the update is paused, the version
+    /// from before it is desired: new tasks get that version, and tasks of the newer one are kept as long as they run.
     pub fn now(object: &ServiceObject, progress: Option<&Progress>) -> Result<Self, SpecError> {
         let mut spec = ServiceSpec::read(&object.spec)?;
         let mut index = object.index;
@@ -139,9 +138,9 @@ pub struct Input<'a> {
     pub progress: Option<&'a Progress>,
     /// Number of past tasks that a slot keeps as history.
     pub history: u64,
-    /// True if all nodes know tasks that are only prepared. Running tasks then go on until their successor is ready.
+    /// True if all nodes support the desired state `ready`. A task then keeps running until its successor is ready.
     pub prepares: bool,
-    /// The cluster's rule for tasks with data on a lost node.
+    /// True if tasks with data on a lost node wait for it by default.
     pub waits_for_data: bool,
     /// The other services that mount volumes of this one.
     pub sharers: &'a Sharers,

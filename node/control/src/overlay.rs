@@ -1,5 +1,5 @@
-//! Plans what one node has to set up for the cluster's networks: where packets of its containers go, and which names
-//! they can resolve.
+//! The overlay network plan of one node: the routes for its containers' packets, and the DNS names that they can
+//! resolve.
 //!
 //! [`assigned`] assigns addresses to containers, and [`plan`] derives everything else from the replicated state. The
 //! daemon compares a [`Plan`] with what is set up, and changes what differs.
@@ -60,10 +60,10 @@ pub struct Plan {
     /// DNS servers for names that no network knows, for containers that do not use those of the machine. With an empty
     /// list such names are not looked up, since the container reaches nothing outside its networks.
     pub servers: BTreeMap<TaskId, Vec<String>>,
-    /// The stacks of tasks on this node that belong to one.
+    /// The stack of each local task that belongs to one.
     pub stacks: BTreeMap<TaskId, String>,
-    /// True while this node can still go back to version 0.1. Its DNS server needs port 53 of each container, and its
-    /// router leads nobody out of the networks.
+    /// True while this node can still be downgraded to version 0.1. The DNS server of that version needs port 53 of
+    /// each container, and its router provides no egress.
     pub goes_back: bool,
 }
 
@@ -89,7 +89,7 @@ pub struct PlannedNetwork {
     pub services: BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
     /// Names in lower case with the addresses that they resolve to: one virtual address, or those of tasks.
     pub names: BTreeMap<String, BTreeSet<Ipv4Addr>>,
-    /// Host names of containers in lower case with their addresses. They count only where no service has the name.
+    /// Host names of containers in lower case with their addresses. A service of the same name takes precedence.
     pub hosts: BTreeMap<String, BTreeSet<Ipv4Addr>>,
     /// Names of tasks by their addresses.
     pub tasks: BTreeMap<Ipv4Addr, String>,
@@ -225,8 +225,8 @@ impl Plan {
         self.networks.values().filter(move |network| network.here.values().any(|task| *task == asker))
     }
 
-    /// Resolves a name for a container: in the first of its networks that knows the name or, if it ends with that of a
-    /// network, in this one.
+    /// Resolves a name for a container, in the first of its networks that knows the name. A name that ends with the
+    /// name of a network is resolved in that network.
     ///
     /// The networks of the container's own stack come first, then all others by name, as with Docker. So two copies of
     /// an application that share a proxy's network do not find each other's services.

@@ -1,17 +1,16 @@
-//! Divides one limited thing among those who use it: so much in total, and at most a share for each source, so that
-//! none can take it from the others.
+//! Quotas for a limited resource: a total, and a share for each source, so that no source can starve the others.
 //!
-//! Callers choose what a source is: a user of this machine, an address, another node, an image registry. They also see
-//! to it that what was taken is given back; shells do that with the places of a `Room` in `shoal-network`.
+//! Callers choose what a source is: a local user, an address, another node, an image registry. They also have to
+//! release what they acquire; shells do that with the permits of a semaphore in `shoal-network`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use shoal_protocol::NodeId;
 
-/// One of those who use a limited thing.
+/// A consumer of a limited resource.
 pub trait Source: Ord + Clone {
-    /// Returns true for a user of this machine. These have a part that no other source can take.
+    /// Returns true for a local user. A part of the total is reserved for these.
     fn is_own(&self) -> bool {
         false
     }
@@ -25,19 +24,19 @@ impl Source for NodeId {}
 /// An image registry.
 impl Source for String {}
 
-/// How much of one thing may be used: connections, requests, bytes.
+/// The limits of one resource, such as connections, requests or bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// By all together.
+    /// Limit for all sources together.
     pub total: usize,
-    /// By one source.
+    /// Limit for one source.
     pub each: usize,
-    /// The part of the total that is for this machine's own users. Each of them may have all but that much.
+    /// The part of the total that is reserved for local users. One local user may use the total minus this amount.
     pub own: usize,
 }
 
 impl Limits {
-    /// Returns limits without a part for this machine's own users.
+    /// Returns limits without a reserve for local users.
     pub const fn new(total: usize, each: usize) -> Self {
         Self { total, each, own: 0 }
     }
@@ -47,12 +46,12 @@ impl Limits {
     }
 }
 
-/// What each source uses of one limited thing.
+/// The usage of one limited resource, by source.
 #[derive(Debug, Clone)]
 pub struct Quota<S> {
     limits: Limits,
     used: BTreeMap<S, usize>,
-    /// The sum of `used`, and the part of it that is not of this machine's own users.
+    /// The sum of `used`, and the part of it that remote sources use.
     total: usize,
     of_others: usize,
 }
@@ -63,7 +62,7 @@ impl<S: Source> Quota<S> {
         Self { limits, used: BTreeMap::new(), total: 0, of_others: 0 }
     }
 
-    /// Returns how much is used by all together.
+    /// Returns the usage of all sources together.
     pub fn total(&self) -> usize {
         self.total
     }
@@ -73,7 +72,7 @@ impl<S: Source> Quota<S> {
         self.used.contains_key(source)
     }
 
-    /// Counts what a source wants to use. Returns false, and counts nothing, if that is more than is left for it.
+    /// Acquires an amount for a source. Returns false, and acquires nothing, if that would exceed a limit.
     pub fn take(&mut self, source: &S, amount: usize) -> bool {
         let Limits { total, own, .. } = self.limits;
         let is_left = self.total + amount <= total && (source.is_own() || self.of_others + amount <= total - own);
@@ -84,14 +83,14 @@ impl<S: Source> Quota<S> {
         fits
     }
 
-    /// Counts what a source uses, whatever its share is. This is for callers that make room afterwards.
+    /// Acquires an amount without checking the limits, for callers that enforce them by eviction.
     pub fn count(&mut self, source: &S, amount: usize) {
         *self.used.entry(source.clone()).or_default() += amount;
         self.total += amount;
         self.of_others += if source.is_own() { 0 } else { amount };
     }
 
-    /// Counts what a source no longer uses.
+    /// Releases an amount that a source had acquired.
     pub fn give_back(&mut self, source: &S, amount: usize) {
         let Some(used) = self.used.get_mut(source) else { return };
         let amount = amount.min(*used);
@@ -103,7 +102,7 @@ impl<S: Source> Quota<S> {
         self.of_others -= if source.is_own() { 0 } else { amount };
     }
 
-    /// Returns whether a source would have more than its share if it used so much more.
+    /// Returns whether a source would exceed its share if it acquired `more`.
     pub fn exceeds(&self, source: &S, more: usize) -> bool {
         self.used.get(source).copied().unwrap_or(0) + more > self.limits.share(source)
     }
@@ -120,7 +119,7 @@ mod tests {
 
     use super::*;
 
-    /// Users below 10 are this machine's own.
+    /// Users below 10 are local.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
     struct User(u8);
 

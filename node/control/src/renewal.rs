@@ -1,11 +1,11 @@
-//! Decides when a node requests its next certificate, and from which manager.
+//! Certificate renewal: decides when a node requests its next certificate, and from which manager.
 //!
 //! A certificate is usually renewed because it will expire. It is renewed at once if its content is outdated, because
 //! the node was promoted or demoted, and if it ends later than it should, because a clock was wrong when it was issued.
 //! Renewal starts long before a certificate expires, so a cluster may be without managers for weeks. Time, the
 //! reachable managers and randomness are arguments; the daemon issues and stores the certificates.
 //!
-//! Managers issue their own certificates. A node shows a new certificate on the links that it has.
+//! Managers issue their own certificates. A node presents a new certificate on its existing links.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,7 +32,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// Backoff after the first failure to replace an outdated certificate; it doubles up to [`PAUSE_MIN`].
 const OUTDATED_PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// Pause while no manager can be reached. This is normal after a start, before the links are up.
+/// Retry interval while no manager can be reached. This is normal after a start, before the links are up.
 const NOBODY_PAUSE: Duration = Duration::from_secs(10);
 
 /// Tolerated difference between the clocks of the node that issued a certificate and of the node that has it.
@@ -41,26 +41,26 @@ const SKEW: Duration = Duration::from_secs(3600);
 /// Smallest change of the wall clock that counts as setting it.
 const CLOCK_STEP: Duration = Duration::from_secs(60);
 
-/// The end of a certificate, and the lifetime that the cluster gives to new ones.
+/// The expiry of a certificate, and the lifetime that the cluster gives to new ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
-    /// End of the certificate.
+    /// Expiry of the certificate.
     pub expires: WallTime,
     /// Lifetime of a certificate that is issued now.
     pub lifetime: Duration,
 }
 
 impl Validity {
-    /// Returns whether the certificate should be renewed: because it ends soon, or because it ends later than one that
-    /// is issued now. Such a one was issued by a clock that was ahead.
+    /// Returns whether the certificate should be renewed: it expires soon, or it expires later than a new one would,
+    /// which means that its issuer's clock was ahead.
     pub fn is_renewal_due(self, now: WallTime) -> bool {
         let left = Duration::from_nanos(self.expires.0.saturating_sub(now.0));
         left <= (self.lifetime / 3).min(RENEW_BEFORE) || left > self.lifetime + SKEW
     }
 }
 
-/// Returns whether a new certificate may replace the present one. One that has ended already is taken only if it ends
-/// later: then this node's clock may be ahead, and all certificates seem to have ended.
+/// Returns whether a new certificate may replace the present one. An expired one is accepted only if it expires later
+/// than the present one: this node's clock may be ahead, so that all certificates look expired.
 pub fn is_useful(new: WallTime, present: WallTime, now: WallTime) -> bool {
     new > now.min(present)
 }
@@ -99,8 +99,8 @@ impl Renewal {
         Self { random, valid, next, clocks, failures: 0, asked: None, under_way: false, outdated: false }
     }
 
-    /// Records the time, the lifetime of new certificates, and whether the content of the present certificate is
-    /// outdated. A renewal becomes due at once if it is, and is considered at once if the wall clock was set.
+    /// Records the time, the lifetime of new certificates, and whether the present certificate is outdated. An outdated
+    /// certificate is renewed at once. If the wall clock was set, the expiry is checked at once.
     pub fn observe(&mut self, outdated: bool, lifetime: Duration, now: Now) {
         if (outdated && !self.outdated) || was_set(self.clocks, now) {
             (self.next, self.failures) = (now.time, 0);
@@ -132,7 +132,7 @@ impl Renewal {
     pub fn renewed(&mut self, expires: WallTime, now: Now) {
         (self.valid.expires, self.outdated) = (expires, false);
         if self.valid.is_renewal_due(now.wall) {
-            // The issuer's clock is not this node's. The next attempt asks another manager, and not at once.
+            // The issuer's clock differs from this node's, so back off and ask another manager.
             return self.failed(now.time);
         }
         (self.failures, self.asked, self.under_way) = (0, None, false);
@@ -251,7 +251,7 @@ mod tests {
         }
     }
 
-    /// One of two managers has a clock that is wrong, so what it issues is to be renewed again.
+    /// One of two managers has a wrong clock, so its certificates are due for renewal at once.
     #[test]
     fn a_certificate_by_a_wrong_clock_is_replaced_by_another_manager_and_not_in_a_hurry() {
         let mut renewal = renewal();

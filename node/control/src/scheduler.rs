@@ -86,8 +86,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns a node as its record and its status describe it. Without a status it is not ready: nothing is known of
-    /// what it has.
+    /// Builds a node from its spec and its status. Without a status its resources are unknown, so it is not ready.
     pub fn new(spec: &NodeSpec, status: Option<&NodeStatus>) -> Self {
         let node = Self {
             role: spec.role,
@@ -189,8 +188,8 @@ impl Cluster {
         *self.services.entry(service).or_default().entry(node).or_default() += 1;
     }
 
-    /// Counts what a task takes of its node beyond `other`, which is counted there: the two never run together, and
-    /// count as one task.
+    /// Counts the resources that a task needs in addition to `other`, which is already counted on the node. The two
+    /// never run together, and count as one task.
     pub fn occupy_beyond(&mut self, node: NodeId, resources: TaskResources<'_>, other: TaskResources<'_>) {
         let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else { return };
         let own = resources.reservations;
@@ -203,7 +202,7 @@ impl Cluster {
         usage.generic.add(&beyond(resources.generic, other.generic));
     }
 
-    /// Removes a task from a node's account, except for what `other` has as well. That one stays.
+    /// Removes a task from a node's account, except for the resources that it shares with `other`, which stays.
     pub fn vacate_beyond(&mut self, node: NodeId, resources: TaskResources<'_>, other: TaskResources<'_>) {
         let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else { return };
         let own = resources.reservations;
@@ -415,8 +414,8 @@ impl Placer {
         Self { fitting: Tree::new(request, cluster, fitting), refusals }
     }
 
-    /// Returns whether the service's tasks are as even as can be if the next one goes to the node `id`, where it takes
-    /// the place of one that leaves. Left to the order of the nodes if the tasks are spread over groups of them.
+    /// Returns whether the service stays evenly spread if its next task replaces one on the node `id`. With placement
+    /// preferences this is false while any node fits, so that the ranking decides.
     pub fn is_even_on(&self, request: &Request<'_>, id: NodeId, cluster: &Cluster) -> bool {
         let Some(best) = self.fitting.best() else { return true };
         let tasks = cluster.tasks_of(request.service).get(&id).copied().unwrap_or(0);
@@ -426,7 +425,7 @@ impl Placer {
             && (own.suspect, own.avoided, own.service_tasks) <= (best.suspect, best.avoided, best.service_tasks)
     }
 
-    /// Ranks a node again that was given a task in another way.
+    /// Updates the rank of a node that got a task outside of this placer.
     pub fn recount(&mut self, request: &Request<'_>, id: NodeId, cluster: &Cluster) {
         let Tree::Nodes(heap) = &mut self.fitting else { return };
         let Some(node) = cluster.nodes.get(&id) else { return };

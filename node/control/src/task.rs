@@ -4,8 +4,8 @@
 //! the node has room for it, [`plan`] resolves what the driver needs, and [`health`] evaluates health checks. Which
 //! task runs on which node is decided elsewhere and arrives as [`Wanted`].
 //!
-//! A node prepares a task only once it knows the service as it was when the task was made, as names and volumes may
-//! depend on it.
+//! A node prepares a task only once it has the version of the service that the task was created for, since names and
+//! volumes may depend on it.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -65,7 +65,7 @@ pub struct ContainerPlan {
     /// Values for the placeholders of templates in secrets and configs.
     #[serde(default)]
     pub context: TaskContext,
-    /// Places of the container in networks of the cluster.
+    /// Attachments of the container to networks of the cluster.
     #[serde(default)]
     pub attachments: Vec<Attachment>,
     /// True if the container reaches nothing outside these networks: all of them are internal, and it publishes no
@@ -96,23 +96,24 @@ pub struct PlannedFile {
     pub mode: u32,
 }
 
-/// The steps before a container gets its stop signal. Both times are zero unless other tasks of the service serve
-/// meanwhile.
+/// The connection draining before a container gets its stop signal. Both times are zero unless other tasks of the
+/// service serve meanwhile.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Farewell {
     /// Minimum time for which the container keeps running, so that other nodes learn not to open new connections to it.
     pub notice: Duration,
     /// Maximum time to wait for the container's open connections to end.
     pub drain: Duration,
-    /// A process of the container, if it also has connections that this node does not forward: those of a network.
+    /// A process of the container if it is in an overlay network, where it has connections that this node does not
+    /// forward.
     pub pid: Option<u32>,
 }
 
 /// A call from the agent to a driver. Calls for one task are made one after another, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DriverCall {
-    /// Gets the image and finds out whether the container can start, while the one that it replaces goes on. Creates it
-    /// if it has no named volumes: those are still in use, or on their way here.
+    /// Pulls the image and checks that the container can start, while its predecessor still runs. Also creates the
+    /// container, unless it has named volumes: those are still in use, or being moved here.
     Check {
         /// Plan of the container that is to replace a running one.
         plan: Box<ContainerPlan>,
@@ -135,8 +136,8 @@ pub enum DriverCall {
     },
     /// Removes a container and everything that belongs to it. Idempotent.
     Remove(TaskId),
-    /// Ends the pull for which the present call for a task waits, as nobody wants the task any more. That call is then
-    /// answered; this one gets no answer of its own.
+    /// Cancels the pull that the task's outstanding call waits for, because the task is no longer wanted. That call is
+    /// then answered; this one gets no answer of its own.
     GiveUp(TaskId),
 }
 
@@ -163,14 +164,14 @@ pub struct Running {
 /// any time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DriverReport {
-    /// The image is there, and nothing speaks against the container.
+    /// The image is present, and the container passed its checks.
     Checked,
     /// The image and the container are ready.
     Prepared {
         /// ID that the driver gave the container.
         container_id: String,
     },
-    /// The image is on its way. The call goes on.
+    /// The image is being pulled. The call is still outstanding.
     Pulling {
         /// Bytes that have arrived.
         received: u64,

@@ -1,12 +1,13 @@
-//! Rolls a changed spec out to a service's tasks: decides which slots are replaced next and when the update is done.
+//! Rolling updates: decides which slots of a service are replaced next, and when the update is done.
 //!
 //! Each step is decided from a snapshot of the service's slots. The slots show what was done so far, so a new holder
 //! continues where the last one stopped; only the times at which tasks were first seen running are its own
-//! observations. Policies and messages are Swarm's. Source: SwarmKit, `orchestrator/update`. Unlike there, the first
-//! batch is watched before others are replaced, and the rest follows while it is watched: a version that fails early
-//! costs one batch, and a good one is rolled out sooner.
-//! A version that fails later costs the replicas that were replaced by then. An update is complete when only replicas
-//! without a place are left, unless the new version runs nowhere.
+//! observations. Policies and messages are Swarm's. Source: SwarmKit, `orchestrator/update`.
+//!
+//! Unlike in Swarm, the first batch is a canary: it has to run for the monitor period before other slots are replaced.
+//! Later batches do not wait for that period. So a version that fails early costs one batch, and a good one is rolled
+//! out sooner. A version that fails later costs the replicas that were replaced by then. Replicas that fit on no node
+//! do not keep an update from completing, unless the new version runs nowhere.
 
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ pub enum Phase {
     Dirty {
         /// True if the task runs. Slots whose task does not run are replaced first.
         running: bool,
-        /// False if the task is kept because another slot is without a place and this one would be, too.
+        /// False if the task is kept because another slot is unplaced and this slot's successor would not fit either.
         has_place: bool,
         /// True if a node could not prepare the new task before. The slot is tried again, but the update does not wait
         /// for it.
@@ -50,11 +51,11 @@ pub enum Phase {
 /// The part of a service that its last write has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// Nothing of its tasks.
+    /// The tasks did not change.
     Other,
-    /// Tasks that run for good.
+    /// Long-running tasks changed.
     Tasks,
-    /// Tasks that end when their work is done.
+    /// Tasks that run to completion changed.
     OneOffTasks,
 }
 
@@ -68,7 +69,7 @@ pub struct Input<'a> {
     pub rolls_back: bool,
     /// Index of the change of the service that began the update.
     pub index: u64,
-    /// What that write has changed. It only matters until the update has a progress.
+    /// What that write changed. It only matters until the update has a progress record.
     pub change: Change,
     /// Stored progress of the last update, if any.
     pub progress: Option<&'a Progress>,
@@ -142,15 +143,15 @@ pub fn wants_rollback(progress: &Progress, index: u64, rolls_back: bool) -> bool
     progress.state == UpdateState::RollbackStarted && progress.index == index && !rolls_back
 }
 
-/// Returns whether there is an update although no slot is dirty: slots that were between two tasks have taken the new
-/// version by themselves.
+/// Returns whether there is an update although no slot is dirty, because all slots were between two tasks and got the
+/// new version anyway.
 fn is_unseen(input: &Input<'_>) -> bool {
     let was_under_way = input.progress.is_some_and(|progress| progress.state == UpdateState::Updating);
     !input.slots.is_empty() && (was_under_way || input.change != Change::Other)
 }
 
-/// Gives such an update its progress. Tasks that end by themselves are not watched, since a failure would have the
-/// earlier version do its work again.
+/// Creates the progress record of such an update. Tasks that run to completion are not monitored, since a rollback
+/// would make the earlier version do its work again.
 fn join(input: &Input<'_>) -> Step {
     let state = UpdateState::Updating;
     let message = in_progress(input);
@@ -189,7 +190,7 @@ fn go_on(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> Step {
         return store(Progress { state, message, ..progress.clone() });
     }
     let is_any = |which: fn(&Phase) -> bool| input.slots.iter().any(|(_, phase)| which(phase));
-    // A slot without a place does not keep the update from its end, unless the new version runs nowhere at all.
+    // An unplaced slot does not keep the update from completing, unless the new version runs nowhere at all.
     let runs_nowhere =
         is_any(|phase| *phase == Phase::Unplaced) && !is_any(|phase| matches!(phase, Phase::Running { .. }));
     let is_under_way = runs_nowhere || is_any(|phase| *phase == Phase::Moving);
@@ -198,7 +199,7 @@ fn go_on(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> Step {
         let (state, message) = match (input.rolls_back, progress.message.as_str()) {
             (false, _) => (UpdateState::Completed, "update completed".to_owned()),
             (true, ASKED) => (UpdateState::RollbackCompleted, "rollback completed".to_owned()),
-            // The user may ask only now what became of the update.
+            // Keep the reason for the rollback, since the user may not have seen it yet.
             (true, why) => (UpdateState::RollbackCompleted, format!("rollback completed: {why}")),
         };
         return store(Progress { state, completed: Some(input.now.wall), message, ..progress.clone() });
@@ -213,7 +214,7 @@ fn go_on(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> Step {
     Step { progress: is_news.then(|| Some(Progress { message, ..progress.clone() })), ..next }
 }
 
-/// Returns the message of an update that goes on, with what it waits for.
+/// Returns the message of an update in progress, with what it waits for.
 fn in_progress(input: &Input<'_>) -> String {
     let refusal = input.refusal.map(|refusal| format!(": {refusal}")).unwrap_or_default();
     format!("update in progress{refusal}")
@@ -233,8 +234,8 @@ fn pending_ends(input: &Input<'_>, period: Duration) -> impl Iterator<Item = Tim
 }
 
 /// Starts as many dirty slots as the policy's parallelism allows. Slots between two tasks, and slots whose delay is not
-/// over, count against it. Until as many tasks of the new version as make a batch have run for the monitor period, all
-/// updated slots count as well, so a version that fails costs one batch.
+/// over, count against it. Until a full batch of the new version has run for the monitor period, all updated slots
+/// count as well, so a version that fails costs one batch.
 fn batch(input: &Input<'_>, dirty: &[Dirty]) -> Step {
     let delay = Duration::from_nanos(input.policy.delay);
     let moving = input.slots.iter().filter(|(_, phase)| *phase == Phase::Moving).count();

@@ -1,5 +1,5 @@
-//! The membership view: detects failed nodes. Silence or a broken connection makes a node suspect, and probes have to
-//! confirm the suspicion before the node counts as failed.
+//! The failure detector and its membership view. Silence or a broken connection makes a node suspect, and probes have
+//! to confirm the suspicion before the node counts as failed, as in SWIM.
 //!
 //! A node that is slow itself does not trust its own observations. It measures how late its ticks are, does not count
 //! the time in which it could not listen as silence of others, and declares no failures for a while (after Lifeguard:
@@ -35,26 +35,25 @@ use crate::wiring::Wiring;
 use suspicion::Suspicion;
 use ticks::Ticks;
 
-/// Time between two pings on a connection between nodes of which one watches the other closely.
+/// Ping interval on a connection where one end watches the other closely.
 pub const PING_EVERY: Duration = Duration::from_millis(500);
 
-/// Silence after which a peer that is watched closely becomes suspect. An answer then is 600 ms late, in which TCP has
-/// sent a lost segment again twice.
+/// Silence after which a closely watched peer becomes suspect. Its answer is then 600 ms late, which is enough for two
+/// TCP retransmissions.
 const SILENCE_MAX: Duration = Duration::from_millis(1100);
 
-/// Factor by which nodes that are not watched closely are watched more slowly.
+/// Factor for the ping interval and the timeout of peers that are not watched closely.
 const REST_SLOWDOWN: u32 = 10;
 
-/// Time for which a node is watched closely after one of its watchers called it silent. It is heard often meanwhile, so
-/// a watcher that lies causes one round of probes in this time.
+/// Time for which a node is watched closely after one of its watchers reported it as silent. It is pinged often
+/// meanwhile, so a lying watcher causes at most one round of probes in this time.
 const HINT_LASTS: Duration = Duration::from_secs(30);
 
 /// Longest time between two pings to a peer that is watched slowly. Pings carry the digest by which replicated states
 /// are compared.
 const PING_AT_LEAST: Duration = Duration::from_secs(3);
 
-/// Longest time between two pings from the end of a connection that leaves them to the other end. By the answers, both
-/// ends know the round-trip time.
+/// Longest ping interval of the passive end of a connection. Both ends ping, so that both know the round-trip time.
 const PING_BACK_AT_LEAST: Duration = Duration::from_secs(30);
 
 /// Time within which a listed node has to be heard for the first time before it becomes suspect.
@@ -63,8 +62,8 @@ const UNHEARD_MAX: Duration = Duration::from_secs(5);
 /// Time for which a node that announced its restart may be away.
 pub const RESTART_MAX: Duration = Duration::from_secs(30);
 
-/// Time after a farewell in which frames that were already on their way may still arrive; they do not count as a sign
-/// of life.
+/// Time after a departure message in which frames that were already in flight may still arrive; they do not count as a
+/// sign of life.
 const FAREWELL_ECHO: Duration = Duration::from_secs(1);
 
 /// Minimum time from suspicion to failure, so that a daemon that is restarted at once by its supervisor keeps its
@@ -77,12 +76,12 @@ const BRAKED_VERDICT_MIN: Duration = Duration::from_millis(2500);
 /// Time within which silent members count as having fallen silent at once.
 const BRAKE_WINDOW: Duration = Duration::from_secs(3);
 
-/// Time without a new or refuted suspicion after which a node judges in spite of a shortage. Its links hold then, so it
-/// is busy and not starved, and may stay busy for ever.
+/// Time without a new or refuted suspicion after which an overloaded node declares failures again. Its links are stable
+/// then, so it is busy rather than starved, and it may stay busy for ever.
 const STEADY_MIN: Duration = Duration::from_secs(10);
 
-/// Rounds of probes that may begin at once, and the time after which one more may. Each costs three connections, and
-/// nodes that are short of processor time lose many others at once. Large clusters allow a quarter of their nodes.
+/// Rate limit for rounds of probes: the burst, and the refill interval. Each round costs three connections, and an
+/// overloaded node suspects many others at once. In large clusters the burst is a quarter of the nodes.
 const ROUNDS: (u32, Duration) = (64, Duration::from_secs(1));
 
 /// Pause after a round of probes in which other nodes reached the suspect.
@@ -114,9 +113,9 @@ pub enum Event {
         /// Node that answered.
         node: NodeId,
     },
-    /// Another node suspects a node that it watches closely. That proves nothing, but is a reason to look at once.
+    /// Another node suspects a node that it watches closely. This is only a hint to check that node at once.
     Silent {
-        /// Node that says so.
+        /// Node that sent the hint.
         by: NodeId,
         /// Node that has fallen silent.
         node: NodeId,
@@ -206,7 +205,7 @@ struct Peer {
     heard: Time,
     /// Time of the last ping on the present connection.
     pinged: Option<Time>,
-    /// Time of the node's farewell, until its connection ends.
+    /// Time at which the node announced its departure; cleared when its connection ends.
     farewell: Option<Time>,
     suspicion: Option<Suspicion>,
     /// Time until which the node is watched closely because of an [`Event::Silent`].
@@ -242,10 +241,10 @@ pub struct View {
     voters: BTreeSet<NodeId>,
     wiring: Wiring,
     is_spoke: bool,
-    /// The members that are not alive according to a manager. It counts on a spoke only.
+    /// The members that are not alive according to a manager. Only spokes use this.
     reported: BTreeMap<NodeId, Absence>,
     ticks: Ticks,
-    /// Time at which a node last became suspect, or was heard again.
+    /// Time at which a suspicion was last raised or refuted.
     wavered: Time,
     rounds: TokenBucket,
     /// Times at which members recently became suspect.
@@ -413,7 +412,7 @@ impl View {
             Health::Alive if slowdown == 1 && silence > PING_EVERY + TICK_EVERY => self.ticks.stir(now),
             Health::Unknown if silence > UNHEARD_MAX => self.suspect(node, now),
             Health::Restarting { until } if until <= now => self.suspect(node, now),
-            // It cannot announce a restart, and is about to be upgraded.
+            // Such a node cannot announce the restart for its upgrade, so it gets the same time as one that did.
             Health::Incompatible if silence > RESTART_MAX => self.suspect(node, now),
             Health::Suspect => self.judge(node, now),
             Health::Alive
@@ -425,8 +424,8 @@ impl View {
         }
     }
 
-    /// Both ends hear a ping, so one of them leads: the one that watches the other more closely, else the one with the
-    /// lower ID. The other end pings only if the leader does not.
+    /// Pings a peer if it is due. A ping and its answer refresh both ends, so only one end is active: the one that
+    /// watches the other more closely, else the one with the lower ID. The passive end takes over if those pings stop.
     fn ping_if_due(&mut self, node: NodeId, slowdown: u32, now: Time) {
         let leads = self.me < node || slowdown == 1 && !self.wiring.watches(node, self.me);
         let Some(peer) = self.peers.get_mut(&node).filter(|_| self.connected.contains(&node)) else { return };

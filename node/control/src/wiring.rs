@@ -1,5 +1,5 @@
-//! Decides which nodes keep links to each other, and which watch each other closely. All nodes with the same members
-//! come to the same result.
+//! The cluster's topology, mesh or star: decides which nodes keep links to each other, and which watch each other
+//! closely. All nodes with the same members come to the same result.
 //!
 //! A small cluster is a *mesh*: all nodes are linked. A larger one is a *star*: its managers are linked to all nodes,
 //! and a worker only to the managers and to its neighbours on a ring. Such a worker is a *spoke*. It hears of the other
@@ -40,8 +40,8 @@ impl FromIterator<NodeId> for Wiring {
 }
 
 impl Wiring {
-    /// Returns the wiring of a cluster. It is a star if it has more than `mesh_limit` members, and the versions of all
-    /// `managers` know stars.
+    /// Returns the topology of a cluster. It is a star if it has more than `mesh_limit` members and the versions of all
+    /// managers support stars.
     pub fn new(
         members: BTreeSet<NodeId>,
         mesh_limit: usize,
@@ -108,7 +108,8 @@ impl Wiring {
         self.is_hub(node) || self.ring.binary_search(&node).is_ok()
     }
 
-    /// Returns whether a node is one of the next that follow `first` on the ring. A small cluster needs no ring.
+    /// Returns whether a node is among the [`WATCHED`] successors of `first` on the ring. Always false in a small
+    /// cluster, which uses no ring.
     fn precedes(&self, first: NodeId, node: NodeId) -> bool {
         let (Ok(from), Ok(to)) = (self.ring.binary_search(&first), self.ring.binary_search(&node)) else {
             return false;

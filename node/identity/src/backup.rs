@@ -90,7 +90,7 @@ impl Backup {
         Ok([MAGIC, &salt, &sealed].concat())
     }
 
-    /// Reads the form that [`Backup::seal`] returns. This takes as long.
+    /// Reads the form that [`Backup::seal`] returns. It is as slow as sealing.
     pub fn open(file: &[u8], passphrase: &[u8]) -> Result<Self, BackupError> {
         let rest = file.strip_prefix(MAGIC).ok_or(BackupError::NotABackup)?;
         let (salt, sealed) = rest.split_first_chunk::<SALT_BYTES>().ok_or(BackupError::NotABackup)?;

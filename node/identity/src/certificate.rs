@@ -3,8 +3,8 @@
 //! The format is that of RFC 5280. The subject has the same parts as SwarmKit's (CN node, OU role, O cluster), and the
 //! index of the node's record as serialNumber.
 //!
-//! Every certificate begins in 1970. So none is "not valid yet" because its issuer's clock was ahead, and only its end
-//! limits it. Whether that counts is decided by [`super::Trust`].
+//! Every certificate is valid from 1970, so none is "not yet valid" because its issuer's clock was ahead.
+//! [`super::Trust`] decides whether its expiry is enforced.
 
 use std::fmt;
 use std::time::Duration;

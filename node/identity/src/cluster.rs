@@ -146,10 +146,11 @@ pub fn create_cluster(
     Ok((membership, cluster))
 }
 
-/// Creates the next generation of a cluster's keys: a new root, a new managers' key and new join secrets. `key` is the
-/// present managers' key. Without it, because no manager has it any more, everything that is sealed with it is lost,
-/// and autolock gets a new unlock key. The new managers' key is sealed to the public keys of `managers`, so only they
-/// can open it. One whose public key is not known is listed as an owner and gets the key later.
+/// Rotates a cluster's keys: creates the next generation with a new root, a new managers' key and new join secrets.
+///
+/// `key` is the present managers' key. If no manager has it any more, everything that is sealed with it is lost, and
+/// autolock gets a new unlock key. The new managers' key is sealed to the public keys of `managers`, so only they can
+/// open it. A manager whose public key is not known is listed as an owner and gets the key later.
 pub fn next_edition(
     cluster: &ClusterObject,
     key: Option<&ManagerKey>,

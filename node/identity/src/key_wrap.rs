@@ -1,4 +1,4 @@
-//! Sealing data to a node's key: HPKE (RFC 9180), base mode, DHKEM(X25519, HKDF-SHA256), HKDF-SHA256,
+//! Key wrapping to a node's public key: HPKE (RFC 9180), base mode, DHKEM(X25519, HKDF-SHA256), HKDF-SHA256,
 //! ChaCha20-Poly1305.
 //!
 //! The node's Ed25519 key is converted to an X25519 key by the birational map between the two curves (RFC 7748, section

@@ -1,4 +1,4 @@
-//! Decides which certificates prove membership while the cluster's root changes.
+//! The trust store: verifies peers' certificates against the cluster's current and former roots.
 //!
 //! [`shoal_control::certificates`] has the rules. This adds the cryptography: which root signed a certificate.
 
@@ -60,7 +60,7 @@ impl Trust {
         if is_in_time { Ok(verified) } else { Err(CertificateError::Expired(verified.expires)) }
     }
 
-    /// Verifies a certificate at any time.
+    /// Verifies a certificate without checking its expiry.
     fn recognize(&self, certificate: &[u8], public_key: &[u8; 32]) -> Result<Certificate, CertificateError> {
         let verified = self.newest.verify(certificate, public_key);
         let Err(CertificateError::NotIssuedHere) = verified else { return verified };

@@ -1,8 +1,8 @@
-//! Reads types that have grown: fields that a frame does not have, because an older version wrote it, are zero.
+//! Schema evolution for bincode: trailing fields that an older version did not write decode as zero.
 //!
-//! bincode writes the fields of a type one after the other, without names. It writes false, `None`, empty texts and
-//! empty lists as the byte 0, so a field that was added at the end of a type reads as one of these. Only the outermost
-//! type of a frame can grow, which for an enum is the variant; everything inside of its fields has to be whole.
+//! bincode writes the fields of a type in order, without names. It writes false, `None`, empty strings and empty lists
+//! as the byte 0, so a missing field decodes as one of these. Only the outermost type of a frame can gain fields, which
+//! for an enum is the variant. Nested types have to be complete.
 
 use std::cell::Cell;
 
@@ -15,13 +15,13 @@ use serde::de::value::U32Deserializer;
 use serde::de::{DeserializeSeed, Deserializer, EnumAccess, IntoDeserializer, SeqAccess, VariantAccess, Visitor};
 use serde::{Deserialize, de};
 
-/// Upper bound on the zeros that stand for one missing field. A type that needs more cannot be added at the end of
-/// another one.
+/// Upper bound on the zero bytes that replace one missing field. A type that needs more cannot be appended to another
+/// one.
 const FIELD_BYTES_MAX: usize = 64;
 
 const MISSING: [u8; FIELD_BYTES_MAX] = [0; FIELD_BYTES_MAX];
 
-/// What is left of a frame, shared with the decoder that reads it.
+/// The unread part of a frame, shared with its decoder.
 pub(super) struct Frame<'a> {
     left: Cell<&'a [u8]>,
     /// True once a field was missing.
@@ -46,7 +46,7 @@ impl<'a> Frame<'a> {
         if self.is_older.get() { 0 } else { self.left.get().len() }
     }
 
-    /// Returns the number of the variant, if that is what this version does not know.
+    /// Returns the index of the variant if this version does not know it.
     pub(super) fn unknown(&self) -> Option<u32> {
         self.unknown.get()
     }
@@ -88,7 +88,7 @@ impl<C: Config> Outermost<'_, '_, '_, C> {
     }
 }
 
-/// Passes on what is no type with fields of its own.
+/// Forwards the types that have no fields to bincode's deserializer.
 macro_rules! whole {
     ($($method:ident($($argument:ident: $type:ty),*))+) => {$(
         fn $method<V: Visitor<'de>>(self, $($argument: $type,)* visitor: V) -> Result<V::Value, DecodeError> {

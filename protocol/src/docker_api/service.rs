@@ -64,7 +64,7 @@ pub struct VirtualIp {
     pub addr: String,
 }
 
-/// Writes the list of ports also if it is empty.
+/// Serializes `None` as an empty object, and writes the list of ports even if it is empty.
 fn none_as_empty<S: Serializer>(spec: &Option<EndpointSpec>, serializer: S) -> Result<S::Ok, S::Error> {
     match spec {
         Some(EndpointSpec { mode, ports }) => {

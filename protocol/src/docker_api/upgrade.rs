@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub struct Upgrade {
     /// The oldest version that can work in the cluster, such as `0.1`. All nodes write only what it can read.
     pub level: String,
-    /// The version to which the upgrade can be finished once all nodes run it; empty if it is finished.
+    /// The version that the cluster moves to when the upgrade is finished; empty if no upgrade is pending.
     pub next: String,
     /// The nodes of the cluster.
     pub nodes: Vec<NodeVersion>,
@@ -25,6 +25,6 @@ pub struct NodeVersion {
     pub hostname: String,
     /// Version of the node's daemon, such as `0.2.0`, as it last reported; empty if it is not known.
     pub version: String,
-    /// True if the node keeps the upgrade from being finished.
+    /// True if the node's version blocks the end of the upgrade.
     pub is_behind: bool,
 }

@@ -40,8 +40,8 @@ pub struct ClusterSpec {
     /// The data path port of [`InitRequest`], only kept to be shown: tasks' traffic uses the port between nodes.
     #[serde(skip_serializing_if = "is_zero")]
     pub data_path_port: u32,
-    /// The rule for a task with data on a lost node, unless its service has one: [`WAIT`] or [`RESCHEDULE`]. Empty in a
-    /// cluster from before 0.3, which reschedules. Docker's API lacks this field, so it is not shown there.
+    /// The default policy for a task with data on a lost node: [`WAIT`] or [`RESCHEDULE`]. Empty in clusters from
+    /// before 0.3, which reschedule. Docker's API lacks this field, so it is not shown there.
     #[serde(skip_serializing_if = "is_zero")]
     pub on_node_loss: String,
 }
@@ -123,7 +123,7 @@ pub struct EncryptionConfig {
 }
 
 impl ClusterSpec {
-    /// Returns the shown settings of a new cluster. Source: Docker Engine 20.10, as captured.
+    /// Returns the settings that Swarm shows for a new cluster. Source: Docker Engine 20.10, as captured.
     pub fn of_swarm() -> Self {
         let raft = Raft {
             snapshot_interval: 10_000,

@@ -82,15 +82,15 @@ pub const ULIMITS: [&str; 15] = [
 /// Stands for the node's own address in entries for `/etc/hosts`.
 pub const HOST_GATEWAY: &str = "host-gateway";
 
-/// Label of a container whose open input ends with that of the first client that attaches to it. It stands for Docker's
-/// `StdinOnce`, which specs of services lack.
+/// Label that closes a container's stdin when the first attached client closes its own. It replaces Docker's
+/// `StdinOnce`, which service specs lack.
 pub const STDIN_ONCE: &str = "shoal.stdin-once";
 
-/// Label of a container whose output waits for a first client to attach, so that this one gets every byte. It stands
-/// for the `attach` that `docker run` sends before `start`.
+/// Label that holds back a container's output until a client attaches, so that the client gets every byte. It replaces
+/// the `attach` that `docker run` sends before `start`.
 pub const AWAIT_CLIENT: &str = "shoal.await-client";
 
-/// Time after which such a container goes on without its client.
+/// Time after which such a container stops waiting for a client.
 pub const AWAIT_CLIENT_MAX: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// The settings of a container. Empty texts and lists mean the image's own setting.
@@ -100,9 +100,9 @@ pub struct ContainerSpec {
     /// Reference of the image.
     #[serde(skip_serializing_if = "is_zero")]
     pub image: String,
-    /// What the tag in `image` led to when the service was written, so that all of its tasks run the same: the
-    /// reference with a digest, or the IDs of an image that was loaded, one for each kind of node. Empty if each node
-    /// resolves `image` itself. The daemon sets this, whatever a client sends, and does not show it.
+    /// What the tag in `image` resolved to when the service was written, so that all tasks run the same image: a
+    /// reference with a digest, or the IDs of a loaded image, one for each platform. Empty if each node resolves
+    /// `image` itself. The daemon overwrites what a client sends here, and does not show the field.
     #[serde(skip_serializing_if = "is_zero")]
     pub resolved_images: Vec<String>,
     /// Labels of the container.
@@ -418,7 +418,7 @@ pub(super) fn validate(settings: &ContainerSpec) -> Result<(), SpecError> {
 }
 
 impl ContainerSpec {
-    /// Returns true if the container's input ends with that of the first client that attaches: see [`STDIN_ONCE`].
+    /// Returns true if stdin closes with that of the first attached client: see [`STDIN_ONCE`].
     pub fn is_stdin_once(&self) -> bool {
         self.labels.get(STDIN_ONCE).is_some_and(|value| value == "true")
     }
@@ -433,7 +433,7 @@ impl ContainerSpec {
         self.resolved_images.iter().find(|image| !crate::image::is_digest(image)).unwrap_or(&self.image)
     }
 
-    /// Returns the IDs of which the image of a task must have one; empty if any will do.
+    /// Returns the image IDs that a task may run; empty if any is allowed.
     pub fn image_ids(&self) -> Vec<&str> {
         self.resolved_images.iter().map(String::as_str).filter(|image| crate::image::is_digest(image)).collect()
     }

@@ -1,5 +1,5 @@
-//! The mode of a service: the number of its tasks, and whether they run on or to completion. Source: Docker Engine API
-//! v1.50, `ServiceSpec.Mode`.
+//! The mode of a service: replicated or global, long-running or a job. Source: Docker Engine API v1.50,
+//! `ServiceSpec.Mode`.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ pub struct Mode {
     pub global_job: Option<GlobalJob>,
 }
 
-/// A fixed number of tasks that run on.
+/// A fixed number of long-running tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Replicated {
@@ -53,12 +53,12 @@ pub struct GlobalJob {}
 /// The mode of a service with its defaults filled in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ModeKind {
-    /// A fixed number of tasks that run on.
+    /// A fixed number of long-running tasks.
     Replicated {
         /// Number of tasks.
         replicas: u64,
     },
-    /// One task that runs on, on every eligible node.
+    /// One long-running task on every eligible node.
     Global,
     /// A fixed number of tasks that run to completion.
     ReplicatedJob {

@@ -57,8 +57,8 @@ impl OnNodeLoss {
         }
     }
 
-    /// Returns the policy in force for a service with these labels. `waits_for_data` is the cluster's rule for those
-    /// that have none. Invalid labels, which an earlier version accepted, count as absent.
+    /// Returns the effective policy of a service with these labels. `waits_for_data` is the cluster's default for
+    /// services without a policy. Invalid labels, which an earlier version accepted, count as absent.
     pub fn in_force(labels: &BTreeMap<String, String>, waits_for_data: bool) -> Self {
         match Self::from_labels(labels) {
             Ok(policy) if is_chosen(labels) => policy,

@@ -1,7 +1,8 @@
-//! The meaning of a named volume that several tasks mount.
+//! Volume sharing: whether tasks that mount the same named volume have to run on one node.
 //!
-//! A volume is a directory of one node, so tasks see the same files only if they run on that node. Services that have
-//! one task at a time do so by themselves. A service with more says with a label whether its replicas stay together.
+//! A volume is a directory of one node, so tasks see the same files only if they run on that node. Services with a
+//! single task share their volumes by default. For a service with more tasks, a label decides whether its replicas are
+//! colocated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +42,7 @@ impl ServiceSpec {
         mounts.filter(|mount| mount.is_kept_by_node() && !mount.source.contains("{{"))
     }
 
-    /// Returns true if the service means one volume by each name, and not one on each node.
+    /// Returns true if each volume name means a single volume in the cluster, rather than one on each node.
     pub fn shares_volumes(&self) -> bool {
         match (chosen(&self.labels), self.tasks_at_once()) {
             (Some(PER_REPLICA), _) | (_, None) => false,
@@ -49,7 +50,8 @@ impl ServiceSpec {
         }
     }
 
-    /// Returns the volumes of which replicas on different nodes get one each, although the user has not asked for that.
+    /// Returns the volumes that would exist once for each node with a replica, although the user has not asked for
+    /// that.
     pub fn split_volumes(&self) -> BTreeSet<&str> {
         let is_split = chosen(&self.labels).is_none() && self.tasks_at_once().is_some_and(|tasks| tasks > 1);
         self.common_mounts().filter(|_| is_split).map(|mount| mount.source.as_str()).collect()

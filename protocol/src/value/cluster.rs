@@ -66,7 +66,7 @@ impl ClusterObject {
         self.shown().on_node_loss == WAIT
     }
 
-    /// Has tasks wait for their data, unless another rule was chosen.
+    /// Sets the node loss policy to [`WAIT`] unless one is set.
     #[must_use]
     pub fn with_default_rule(self) -> Self {
         let mut spec = self.shown();

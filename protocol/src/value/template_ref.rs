@@ -1,31 +1,30 @@
-//! The template of a task. All tasks of one version of a service have the same, so it is stored once, and their slots
-//! name it.
+//! A slot's reference to a task template. All tasks of one version of a service have the same template, so it is stored
+//! once, under its hash.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest, Sha256};
 
-/// The template of a task, as its slot has it.
+/// A task template as a slot stores it: inline, or by its hash.
 ///
-/// Both forms are a text in records. A name cannot be taken for JSON, because a template is an object.
+/// Records store both forms as a string. A hash cannot be mistaken for JSON, because a template is an object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TemplateRef {
-    /// JSON of [`crate::spec::TaskTemplate`]. That is what tasks have that were written below
-    /// [`crate::Level::TEMPLATES`].
+    /// JSON of [`crate::spec::TaskTemplate`], in tasks that were written below [`crate::Level::TEMPLATES`].
     Whole(String),
-    /// The hash of that JSON, which names the record that has it: [`crate::Key::template`].
+    /// The hash of that JSON, which is part of the key of its record: [`crate::Key::template`].
     Named(u128),
 }
 
-/// Number of digits in a name.
+/// Number of hexadecimal digits in a hash.
 const DIGITS: usize = 32;
 
 impl TemplateRef {
-    /// Returns the name of a template: 128 bits of SHA-256 over its JSON.
+    /// Returns the hash of a template: 128 bits of SHA-256 over its JSON.
     pub fn hash_of(json: &str) -> u128 {
         u128::from_le_bytes(Sha256::digest(json)[..16].try_into().expect("SHA-256 has 32 bytes"))
     }
 
-    /// Returns the JSON if it is here.
+    /// Returns the JSON of an inline template.
     pub fn json(&self) -> Option<&str> {
         if let Self::Whole(json) = self { Some(json) } else { None }
     }

@@ -16,7 +16,7 @@ use shoal_protocol::{NodeId, ServiceId};
 /// Upper bound on the blocks for nodes in one network.
 const SHARES_MAX: u64 = 1024;
 
-/// Part of a network's addresses that is kept free as long as there is something to give back.
+/// Nodes return unused shares while less than one in this many addresses of a network is free.
 const TIGHT: u64 = 8;
 
 /// The addresses that one node needs in a network.
@@ -64,8 +64,8 @@ pub fn allocate(block: &Block, now: &Shares, nodes: &BTreeMap<NodeId, Need>, ser
     next
 }
 
-/// Returns whether less than 1/[`TIGHT`] of the addresses in a block are free. Then nodes give back what they do not
-/// use, and no address rests.
+/// Returns whether less than 1/[`TIGHT`] of the addresses in a block are free. Nodes then return unused shares, and no
+/// address is quarantined.
 pub fn is_tight(block: &Block, shares: &Shares) -> bool {
     let (left, all) = free(block, shares);
     left * TIGHT < all

@@ -16,8 +16,7 @@ pub struct Takeover {
 pub enum Next {
     /// More reports are needed.
     Ask,
-    /// The named node's state reaches further than the caller's. The caller has to get the missing records from it
-    /// first.
+    /// This node has applied more writes than the caller, which has to fetch the missing records from it first.
     CatchUp(NodeId),
     /// The caller's state is complete. The proposal that follows it, if there is one, may have been decided.
     Finish(Option<Proposal>),
@@ -34,7 +33,7 @@ impl Takeover {
         self.reports.contains_key(&node)
     }
 
-    /// Decides the next step from at least `need` reports and from how far this node's own state reaches.
+    /// Decides the next step from at least `need` reports and from this node's last applied write.
     ///
     /// A write that was decided, or still can be, is in at least one report of any majority: it is applied there, or it
     /// is pending after the newest applied write. If there are several such proposals, the one with the greatest ballot

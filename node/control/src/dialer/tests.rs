@@ -31,7 +31,7 @@ fn next(dialer: &mut Dialer, now: Time) -> (Time, u16) {
 
 #[test]
 fn a_member_that_is_not_reached_is_tried_for_ever_and_everywhere() {
-    // What a second packet after a second leaves of the time between two attempts is the time without any.
+    // An attempt retransmits its SYN after a second, so only the rest of the interval passes without a packet.
     for (takes, between_max) in [(Duration::ZERO, SECOND), (REACH_MAX, REACH_MAX + SECOND / 2)] {
         let mut dialer = dialer(&[10, 11]);
         let mut last = Time(0);

@@ -1,8 +1,8 @@
-//! Chooses the nodes that a node asks for the layers of an image before it asks the registry.
+//! Peer-to-peer layer sharing: chooses the nodes to ask for an image's layers before the registry.
 //!
-//! Nodes that need the same image at the same time form a tree, whose root alone asks the registry. They agree on it
-//! without a message: each asks only nodes with a lower identifier. So no two wait for each other, even if they know of
-//! different tasks, or pull different images with one base.
+//! Nodes that need the same image at the same time form a tree, and only its root pulls from the registry. No messages
+//! are needed to agree on the tree: each node asks only nodes with a lower ID. So there is no deadlock, even if nodes
+//! know of different tasks, or pull different images with a common base.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use shoal_protocol::{NodeId, TaskState};
 use crate::store::Store;
 use crate::view::Health;
 
-/// Number of nodes that ask the same one.
+/// Number of children of each node in the tree.
 const CHILDREN: usize = 3;
 
 /// Returns the nodes that `me` asks for the layers of an image, the best one first.
@@ -44,7 +44,7 @@ pub fn to_ask(store: &Store, me: NodeId, image: &str, health: impl Fn(NodeId) ->
 /// Returns the parent of `me` in the tree, and then its root. Nodes that have the image come before those that pull it.
 fn choose(me: NodeId, having: &BTreeSet<NodeId>, pulling: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let mut order: Vec<NodeId> = having.iter().copied().collect();
-    // Each node has an order of its own for these, so that they share the work.
+    // Each node sorts these differently, which spreads the load.
     order.sort_by_key(|node| node.0 ^ me.0);
     let before: Vec<NodeId> = pulling.range(..me).copied().collect();
     let place = before.len().saturating_sub(usize::from(order.is_empty()));

@@ -1,4 +1,4 @@
-//! The candidate's side of the leases: asks for them, counts the grants, renews them and gives them back.
+//! The candidate's side of the leases: requests them, counts the grants, renews them and releases them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -68,10 +68,11 @@ pub(super) struct Candidate {
     /// Leases that the next message to the voters gives back.
     releases: Vec<Release>,
     pub(super) renewals: Renewals,
-    /// Time in which a voter last granted a new epoch, which it has to write to its disk first.
+    /// Latency of the last grant of a new epoch, which includes the voter's disk write.
     grant_took: Duration,
     pub(super) eligible: Vec<NodeId>,
-    /// The place of this node among the eligible ones, for each lease. Every event needs it, and it costs digests.
+    /// The rank of this node among the eligible ones, for each lease. Cached, because every event needs it and it costs
+    /// hashes.
     ranks: BTreeMap<LeaseId, u32>,
     pub(super) settled: Vec<NodeId>,
     pub(super) next_round: Time,
@@ -83,7 +84,7 @@ impl Candidate {
         Self { next_round: now, ..Self::default() }
     }
 
-    /// Takes the managers that may hold leases.
+    /// Sets the managers that may hold leases.
     pub(super) fn set_eligible(&mut self, me: NodeId, mut eligible: Vec<NodeId>) {
         eligible.sort_unstable();
         eligible.dedup();
@@ -123,8 +124,8 @@ impl Candidate {
         self.open.remove(&voter);
     }
 
-    /// Returns the time after which an attempt to acquire a lease is given up. The next attempt needs another write of
-    /// each voter, so it has to be longer if the last one was answered late.
+    /// Returns the timeout for an attempt to acquire a lease. Each attempt needs a disk write on every voter, so the
+    /// timeout grows if the last grant was slow.
     fn patience(&self) -> Duration {
         (self.grant_took * 2).clamp(ACQUIRE_TIMEOUT, ACQUIRE_TIMEOUT_MAX)
     }

@@ -1,5 +1,5 @@
-//! Replaces the voters: the current voters agree on the next set with Paxos, then the next voters learn what the
-//! current ones granted.
+//! Reconfiguration of the voter set: the current voters agree on the next set with Paxos, then the next voters learn
+//! what the current ones granted.
 //!
 //! A voter that accepts the next set is *sealed*: it grants and acknowledges nothing more under the old set. Once a
 //! majority is sealed, the old set can decide nothing, and any majority of it knows every grant that still counts.
@@ -7,7 +7,8 @@
 //! As soon as one of the next voters knows those grants, the others can learn them from it alone. So the old set may
 //! lose its majority from then on.
 //!
-//! A voter that has forgotten what it granted has the same members chosen again: see `recollection.rs`.
+//! A voter that has lost its record of grants proposes a new set with the same members, and catches up like a new
+//! voter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,8 +22,8 @@ use super::{Action, Leases};
 /// Time that a proposer waits for a majority before it tries again with a higher ballot.
 const BALLOT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Pause of a proposer that was outbid. It is multiplied by the proposer's place among the managers, from 1, so that
-/// two proposers do not outbid each other for ever.
+/// Backoff of a proposer that was outbid. It is multiplied by the proposer's position among the managers, from 1, so
+/// that two proposers do not outbid each other for ever.
 const OUTBID_PAUSE: Duration = Duration::from_millis(300);
 
 /// Time that a sealed voter waits for the decision before it completes the proposal itself. It is multiplied by the
@@ -46,7 +47,8 @@ struct Proposal {
     began: Time,
     /// The time to try again with a higher ballot.
     retry_at: Time,
-    /// True if it is for this node, which has forgotten what it granted, and certainly was not chosen before.
+    /// True if this node proposes the set because it lost its record of grants, and no earlier ballot can have chosen
+    /// the set.
     renews: bool,
 }
 
@@ -78,7 +80,7 @@ pub(super) struct Change {
 }
 
 impl Change {
-    /// Takes part in no change any more. Ballots go on from the highest one.
+    /// Abandons any change in progress. The highest round is kept for later ballots.
     pub(super) fn abandon(&mut self) {
         *self = Self { round: self.round, ..Self::default() };
     }
@@ -427,8 +429,8 @@ impl Leases {
         self.catch_up(now);
     }
 
-    /// Has the replicated state merged from a majority of the previous voters, or from one voter that has done so
-    /// already. This node's own copy counts if it was a previous voter.
+    /// Requests a merge of the replicated state from a majority of the previous voters, or from one voter that has
+    /// caught up already. This node's own copy counts if it was a previous voter.
     fn catch_up(&mut self, now: Time) {
         let majority = self.voters().previous_majority();
         let me = self.me;

@@ -43,7 +43,7 @@ pub(super) struct Reconciler<'a, 'w> {
     /// True if a task that has to move keeps running until its successor runs. Otherwise a slot never has two running
     /// tasks, except when the node of one of them is lost.
     starts_first: bool,
-    /// True if a task that may not run beside its successor goes on until that is ready to start.
+    /// True if, in stop-first order, a task keeps running until its successor is ready to start.
     prepares: bool,
     mode: ModeKind,
     slots: BTreeMap<SlotName, Slot>,
@@ -217,7 +217,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             }
             let monitor = Duration::from_nanos(self.policy.monitor);
             let ran_long = self.memory.running.get(&task.id).is_some_and(|since| now.since(*since) >= monitor);
-            // After a failure the old version would run again, which a program that has done its work must not.
+            // A one-off task that completed is not a failure: a rollback would make the old version do its work again.
             let is_done = state == TaskState::Complete && self.restart_policy().condition != RestartCondition::Any;
             if is_updating && self.desired.is_updated(task) && !ran_long && !is_done {
                 self.memory.note_update_failure(self.desired.update, task.id);
@@ -347,7 +347,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     fn reconcile_ended(&mut self, name: SlotName, slot: &mut Slot, position: usize, state: TaskState) {
         let now = self.input.now.time;
         let ended = self.memory.ended.get(&slot.tasks[position].id).copied().unwrap_or(now);
-        // The restart policy is about tasks that ran.
+        // The restart policy applies only to tasks that were started.
         let is_rejected = state == TaskState::Rejected || is_held(&slot.tasks[position]);
         let note = self.error_of(&slot.tasks[position]);
         self.explain_stay(slot, position, &note);
@@ -426,8 +426,8 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         by_condition && attempts < max
     }
 
-    /// Adds a new task to a slot, either placed on a node or pending. With `ends_first` it runs only once no other one
-    /// does.
+    /// Adds a new task to a slot, either placed on a node or pending. With `ends_first` it starts only after the slot's
+    /// other tasks have ended.
     fn fill(&mut self, name: SlotName, slot: &mut Slot, ends_first: bool) {
         if self.node_takes_no_tasks(name) {
             return;

@@ -9,7 +9,7 @@ use shoal_protocol::value::{Slot, SlotTask};
 /// for what [`weight`] does not count.
 const SLOT_BYTES_MAX: usize = BODY_BYTES_MAX - 32 * 1024;
 
-/// The fate of replaced tasks while their successor has no node yet.
+/// How long replaced tasks stay wanted while their successor has no node yet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Until {
     /// Replaced tasks end at once.
@@ -23,7 +23,7 @@ pub(super) fn should_run(task: &SlotTask) -> bool {
     task.desired <= TaskState::Running
 }
 
-/// Returns whether a task is only prepared for now, because it may not run beside another one of its slot.
+/// Returns whether a task is held back: prepared, but not started until the other tasks of its slot have ended.
 pub(super) fn is_held(task: &SlotTask) -> bool {
     task.desired == TaskState::Ready
 }

@@ -38,7 +38,7 @@ struct World {
     is_slow: bool,
     /// True if the service's tasks keep data on their nodes.
     keeps_data: bool,
-    /// True if all nodes know tasks that are only prepared.
+    /// True if all nodes support the desired state `ready`.
     prepares: bool,
     waits_for_data: bool,
     sharers: Sharers,
@@ -46,9 +46,9 @@ struct World {
     missing: BTreeSet<&'static str>,
     /// A node that can get no image any more.
     cut_off: Option<NodeId>,
-    /// All that was ever written about the progress of updates.
+    /// Every progress record that was written.
     told: Vec<(UpdateState, String)>,
-    /// Tasks that were ever to run on a node.
+    /// Every task whose desired state was ever `running` on a node.
     told_to_run: BTreeSet<TaskId>,
 }
 

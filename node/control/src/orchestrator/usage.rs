@@ -1,4 +1,4 @@
-//! Counts what the tasks of a slot take of their nodes.
+//! Accounts for the node resources that the tasks of a slot use.
 
 use shoal_protocol::spec::Reservations;
 use shoal_protocol::value::{Slot, SlotTask, TaskReport};
@@ -7,8 +7,8 @@ use shoal_protocol::{NodeId, ServiceId, TaskId, TaskState};
 use super::{occupies, slot};
 use crate::scheduler::{Cluster, TaskResources};
 
-/// Counts the tasks of a slot on their nodes. A task that is only prepared takes the place of the one that goes on
-/// there meanwhile, so the larger of the two counts.
+/// Counts the tasks of a slot on their nodes. A held-back task takes over the resources of its predecessor on the same
+/// node, so only the larger of the two counts.
 pub fn occupy<'a>(
     cluster: &mut Cluster,
     service: ServiceId,
@@ -18,7 +18,7 @@ pub fn occupy<'a>(
 ) {
     let report = |task: &SlotTask| task.node.and_then(|node| report(node, task.id));
     let takes_room = |task: &&SlotTask| occupies(task, report(task));
-    // A successor that was dropped has not started, but its node may still keep room for it.
+    // A cancelled successor never started, but its node may still reserve resources for it.
     let has_not_started = |task: &&SlotTask| {
         slot::is_held(task)
             || !slot::should_run(task) && report(task).is_some_and(|report| report.state <= TaskState::Ready)
@@ -29,7 +29,7 @@ pub fn occupy<'a>(
         let Some(node) = task.node else { continue };
         let own = reservations(task);
         let resources = TaskResources { reservations: &own, ports: &task.ports, generic: &task.generic };
-        // Only older ones leave it their place, and only one of those that have started: they run side by side.
+        // It takes over only from older tasks, and from at most one started task, as started tasks run side by side.
         let next = held.filter(|held| *held < position).map(|held| &slot.tasks[held]);
         let next = next.filter(|next| next.node == task.node);
         match next.filter(|_| has_not_started(&task) || !std::mem::replace(&mut has_predecessor, true)) {

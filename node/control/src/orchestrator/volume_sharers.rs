@@ -1,7 +1,8 @@
-//! Finds where the other services run that mount the volumes of a service.
+//! Finds the nodes of the other services that mount a service's volumes.
 //!
-//! Nodes report a volume only once a task has made it, and services are planned by different managers. So that two
-//! services do not each make a volume of their own, the younger one waits until the older one is planned, and follows.
+//! Nodes report a volume only once a task has created it, and services are planned by different managers. To keep two
+//! services from creating the volume on different nodes, the younger one waits until the older one is placed, and then
+//! uses its node.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +12,12 @@ use shoal_protocol::{NodeId, ServiceId};
 use crate::scheduler::Cluster;
 use crate::store::Store;
 
-/// The places of the other services that mount a volume of one service.
+/// The nodes of the other services that mount a volume of one service.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sharers {
-    /// The nodes that have a task of such a service, each with the name of one.
+    /// The nodes that have a task of such a service, each with the name of one of these services.
     pub nodes: BTreeMap<NodeId, String>,
-    /// The name of an older one whose task is about to get a node.
+    /// The name of an older such service whose task has not been placed yet.
     pub unplanned: Option<String>,
 }
 

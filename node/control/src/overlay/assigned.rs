@@ -84,8 +84,8 @@ impl AssignedAddresses {
     }
 }
 
-/// Returns whether an address in a network is in a node's shares. Other addresses in its reports do not count, so that
-/// no node gets or ends connections that are for another.
+/// Returns whether an address is in a node's shares of a network. Other addresses in its reports are ignored, so that
+/// no node can receive or reset the connections of another.
 pub(super) fn node_owns(store: &Store, node: NodeId, network: ObjectId, address: Ipv4Addr) -> bool {
     store.shares(network).is_some_and(|shares| shares.is_of(node, address))
 }

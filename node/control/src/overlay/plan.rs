@@ -22,7 +22,7 @@ use crate::view::Health;
 /// The templates of a node's tasks, or the reason why one cannot be read.
 pub type Templates = BTreeMap<TaskId, Result<Arc<TaskTemplate>, String>>;
 
-/// Returns the plan of a daemon that has just started, until it has [`plan`] of its whole state.
+/// Returns the plan that a starting daemon uses until it has loaded its state and can call [`plan`].
 pub fn first(records: &[Record]) -> Plan {
     let level = records.iter().find(|record| record.key == Key::LEVEL).map(Value::open);
     let level = if let Some(Ok(Some(Value::Level(level)))) = level { level } else { Level::FIRST };
@@ -155,13 +155,13 @@ fn add_service(
     }
 }
 
-/// Returns the stack that has these labels; empty if they are of none.
+/// Returns the name of the stack in these labels; empty if there is none.
 fn stack(labels: &BTreeMap<String, String>) -> String {
     labels.get(LABEL_STACK).cloned().unwrap_or_default()
 }
 
-/// Returns the names that a task's container has for itself: programs tell them to each other. As with Docker, that is
-/// the short ID, and the host name that the service says.
+/// Returns the host names of a task's container, which programs advertise to each other. As with Docker, they are the
+/// short ID and the host name in the spec.
 fn host_names(
     service: ServiceId,
     spec: &ServiceSpec,
@@ -226,8 +226,8 @@ pub fn virtual_networks(store: &Store, object: &ServiceObject, spec: &ServiceSpe
     networks.chain(is_published.then(|| store.ingress()).flatten()).collect()
 }
 
-/// Returns the virtual address of a service in each of its networks, as shown to users. Those of networks that it has
-/// left are not its own any more, although nobody else has them yet.
+/// Returns the virtual address of a service in each of its networks, as shown to users. Quarantined addresses in
+/// networks that it has left are not included.
 pub fn virtual_addresses(store: &Store, service: ServiceId) -> BTreeMap<ObjectId, Ipv4Addr> {
     let found = store.service(service).zip(store.service_spec(service));
     let networks = found.map(|(object, spec)| virtual_networks(store, object, spec)).unwrap_or_default();

@@ -1,8 +1,8 @@
-//! Keeps addresses whose containers have ended from other services for a while: proxies and programs remember the
-//! address of a task, and would talk to the wrong service.
+//! Quarantines the addresses of ended containers, so that no other service gets them for a while. Proxies and programs
+//! cache the address of a task, and would talk to the wrong service.
 //!
-//! The service itself may use them at once, so replacing a task needs no further address. What rests is not stored: a
-//! daemon that was just started knows of none.
+//! The same service may reuse them at once, so replacing a task needs no extra address. The quarantine is not stored,
+//! and is empty after a restart of the daemon.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -13,24 +13,24 @@ use shoal_protocol::{ObjectId, ServiceId, TaskId, Time};
 
 use super::assigned::AssignedAddresses;
 
-/// Time for which an address is nobody else's. Java remembers names for 30 s, Traefik looks for tasks every 15 s.
+/// Duration of the quarantine. Java caches names for 30 s, and Traefik polls for tasks every 15 s.
 pub const REST: Duration = Duration::from_secs(60);
 
 /// The addresses in one network, each with the service of its last container; `None` for a standalone container.
 type Owners = BTreeMap<Ipv4Addr, Option<ServiceId>>;
 
-/// The addresses of a node that belonged to containers until a moment ago.
+/// The recently released addresses of a node.
 #[derive(Debug, Clone, Default)]
 pub struct Resting {
     /// The addresses of containers when they were last assigned.
     last: BTreeMap<ObjectId, Owners>,
-    /// The addresses that rest, with their last service and the time at which they are anybody's.
+    /// The quarantined addresses, each with its last service and the end of its quarantine.
     resting: BTreeMap<ObjectId, BTreeMap<Ipv4Addr, (Option<ServiceId>, Time)>>,
 }
 
 impl Resting {
-    /// Compares the addresses of containers with the last ones: those that are given back rest from now on. Addresses
-    /// in networks where `has_room` returns false do not rest.
+    /// Quarantines the addresses that were released since the last [`Resting::record`], and frees those whose time is
+    /// over. Networks for which `has_room` returns false have no quarantine.
     pub fn follow(&mut self, given: &AssignedAddresses, has_room: impl Fn(ObjectId) -> bool, now: Time) {
         for (network, owners) in std::mem::take(&mut self.last) {
             let resting = self.resting.entry(network).or_default();
@@ -64,7 +64,7 @@ impl Resting {
         rests.is_none_or(|(last, _)| last.is_some() && *last == service)
     }
 
-    /// Returns the number of addresses that rest in a network.
+    /// Returns the number of quarantined addresses in a network.
     pub fn count(&self, network: ObjectId) -> usize {
         self.resting.get(&network).map_or(0, BTreeMap::len)
     }

@@ -22,14 +22,14 @@ pub const RESERVED_FOR: Duration = Duration::from_secs(60);
 /// A standalone container in networks of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Standalone {
-    /// Places of the container in its networks.
+    /// Endpoints of the container in its networks.
     pub places: BTreeMap<ObjectId, StandalonePlace>,
     /// DNS servers for names that no network knows. `None` means those of the machine; with an empty list such names
     /// are not looked up.
     pub servers: Option<Vec<String>>,
 }
 
-/// The place of a standalone container in one network.
+/// The endpoint of a standalone container in one network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StandalonePlace {
     /// IPv4 address of the container, which it keeps as long as it exists.
@@ -43,7 +43,7 @@ pub struct StandalonePlace {
 struct Reserved {
     networks: BTreeSet<ObjectId>,
     until: Time,
-    /// Reserved places, or the reason why the container has to wait for them.
+    /// Reserved attachments, or the reason why the container has to wait for them.
     places: Result<Vec<Attachment>, String>,
 }
 
@@ -84,7 +84,8 @@ impl Standalones {
         self.reserved.len() < count
     }
 
-    /// Calls `choose` to get a place in each reserved network, as long as the node stays within [`STANDALONE_MAX`].
+    /// Calls `choose` to get an attachment in each reserved network, as long as the node stays within
+    /// [`STANDALONE_MAX`].
     pub fn place(&mut self, mut choose: impl FnMut(TaskId, ObjectId) -> Result<Attachment, String>) {
         let mut count: usize = self.containers.values().map(|container| container.places.len()).sum();
         for (id, reserved) in &mut self.reserved {
@@ -104,7 +105,8 @@ impl Standalones {
         }
     }
 
-    /// Returns the reserved places of a container, or the reason why it has to wait; `None` if it has no reservation.
+    /// Returns the reserved attachments of a container, or the reason why it has to wait; `None` if it has no
+    /// reservation.
     pub fn reserved(&self, id: TaskId) -> Option<&Result<Vec<Attachment>, String>> {
         self.reserved.get(&id).map(|reserved| &reserved.places)
     }
@@ -265,7 +267,7 @@ mod tests {
         }
     }
 
-    /// Has the node `OTHER` report tasks at these addresses.
+    /// Makes the node `OTHER` report tasks at these addresses.
     fn report(store: &mut Store, state: TaskState, addresses: &[u8]) {
         for last in addresses {
             let task = TaskId((*last).into());

@@ -89,7 +89,7 @@ impl GenericUsage {
     }
 }
 
-/// Returns what `given` has beyond `other`.
+/// Returns the resources in `given` that are not in `other`.
 pub fn beyond(given: &GenericResources, other: &GenericResources) -> GenericResources {
     let rest = |(kind, amount): (&String, &Amount)| {
         let rest = match (amount, other.0.get(kind)) {

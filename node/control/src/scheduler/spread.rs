@@ -44,7 +44,7 @@ impl<'a> Branches<'a> {
         Self { tasks }
     }
 
-    /// Returns the standing of a node that may get the task.
+    /// Returns the spread rank of a node that may get the task.
     pub(super) fn standing(&self, request: &Request<'_>, node: &Node, rank: Rank) -> Standing {
         let mut standing = Standing::from_rank(rank);
         let path = path(&request.spread, node);
@@ -154,7 +154,7 @@ impl Tree {
 }
 
 impl Branch {
-    /// Returns the standing of the branch's best node, as seen by the tree at `level` that contains the branch.
+    /// Returns the spread rank of the branch's best node, as seen by the tree at `level` that contains the branch.
     fn standing(&self, level: usize) -> Option<Standing> {
         let mut standing = self.tree.best()?;
         standing.tasks[level] = self.tasks;

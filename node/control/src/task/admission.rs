@@ -16,10 +16,11 @@ use crate::scheduler::{GenericUsage, beyond, conflict};
 /// rejected, so that another node can run it.
 pub const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Time after which the reason why a task waits is an error that users see. Most waits are over by then.
+/// Time after which the reason for a wait is shown to users as the task's error. Most waits are over by then.
 pub const QUIET_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// Returns the time from the begin of a wait until something is due: `error` is what users see of it.
+/// Returns the time from the start of a wait to its next deadline. `error` is the task's error, which is empty until
+/// the first deadline.
 pub fn pause(error: &str) -> Duration {
     if error.is_empty() { QUIET_WAIT_MAX } else { ADMISSION_WAIT_MAX }
 }

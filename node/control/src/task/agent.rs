@@ -63,7 +63,7 @@ pub struct Wanted {
     /// Name and labels of the service, or the reason why they are unknown: the service's record may arrive after the
     /// slot.
     pub annotations: Result<ServiceAnnotations, String>,
-    /// Places in networks of the cluster, or the reason why the task has to wait for them.
+    /// Attachments to networks of the cluster, or the reason why the task has to wait for them.
     pub attachments: Result<Vec<Attachment>, String>,
     /// Published ports of the service.
     pub ports: Vec<PortConfig>,
@@ -137,8 +137,8 @@ impl Agent {
         }
     }
 
-    /// Takes the final reports that an earlier daemon of this node stored for ended tasks. Their containers do not tell
-    /// when they ended, or why some were never started.
+    /// Restores the final reports that this node stored before its restart. The containers alone do not show when the
+    /// tasks ended, or why some were never started.
     pub fn recall(&mut self, ended: BTreeMap<TaskId, TaskReport>) {
         self.ended = ended;
     }
@@ -222,7 +222,7 @@ impl Agent {
         self.advance_all(now);
     }
 
-    /// Has the reports of all tasks returned again by [`Agent::poll_action`].
+    /// Makes [`Agent::poll_action`] return the reports of all tasks again.
     pub fn report_again(&mut self) {
         self.tasks.values_mut().for_each(|entry| entry.said = None);
         self.dirty.extend(self.tasks.keys());
@@ -369,9 +369,8 @@ impl Agent {
         own.filter(|port| !others().any(|ports| ports.contains(port))).copied().collect()
     }
 
-    /// Returns the resources in use on this node that `asker` cannot have: those of admitted tasks, until their
-    /// containers have ended. A task that is only prepared takes the place of the one that runs in its slot, so the two
-    /// share what both of them claim.
+    /// Returns the resources on this node that `asker` cannot have: those of admitted tasks, until their containers
+    /// have ended. A held-back task takes over from the running task of its slot, so what both claim counts once.
     fn holdings(&self, asker: TaskId) -> Vec<Holding<'_>> {
         let held: BTreeMap<_, (&TaskId, &Entry)> =
             self.tasks.iter().filter_map(|(id, entry)| Some((entry.held_slot()?, (id, entry)))).collect();
@@ -434,7 +433,7 @@ impl Entry {
         (TaskState::Accepted..=TaskState::Running).contains(&self.life.status.state)
     }
 
-    /// Returns the slot of a task that is only prepared for now.
+    /// Returns the slot of a task that is held back in the state `ready`.
     fn held_slot(&self) -> Option<(ServiceId, SlotName)> {
         let wanted = self.wanted.as_ref().filter(|wanted| wanted.desired == TaskState::Ready)?;
         Some((wanted.service, wanted.slot))

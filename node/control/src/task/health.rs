@@ -15,11 +15,11 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const START_INTERVAL: Duration = Duration::from_secs(5);
 const RETRIES: u64 = 3;
 
-/// Shortest time between two checks, whatever an image says: each costs the node some processor time outside of the
-/// container's limits.
+/// Shortest time between two checks, even if an image asks for less: each check costs CPU outside of the container's
+/// limits.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// Shell for checks that are a shell command. The one that an image names is for its build. Source: moby, `getShell`.
+/// Shell for `CMD-SHELL` checks. The `SHELL` of an image only applies to its build. Source: moby, `getShell`.
 const SHELL: [&str; 2] = ["/bin/sh", "-c"];
 
 /// Upper bound on the stored output of a check in bytes. Source: moby, `maxOutputLen`.

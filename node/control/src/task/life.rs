@@ -1,5 +1,5 @@
-//! The state machine of one task on its node: tracks the container and the outstanding driver call, and decides the
-//! next call.
+//! The lifecycle of one task on its node, as a state machine: tracks the container and the outstanding driver call, and
+//! decides the next call.
 //!
 //! It knows nothing of other tasks or of records, and time only matters for backoff. The task's state only moves
 //! forward: once the task has ended, later events can only concern its container.
@@ -224,7 +224,7 @@ impl Life {
             DriverReport::Exited { code, error } => {
                 self.ended(code, &error, matches!(goal, Goal::Stop | Goal::Discard), now);
             }
-            // Clients are not sent there any more. How it ended decides what comes next, so that is awaited.
+            // Stop routing to the task. The next step depends on the exit code, so wait for that.
             DriverReport::Lost => self.status.address = None,
             DriverReport::Health { status, output } => self.checked(status, &output, now),
             DriverReport::Stopped => {
@@ -299,7 +299,7 @@ impl Life {
                 self.container = Container::Created;
                 Some(Call::Prepare)
             }
-            // So far it was only checked whether the container can be created.
+            // The container has only been checked so far, not created.
             TaskState::Ready if goal == Goal::Run && self.status.container_id.is_empty() => Some(Call::Prepare),
             TaskState::Ready if goal == Goal::Run => {
                 self.advance(TaskState::Starting, "starting", now.wall);

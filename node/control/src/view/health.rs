@@ -1,4 +1,4 @@
-//! What one node thinks of another.
+//! The health states that the failure detector assigns to a node.
 
 use shoal_protocol::Time;
 use shoal_protocol::message::Absence;
@@ -31,7 +31,7 @@ impl Health {
         matches!(self, Self::Failed | Self::Left)
     }
 
-    /// Returns the health as managers tell it to workers; `None` if the node is alive.
+    /// Returns the health as managers report it to workers; `None` if the node is alive.
     pub(super) fn absence(self) -> Option<Absence> {
         match self {
             Self::Alive => None,

@@ -1,4 +1,4 @@
-//! Judges suspects: has them probed, and decides by the findings.
+//! Confirms or refutes suspicions with rounds of direct and indirect probes.
 
 use shoal_protocol::{NodeId, Time};
 
@@ -9,7 +9,7 @@ use super::{
 };
 
 impl View {
-    /// Suspects a node that another one misses, unless it was just heard.
+    /// Suspects a node that another one reported, unless a frame has just arrived from it.
     pub(super) fn doubt(&mut self, node: NodeId, now: Time) {
         let Some(peer) = self.peers.get(&node) else { return };
         if peer.health == Health::Alive && now.since(peer.heard) > PING_EVERY {
@@ -39,8 +39,8 @@ impl View {
         if self.is_spoke { self.believe(node, now) } else { self.begin_round(node, now) }
     }
 
-    /// Starts a round: probes a suspect on a fresh connection, and asks other live nodes, in turn, to probe it too. A
-    /// node that is late itself waits instead: it would not believe the answers, and probes would make it later still.
+    /// Starts a round: probes a suspect on a fresh connection, and asks other live nodes, round-robin, to probe it too.
+    /// An overloaded node waits instead: it would not trust the results, and probes would add to its load.
     fn begin_round(&mut self, node: NodeId, now: Time) {
         if !self.judges(now) {
             if let Some(suspicion) = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut()) {

@@ -43,13 +43,13 @@ impl View {
         self.ticks.period(now)
     }
 
-    /// Returns whether this node trusts its own observations: its ticks are on time, and nearly all have been for a
-    /// while, or its links hold all the same.
+    /// Returns whether this node trusts its own observations: no recent tick was very late, and it is either not
+    /// overloaded or its links are stable.
     pub fn judges(&self, now: Time) -> bool {
         self.ticks.are_on_time(now) && (!self.ticks.show_shortage() || self.is_steady(now))
     }
 
-    /// Returns whether this node has heard most members without a break, and the others not at all, for a while.
+    /// Returns whether no suspicion was raised or refuted for a while, and no more peers are suspect than alive.
     fn is_steady(&self, now: Time) -> bool {
         let count = |health| self.peers.values().filter(|peer| peer.health == health).count();
         now.since(self.wavered) >= STEADY_MIN && count(Health::Suspect) <= count(Health::Alive)

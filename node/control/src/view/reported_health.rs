@@ -1,4 +1,4 @@
-//! What a spoke of a star knows of nodes that it does not judge itself: it takes a manager's word for their health.
+//! Failure detection on a spoke of a star, which takes the health of other nodes from a manager's reports.
 //!
 //! A spoke still suspects the nodes to which it keeps links, but probes none. Otherwise a thousand workers would dial
 //! a lost manager at once.
@@ -12,7 +12,7 @@ use shoal_protocol::{NodeId, Time};
 use super::{Action, Health, Peer, RESTART_MAX, ROUNDS, View};
 use crate::wiring::Wiring;
 
-/// Time after which a spoke complains about a suspect that its manager reaches.
+/// Time after which a spoke flags a suspect that its manager still reaches.
 const UNREACHED_MAX: Duration = Duration::from_secs(10);
 
 impl View {
@@ -42,7 +42,7 @@ impl View {
         let me = self.me;
         let was_spoke = std::mem::replace(&mut self.is_spoke, wiring.is_spoke(self.me));
         if !was_spoke {
-            // Its own opinion counts until a manager has answered.
+            // A new spoke keeps its own view until a manager has reported.
             self.reported = before.iter().filter_map(|(node, absence)| Some((*node, (*absence)?))).collect();
         }
         let near: BTreeSet<NodeId> =
@@ -79,7 +79,7 @@ impl View {
         }
     }
 
-    /// Lets a suspect fail once the manager says so.
+    /// Marks a suspect as failed or left once the manager reports that.
     pub(super) fn believe(&mut self, node: NodeId, now: Time) {
         let reported = self.reported_health(node);
         if reported.is_gone() {

@@ -1,7 +1,8 @@
-//! The ticks of a view: when the next one is due, and what their lateness says about this node.
+//! The timer of the failure detector: schedules ticks, and infers from their lateness whether this node is overloaded
+//! (local health).
 //!
-//! Waking up is most of what an idle daemon costs, so a node ticks slowly while it is *calm*: nothing has happened for
-//! a while, and its ticks are on time.
+//! Wakeups are the main cost of an idle daemon, so a node ticks slowly while it is *idle*: nothing has happened for a
+//! while, and its ticks are on time.
 
 use std::time::Duration;
 
@@ -9,27 +10,27 @@ use shoal_protocol::Time;
 
 use super::PING_EVERY;
 
-/// Time between two ticks of a node that is not calm. A calm one ticks only as often as it pings.
+/// Tick interval of an active node. An idle one ticks only as often as it pings.
 pub const TICK_EVERY: Duration = Duration::from_millis(100);
 
-/// Time without a stir after which a node is calm.
+/// Time without activity after which a node is idle.
 const CALM_AFTER: Duration = Duration::from_secs(3);
 
 /// Delay of a tick above which this node stops trusting its own observations.
 const LATE_MAX: Duration = Duration::from_millis(150);
 
-/// Time that is added to the delay to get the time of mistrust, since answers that wait in queues have to be read
-/// first.
+/// After a late tick, a node distrusts its observations for the delay plus this margin, since queued answers have to be
+/// read first.
 const MISTRUST_EXTRA: Duration = Duration::from_millis(300);
 
-/// Delay of many ticks together above which this node stops trusting its own observations, although no single one was
-/// very late: it is short of processor time, and so may be the others.
+/// Accumulated delay of ticks above which this node stops trusting its own observations, although no single tick was
+/// very late. It is short of CPU then, and other nodes may be too.
 const SHORTAGE: Duration = Duration::from_millis(500);
 
-/// Upper bound on the remembered delay, so that a shortage is forgotten within five seconds.
+/// Upper bound on the accumulated delay, so that an overload is forgotten within five seconds.
 const SHORTAGE_MAX: Duration = Duration::from_secs(1);
 
-/// Part of the time for which ticks may be late: the remembered delay shrinks so much more slowly than time passes.
+/// The accumulated delay decays by the elapsed time divided by this number.
 const SHORTAGE_PART: u32 = 10;
 
 /// The past ticks and the next one.
@@ -39,7 +40,7 @@ pub(super) struct Ticks {
     due: Time,
     calm_from: Time,
     mistrust_until: Time,
-    /// Delay of the last ticks together, of which a [`SHORTAGE_PART`] of the time since has been taken away.
+    /// Accumulated delay of recent ticks; see [`SHORTAGE_PART`].
     late: Duration,
 }
 
@@ -65,7 +66,7 @@ impl Ticks {
         if now < self.calm_from { TICK_EVERY } else { PING_EVERY }
     }
 
-    /// Ends the calm, or puts it off.
+    /// Records activity, which ends or postpones the idle state.
     pub(super) fn stir(&mut self, now: Time) {
         self.calm_from = now + CALM_AFTER;
         self.due = self.due.min(now + TICK_EVERY);
@@ -80,7 +81,7 @@ impl Ticks {
         if delay > LATE_MAX {
             self.mistrust_until = self.mistrust_until.max(now + delay + MISTRUST_EXTRA);
         }
-        // Only frequent ticks show a shortage.
+        // An overload can only be measured with frequent ticks.
         if delay > TICK_EVERY / SHORTAGE_PART {
             self.stir(now);
         }
@@ -92,7 +93,7 @@ impl Ticks {
         now.since(self.due) <= LATE_MAX && self.mistrust_until <= now
     }
 
-    /// Returns whether so many ticks were a little late that this node is short of processor time.
+    /// Returns whether the accumulated delay shows that this node is short of CPU.
     pub(super) fn show_shortage(&self) -> bool {
         self.late > SHORTAGE
     }

@@ -15,7 +15,7 @@ const SEEDS: u64 = 30;
 const SECOND: u64 = 1_000_000_000;
 const HOUR: i64 = 3600 * SECOND as i64;
 
-/// Time after which the cluster has to be whole once all clocks are right.
+/// Time within which the cluster has to recover once all clocks are right.
 const WHOLE_AFTER_SECS: u64 = 30;
 
 struct Node {
@@ -241,7 +241,7 @@ fn a_cluster_whose_clocks_were_wrong_is_whole_once_they_are_right() {
         let is_behind = |node: &Node| node.membership.granted.key_generation < generation;
         assert!(!world.nodes.iter().any(is_behind), "seed {seed}: a node has a certificate of a former root");
 
-        // Certificates that last too long, or have ended, are replaced without haste.
+        // Certificates that have expired or last too long are replaced after a backoff.
         (0..40).for_each(|_| world.pass(300));
         let now = WallTime(NOW.0 + world.secs * SECOND);
         let is_due =

@@ -37,7 +37,7 @@ enum Broken {
     InheritedReplaced,
     /// A recovered cluster continues in the old lineage, in which other voters may still write.
     NoLineage,
-    /// A majority goes on in a new lineage while its voters still store writes of the old one.
+    /// A majority starts a new lineage while its voters still store writes of the old one.
     NotAlone,
 }
 
@@ -47,7 +47,7 @@ struct Catalog {
     epochs: u64,
     requests: u8,
     recoveries: usize,
-    /// True if a majority may also go on in a lineage of its own.
+    /// True if a live majority may also start a new lineage.
     outlives: bool,
 }
 
@@ -82,7 +82,7 @@ struct State {
     follows: Vec<usize>,
     /// The voters that have chosen their successor, with their set. They grant and store nothing more.
     sealed: BTreeSet<(usize, usize)>,
-    /// The lineages in which a majority went on, each with the one before it and the write with which it begins.
+    /// The lineages that a live majority started, each with its parent lineage and the write at which it starts.
     successions: BTreeMap<usize, (usize, Position)>,
     /// Undecided proposals of voters from which the cluster was recovered. They are kept, even if users were told that
     /// they are refused.
@@ -108,7 +108,7 @@ enum Step {
     Recover {
         voter: usize,
     },
-    /// A majority lives while another manager was recovered. It goes on in a new lineage, from the state of one voter.
+    /// A majority is alive although another manager was recovered. It starts a new lineage from the state of one voter.
     Succeed {
         voter: usize,
         with: usize,
@@ -179,7 +179,7 @@ impl State {
         ends.iter().all(|a| ends.iter().all(|b| agree(a, b)))
     }
 
-    /// Returns whether each lineage in which a majority went on has all that the majority acknowledged before.
+    /// Returns whether each lineage that a live majority started has all writes that this majority had acknowledged.
     fn are_successions_whole(&self) -> bool {
         self.successions.values().all(|(former, base)| {
             let mut acknowledged = self.decided.iter().filter(|(_, at)| at.stamp.lineage == *former as u64);
@@ -516,8 +516,8 @@ fn no_interleaving_gives_two_histories_or_carries_out_what_was_refused() {
     assert!(checker.discovery("a later holder carries out a request").is_some());
 }
 
-/// Any voter may be recovered at any moment, up to two of them, while the others continue. A majority may also go on in
-/// a lineage of its own.
+/// Any voter may be recovered at any moment, up to two of them, while the others continue. A live majority may also
+/// start a new lineage.
 #[test]
 fn recoveries_never_mix_two_histories() {
     let model = Catalog { broken: Broken::Nothing, epochs: 2, requests: 1, recoveries: 2, outlives: true };

@@ -1,8 +1,7 @@
-//! A model of nodes that share too little processor time: each has a budget, and handshakes cost some of it at both
-//! ends.
+//! A model of overloaded nodes: each has a CPU budget, and a handshake costs some of it at both ends.
 //!
-//! A node does its work in the order in which it came. So an answer is late if much is waiting, and what nobody waits
-//! for any more is done all the same.
+//! A node works through its queue in order. So replies are late if the queue is long, and work is done even after its
+//! request has timed out.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -19,7 +18,7 @@ const BEAT: Duration = Duration::from_millis(100);
 const STEP: Duration = Duration::from_millis(5);
 const NODES: u128 = 40;
 
-/// What decides when to dial.
+/// A policy that decides when to dial.
 trait Rules {
     /// Time after which an attempt is given up.
     const PATIENCE: Duration;
@@ -54,8 +53,8 @@ impl Rules for Dialer {
     }
 }
 
-/// Rules without regard for what they cost: each missing member is dialled and probed at a steady pace, whatever became
-/// of the last attempts. They show that the model tells good rules from bad ones.
+/// A policy that ignores cost: each missing member is dialled and probed at a fixed interval, whatever the last
+/// attempts did. It shows that the model can tell a good policy from a bad one.
 struct Eager(BTreeMap<NodeId, (SocketAddr, Time, bool)>);
 
 impl Rules for Eager {
@@ -83,7 +82,7 @@ impl Rules for Eager {
 }
 
 enum Work {
-    /// What a node does all the time, with its timers.
+    /// A node's periodic background work.
     Beat,
     /// A handshake with a node that has dialled.
     Accept(usize),
@@ -102,7 +101,7 @@ struct Attempt {
 struct Machine<R> {
     rules: R,
     work: VecDeque<Work>,
-    /// Processor time that the work took beyond what the node had.
+    /// CPU time that was used in excess of the node's budget.
     debt: Duration,
     beat_at: Time,
     links: BTreeSet<NodeId>,
@@ -139,8 +138,8 @@ impl<R: Rules> Cluster<R> {
         Self { now: Time(0), machines, attempts: Vec::new() }
     }
 
-    /// Runs for at most `time`, in which the nodes together have a share of one processor. Returns when all were
-    /// linked, if that is waited for.
+    /// Runs for at most `time`, in which all nodes share a fraction of one CPU. If asked to wait for all links, returns
+    /// the time at which they were up.
     fn run(&mut self, time: Duration, share: f64, until_linked: bool) -> Option<Duration> {
         let begun = self.now;
         while self.now.since(begun) < time {
@@ -238,8 +237,8 @@ impl<R: Rules> Cluster<R> {
     }
 }
 
-/// Returns how long the nodes take to be linked at first, and again after a minute with a tenth of the processor time,
-/// at whose beginning they lost all links.
+/// Returns the time until all nodes are linked: after the start, and after they lost all links and then had a tenth of
+/// the CPU for a minute.
 fn shortage<R: Rules>() -> [Option<Duration>; 2] {
     let mut cluster = Cluster::<R>::new();
     let first = cluster.run(SECOND * 60, 1.0, true);

@@ -33,7 +33,7 @@ struct OneLease {
     restarts_max: u8,
 }
 
-/// The fate of a message.
+/// How a message is delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Fate {
     Delayed,

@@ -1,4 +1,4 @@
-//! Keeps tasks that share a volume on one node, while no node that is there has the volume yet.
+//! Colocates tasks that share a volume, as long as no live node has the volume yet.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use shoal_protocol::record::SlotName;
 use super::Reconciler;
 use crate::orchestrator::slot;
 
-/// Interval at which a service is planned while it waits for another one, whose changes do not mark it.
+/// Interval of plans for a service that waits for another one. Changes of the other service do not trigger a plan.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 impl Reconciler<'_, '_> {
@@ -32,8 +32,8 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Returns the nodes of the other tasks that share the volumes of a slot, each with the name of a service. Nodes
-    /// that the constraints rule out do not count: there the user means another volume of the same name.
+    /// Returns the nodes of the other tasks that share a slot's volumes, each with the name of a service. Nodes that
+    /// the constraints exclude are ignored: a volume of the same name there is a different volume.
     pub(super) fn nodes_of_sharers(&self, name: SlotName) -> BTreeMap<NodeId, &str> {
         let spec = &self.desired.spec;
         if !spec.shares_volumes() || spec.common_mounts().next().is_none() {

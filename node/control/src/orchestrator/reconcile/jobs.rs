@@ -1,4 +1,4 @@
-//! Jobs: tasks that run to completion, with one slot for each piece of work.
+//! Jobs: tasks that run to completion, with one slot for each completion.
 //!
 //! A slot is done once any of its tasks in the present run has completed, so work that was done twice, because a node
 //! was cut off for a while, counts once. A change of the service starts another run, after the tasks of the earlier run

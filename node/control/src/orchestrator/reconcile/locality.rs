@@ -1,9 +1,8 @@
-//! Chooses the node for a slot's next task where this is not left to the scheduler: the node that the user asked for,
-//! or the one that has the task's data.
+//! Data locality: places a slot's next task on the node that has its data, or on the node that the user asked for.
 //!
 //! Nodes report their named volumes. Data in host directories is only known from the reports of the tasks that wrote
-//! it. A task with several volumes starts where all of those are that exist, or waits: beside a part of its data it
-//! might write what nobody can bring together again.
+//! it. A task with several volumes starts on a node that has all those that exist, or waits: with only a part of its
+//! data, it could write changes that cannot be merged later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,13 +17,13 @@ use super::Reconciler;
 use crate::orchestrator::{occupies, template_of};
 use crate::scheduler::{Cluster, Node};
 
-/// The places of the named volumes of a slot's next task.
+/// The locations of the named volumes of a slot's next task.
 #[derive(Default)]
 struct Whereabouts {
-    /// Nodes that have all those volumes that exist. Empty if the task has no volumes, if they are all new, or if no
-    /// node has all of them.
+    /// Nodes that have all of the task's existing volumes. Empty if the task has no volumes, if they are all new, or if
+    /// no node has all of them.
     holders: BTreeSet<NodeId>,
-    /// The node to which volumes of a holder are being moved, if any, and whether these are all that exist.
+    /// The destination of a move in progress, if any, and whether the move includes all existing volumes.
     moving: Option<(NodeId, bool)>,
     /// The volumes on each node that has any.
     parts: BTreeMap<NodeId, BTreeSet<String>>,
@@ -42,8 +41,8 @@ pub(super) fn first_node(name: Option<&str>, cluster: &Cluster) -> Option<NodeId
 }
 
 impl Reconciler<'_, '_> {
-    /// Returns whether the present version of the service should start on another node than the one that has this task
-    /// of an earlier version.
+    /// Returns whether this task belongs to an earlier version, and the user asked for another node for the current
+    /// one.
     pub(super) fn is_called_away(&self, task: &SlotTask) -> bool {
         if self.first_node.is_none() {
             return false;
@@ -56,8 +55,8 @@ impl Reconciler<'_, '_> {
         first.is_some_and(|node| task.node != Some(node)) && !self.desired.matches(task)
     }
 
-    /// Returns the node that the service's user chose, unless other nodes have the slot's volumes and it has not: the
-    /// choice may be older than a move of the volumes.
+    /// Returns the node that the user asked for, unless the slot's volumes are elsewhere: they may have been moved
+    /// since.
     fn called_to(&self, volumes: &Whereabouts) -> Option<NodeId> {
         self.first_node.filter(|first| volumes.parts.is_empty() || volumes.holders.contains(first))
     }
@@ -88,7 +87,7 @@ impl Reconciler<'_, '_> {
         let may_run_there =
             |id: &NodeId| self.cluster.nodes.get(id).is_some_and(|node| self.request.is_wanted_on(*id, node));
         let last = slot.tasks.iter().find(|task| self.keeps_data(task)).and_then(|task| task.node);
-        // An update has added a volume that only another node has, beside its own copies of the others.
+        // An update added a volume that only another node has, and that node has its own copies of the other volumes.
         let has_part = |id: &NodeId| volumes.parts.contains_key(id) && !holders.contains(id);
         if let Some(last) = last.filter(|id| has_part(id) && !may_leave_data && self.writes_volumes()) {
             self.wait_for(last)?;
@@ -106,12 +105,12 @@ impl Reconciler<'_, '_> {
                 return Ok(Some(last));
             }
         }
-        // A node that is there keeps the task's data, even if it takes no task now: it is drained, or full. Another
-        // node's volume of the same name has other data.
+        // A live node keeps the task's data even while it is drained or full. A volume of the same name on another node
+        // has different data.
         let waits = self.on_node_loss.patience(true).is_none();
         let stays = last.is_some_and(|last| is_up(&last) && (waits || may_run_there(&last)));
         let other = holders.iter().copied().find(|id| takes(id));
-        // The wait for a lost node is over, and what another one has is likely to be older.
+        // The wait for the lost node has ended, but the other node's copy is probably stale.
         if other.is_some() && last.is_some_and(|last| !is_up(&last)) && self.needs_choice() {
             return Err(self.tell_several(&holders));
         }
@@ -136,9 +135,9 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Chooses among several nodes with volumes of the same names, for a service that means one by each name: the node
-    /// of its last task, or the one where other tasks use them. Returns an error if there is none, as only the user
-    /// knows then.
+    /// Chooses among several nodes that have volumes of the same names: the node of the slot's last task, or the one
+    /// where other tasks use the volumes. If there is none and the copies are not interchangeable, returns an error
+    /// that asks the user to choose.
     fn one_of_several(
         &self,
         name: SlotName,
@@ -163,7 +162,7 @@ impl Reconciler<'_, '_> {
         self.desired.spec.shares_volumes() && self.writes_volumes() && !self.may_leave_data()
     }
 
-    /// Returns true if the user has said that the data are not worth a moment's wait, as those of a cache.
+    /// Returns true if the user set the node loss timeout to zero, which marks the data as disposable, like a cache.
     fn may_leave_data(&self) -> bool {
         self.on_node_loss.patience(true) == Some(Duration::ZERO)
     }
@@ -195,7 +194,7 @@ impl Reconciler<'_, '_> {
         Ok(())
     }
 
-    /// Finds the named volumes of a slot's next task. Volumes that no node has are new, and keep the task from no node.
+    /// Locates the named volumes of a slot's next task. Volumes that no node has yet do not restrict its placement.
     fn whereabouts(&self, name: SlotName) -> Whereabouts {
         let mounts = &self.desired.spec.task_template.container_spec.mounts;
         if !mounts.iter().any(Mount::is_kept_by_node) {
@@ -248,7 +247,7 @@ impl Reconciler<'_, '_> {
         neighbours
     }
 
-    /// Returns the reason why a task waits whose volumes are on several nodes.
+    /// Returns the message for a task that waits because its volumes are on different nodes.
     fn tell_scattered(&self, scattered: &BTreeMap<NodeId, BTreeSet<String>>) -> String {
         let tell = |(id, volumes): (&NodeId, &BTreeSet<String>)| {
             let names: Vec<&str> = volumes.iter().map(String::as_str).collect();
@@ -259,8 +258,8 @@ impl Reconciler<'_, '_> {
         format!("its volumes are on several nodes: {}; bring them together with 'shoal volume move'", places.join("; "))
     }
 
-    /// Returns the node for which a volume of a task is being copied: another one if the volume moves, the task's own
-    /// for a backup. The copy waits for the task to end.
+    /// Returns the destination of a copy of one of the task's volumes: another node for a move, the task's own node for
+    /// a backup. The copy waits for the task to end.
     pub(super) fn volume_copied_for(&self, task: &SlotTask) -> Option<NodeId> {
         let id = task.node?;
         let node = self.cluster.nodes.get(&id)?;
@@ -290,7 +289,7 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Returns the node for which one of the volumes of a slot's task on node `id` is being copied.
+    /// Returns the destination of a copy of one of the volumes that a slot's task has on node `id`.
     fn copied_for(&self, mounts: &[Mount], slot: SlotName, id: NodeId) -> Option<NodeId> {
         let node = self.cluster.nodes.get(&id)?;
         let names = volume_names(mounts, &self.context(slot, id, node));

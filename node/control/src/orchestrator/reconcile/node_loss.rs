@@ -1,4 +1,4 @@
-//! Lost nodes whose return a service waits for, because its tasks keep data there or because its user configured it.
+//! Applies a service's node loss policy: how long it waits for a lost node before it reschedules the node's tasks.
 //!
 //! While a node is waited for, its tasks count as running, so nothing is started in their place.
 

@@ -46,9 +46,8 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Adds a new task in front of those that should run. Running tasks go on until it runs or, with stop-first order,
-    /// until it is ready. Where that is not possible, they are told to end, and a later plan adds the new task once
-    /// they have ended.
+    /// Adds a new task at the head of a slot. Running tasks continue until it runs or, in stop-first order, until it is
+    /// ready. If they cannot continue, they are shut down, and a later plan adds the new task once they have ended.
     pub(super) fn replace(&mut self, name: SlotName, slot: &mut Slot, reason: &str, until: Until) {
         let ends_first = self.ends_first(slot);
         if ends_first && !slot.current().any(|task| self.goes_on(task)) {

@@ -53,7 +53,7 @@ pub(super) fn staying_and_leaving(
     let mut leaving = BTreeMap::new();
     let others = reconciler.slots.values().map(|slot| (slot, slot::head(slot)));
     for (slot, head) in others.chain([(filled, None)]) {
-        // A task that is only prepared counts together with the one whose place it takes.
+        // A held-back task and its predecessor on the same node count as one.
         let held = head.map(|position| &slot.tasks[position]).filter(|task| slot::is_held(task));
         for (position, task) in slot.tasks.iter().enumerate() {
             let report = task.node.map(|node| (node, (reconciler.input.report)(node, task.id)));

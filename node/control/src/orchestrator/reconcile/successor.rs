@@ -1,13 +1,14 @@
-//! Successors that are prepared while their predecessor goes on: decides when the predecessor ends, and where the
-//! successor gets its place.
+//! Prepares a task's successor while the task still runs: decides where the successor is placed, and when the
+//! predecessor stops.
 //!
-//! A successor that may not run beside its predecessor begins with the desired state `ready`. Its node gets the image,
-//! checks what the container needs and creates it. Only then the predecessor is told to end, and once it has ended the
-//! successor is to run. If it cannot be prepared, the predecessor has lost nothing.
-//! In that case the update fails, or other nodes are tried with growing pauses. Two steps can still fail later: Docker
-//! Engine checks the user at the start, and a container with named volumes is created when the old task has ended. The
-//! successor takes over the memory, ports and named resources of its predecessor. Nodes of version 0.1 cannot hold a
-//! task back, so at that level the old task ends first.
+//! In stop-first order a successor is *held back*: it is created with the desired state `ready`. Its node pulls the
+//! image, checks what the container needs and creates it. Only then is the predecessor shut down, and the successor
+//! starts once it has ended. The successor takes over the memory, ports and named resources of its predecessor.
+//!
+//! If the successor cannot be prepared, the predecessor keeps running, and the update fails or other nodes are tried
+//! with backoff. Two steps can still fail later: Docker Engine checks the user at the start, and a container with named
+//! volumes is created after the old task has ended. Nodes of version 0.1 cannot hold a task back, so at that level the
+//! old task stops first.
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::Reservations;
@@ -19,7 +20,7 @@ use crate::orchestrator::slot::{is_held, should_run};
 use crate::orchestrator::{is_lost, occupies, template_of};
 use crate::scheduler::{self, Placed, Placer, TaskResources};
 
-/// A task that leaves its place to its successor, which is held until then.
+/// A task whose resources pass to its held-back successor.
 struct Leaver {
     node: NodeId,
     reservations: Reservations,
@@ -38,8 +39,8 @@ impl Leaver {
 }
 
 impl Reconciler<'_, '_> {
-    /// Returns whether a running task that will be replaced goes on for now: until its successor runs or, if the two
-    /// may not run together, until the successor is ready.
+    /// Returns whether a task that will be replaced keeps running for now: until its successor runs or, in stop-first
+    /// order, until the successor is ready.
     pub(super) fn goes_on(&self, task: &SlotTask) -> bool {
         if self.state(task) != Some(TaskState::Running) || self.is_given_up(task) {
             return false;
@@ -62,7 +63,7 @@ impl Reconciler<'_, '_> {
         slot.tasks.iter().enumerate().any(|(at, task)| at != position && !self.runs_nowhere(task))
     }
 
-    /// Returns the desired state of a task that begins, or is given a node, in a slot. `position` is its own.
+    /// Returns the desired state for the task at `position` when it is created or assigned to a node.
     pub(super) fn first_desired(&self, slot: &Slot, position: usize, ends_first: bool) -> TaskState {
         if self.prepares && ends_first && self.is_accompanied(slot, position) {
             TaskState::Ready
@@ -71,14 +72,14 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Returns the task that has a place on the node of a held task, which the two share.
+    /// Returns the other task of a held-back task's slot on the same node. The two share their resources.
     pub(super) fn neighbour(&self, held: &SlotTask) -> Option<&SlotTask> {
         let slot = self.input.slots.values().find(|slot| slot.tasks.iter().any(|task| task.id == held.id))?;
         let report = |task: &SlotTask| (self.input.report)(task.node?, task.id);
         slot.tasks.iter().find(|task| task.id != held.id && task.node == held.node && occupies(task, report(task)))
     }
 
-    /// Has the predecessors of a held task end once it is ready, and lets it run once they have ended.
+    /// Stops the predecessors of a held-back task once it is ready, and starts it once they have ended.
     pub(super) fn reconcile_held(&mut self, slot: &mut Slot, position: usize) {
         let task = &slot.tasks[position];
         let state = self.state(task);
@@ -98,7 +99,7 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Notes for the tasks that have to leave their node why they are still there: their successor cannot start.
+    /// Sets a note on the tasks that should leave their node but keep running because their successor cannot start.
     pub(super) fn explain_stay(&self, slot: &mut Slot, position: usize, why: &str) {
         for task in slot.tasks[position + 1..].iter_mut().filter(|task| should_run(task)) {
             if let Some(reason) = self.must_leave(task).filter(|_| self.goes_on(task)) {
@@ -110,11 +111,11 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Chooses the node for the next task of a slot, or returns the reason why the task has to wait. If the running
-    /// task has to end before the next one starts, the next one may have its place.
+    /// Chooses the node for the next task of a slot, or returns the reason why the task has to wait. In stop-first
+    /// order the next task may reuse the resources of the running one.
     pub(super) fn place(&mut self, name: SlotName, slot: &Slot, ends_first: bool) -> Result<Placed, String> {
         let placed = self.choose(name, slot, ends_first)?;
-        // The next task is held until that one has ended, so the two count as one, as the next plan will count them.
+        // The next task is held back until this one has ended. The two count as one, as they will in the next plan.
         if let Some(ending) = self.ending_on(placed.node, slot).filter(|_| ends_first && self.prepares) {
             let reservations = &self.request.reservations;
             let ports = self.request.ports;
@@ -148,7 +149,7 @@ impl Reconciler<'_, '_> {
         let cluster = &mut *self.cluster;
         let placer = self.placer.get_or_insert_with(|| Placer::new(request, cluster));
         match same {
-            // Its image is there, or at least a part of it.
+            // The predecessor's node has the image, or at least some of its layers.
             Some(node) if placer.is_even_on(request, node, cluster) => Ok(self.assign(node, leaver)),
             same => match (placer.place(request, cluster), same) {
                 (Ok(placed), _) => Ok(placed),
@@ -162,7 +163,8 @@ impl Reconciler<'_, '_> {
         Leaver::new(slot.current().find(|task| !is_held(task) && self.goes_on(task))?)
     }
 
-    /// Returns the newest task of a slot that takes room on a node, unless one goes on there.
+    /// Returns the newest task of a slot that takes resources on a node; `None` if a task of the slot keeps running
+    /// there.
     fn ending_on(&self, node: NodeId, slot: &Slot) -> Option<Leaver> {
         let is_there = |task: &&SlotTask| task.node == Some(node) && occupies(task, (self.input.report)(node, task.id));
         if slot.current().filter(is_there).any(|task| self.goes_on(task)) {
@@ -171,7 +173,7 @@ impl Reconciler<'_, '_> {
         Leaver::new(slot.tasks.iter().find(is_there)?)
     }
 
-    /// Gives a node its next task, in the place of the one that leaves it if that is there.
+    /// Assigns the next task to a node. If the predecessor runs there, the task takes over its resources.
     fn assign(&mut self, node: NodeId, leaver: Option<Leaver>) -> Placed {
         let Some(leaver) = leaver.filter(|leaver| leaver.node == node) else {
             return scheduler::assign(&self.request, node, self.cluster);

@@ -1,5 +1,5 @@
-//! Connects updates with slots: determines the phase of each slot for the updater, and replaces the tasks of those
-//! whose turn it is.
+//! Applies a rolling update to slots: determines the phase of each slot for the updater, and replaces the tasks of the
+//! slots that it picks.
 
 use std::collections::BTreeSet;
 
@@ -83,7 +83,7 @@ impl Reconciler<'_, '_> {
         }
         let is_first = slot.tasks.iter().filter(|task| task.desired != TaskState::Remove).count() == 1;
         match state {
-            // It could not be prepared, and the slot's former task goes on.
+            // The task could not be prepared, and its predecessor keeps running.
             Some(state) if state.is_terminal() && slot::is_held(task) => Phase::Unplaced,
             Some(state) if state.is_terminal() => Phase::Settled,
             Some(TaskState::Running) => {
@@ -99,8 +99,8 @@ impl Reconciler<'_, '_> {
         }
     }
 
-    /// Returns the reason why no node takes the new task of a slot that had one before the update, or why none could
-    /// prepare it when that was last tried.
+    /// Returns the reason why the new task of an updated slot has no node, or why the last attempt to prepare it
+    /// failed.
     fn refusal(&self, phases: &[(SlotName, Phase)]) -> Option<String> {
         if let Some((name, _)) = phases.iter().find(|(_, phase)| *phase == Phase::Unplaced) {
             let slot = self.slots.get(name)?;
@@ -118,13 +118,13 @@ impl Reconciler<'_, '_> {
         slot.tasks.iter().filter(is_refused).find(|task| self.desired.is_updated(task))
     }
 
-    /// Has the update keep those running tasks whose successor would have no place either. Called while a slot has
-    /// none: the other slots go on, but no further one loses its task for nothing. So a version that fits nowhere costs
+    /// Marks the running tasks whose successor would not fit, so that the update keeps them. Called while a slot is
+    /// unplaced: the update continues, but stops no task that it cannot replace. So a version that fits nowhere costs
     /// one batch.
     fn keep_what_has_no_place(&mut self, phases: &mut [(SlotName, Phase)]) {
         let is_ending = |task: &&SlotTask| !should_run(task) && !self.runs_nowhere(task);
         let ending = self.slots.values().flat_map(|slot| &slot.tasks).filter(is_ending);
-        // What is ending on a node leaves its place to its own successor.
+        // The resources of a stopping task are reserved for its own successor.
         let mut promised: BTreeSet<NodeId> = ending.filter_map(|task| task.node).collect();
         for (name, phase) in phases {
             if let Phase::Dirty { running: true, has_place, .. } = phase {
@@ -191,8 +191,8 @@ impl Reconciler<'_, '_> {
         should_run(task) && runs && self.must_leave(task).is_none()
     }
 
-    /// Ends all tasks except one that runs, which goes on until the next one runs or is ready. Updates that overtake
-    /// each other would otherwise accumulate tasks.
+    /// Stops all tasks except one running task, which continues until the next one runs or is ready. Overlapping
+    /// updates would otherwise accumulate tasks.
     fn keep_one(&mut self, slot: &mut Slot) {
         let kept = slot.tasks.iter().position(|task| should_run(task) && (self.serves(task) || self.goes_on(task)));
         self.end_others(slot, kept);

@@ -272,7 +272,7 @@ fn a_database_starts_on_one_of_two_volumes_only_when_its_user_has_chosen() {
     world.set(&waiting(1, "n3"));
     world.settle_and_wait(10);
     assert_eq!(world.nodes_used(), [3]);
-    // A deployment removes the label, and the task fails before it has told of its data.
+    // A deployment removes the label, and the task fails before it has reported its data.
     world.set(&waiting(1, ""));
     world.end(1, TaskState::Failed, "exit 1");
     world.settle_and_wait(10);
@@ -353,7 +353,7 @@ impl World {
         self.cluster.nodes[&node].volumes.contains_key(volume)
     }
 
-    /// Has volumes leave their nodes for another one, lets the service react, and moves the first `arrive` of them.
+    /// Starts to move volumes to another node, lets the service react, and completes the first `arrive` moves.
     fn move_volumes(&mut self, volumes: &[&str], to: u128, arrive: usize) {
         let to = NodeId(to);
         let leaving: Vec<(NodeId, &str)> = volumes
@@ -369,7 +369,7 @@ impl World {
         };
         leaving.iter().for_each(|(from, volume)| set(self, *from, volume, Some(to)));
         self.begin_with_all_data(&leaving.iter().map(|(_, volume)| *volume).collect::<Vec<_>>(), to);
-        // A volume leaves its node only once the task has ended, which goes on while its successor has no place.
+        // A volume moves only once the task has ended, and the task keeps running while its successor is unplaced.
         let goes_on = self.current().iter().any(|(_, task)| leaving.iter().any(|(from, _)| task.node == Some(*from)));
         let arrive = if goes_on { 0 } else { arrive };
         let is_sent = !goes_on && !leaving.is_empty();
@@ -381,15 +381,15 @@ impl World {
                 set(self, from, volume, None);
             }
         }
-        // A task that was sent to find a volume is refused there if that did not come.
+        // The destination rejects a task whose volume did not arrive.
         let missed = is_sent && arrive < volumes.len() && self.nodes_used() == [to.0];
         if missed {
             self.end(1, TaskState::Rejected, "a volume did not arrive");
         }
     }
 
-    /// Lets the service settle. Asserts that a task runs only where all volumes of its version are that exist, or will
-    /// be: `coming` are on their way to the node `to`.
+    /// Lets the service settle. Asserts that a task runs only on a node with all existing volumes of its version,
+    /// counting those in `coming`, which are being moved to the node `to`.
     fn begin_with_all_data(&mut self, coming: &[&str], to: NodeId) {
         for _ in 0..4 {
             self.settle();
@@ -406,7 +406,7 @@ impl World {
         }
     }
 
-    /// Has the node of the running task make the volumes that it lacks.
+    /// Creates the missing volumes on the node of the running task.
     fn make_volumes(&mut self) {
         let mounts = self.desired.as_ref().unwrap().spec.task_template.container_spec.mounts.clone();
         let [node] = self.nodes_used()[..] else { return };

@@ -4,7 +4,7 @@ use super::*;
 
 type Change = fn(&mut World, &str);
 
-/// Everything that replaces a task by plan. Gets the world and the image of the next version.
+/// Every planned change that replaces a task. Each gets the world and the image of the next version.
 const PLANNED: [(&str, Change); 5] = [
     ("an update", |world, image| world.set(&spec(1, image, ""))),
     ("a rollback", |world, image| {

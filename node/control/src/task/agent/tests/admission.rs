@@ -1,4 +1,4 @@
-//! What a task waits for: room on its node, and records.
+//! Admission of tasks: waiting for resources on the node, and for records.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Any order of events ends as wanted.
+//! Property tests: tasks reach their desired state after any order of events.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,4 @@
-//! What a daemon makes of the containers that it finds at its start.
+//! Adoption of the containers that a daemon finds at its start.
 
 use super::*;
 

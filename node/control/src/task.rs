@@ -17,13 +17,15 @@ use shoal_protocol::spec::templates::TaskContext;
 use shoal_protocol::spec::{ContainerSpec, Limits, LogDriver, NodeNetwork, PortConfig, PublishedPort};
 use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId, TaskId, WallTime};
 
-pub use agent::{Agent, AgentAction, NodeIdentity, ServiceAnnotations, Wanted};
+pub use agent::{Agent, AgentAction};
+pub use assignment::{NodeIdentity, ServiceAnnotations, Wanted};
 use health::HealthStatus;
 
 use crate::overlay::Attachment;
 
 pub mod admission;
 mod agent;
+mod assignment;
 pub mod health;
 pub mod life;
 pub mod plan;

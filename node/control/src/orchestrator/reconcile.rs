@@ -5,15 +5,13 @@ use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::{
-    Availability, GenericResources, ModeKind, OnNodeLoss, RESTART_DELAY_NANOS_DEFAULT, Reservations, RestartCondition,
-    UpdateConfig, UpdateOrder,
+    Availability, GenericResources, ModeKind, OnNodeLoss, Reservations, RestartCondition, UpdateConfig, UpdateOrder,
 };
 use shoal_protocol::value::{Progress, Slot, SlotTask, UpdateState};
 use shoal_protocol::{NodeId, TaskId, TaskState, Time};
 
 use super::slot::{Until, head, is_held, should_run, shut_down};
 use super::{Desired, Input, Memory, Plan, reported, slot, template_of};
-use crate::backoff;
 use crate::scheduler::{Cluster, Node, Placer, Refusals, Request, TaskResources};
 
 mod colocation;
@@ -23,13 +21,9 @@ mod locality;
 mod node_loss;
 mod replacement;
 mod replicas;
+mod restart;
 mod successor;
 mod update;
-
-/// Time for which a slot waits after a node rejected its task. It doubles with each rejection in a row, up to
-/// [`REJECTED_DELAY_MAX`].
-const REJECTED_DELAY: Duration = Duration::from_millis(250);
-const REJECTED_DELAY_MAX: Duration = Duration::from_secs(30);
 
 pub(super) struct Reconciler<'a, 'w> {
     input: Input<'a>,
@@ -344,49 +338,6 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         }
     }
 
-    fn reconcile_ended(&mut self, name: SlotName, slot: &mut Slot, position: usize, state: TaskState) {
-        let now = self.input.now.time;
-        let ended = self.memory.ended.get(&slot.tasks[position].id).copied().unwrap_or(now);
-        // The restart policy applies only to tasks that were started.
-        let is_rejected = state == TaskState::Rejected || is_held(&slot.tasks[position]);
-        let note = self.error_of(&slot.tasks[position]);
-        self.explain_stay(slot, position, &note);
-        let delay = if is_rejected {
-            let rounds = self.memory.rejections.get(&name).copied().unwrap_or(0);
-            backoff::exponential(REJECTED_DELAY, REJECTED_DELAY_MAX, rounds)
-        } else {
-            Duration::from_nanos(self.restart_policy().delay.unwrap_or(RESTART_DELAY_NANOS_DEFAULT))
-        };
-        let has_older_task = slot.tasks[position + 1..].iter().any(|task| should_run(task) && !self.is_given_up(task));
-        if !is_rejected && !self.may_restart(name, slot, position, state) {
-            if !has_older_task {
-                self.shut_down(&mut slot.tasks[position], Some(state), &note);
-                self.needs_another_round |= self.mode.is_job(); // another slot gets its turn
-            }
-            return;
-        }
-        // A failing node may report its tasks as ended just before it disappears. The tasks are not to blame, so the
-        // restart delay does not apply to them.
-        let fell_with_node = !is_rejected && self.is_given_up(&slot.tasks[position]);
-        if now < ended + delay && !fell_with_node {
-            self.wake_at(ended + delay);
-            return;
-        }
-        if self.node_takes_no_tasks(name) || (!self.starts_first && self.is_stopping(slot)) {
-            return; // if it were ended without a successor, the slot would look finished
-        }
-        if is_rejected {
-            *self.memory.rejections.entry(name).or_default() += 1;
-        } else {
-            self.memory.note_restart(name, slot.tasks[position].index, now);
-        }
-        self.shut_down(&mut slot.tasks[position], Some(state), &note);
-        let may_stay = |task: &SlotTask| should_run(task) && !self.is_given_up(task) && self.must_leave(task).is_none();
-        if !slot.tasks.iter().any(may_stay) {
-            self.replace(name, slot, "", Until::Now);
-        }
-    }
-
     fn error_of(&self, task: &SlotTask) -> String {
         let report = task.node.and_then(|node| (self.input.report)(node, task.id));
         report.map(|report| report.error.clone()).unwrap_or_default()
@@ -394,36 +345,6 @@ impl<'a, 'w> Reconciler<'a, 'w> {
 
     fn restart_policy(&self) -> &'a shoal_protocol::spec::RestartPolicy {
         &self.desired.spec.task_template.restart_policy
-    }
-
-    fn may_restart(&self, name: SlotName, slot: &Slot, position: usize, state: TaskState) -> bool {
-        let policy = self.restart_policy();
-        let by_condition = match policy.condition {
-            RestartCondition::None => false,
-            RestartCondition::OnFailure => state != TaskState::Complete,
-            RestartCondition::Any => !self.mode.is_job() || state != TaskState::Complete,
-        };
-        let max = match policy.max_attempts {
-            0 => return by_condition,
-            max => usize::try_from(max).unwrap_or(usize::MAX),
-        };
-        let index = slot.tasks[position].index;
-        let seen = self.memory.restarts(name, index);
-        let attempts = match policy.window.unwrap_or(0) {
-            // Without a window, the slot's history also counts, so that a new holder knows of restarts that it has not
-            // seen.
-            0 => {
-                let ended = |task: &&SlotTask| {
-                    task.index == index && matches!(task.last_seen, Some(TaskState::Complete | TaskState::Failed))
-                };
-                seen.len().max(slot.tasks[position + 1..].iter().filter(ended).count())
-            }
-            window => {
-                let window = Duration::from_nanos(window);
-                seen.iter().filter(|time| self.input.now.time.since(**time) < window).count()
-            }
-        };
-        by_condition && attempts < max
     }
 
     /// Adds a new task to a slot, either placed on a node or pending. With `ends_first` it starts only after the slot's

@@ -3,77 +3,15 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::{GenericResources, PortConfig, PublishedPort, TaskTemplate};
-use shoal_protocol::value::{NodeStatus, TaskReport};
-use shoal_protocol::{ClusterId, NodeId, Now, ServiceId, TaskId, TaskState, Time};
+use shoal_protocol::spec::PublishedPort;
+use shoal_protocol::value::TaskReport;
+use shoal_protocol::{Now, ServiceId, TaskId, TaskState, Time};
 
 use super::admission::{self, ADMISSION_WAIT_MAX, Admission, Capacity, Claims, Holding, QUIET_WAIT_MAX};
 use super::life::{self, Call, Container, Goal, Life};
-use super::{DriverCall, DriverReport, Found, FoundState, plan};
-use crate::overlay::Attachment;
-
-/// The identity and the capacity of this node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeIdentity {
-    /// ID of the node.
-    pub id: NodeId,
-    /// Host name of the node.
-    pub hostname: String,
-    /// Operating system, such as `linux`.
-    pub os: String,
-    /// CPU architecture, such as `x86_64`.
-    pub architecture: String,
-    /// ID of the node's cluster.
-    pub cluster: ClusterId,
-    /// Resources that the node offers to tasks.
-    pub capacity: Capacity,
-}
-
-impl NodeIdentity {
-    /// Returns the identity of a node from its status.
-    pub fn new(id: NodeId, cluster: ClusterId, status: &NodeStatus) -> Self {
-        let NodeStatus { hostname, os, architecture, .. } = status.clone();
-        Self { id, hostname, os, architecture, cluster, capacity: Capacity::from_status(status) }
-    }
-}
-
-/// The parts of a service's record that its tasks need. Source: SwarmKit, `Task.ServiceAnnotations`.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ServiceAnnotations {
-    /// Name of the service.
-    pub name: String,
-    /// Labels of the service, which templates may use.
-    pub labels: BTreeMap<String, String>,
-}
-
-/// A task that a slot places on this node.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Wanted {
-    /// ID of the task's service.
-    pub service: ServiceId,
-    /// Slot that the task belongs to.
-    pub slot: SlotName,
-    /// Desired state: ready, running, shutdown or remove.
-    pub desired: TaskState,
-    /// Template that the task runs, or the reason why it cannot be read.
-    pub template: Result<Arc<TaskTemplate>, String>,
-    /// Name and labels of the service, or the reason why they are unknown: the service's record may arrive after the
-    /// slot.
-    pub annotations: Result<ServiceAnnotations, String>,
-    /// Attachments to networks of the cluster, or the reason why the task has to wait for them.
-    pub attachments: Result<Vec<Attachment>, String>,
-    /// Published ports of the service.
-    pub ports: Vec<PortConfig>,
-    /// Generic resources of this node that the task was given.
-    pub generic: GenericResources,
-    /// True if the slot was written under an older epoch than the highest known one, if this node has not heard a
-    /// manager since it started, or if the task's template has not arrived yet. No task is started because of such a
-    /// slot. Running tasks are kept, and tasks that should end do so, since no later writer takes that back.
-    pub fenced: bool,
-}
+use super::{DriverCall, DriverReport, Found, FoundState, NodeIdentity, Wanted, plan};
 
 /// An action that the agent requests from the daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]

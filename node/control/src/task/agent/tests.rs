@@ -1,11 +1,14 @@
+use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_protocol::WallTime;
-use shoal_protocol::spec::{ContainerSpec, PublishMode, Reservations, Resources, Transport};
+use shoal_protocol::spec::{
+    ContainerSpec, GenericResources, PortConfig, PublishMode, Reservations, Resources, TaskTemplate, Transport,
+};
+use shoal_protocol::{ClusterId, NodeId, WallTime};
 
 use super::*;
 use crate::task::health::HealthStatus;
-use crate::task::{ContainerPlan, Farewell, Running};
+use crate::task::{ContainerPlan, Farewell, Running, ServiceAnnotations};
 
 mod admission;
 mod random;

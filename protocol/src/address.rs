@@ -74,7 +74,7 @@ impl Shares {
     }
 
     /// Returns true if an address is in a share of this node, so that no other node may have a container there.
-    pub fn is_of(&self, node: NodeId, address: Ipv4Addr) -> bool {
+    pub fn is_owner(&self, node: NodeId, address: Ipv4Addr) -> bool {
         self.of_node(node).iter().any(|share| share.subnet().holds(address))
     }
 }
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_has_its_addresses_wherever_it_lies() {
+    fn a_share_lists_its_addresses_anywhere_in_the_address_space() {
         let share = |first: [u8; 4], prefix| Share { first: first.into(), prefix };
         let last = share([255, 255, 255, 254], 31);
         assert_eq!((last.count(), last.addresses().last()), (2, Some(Ipv4Addr::BROADCAST)));

@@ -41,7 +41,7 @@ pub enum CodecError {
     },
     /// A later version added fields to the type.
     #[error("{bytes} bytes were added by a later version")]
-    Later {
+    UnknownFields {
         /// Size of these fields in bytes.
         bytes: usize,
     },
@@ -76,29 +76,29 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
 
 /// Encodes a value and cuts off its last `bytes`, which belong to fields that older versions do not know. These fields
 /// have to be zero. Versions that refuse trailing bytes can then read the frame.
-pub fn encode_without<T: Serialize>(bytes: usize, value: &T) -> Result<Vec<u8>, CodecError> {
+pub fn encode_truncated<T: Serialize>(bytes: usize, value: &T) -> Result<Vec<u8>, CodecError> {
     let mut frame = encode(value)?;
     let cut = frame.split_off(frame.len().saturating_sub(bytes));
     debug_assert!(cut.iter().all(|byte| *byte == 0), "a field that was left out has a value");
     Ok(frame)
 }
 
-/// Decodes one frame. Fails with [`CodecError::Later`] if it has fields that this version does not know.
+/// Decodes one frame. Fails with [`CodecError::UnknownFields`] if it has fields that this version does not know.
 pub fn decode<T: DeserializeOwned>(frame: &[u8]) -> Result<T, CodecError> {
-    match read(frame)? {
+    match decode_with_trailing(frame)? {
         (value, 0) => Ok(value),
-        (_, bytes) => Err(CodecError::Later { bytes }),
+        (_, bytes) => Err(CodecError::UnknownFields { bytes }),
     }
 }
 
 /// Decodes one frame and ignores fields that this version does not know. Use it only for values that this node never
 /// writes back.
 pub fn decode_known<T: DeserializeOwned>(frame: &[u8]) -> Result<T, CodecError> {
-    read(frame).map(|(value, _)| value)
+    decode_with_trailing(frame).map(|(value, _)| value)
 }
 
 /// Decodes a value. Returns the size of the fields that a later version added as well.
-fn read<T: DeserializeOwned>(frame: &[u8]) -> Result<(T, usize), CodecError> {
+fn decode_with_trailing<T: DeserializeOwned>(frame: &[u8]) -> Result<(T, usize), CodecError> {
     if frame.len() > FRAME_BYTES_MAX {
         return Err(CodecError::TooLarge { bytes: frame.len() });
     }
@@ -108,8 +108,8 @@ fn read<T: DeserializeOwned>(frame: &[u8]) -> Result<(T, usize), CodecError> {
     }
     let frame = Frame::new(body);
     match frame.read(config()) {
-        Ok(value) => Ok((value, frame.added())),
-        Err(error) => Err(match frame.unknown() {
+        Ok(value) => Ok((value, frame.trailing_bytes())),
+        Err(error) => Err(match frame.unknown_variant() {
             Some(number) => CodecError::Unknown { number },
             None => CodecError::Malformed { reason: error.to_string() },
         }),
@@ -176,7 +176,7 @@ mod tests {
         assert_eq!(decode(&frame), Ok(second()));
         assert_eq!(decode_known(&frame), Ok(second()));
         let added = encode(&second()).unwrap().len() - frame.len();
-        assert_eq!(encode_without(added, &second()), Ok(frame), "what older versions read");
+        assert_eq!(encode_truncated(added, &second()), Ok(frame), "what older versions read");
     }
 
     #[test]
@@ -184,13 +184,13 @@ mod tests {
         for newer in [second(), Second { at: 300, key: [1; 32], ..second() }] {
             let frame = encode(&newer).unwrap();
             let bytes = frame.len() - encode(&first()).unwrap().len();
-            assert_eq!(decode::<First>(&frame), Err(CodecError::Later { bytes }));
+            assert_eq!(decode::<First>(&frame), Err(CodecError::UnknownFields { bytes }));
             assert_eq!(decode_known(&frame), Ok(first()));
         }
     }
 
     #[test]
-    fn variants_grow_like_types_and_new_ones_are_recognised() {
+    fn variants_gain_fields_and_unknown_ones_are_reported() {
         let named = |name: &str| name.to_owned();
         for (old, new) in [
             (Old::Plain, New::Plain),
@@ -205,7 +205,7 @@ mod tests {
 
     /// Only whole fields may be missing.
     #[test]
-    fn a_frame_that_was_cut_elsewhere_is_refused() {
+    fn a_frame_truncated_inside_a_field_is_refused() {
         let frame = encode(&first()).unwrap();
         let ends = [1 + 16, 1 + 16 + 3, frame.len()];
         for length in 1..=frame.len() {
@@ -229,7 +229,7 @@ mod tests {
     fn bad_frames_are_refused() {
         assert_eq!(decode::<u8>(&[]), Err(CodecError::Empty));
         assert_eq!(decode::<u8>(&[9, 1]), Err(CodecError::Version { theirs: 9 }));
-        assert_eq!(decode::<u8>(&[VERSION, 1, 2]), Err(CodecError::Later { bytes: 1 }));
+        assert_eq!(decode::<u8>(&[VERSION, 1, 2]), Err(CodecError::UnknownFields { bytes: 1 }));
         assert!(matches!(decode::<u8>(&[VERSION]), Err(CodecError::Malformed { .. })));
         assert!(matches!(decode::<u64>(&vec![VERSION; FRAME_BYTES_MAX + 1]), Err(CodecError::TooLarge { .. })));
         // A vector that claims 2^60 bytes is refused before anything is allocated.

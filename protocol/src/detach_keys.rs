@@ -33,27 +33,27 @@ impl FromStr for DetachKeys {
 pub struct Watch {
     keys: Vec<u8>,
     /// Number of keys of the sequence that were typed last. They are held back until the next key.
-    seen: usize,
+    matched: usize,
 }
 
 impl Watch {
     /// Returns a detector that has seen no key yet.
     pub fn new(keys: DetachKeys) -> Self {
-        Self { keys: keys.0, seen: 0 }
+        Self { keys: keys.0, matched: 0 }
     }
 
     /// Returns the part of the input that has to be forwarded, and true if the detach keys followed it.
     pub fn feed(&mut self, typed: &[u8]) -> (Vec<u8>, bool) {
-        let mut passed = Vec::with_capacity(typed.len() + self.seen);
+        let mut passed = Vec::with_capacity(typed.len() + self.matched);
         for byte in typed {
-            let mut held = self.keys[..self.seen].to_vec();
+            let mut held = self.keys[..self.matched].to_vec();
             held.push(*byte);
             while !self.keys.starts_with(&held) {
                 passed.push(held.remove(0));
             }
-            self.seen = held.len();
-            if self.seen == self.keys.len() {
-                self.seen = 0;
+            self.matched = held.len();
+            if self.matched == self.keys.len() {
+                self.matched = 0;
                 return (passed, true);
             }
         }
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn all_but_the_keys_is_passed_on() {
+    fn all_input_but_the_detach_keys_is_forwarded() {
         for (keys, typed, want) in [
             ("ctrl-p,ctrl-q", &[&b"ls\r"[..], b"\x10", b"x", b"\x10\x10", b"\x11y"][..], (&b"ls\r\x10x\x10"[..], true)),
             ("ctrl-p,ctrl-q", &[b"\x10\x10\x10"], (b"\x10\x10", false)),

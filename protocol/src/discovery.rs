@@ -94,7 +94,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn announcements_survive_the_link(node: u128, port in 1u16..) {
+        fn announcements_round_trip(node: u128, port in 1u16..) {
             let announcement = Announcement { node: NodeId(node), port };
             let bytes = announcement.encode(CLUSTER).unwrap();
             prop_assert!(bytes.len() <= DATAGRAM_BYTES_MAX);

@@ -110,7 +110,7 @@ mod tests {
     use crate::json::Zeros;
 
     #[test]
-    fn every_object_can_be_read_from_nothing() {
+    fn every_object_deserializes_from_empty_json() {
         // `Zeros::of_type` panics on a type that cannot be read from nothing.
         let all = [
             Zeros::of_type::<Node>(),

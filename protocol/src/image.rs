@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn references_lead_to_registries_as_with_docker() {
+    fn references_resolve_to_registries_as_in_docker() {
         let digest = format!("sha256:{}", "ab".repeat(32));
         let pinned = format!("a.example/b/c:1@{digest}");
         for (text, registry, repository, version, shown) in [

@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_lead_to_each_other() {
+    fn ipv4_and_ipv6_addresses_map_to_each_other() {
         let subnet: Ipv6Subnet = "fd00:1::/64".parse().unwrap();
         let ipv4 = Ipv4Addr::new(10, 0, 1, 2);
         let ipv6 = "fd00:1::a00:102".parse().unwrap();

@@ -58,7 +58,7 @@ pub fn read<T: DeserializeOwned>(json: &str) -> Result<T, JsonError> {
 
 /// Converts parsed JSON to a type by Go's rules.
 pub fn read_value<T: DeserializeOwned>(value: Value) -> Result<T, JsonError> {
-    T::deserialize(Reader(value))
+    T::deserialize(GoDeserializer(value))
 }
 
 /// Removes a field from an object and returns it, ignoring the case of its name; `None` if it is absent or `null`.
@@ -87,9 +87,9 @@ pub fn is_zero(value: &Value) -> bool {
 
 /// A deserializer for one value by Go's rules.
 #[derive(Clone)]
-struct Reader(Value);
+struct GoDeserializer(Value);
 
-impl<'de> IntoDeserializer<'de, JsonError> for Reader {
+impl<'de> IntoDeserializer<'de, JsonError> for GoDeserializer {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {
@@ -109,7 +109,7 @@ macro_rules! with_zero {
     )*};
 }
 
-impl<'de> Deserializer<'de> for Reader {
+impl<'de> Deserializer<'de> for GoDeserializer {
     type Error = JsonError;
 
     with_zero! {
@@ -142,17 +142,17 @@ impl<'de> Deserializer<'de> for Reader {
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, JsonError> {
         match self.0 {
-            Value::Null => visitor.visit_seq(SeqDeserializer::new(std::iter::empty::<Reader>())),
-            Value::Array(items) => visitor.visit_seq(SeqDeserializer::new(items.into_iter().map(Reader))),
+            Value::Null => visitor.visit_seq(SeqDeserializer::new(std::iter::empty::<GoDeserializer>())),
+            Value::Array(items) => visitor.visit_seq(SeqDeserializer::new(items.into_iter().map(GoDeserializer))),
             other => Ok(other.deserialize_seq(visitor)?),
         }
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, JsonError> {
         match self.0 {
-            Value::Null => visitor.visit_map(MapDeserializer::new(std::iter::empty::<(String, Reader)>())),
+            Value::Null => visitor.visit_map(MapDeserializer::new(std::iter::empty::<(String, GoDeserializer)>())),
             Value::Object(entries) => {
-                let entries = entries.into_iter().map(|(name, entry)| (name, Reader(entry)));
+                let entries = entries.into_iter().map(|(name, entry)| (name, GoDeserializer(entry)));
                 visitor.visit_map(MapDeserializer::new(entries))
             }
             other => Ok(other.deserialize_map(visitor)?),
@@ -172,7 +172,7 @@ impl<'de> Deserializer<'de> for Reader {
             Value::Array(_) => return Err(JsonError::invalid_type(Unexpected::Seq, &visitor)),
             other => return Ok(other.deserialize_struct(name, fields, visitor)?),
         };
-        visitor.visit_map(Fields { known: known(members, fields).into_iter(), next: None })
+        visitor.visit_map(Fields { known: match_fields(members, fields).into_iter(), next: None })
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -187,7 +187,7 @@ impl<'de> Deserializer<'de> for Reader {
             other => return Ok(other.deserialize_enum(name, variants, visitor)?),
         };
         let known = variants.iter().find(|variant| variant.eq_ignore_ascii_case(&word));
-        visitor.visit_enum(Word(known.map_or(word, |known| (*known).to_owned())))
+        visitor.visit_enum(VariantName(known.map_or(word, |known| (*known).to_owned())))
     }
 
     forward_to_deserialize_any! {
@@ -197,7 +197,7 @@ impl<'de> Deserializer<'de> for Reader {
 
 /// Returns the members that are fields, under the names of the fields. A `null` member is dropped. If two names match
 /// one field, the exact one wins.
-fn known(members: Map<String, Value>, fields: &'static [&'static str]) -> Vec<(&'static str, Value)> {
+fn match_fields(members: Map<String, Value>, fields: &'static [&'static str]) -> Vec<(&'static str, Value)> {
     let mut known: Vec<(&'static str, Value)> = Vec::new();
     for (name, value) in members.into_iter().filter(|(_, value)| !value.is_null()) {
         let Some(field) = fields.iter().find(|field| field.eq_ignore_ascii_case(&name)) else { continue };
@@ -227,27 +227,27 @@ impl<'de> MapAccess<'de> for Fields {
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, JsonError> {
         let (name, value) = self.next.take().ok_or_else(|| JsonError::custom("a value without a name"))?;
-        seed.deserialize(Reader(value)).map_err(|error| error.within(name))
+        seed.deserialize(GoDeserializer(value)).map_err(|error| error.within(name))
     }
 }
 
 /// A variant of an enum, given by its name.
-struct Word(String);
+struct VariantName(String);
 
-impl<'de> EnumAccess<'de> for Word {
+impl<'de> EnumAccess<'de> for VariantName {
     type Error = JsonError;
-    type Variant = NoMore;
+    type Variant = UnitVariant;
 
-    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, NoMore), JsonError> {
+    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, UnitVariant), JsonError> {
         let word: StringDeserializer<JsonError> = self.0.into_deserializer();
-        Ok((seed.deserialize(word)?, NoMore))
+        Ok((seed.deserialize(word)?, UnitVariant))
     }
 }
 
 /// The content of a variant, which is always empty.
-struct NoMore;
+struct UnitVariant;
 
-impl<'de> VariantAccess<'de> for NoMore {
+impl<'de> VariantAccess<'de> for UnitVariant {
     type Error = JsonError;
 
     fn unit_variant(self) -> Result<(), JsonError> {
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_say_where() {
+    fn errors_name_the_path_of_the_field() {
         for (json, want) in [
             (r#"{"inner":{"words":["a",1]}}"#, "Inner.Words: invalid type: integer `1`, expected a string"),
             (r#"{"ID":70000}"#, "ID: invalid value: integer `70000`, expected u16"),

@@ -294,7 +294,7 @@ pub enum LeaseMessage {
     /// A new set was decided. Its members fetch the grants of the previous voters before they grant anything.
     Decided(VoterSet),
     /// A member of the set after `version` asks a voter of `version`, or of its own set, for all grants.
-    GrantsWanted {
+    GrantsRequest {
         /// Version of the replaced set.
         version: SetVersion,
     },

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn the_own_level_is_that_of_the_package() {
+    fn the_current_level_matches_the_package_version() {
         assert_eq!(
             Level::from_version(env!("CARGO_PKG_VERSION")),
             Some(Level::OWN),

@@ -41,7 +41,7 @@ impl Lineage {
         let milliseconds = (latest.0 / 1_000_000).max((id >> 20) + 1);
         // A manager that has just joined may be recovered before it has any write.
         let former = former.into_iter().chain([(id, index.max(1))]).collect();
-        Self { id: milliseconds << 20 | random & 0xf_ffff, since: now, from, former }.shortened()
+        Self { id: milliseconds << 20 | random & 0xf_ffff, since: now, from, former }.truncated()
     }
 
     /// Turns this into the lineage with which a live majority rejects `strays`. Its ID is greater than theirs, so all
@@ -50,10 +50,10 @@ impl Lineage {
         let latest = strays.last().map_or(0, |stray| stray >> 20) + 1;
         self.id = self.id.max(latest << 20 | self.id & 0xf_ffff);
         self.former.extend(strays.iter().map(|stray| (*stray, 0)));
-        self.shortened()
+        self.truncated()
     }
 
-    fn shortened(mut self) -> Self {
+    fn truncated(mut self) -> Self {
         self.former.drain(..self.former.len().saturating_sub(FORMER_LINEAGES_MAX));
         self
     }
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lineages_know_what_they_share() {
+    fn lineages_find_their_last_common_write() {
         let now = |milliseconds: u64| WallTime(milliseconds * 1_000_000);
         let after = |last: Option<&Lineage>, index, at| Lineage::after(last, index, NodeId(1), (now(at), now(at)), 5);
         let one = after(None, 10, 100);
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_that_lives_goes_on_in_a_later_lineage_than_the_stray_ones() {
+    fn a_live_majority_starts_a_lineage_newer_than_the_stray_ones() {
         let now = |milliseconds: u64| WallTime(milliseconds * 1_000_000);
         let after = |last: Option<&Lineage>, index, at| Lineage::after(last, index, NodeId(1), (now(at), now(at)), 5);
         let stray = after(None, 10, 900);

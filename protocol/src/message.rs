@@ -190,7 +190,7 @@ impl PeerMessage {
         match self {
             // Version 0.1 refuses fields that it does not know.
             Self::Ping { digest, .. } if level < Level(3) => {
-                codec::encode_without(1, &Self::Ping { digest: *digest, clock: WallTime(0) })
+                codec::encode_truncated(1, &Self::Ping { digest: *digest, clock: WallTime(0) })
             }
             _ => codec::encode(self),
         }
@@ -310,7 +310,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_version_before_gets_a_ping_that_it_can_read() {
+    fn an_older_peer_gets_a_ping_without_the_clock() {
         let ping = PeerMessage::Ping { digest: 5, clock: WallTime(7) };
         assert_eq!(ping.encode(Level::FIRST).unwrap(), [codec::VERSION, 0, 5]);
         assert_eq!(codec::decode(&[codec::VERSION, 0, 5]), Ok(PeerMessage::Ping { digest: 5, clock: WallTime(0) }));

@@ -154,8 +154,8 @@ impl FileSpec {
         let is_inner = |char: char| char.is_ascii_alphanumeric() || "-_.".contains(char);
         let is_outer = |char: Option<char>| char.is_some_and(|char| char.is_ascii_alphanumeric());
         let mut chars = spec.name.chars();
-        let ends_well = is_outer(chars.clone().next()) && is_outer(chars.next_back());
-        if spec.name.len() > NAME_CHARS_MAX || !ends_well || !spec.name.chars().all(is_inner) {
+        let has_valid_ends = is_outer(chars.clone().next()) && is_outer(chars.next_back());
+        if spec.name.len() > NAME_CHARS_MAX || !has_valid_ends || !spec.name.chars().all(is_inner) {
             return invalid(
                 "invalid name, only 64 [a-zA-Z0-9-_.] characters allowed, and the start and end character must be [a-zA-Z0-9]",
             );

@@ -40,14 +40,15 @@ impl RegistryAuth {
 
     /// Returns the registry that the credentials name, as image references do; [`HUB`] if they name none.
     pub fn registry(&self) -> &str {
-        if self.serveraddress.is_empty() { HUB } else { named(&self.serveraddress) }
+        if self.serveraddress.is_empty() { HUB } else { canonical_host(&self.serveraddress) }
     }
 
     /// Returns true if the credentials may be sent to this registry, named as in image references. This keeps them from
     /// another registry if a service's image is changed to one from there. Credentials that name no registry may be
     /// sent to any.
     pub fn is_for(&self, registry: &str) -> bool {
-        self.serveraddress.is_empty() || named(&self.serveraddress).eq_ignore_ascii_case(named(registry))
+        self.serveraddress.is_empty()
+            || canonical_host(&self.serveraddress).eq_ignore_ascii_case(canonical_host(registry))
     }
 }
 
@@ -58,7 +59,7 @@ pub fn host_of(address: &str) -> &str {
 }
 
 /// Returns a registry's name in image references.
-fn named(address: &str) -> &str {
+fn canonical_host(address: &str) -> &str {
     match host_of(address) {
         "index.docker.io" | "registry-1.docker.io" => HUB,
         host => host,

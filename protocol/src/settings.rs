@@ -93,7 +93,7 @@ impl ClusterSettings {
 
     fn check_pools(&self) -> Result<(), String> {
         if self.pools.len() > POOLS_MAX {
-            return Err(format!("{} address pools are more than the limit of {POOLS_MAX}", self.pools.len()));
+            return Err(format!("{} address pools exceed the limit of {POOLS_MAX}", self.pools.len()));
         }
         if !(1..=POOL_PREFIX_MAX).contains(&self.pool_prefix) {
             return Err(format!("subnet size {} is out of range: 1 to {POOL_PREFIX_MAX}", self.pool_prefix));

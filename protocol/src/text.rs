@@ -7,21 +7,21 @@ use std::io;
 /// Error for a file whose encoding is not supported.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{cause}: save the file with the encoding UTF-8")]
-pub struct NoText {
+pub struct EncodingError {
     /// Line of the first wrong byte, counted from one; 0 if it is not known.
     pub line: usize,
     cause: &'static str,
 }
 
-impl From<NoText> for io::Error {
-    fn from(error: NoText) -> Self {
+impl From<EncodingError> for io::Error {
+    fn from(error: EncodingError) -> Self {
         Self::new(io::ErrorKind::InvalidData, error)
     }
 }
 
 /// Returns the text of a file, without a byte order mark. In a file without line feeds, carriage returns are converted
 /// to line feeds.
-pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
+pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
     let text = match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest),
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
@@ -31,22 +31,22 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
     Ok(if text.contains('\n') { text } else { Cow::Owned(text.replace('\r', "\n")) })
 }
 
-fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
+fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
     if bytes.contains(&0) {
-        return Err(NoText { line: 0, cause: "the text has zero bytes, as UTF-16 does" });
+        return Err(EncodingError { line: 0, cause: "the text has zero bytes, as UTF-16 does" });
     }
     std::str::from_utf8(bytes).map(Cow::Borrowed).map_err(|error| {
         let line = 1 + bytes[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count();
-        NoText { line, cause: "the text is not UTF-8" }
+        EncodingError { line, cause: "the text is not UTF-8" }
     })
 }
 
-fn utf16(bytes: &[u8], join: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, NoText> {
+fn utf16(bytes: &[u8], join: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, EncodingError> {
     let (units, rest) = bytes.as_chunks::<2>();
     let text = char::decode_utf16(units.iter().map(|unit| join(*unit))).collect::<Result<String, _>>();
     match text {
         Ok(text) if rest.is_empty() => Ok(Cow::Owned(text)),
-        _ => Err(NoText { line: 0, cause: "the text is damaged UTF-16" }),
+        _ => Err(EncodingError { line: 0, cause: "the text is damaged UTF-16" }),
     }
 }
 
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_from_other_systems_are_read_or_named() {
+    fn foreign_encodings_are_decoded_or_named_in_the_error() {
         let little: Vec<u8> = "\u{feff}a: é\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
         let big: Vec<u8> = "\u{feff}a: é\r\n".encode_utf16().flat_map(u16::to_be_bytes).collect();
         for bytes in ["a: é\r\n".as_bytes(), "\u{feff}a: é\r\n".as_bytes(), &little, &big] {

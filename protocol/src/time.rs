@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_said_as_docker_says_them() {
+    fn durations_are_formatted_as_docker_formats_them() {
         for (secs, want) in [
             (0, "Less than a second"),
             (1, "1 second"),

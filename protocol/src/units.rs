@@ -144,21 +144,21 @@ pub fn cpus(nano_cpus: u64) -> String {
 
 /// Formats bytes in powers of 1024. Source: docker/go-units, `BytesSize`.
 pub fn bytes_size(bytes: u64) -> String {
-    sized(bytes, 1024.0, &["B", "KiB", "MiB", "GiB", "TiB", "PiB"])
+    format_size(bytes, 1024.0, &["B", "KiB", "MiB", "GiB", "TiB", "PiB"])
 }
 
 /// Formats bytes in powers of 1000. Source: docker/go-units, `HumanSizeWithPrecision` at three digits.
 pub fn human_size(bytes: u64) -> String {
-    let (value, unit) = reduced(bytes, 1000.0, &["B", "kB", "MB", "GB", "TB", "PB"]);
+    let (value, unit) = scale_to_unit(bytes, 1000.0, &["B", "kB", "MB", "GB", "TB", "PB"]);
     format!("{}{unit}", significant(value, 3))
 }
 
-fn sized(bytes: u64, base: f64, units: &[&'static str]) -> String {
-    let (value, unit) = reduced(bytes, base, units);
+fn format_size(bytes: u64, base: f64, units: &[&'static str]) -> String {
+    let (value, unit) = scale_to_unit(bytes, base, units);
     format!("{}{unit}", significant(value, 4))
 }
 
-fn reduced(bytes: u64, base: f64, units: &[&'static str]) -> (f64, &'static str) {
+fn scale_to_unit(bytes: u64, base: f64, units: &[&'static str]) -> (f64, &'static str) {
     let mut value = bytes as f64;
     let mut unit = 0;
     while value >= base && unit + 1 < units.len() {

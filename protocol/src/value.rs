@@ -129,9 +129,9 @@ impl Value {
     /// Checks the rules that the types do not express, for values from other nodes.
     pub fn check(&self, key: &Key) -> Result<(), ValueError> {
         let rule = |holds: bool, broken| if holds { Ok(()) } else { Err(ValueError::Invalid(broken)) };
-        rule(self.suits(key), "value is of another kind than its key")?;
+        rule(self.matches_key(key), "value does not match the kind of its key")?;
         match (self, key) {
-            (Self::Voters(voters), _) => rule(voters.is_valid(), "voter set cannot have been decided"),
+            (Self::Voters(voters), _) => rule(voters.is_valid(), "voter set is invalid"),
             (Self::Cluster(cluster), _) => {
                 rule(cluster.former_roots.len() <= FORMER_ROOTS_MAX, "cluster has too many former roots")
             }
@@ -142,13 +142,13 @@ impl Value {
                 rule(tasks.len() == slot.tasks.len(), "slot names a task twice")
             }
             (Self::Template(json), Key::Other { part, .. }) => {
-                rule(TemplateRef::hash_of(json) == *part, "template has another hash than its key")
+                rule(TemplateRef::hash_of(json) == *part, "template does not match the hash in its key")
             }
             _ => Ok(()),
         }
     }
 
-    fn suits(&self, key: &Key) -> bool {
+    fn matches_key(&self, key: &Key) -> bool {
         matches!(
             (self, key),
             (Self::Cluster(_), Key::Cluster)
@@ -173,14 +173,14 @@ impl Value {
     /// zero, because that version refuses them.
     pub fn seal(&self) -> Result<Vec<u8>, CodecError> {
         match self {
-            Self::Cluster(value) => codec::encode_without(usize::from(value.shown.is_empty()), value),
+            Self::Cluster(value) => codec::encode_truncated(usize::from(value.shown.is_empty()), value),
             Self::Voters(value) => codec::encode(value),
             Self::Claim(value) => codec::encode(value),
             Self::Node(value) => codec::encode(value),
-            Self::Service(value) => codec::encode_without(usize::from(value.update.is_none()), value),
+            Self::Service(value) => codec::encode_truncated(usize::from(value.update.is_none()), value),
             Self::Progress(value) => codec::encode(value),
             Self::Slot(value) => codec::encode(value),
-            Self::NodeStatus(value) => codec::encode_without(value.unset(), value),
+            Self::NodeStatus(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
             Self::TaskReport(value) => codec::encode(value),
             Self::Object(value) => codec::encode(value),
             Self::Requests(value) => codec::encode(value),
@@ -447,7 +447,7 @@ impl NodeStatus {
     }
 
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
-    fn unset(&self) -> usize {
+    fn trailing_zero_fields(&self) -> usize {
         let unset = [self.strays.is_empty(), self.quorum_since == WallTime(0), self.ranges.is_empty()];
         unset.into_iter().take_while(|is_unset| *is_unset).count()
     }
@@ -520,7 +520,7 @@ mod tests {
         ] {
             assert_eq!(read(key, &value).is_ok(), good, "{name}");
         }
-        assert_eq!(claim(3).check(&Key::Voters), Err(ValueError::Invalid("value is of another kind than its key")));
+        assert_eq!(claim(3).check(&Key::Voters), Err(ValueError::Invalid("value does not match the kind of its key")));
     }
 
     #[test]
@@ -575,7 +575,7 @@ mod round_trip {
         let status = NodeStatus { hostname: "n1".to_owned(), strays, ..NodeStatus::default() };
         let status = Value::NodeStatus(status);
         assert_eq!(read(Key::NodeStatus(NodeId(1)), &status), Ok(status));
-        let later = Err(ValueError::Codec(CodecError::Later { bytes: 4 }));
+        let later = Err(ValueError::Codec(CodecError::UnknownFields { bytes: 4 }));
         let claim = Value::Claim(Claim { lease: LeaseId(3), holder: NodeId(1) });
         assert_eq!(read(Key::Claim(LeaseId(3)), &claim), later);
         assert_eq!(read(Key::LEVEL, &Value::Level(Level(3))), later);

@@ -64,9 +64,9 @@ pub fn allocate(
         others.values().flat_map(|(_, theirs)| theirs.iter()).map(PortConfig::published).collect();
     taken.extend(ports.iter().map(PortConfig::published));
     let mut allocated = ports.to_vec();
-    let is_open = |port: &PortConfig| port.publish_mode == PublishMode::Ingress && port.published_port == 0;
+    let is_unassigned = |port: &PortConfig| port.publish_mode == PublishMode::Ingress && port.published_port == 0;
     // Numbers to keep are assigned first, so that no other port of the service takes them.
-    for port in allocated.iter_mut().filter(|port| is_open(port)) {
+    for port in allocated.iter_mut().filter(|port| is_unassigned(port)) {
         let kept = before.iter().find(|old| {
             old.publish_mode == PublishMode::Ingress
                 && old.target_port == port.target_port
@@ -79,7 +79,7 @@ pub fn allocate(
             taken.insert(old.published());
         }
     }
-    for port in allocated.iter_mut().filter(|port| is_open(port)) {
+    for port in allocated.iter_mut().filter(|port| is_unassigned(port)) {
         let transport = port.protocol;
         let is_free = |number: &u16| !taken.contains(&PublishedPort { transport, number: *number });
         port.published_port = DYNAMIC_PORTS.clone().find(is_free).ok_or(AllocateError::Exhausted)?;
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn open_ports_are_filled_in_and_kept() {
+    fn dynamic_ports_are_assigned_and_kept() {
         use PublishMode::{Host, Ingress};
         let theirs = [port(Ingress, 30_000, 80), port(Host, 30_001, 80)];
         let others = BTreeMap::from([(WEB, ("web", theirs.as_slice()))]);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exhausted_range_is_said() {
+    fn an_exhausted_range_is_an_error() {
         let theirs: Vec<PortConfig> = DYNAMIC_PORTS.map(|number| port(PublishMode::Ingress, number, 80)).collect();
         let others = BTreeMap::from([(WEB, ("web", theirs.as_slice()))]);
         let error = allocate(&[port(PublishMode::Ingress, 0, 80)], &[], &others).unwrap_err();

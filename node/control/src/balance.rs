@@ -22,27 +22,27 @@ pub const EJECTION_MAX: Duration = Duration::from_secs(10);
 /// The load and the failures of one port's backends.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Balancer {
-    backends: BTreeMap<TaskId, Standing>,
+    backends: BTreeMap<TaskId, BackendState>,
 }
 
 /// The load and the failures of one backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Standing {
+struct BackendState {
     /// Connections that are open or being opened.
     open: u32,
     /// Number of ejections since the last successful connection.
     ejections: u32,
     /// End of the present ejection.
-    resting_until: Option<Time>,
+    ejected_until: Option<Time>,
 }
 
 /// The preference class of a backend; lower classes are used first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Tier {
-    Good,
-    Resting,
+    Healthy,
+    Ejected,
     Suspect,
-    SuspectAndResting,
+    SuspectAndEjected,
 }
 
 impl Balancer {
@@ -75,64 +75,64 @@ impl Balancer {
 
     /// Counts a connection that is being opened to `task`.
     pub fn opening(&mut self, task: TaskId) {
-        let standing = self.backends.entry(task).or_default();
-        standing.open = standing.open.saturating_add(1);
+        let state = self.backends.entry(task).or_default();
+        state.open = state.open.saturating_add(1);
     }
 
     /// Removes a connection that [`Balancer::opening`] counted, because it ended or could not be opened.
     pub fn closed(&mut self, task: TaskId) {
-        if let Some(standing) = self.backends.get_mut(&task) {
-            standing.open = standing.open.saturating_sub(1);
+        if let Some(state) = self.backends.get_mut(&task) {
+            state.open = state.open.saturating_sub(1);
         }
     }
 
     /// Records that `task` accepted a connection, which clears its failures.
     pub fn connected(&mut self, task: TaskId) {
-        if let Some(standing) = self.backends.get_mut(&task) {
-            standing.ejections = 0;
-            standing.resting_until = None;
+        if let Some(state) = self.backends.get_mut(&task) {
+            state.ejections = 0;
+            state.ejected_until = None;
         }
     }
 
     /// Ejects `task` because a connection to it failed or took too long. Returns false if it was ejected already:
     /// failures during an ejection do not extend it.
     pub fn failed(&mut self, task: TaskId, now: Time) -> bool {
-        let standing = self.backends.entry(task).or_default();
-        if standing.resting_until.is_some_and(|until| now < until) {
+        let state = self.backends.entry(task).or_default();
+        if state.ejected_until.is_some_and(|until| now < until) {
             return false;
         }
-        standing.resting_until = Some(now + rest_after(standing.ejections));
-        standing.ejections = standing.ejections.saturating_add(1);
+        state.ejected_until = Some(now + ejection_time(state.ejections));
+        state.ejections = state.ejections.saturating_add(1);
         true
     }
 
     /// Forgets backends that are not in `route` any more and have no connections left.
     pub fn retain(&mut self, route: &Route) {
-        self.backends.retain(|task, standing| standing.open > 0 || route.backends.contains_key(task));
+        self.backends.retain(|task, state| state.open > 0 || route.backends.contains_key(task));
     }
 
     /// Returns the number of connections that are open or being opened to `task`.
     pub fn open(&self, task: TaskId) -> u32 {
-        self.backends.get(&task).map_or(0, |standing| standing.open)
+        self.backends.get(&task).map_or(0, |state| state.open)
     }
 
     /// Returns whether `task` is ejected at the moment.
     pub fn is_resting(&self, task: TaskId, now: Time) -> bool {
-        let until = self.backends.get(&task).and_then(|standing| standing.resting_until);
+        let until = self.backends.get(&task).and_then(|state| state.ejected_until);
         until.is_some_and(|until| now < until)
     }
 
     fn tier(&self, task: TaskId, backend: &Backend, now: Time) -> Tier {
         match (backend.suspect, self.is_resting(task, now)) {
-            (false, false) => Tier::Good,
-            (false, true) => Tier::Resting,
+            (false, false) => Tier::Healthy,
+            (false, true) => Tier::Ejected,
             (true, false) => Tier::Suspect,
-            (true, true) => Tier::SuspectAndResting,
+            (true, true) => Tier::SuspectAndEjected,
         }
     }
 }
 
-fn rest_after(ejections: u32) -> Duration {
+fn ejection_time(ejections: u32) -> Duration {
     EJECTION_MIN.saturating_mul(1u32.checked_shl(ejections).unwrap_or(u32::MAX)).min(EJECTION_MAX)
 }
 

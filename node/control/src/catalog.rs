@@ -26,7 +26,7 @@ pub use takeover::{Next, Takeover};
 
 /// Upper bound on the decided writes that are remembered while an earlier write is missing. If there are more, the node
 /// catches up by anti-entropy.
-const LINKS_MAX: usize = 256;
+const OUT_OF_ORDER_MAX: usize = 256;
 
 /// The position up to which this node's replicated state has every write, and the proposal that it stores as a voter.
 ///
@@ -36,13 +36,13 @@ pub struct History {
     report: Report,
     /// Decided writes whose records are in the replicated state although an earlier write is missing: pairs of the
     /// predecessor's position and their own.
-    links: VecDeque<(Position, Position)>,
+    out_of_order: VecDeque<(Position, Position)>,
 }
 
 impl History {
     /// Continues with the report that is on disk.
     pub fn new(report: Report) -> Self {
-        Self { report, links: VecDeque::new() }
+        Self { report, out_of_order: VecDeque::new() }
     }
 
     /// Returns the report that belongs on disk and that a new holder asks for.
@@ -91,21 +91,21 @@ impl History {
             self.advance(at);
             return true;
         }
-        if self.links.len() >= LINKS_MAX {
-            self.links.pop_front();
+        if self.out_of_order.len() >= OUT_OF_ORDER_MAX {
+            self.out_of_order.pop_front();
         }
-        self.links.push_back((after, at));
+        self.out_of_order.push_back((after, at));
         false
     }
 
     /// Notes that the replicated state now contains everything that another node's state had up to `applied`. Returns
     /// whether the report changed.
     pub fn caught_up(&mut self, applied: Position) -> bool {
-        let is_news = applied > self.report.applied;
-        if is_news {
+        let is_newer = applied > self.report.applied;
+        if is_newer {
             self.advance(applied);
         }
-        is_news
+        is_newer
     }
 
     /// Forgets the pending proposal, because the cluster was recovered without it.
@@ -120,13 +120,13 @@ impl History {
 
     fn advance(&mut self, to: Position) {
         self.report.applied = to;
-        while let Some(next) = self.links.iter().position(|(after, _)| *after == self.report.applied) {
-            if let Some((_, at)) = self.links.remove(next) {
+        while let Some(next) = self.out_of_order.iter().position(|(after, _)| *after == self.report.applied) {
+            if let Some((_, at)) = self.out_of_order.remove(next) {
                 self.report.applied = at;
             }
         }
         let applied = self.report.applied;
-        self.links.retain(|(_, at)| *at > applied);
+        self.out_of_order.retain(|(_, at)| *at > applied);
         // A proposal that follows an earlier write has lost against the write that was decided in its place.
         self.report.pending.take_if(|pending| pending.after != applied);
     }

@@ -19,13 +19,13 @@ pub(crate) const CLIENT_SHARE: usize = 8;
 const PORT_SHARE: usize = 2;
 
 /// Idle time after which a connection may be evicted for any other.
-pub const SILENCE_MIN: Duration = Duration::from_secs(10);
+pub const EVICTABLE_IDLE_MIN: Duration = Duration::from_secs(10);
 
 /// Upper bound on the eviction candidates that are cached, since choosing them scans all connections.
-const CHOSEN_MAX: usize = 64;
+const CANDIDATES_MAX: usize = 64;
 
 /// Age at which the list of candidates is chosen again.
-const CHOICE_AGE_MAX: Duration = Duration::from_secs(1);
+const CANDIDATES_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The ID of a connection, unique within one table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,12 +35,12 @@ pub struct ConnectionId(u64);
 #[derive(Debug)]
 pub struct ConnectionTable<T> {
     open: BTreeMap<ConnectionId, Connection<T>>,
-    of_port: Quota<u16>,
-    of_client: Quota<IpAddr>,
+    port_quota: Quota<u16>,
+    client_quota: Quota<IpAddr>,
     max: usize,
     next: u64,
     /// Eviction candidates in order, and the time at which they were chosen. Some may have ended since.
-    chosen: (VecDeque<ConnectionId>, Time),
+    candidates: (VecDeque<ConnectionId>, Time),
 }
 
 #[derive(Debug)]
@@ -67,11 +67,11 @@ impl<T> ConnectionTable<T> {
         let max = max.max(1);
         Self {
             open: BTreeMap::new(),
-            of_port: Quota::new(Limits::new(max, max / PORT_SHARE)),
-            of_client: Quota::new(Limits::new(max, max / CLIENT_SHARE)),
+            port_quota: Quota::new(Limits::new(max, max / PORT_SHARE)),
+            client_quota: Quota::new(Limits::new(max, max / CLIENT_SHARE)),
             max,
             next: 0,
-            chosen: (VecDeque::new(), Time(0)),
+            candidates: (VecDeque::new(), Time(0)),
         }
     }
 
@@ -99,51 +99,51 @@ impl<T> ConnectionTable<T> {
         now: Time,
     ) -> Result<(ConnectionId, Option<T>), Full> {
         let client = network(client);
-        let ended = match self.open.len() < self.max {
+        let evicted = match self.open.len() < self.max {
             true => None,
-            false => Some(self.make_room(port, client, used, now).ok_or(Full)?),
+            false => Some(self.evict(port, client, used, now).ok_or(Full)?),
         };
         let id = ConnectionId(self.next);
         self.next += 1;
         self.open.insert(id, Connection { port, client, handle });
-        self.of_port.count(&port, 1);
-        self.of_client.count(&client, 1);
-        Ok((id, ended))
+        self.port_quota.count(&port, 1);
+        self.client_quota.count(&client, 1);
+        Ok((id, evicted))
     }
 
     /// Removes a connection and returns its handle. Returns `None` if it was already evicted.
     pub fn remove(&mut self, id: ConnectionId) -> Option<T> {
         let Connection { port, client, handle } = self.open.remove(&id)?;
-        self.of_port.give_back(&port, 1);
-        self.of_client.give_back(&client, 1);
+        self.port_quota.give_back(&port, 1);
+        self.client_quota.give_back(&client, 1);
         Some(handle)
     }
 
-    fn make_room(&mut self, port: u16, client: IpAddr, used: impl Fn(&T) -> Time, now: Time) -> Option<T> {
-        let (chosen, since) = &self.chosen;
-        if *since + CHOICE_AGE_MAX <= now || !chosen.iter().any(|id| self.open.contains_key(id)) {
-            self.chosen = (self.choose(&used), now);
+    fn evict(&mut self, port: u16, client: IpAddr, used: impl Fn(&T) -> Time, now: Time) -> Option<T> {
+        let (candidates, since) = &self.candidates;
+        if *since + CANDIDATES_AGE_MAX <= now || !candidates.iter().any(|id| self.open.contains_key(id)) {
+            self.candidates = (self.eviction_candidates(&used), now);
         }
         let excess = self.excess(port, client, 1);
-        let ends = |id: &ConnectionId| {
+        let is_evictable = |id: &ConnectionId| {
             self.open.get(id).is_some_and(|open| {
-                used(&open.handle) + SILENCE_MIN <= now || self.excess(open.port, open.client, 0) > excess
+                used(&open.handle) + EVICTABLE_IDLE_MIN <= now || self.excess(open.port, open.client, 0) > excess
             })
         };
-        let index = self.chosen.0.iter().position(ends)?;
-        let id = self.chosen.0.remove(index)?;
+        let index = self.candidates.0.iter().position(is_evictable)?;
+        let id = self.candidates.0.remove(index)?;
         self.remove(id)
     }
 
     /// Returns the eviction candidates in order.
-    fn choose(&self, used: impl Fn(&T) -> Time) -> VecDeque<ConnectionId> {
+    fn eviction_candidates(&self, used: impl Fn(&T) -> Time) -> VecDeque<ConnectionId> {
         let rank = |(id, open): (&ConnectionId, &Connection<T>)| {
             (std::cmp::Reverse(self.excess(open.port, open.client, 0)), used(&open.handle), *id)
         };
         let mut ranked: Vec<_> = self.open.iter().map(rank).collect();
-        if ranked.len() > CHOSEN_MAX {
-            ranked.select_nth_unstable(CHOSEN_MAX);
-            ranked.truncate(CHOSEN_MAX);
+        if ranked.len() > CANDIDATES_MAX {
+            ranked.select_nth_unstable(CANDIDATES_MAX);
+            ranked.truncate(CANDIDATES_MAX);
         }
         ranked.sort_unstable();
         ranked.into_iter().map(|(.., id)| id).collect()
@@ -151,7 +151,7 @@ impl<T> ConnectionTable<T> {
 
     /// Returns which shares would be exceeded with `more` additional connections.
     fn excess(&self, port: u16, client: IpAddr, more: usize) -> Excess {
-        Excess { client: self.of_client.exceeds(&client, more), port: self.of_port.exceeds(&port, more) }
+        Excess { client: self.client_quota.exceeds(&client, more), port: self.port_quota.exceeds(&port, more) }
     }
 }
 
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_beyond_its_share_makes_room() {
+    fn a_client_over_its_share_is_evicted_first() {
         const NOW: u64 = LATER.0;
         let one_client = |used| (0..16).map(move |n| (80, 1, used + n));
         let many_clients = |used| (0..16).map(move |n| (80, n as u8 + 1, used + n));
@@ -208,22 +208,22 @@ mod tests {
             ("the longest silent without excess", table(even(3)), (99, 99), Some(3)),
         ] {
             let added = table.add((new.0, client(new.1)), LATER, |used| *used, LATER);
-            assert_eq!(added.map(|(_, ended)| ended).ok().flatten(), want.map(Time), "{name}");
+            assert_eq!(added.map(|(_, evicted)| evicted).ok().flatten(), want.map(Time), "{name}");
             assert_eq!(table.len(), MAX, "{name}");
         }
     }
 
     #[test]
-    fn the_excess_of_a_client_counts_before_silence() {
+    fn eviction_ranks_excess_before_idle_time() {
         let silent = (0..12).map(|n| (80 + n, n as u8 + 10, 0));
         let mut table = table(silent.chain((0..4).map(|n| (90, 1, LATER.0 + n))));
-        let mut ended = || table.add((70, client(99)), LATER, |used| *used, LATER).unwrap().1.unwrap();
-        assert_eq!([ended(), ended()], [LATER, LATER + Duration::from_millis(1)]);
-        assert_eq!(ended(), Time(0), "two are a client's share");
+        let mut evicted = || table.add((70, client(99)), LATER, |used| *used, LATER).unwrap().1.unwrap();
+        assert_eq!([evicted(), evicted()], [LATER, LATER + Duration::from_millis(1)]);
+        assert_eq!(evicted(), Time(0), "two are a client's share");
     }
 
     #[test]
-    fn addresses_that_one_client_can_choose_count_as_one() {
+    fn addresses_of_one_ipv6_prefix_count_as_one_client() {
         for (address, other, same) in [
             ("10.0.0.1", "10.0.0.2", false),
             ("::ffff:10.0.0.1", "10.0.0.1", true),
@@ -249,8 +249,8 @@ mod tests {
                     true => {
                         let before = table.len();
                         match table.add((port, client(number)), now, |used: &Used| *used, now) {
-                            Ok((id, ended)) => {
-                                prop_assert_eq!(ended.is_some(), before == max);
+                            Ok((id, evicted)) => {
+                                prop_assert_eq!(evicted.is_some(), before == max);
                                 ids.push(id);
                             }
                             Err(Full) => prop_assert_eq!(before, max),
@@ -261,12 +261,12 @@ mod tests {
                     false => {}
                 }
                 prop_assert!(table.len() <= max);
-                prop_assert_eq!((table.of_port.total(), table.of_client.total()), (table.len(), table.len()));
+                prop_assert_eq!((table.port_quota.total(), table.client_quota.total()), (table.len(), table.len()));
             }
             for id in ids {
                 table.remove(id);
             }
-            prop_assert_eq!((table.len(), table.of_port.total(), table.of_client.total()), (0, 0, 0));
+            prop_assert_eq!((table.len(), table.port_quota.total(), table.client_quota.total()), (0, 0, 0));
         }
     }
 }

@@ -32,30 +32,30 @@ pub const REACH_MAX: Duration = Duration::from_millis(1500);
 pub const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
 /// Initial backoff between the starts of two attempts. It doubles with each failure.
-const SPACING_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
 
 /// Upper bound on that backoff, before jitter.
-const SPACING_MAX: Duration = Duration::from_millis(700);
+const BACKOFF_MAX: Duration = Duration::from_millis(700);
 
 /// Upper bound on the backoff if the member answers but one end does not admit the other.
-const REFUSED_SPACING_MAX: Duration = Duration::from_secs(5);
+const REFUSED_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// Upper bound on the jitter that is added to each backoff, so that two nodes that lost their link do not dial at the
 /// same moment.
 const JITTER: Duration = Duration::from_millis(300);
 
 /// Head start that the member with the higher identifier gives the other one, which avoids most double connections.
-const POLITENESS: Duration = Duration::from_millis(150);
+const HEAD_START: Duration = Duration::from_millis(150);
 
 /// Upper bound on the attempts in flight. Other members wait.
-const UNDER_WAY_MAX: usize = 64;
+const IN_FLIGHT_MAX: usize = 64;
 
 /// Upper bound on the addresses that are tried for one member. The rest of the list is ignored.
 const ADDRESSES_MAX: usize = 8;
 
 /// Rate limit for failed attempts: the burst, and the refill interval. It only slows down dialling if more than about
 /// 32 members are missing.
-const FAILURES: (u32, Duration) = (128, Duration::from_millis(50));
+const FAILURE_RATE_LIMIT: (u32, Duration) = (128, Duration::from_millis(50));
 
 /// How an attempt ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,8 +76,8 @@ pub struct Dialer {
     me: NodeId,
     random: StdRng,
     targets: BTreeMap<NodeId, Target>,
-    far: BTreeSet<NodeId>,
-    allowance: TokenBucket,
+    on_demand: BTreeSet<NodeId>,
+    rate_limit: TokenBucket,
 }
 
 #[derive(Debug)]
@@ -90,13 +90,13 @@ struct Target {
     attempt: Option<(SocketAddr, Time)>,
     is_linked: bool,
     /// True if the member should be dialled. False only for an on-demand member that nothing has requested.
-    is_sought: bool,
+    should_dial: bool,
     due: Time,
 }
 
 impl Target {
     fn is_waiting(&self) -> bool {
-        self.is_sought && !self.is_linked && self.attempt.is_none()
+        self.should_dial && !self.is_linked && self.attempt.is_none()
     }
 
     fn next_address(&self) -> SocketAddr {
@@ -104,7 +104,7 @@ impl Target {
     }
 
     /// Makes the address at `index` due at once. An attempt at another address continues, but is no longer waited for.
-    fn turn_to(&mut self, index: usize, now: Time) {
+    fn switch_address(&mut self, index: usize, now: Time) {
         (self.tried, self.failures, self.attempt, self.due) = (index, 0, None, now);
     }
 }
@@ -112,8 +112,14 @@ impl Target {
 impl Dialer {
     /// Returns a dialer for the node `me`, without members.
     pub fn new(me: NodeId, seed: u64) -> Self {
-        let allowance = TokenBucket::new(FAILURES.0, FAILURES.1);
-        Self { me, random: StdRng::seed_from_u64(seed), targets: BTreeMap::new(), far: BTreeSet::new(), allowance }
+        let rate_limit = TokenBucket::new(FAILURE_RATE_LIMIT.0, FAILURE_RATE_LIMIT.1);
+        Self {
+            me,
+            random: StdRng::seed_from_u64(seed),
+            targets: BTreeMap::new(),
+            on_demand: BTreeSet::new(),
+            rate_limit,
+        }
     }
 
     /// Replaces the members. If a member without a link has a new address, it is dialled there at once.
@@ -131,14 +137,15 @@ impl Dialer {
                     let new = addresses.iter().position(|address| !target.addresses.contains(address));
                     target.addresses = addresses;
                     if let Some(index) = new {
-                        target.turn_to(index, now);
+                        target.switch_address(index, now);
                     }
                 }
                 None => {
                     let is_linked = is_linked(node);
-                    let due = now + self.politeness(node);
-                    let is_sought = !self.far.contains(&node);
-                    let target = Target { addresses, tried: 0, failures: 0, attempt: None, is_linked, is_sought, due };
+                    let due = now + self.head_start(node);
+                    let should_dial = !self.on_demand.contains(&node);
+                    let target =
+                        Target { addresses, tried: 0, failures: 0, attempt: None, is_linked, should_dial, due };
                     self.targets.insert(node, target);
                 }
             }
@@ -146,30 +153,30 @@ impl Dialer {
     }
 
     /// Replaces the set of members that are dialled on demand only.
-    pub fn set_far(&mut self, far: BTreeSet<NodeId>) {
-        for node in self.far.symmetric_difference(&far) {
+    pub fn set_far(&mut self, on_demand: BTreeSet<NodeId>) {
+        for node in self.on_demand.symmetric_difference(&on_demand) {
             if let Some(target) = self.targets.get_mut(node) {
-                target.is_sought = !far.contains(node);
+                target.should_dial = !on_demand.contains(node);
             }
         }
-        self.far = far;
+        self.on_demand = on_demand;
     }
 
     /// Returns whether a member is dialled on demand only.
     pub fn is_far(&self, node: NodeId) -> bool {
-        self.far.contains(&node)
+        self.on_demand.contains(&node)
     }
 
     /// Returns whether any member is dialled on demand only.
     pub fn has_far(&self) -> bool {
-        !self.far.is_empty()
+        !self.on_demand.is_empty()
     }
 
     /// Requests one attempt at an on-demand member: at once, or after the backoff if the last attempt failed. Returns
     /// false if the node is not such a member.
     pub fn ask_for(&mut self, node: NodeId, now: Time) -> bool {
-        let Some(target) = self.targets.get_mut(&node).filter(|_| self.far.contains(&node)) else { return false };
-        if !std::mem::replace(&mut target.is_sought, true) && target.failures == 0 {
+        let Some(target) = self.targets.get_mut(&node).filter(|_| self.on_demand.contains(&node)) else { return false };
+        if !std::mem::replace(&mut target.should_dial, true) && target.failures == 0 {
             target.due = now;
         }
         true
@@ -183,7 +190,7 @@ impl Dialer {
     /// Handles a discovered address. Returns true if it belongs to a member without a link, in which case the dialer
     /// takes care of dialling it.
     pub fn heard(&mut self, address: SocketAddr, now: Time) -> bool {
-        let mut missing = self.targets.values_mut().filter(|target| target.is_sought && !target.is_linked);
+        let mut missing = self.targets.values_mut().filter(|target| target.should_dial && !target.is_linked);
         let found = missing.find_map(|target| {
             let index = target.addresses.iter().position(|known| *known == address)?;
             Some((target, index))
@@ -192,57 +199,57 @@ impl Dialer {
         // The address that was dialled last is dialled again soon enough.
         let last = target.tried.checked_sub(1).map(|tried| target.addresses[tried % target.addresses.len()]);
         if last != Some(address) {
-            target.turn_to(index, now);
+            target.switch_address(index, now);
         }
         true
     }
 
-    /// Returns the attempts that are due, the longest waiting first, and marks them as in flight. `is_coming` returns
-    /// whether a connection with a member is about to become a link.
-    pub fn take_due(&mut self, now: Time, is_coming: impl Fn(NodeId) -> bool) -> Vec<(NodeId, SocketAddr)> {
+    /// Returns the attempts that are due, the longest waiting first, and marks them as in flight. `is_connecting`
+    /// returns whether a connection with a member is about to become a link.
+    pub fn take_due(&mut self, now: Time, is_connecting: impl Fn(NodeId) -> bool) -> Vec<(NodeId, SocketAddr)> {
         let is_due = |target: &&Target| target.is_waiting() && target.due <= now;
         let due = self.targets.iter().filter(|(_, target)| is_due(target));
         let mut due: Vec<(Time, NodeId)> = due.map(|(node, target)| (target.due, *node)).collect();
         due.sort_unstable();
-        let mut room = UNDER_WAY_MAX.saturating_sub(self.under_way());
-        let mut begun = Vec::new();
+        let mut free = IN_FLIGHT_MAX.saturating_sub(self.in_flight());
+        let mut started = Vec::new();
         for (_, node) in due {
             let Some(target) = self.targets.get_mut(&node) else { continue };
-            if is_coming(node) {
-                target.due = now + POLITENESS;
+            if is_connecting(node) {
+                target.due = now + HEAD_START;
                 continue;
             }
-            if room == 0 || !self.allowance.take(now) {
+            if free == 0 || !self.rate_limit.take(now) {
                 break;
             }
             let address = target.next_address();
             (target.attempt, target.tried) = (Some((address, now)), target.tried + 1);
-            begun.push((node, address));
-            room -= 1;
+            started.push((node, address));
+            free -= 1;
         }
-        begun
+        started
     }
 
     /// Records how an attempt at an address of a member ended.
     pub fn ended(&mut self, node: NodeId, address: SocketAddr, outcome: Outcome, now: Time) {
         if matches!(outcome, Outcome::Admitted | Outcome::Crossed) {
-            self.allowance.refund();
+            self.rate_limit.refund();
         }
         let jitter = self.jitter();
         let Some(target) = self.targets.get_mut(&node) else { return };
         let Some((_, began)) = target.attempt.take_if(|(to, _)| *to == address) else { return };
-        let longest = match outcome {
+        let backoff_max = match outcome {
             Outcome::Admitted | Outcome::Crossed => {
-                target.due = now + SPACING_MAX + jitter;
+                target.due = now + BACKOFF_MAX + jitter;
                 return;
             }
-            Outcome::Refused => REFUSED_SPACING_MAX,
-            Outcome::Failed => SPACING_MAX,
+            Outcome::Refused => REFUSED_BACKOFF_MAX,
+            Outcome::Failed => BACKOFF_MAX,
         };
-        let spacing = backoff::exponential(SPACING_MIN, longest, target.failures);
+        let delay = backoff::exponential(BACKOFF_MIN, backoff_max, target.failures);
         target.failures = target.failures.saturating_add(1);
-        target.is_sought = !self.far.contains(&node);
-        target.due = now.max(began + spacing) + jitter;
+        target.should_dial = !self.on_demand.contains(&node);
+        target.due = now.max(began + delay) + jitter;
     }
 
     /// Resets all backoffs, because certificates have changed and refused attempts may now succeed.
@@ -255,15 +262,15 @@ impl Dialer {
     /// Records a new link, whichever side dialled.
     pub fn linked(&mut self, node: NodeId) {
         if let Some(target) = self.targets.get_mut(&node) {
-            (target.is_linked, target.is_sought, target.failures) = (true, !self.far.contains(&node), 0);
+            (target.is_linked, target.should_dial, target.failures) = (true, !self.on_demand.contains(&node), 0);
         }
     }
 
     /// Records that the link to a member is gone.
     pub fn unlinked(&mut self, node: NodeId, now: Time) {
-        let pause = self.politeness(node) + self.jitter() / 8;
+        let delay = self.head_start(node) + self.jitter() / 8;
         if let Some(target) = self.targets.get_mut(&node) {
-            (target.is_linked, target.due) = (false, now + pause);
+            (target.is_linked, target.due) = (false, now + delay);
         }
     }
 
@@ -271,15 +278,15 @@ impl Dialer {
     pub fn next_due(&self) -> Option<Time> {
         let waiting = self.targets.values().filter(|target| target.is_waiting());
         let first = waiting.map(|target| target.due).min()?;
-        (self.under_way() < UNDER_WAY_MAX).then(|| first.max(self.allowance.ready_at()))
+        (self.in_flight() < IN_FLIGHT_MAX).then(|| first.max(self.rate_limit.ready_at()))
     }
 
-    fn under_way(&self) -> usize {
+    fn in_flight(&self) -> usize {
         self.targets.values().filter(|target| target.attempt.is_some()).count()
     }
 
-    fn politeness(&self, node: NodeId) -> Duration {
-        if node < self.me { POLITENESS } else { Duration::ZERO }
+    fn head_start(&self, node: NodeId) -> Duration {
+        if node < self.me { HEAD_START } else { Duration::ZERO }
     }
 
     fn jitter(&mut self) -> Duration {

@@ -14,17 +14,17 @@ use rand::{RngExt, SeedableRng};
 use shoal_protocol::{NodeId, Time};
 
 /// Interval of announcements and name lookups while members are missing. Including [`JITTER`] it is at most a second.
-const EAGER: Duration = Duration::from_millis(700);
+const FAST_INTERVAL: Duration = Duration::from_millis(700);
 
 /// Time for which the fast interval applies after another member went missing. A node without any connection never
 /// slows down.
-const EAGER_FOR: Duration = Duration::from_secs(30);
+const FAST_PERIOD: Duration = Duration::from_secs(30);
 
 /// Interval of announcements once the same members have been missing for long. A member that returns announces itself.
-const PATIENT: Duration = Duration::from_secs(10);
+const SLOW_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Interval of announcements while no member is missing.
-const CONTENT: Duration = Duration::from_secs(60);
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Upper bound on the jitter that is added to each interval, so that nodes that start together do not announce
 /// themselves together.
@@ -33,7 +33,7 @@ const JITTER: Duration = Duration::from_millis(300);
 /// Delay of an announcement for each member without a permanent link; jitter may double it. Every node reads every
 /// announcement, and all workers of a star miss a lost manager at once. With this delay they send at most five a second
 /// in total. Managers are linked to all members and have no delay, so their workers still find them within a second.
-const DELAY_PER_FAR: Duration = Duration::from_millis(200);
+const DELAY_PER_MEMBER: Duration = Duration::from_millis(200);
 
 /// Time in which an announcing node is dialled at most once. Its other announcements are dropped.
 const DIAL_EVERY: Duration = Duration::from_millis(700);
@@ -83,10 +83,10 @@ pub enum Action {
 
 /// The number of members without a connection to this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Missed {
-    Nobody,
+enum Missing {
+    None,
     Some,
-    Everybody,
+    All,
 }
 
 /// The state machine that decides how to find missing members.
@@ -98,13 +98,13 @@ pub struct Discovery {
     far: BTreeSet<NodeId>,
     linked: BTreeSet<NodeId>,
     /// Time at which another member last went missing.
-    missed_at: Time,
+    missing_since: Time,
     announce_at: Time,
-    names_at: Time,
+    resolve_at: Time,
     /// Earliest time for the next dial to each known member that announces itself.
     dialled: BTreeMap<NodeId, Time>,
     /// Earliest time for the next dial to any unknown node that announces itself.
-    stranger_at: Time,
+    dial_unknown_at: Time,
     /// Times at which the most recent dials stop counting towards [`DIALS_MAX`].
     recent: VecDeque<Time>,
     actions: VecDeque<Action>,
@@ -119,11 +119,11 @@ impl Discovery {
             near: BTreeSet::new(),
             far: BTreeSet::new(),
             linked: BTreeSet::new(),
-            missed_at: now,
+            missing_since: now,
             announce_at: now,
-            names_at: now,
+            resolve_at: now,
             dialled: BTreeMap::new(),
-            stranger_at: now,
+            dial_unknown_at: now,
             recent: VecDeque::new(),
             actions: VecDeque::new(),
         }
@@ -137,7 +137,7 @@ impl Discovery {
                 near.remove(&self.me);
                 self.far = far;
                 if near.difference(&self.near).any(|node| !self.linked.contains(node)) {
-                    self.miss(now);
+                    self.on_member_missing(now);
                 }
                 self.dialled.retain(|node, _| near.contains(node));
                 self.near = near;
@@ -147,10 +147,10 @@ impl Discovery {
             }
             Event::Down(node) => {
                 if self.linked.remove(&node) && self.near.contains(&node) {
-                    self.miss(now);
+                    self.on_member_missing(now);
                 }
             }
-            Event::Heard { node, address } => self.heard(node, address, now),
+            Event::Heard { node, address } => self.on_announcement(node, address, now),
         }
         self.tick(now);
     }
@@ -162,46 +162,46 @@ impl Discovery {
 
     /// Returns when the next [`Event::Tick`] is due.
     pub fn poll_timeout(&self) -> Time {
-        match self.missed() {
-            Missed::Nobody => self.announce_at,
-            Missed::Some | Missed::Everybody => self.announce_at.min(self.names_at),
+        match self.missing() {
+            Missing::None => self.announce_at,
+            Missing::Some | Missing::All => self.announce_at.min(self.resolve_at),
         }
     }
 
-    fn missed(&self) -> Missed {
+    fn missing(&self) -> Missing {
         match (self.near.is_subset(&self.linked), self.linked.is_empty()) {
-            (true, _) => Missed::Nobody,
-            (false, false) => Missed::Some,
-            (false, true) => Missed::Everybody,
+            (true, _) => Missing::None,
+            (false, false) => Missing::Some,
+            (false, true) => Missing::All,
         }
     }
 
     /// Schedules an announcement and a name lookup soon, because another member went missing.
-    fn miss(&mut self, now: Time) {
-        self.missed_at = now;
+    fn on_member_missing(&mut self, now: Time) {
+        self.missing_since = now;
         let soon = now + self.jitter();
         self.announce_at = self.announce_at.min(soon + self.delay());
-        self.names_at = self.names_at.min(soon);
+        self.resolve_at = self.resolve_at.min(soon);
     }
 
     fn tick(&mut self, now: Time) {
-        let missed = self.missed();
-        let eager = match missed {
-            Missed::Nobody => CONTENT,
-            Missed::Some if now.since(self.missed_at) > EAGER_FOR => PATIENT,
-            Missed::Some | Missed::Everybody => EAGER,
+        let missing = self.missing();
+        let interval = match missing {
+            Missing::None => IDLE_INTERVAL,
+            Missing::Some if now.since(self.missing_since) > FAST_PERIOD => SLOW_INTERVAL,
+            Missing::Some | Missing::All => FAST_INTERVAL,
         };
         if self.announce_at <= now {
-            self.announce_at = now + eager + self.jitter() + self.delay();
-            self.act(Action::Announce);
+            self.announce_at = now + interval + self.jitter() + self.delay();
+            self.push_action(Action::Announce);
         }
-        if self.names_at <= now && missed != Missed::Nobody {
-            self.names_at = now + eager + self.jitter();
-            self.act(Action::AskNames);
+        if self.resolve_at <= now && missing != Missing::None {
+            self.resolve_at = now + interval + self.jitter();
+            self.push_action(Action::AskNames);
         }
     }
 
-    fn heard(&mut self, node: NodeId, address: SocketAddr, now: Time) {
+    fn on_announcement(&mut self, node: NodeId, address: SocketAddr, now: Time) {
         if node == self.me || self.linked.contains(&node) || self.far.contains(&node) || !is_dialable(address) {
             return;
         }
@@ -210,8 +210,8 @@ impl Discovery {
             true => self.dialled.get(&node).copied().unwrap_or(now),
             // An unknown node may have joined while this node was away, and may be the only one that is left. A node
             // that misses no member does not need it.
-            false if self.missed() == Missed::Nobody => return,
-            false => self.stranger_at,
+            false if self.missing() == Missing::None => return,
+            false => self.dial_unknown_at,
         };
         while self.recent.front().is_some_and(|until| *until <= now) {
             self.recent.pop_front();
@@ -223,12 +223,12 @@ impl Discovery {
         self.recent.push_back(again);
         match is_known {
             true => drop(self.dialled.insert(node, again)),
-            false => self.stranger_at = again,
+            false => self.dial_unknown_at = again,
         }
-        self.act(Action::Dial(address));
+        self.push_action(Action::Dial(address));
     }
 
-    fn act(&mut self, action: Action) {
+    fn push_action(&mut self, action: Action) {
         if self.actions.len() < ACTIONS_MAX {
             self.actions.push_back(action);
         }
@@ -239,7 +239,7 @@ impl Discovery {
     }
 
     fn delay(&mut self) -> Duration {
-        DELAY_PER_FAR.mul_f64(self.far.len() as f64 * self.random.random_range(1.0..2.0))
+        DELAY_PER_MEMBER.mul_f64(self.far.len() as f64 * self.random.random_range(1.0..2.0))
     }
 }
 
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_alone_never_tires() {
+    fn an_isolated_node_keeps_the_fast_interval() {
         let mut discovery = discovery(&[1, 2, 3], &[]);
         let hour = Time(0) + SECOND * 3600;
         let done = run(&mut discovery, hour);
@@ -306,11 +306,11 @@ mod tests {
     }
 
     #[test]
-    fn the_fewer_nodes_are_missing_the_less_is_searched() {
+    fn discovery_slows_down_when_fewer_nodes_are_missing() {
         let mut some = discovery(&[2, 3], &[2]);
-        let early = run(&mut some, Time(0) + EAGER_FOR);
+        let early = run(&mut some, Time(0) + FAST_PERIOD);
         assert!(count(&early, Action::Announce) >= 30 && count(&early, Action::AskNames) >= 30, "{early:?}");
-        let late = run(&mut some, Time(0) + EAGER_FOR + SECOND * 100);
+        let late = run(&mut some, Time(0) + FAST_PERIOD + SECOND * 100);
         assert!((8..=14).contains(&count(&late, Action::Announce)), "{late:?}");
         some.handle_event(Event::Down(NodeId(2)), Time(200_000));
         assert!(some.poll_timeout() <= Time(200_000) + SECOND, "another one is missed: eager again");
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_members_that_call_are_dialled_and_nobody_else() {
+    fn only_missing_members_are_dialled_on_announcement() {
         for (name, node, address, want) in [
             ("a member that is missed", 3, address(3), true),
             ("the node itself", 1, address(1), false),
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_cause_few_dials() {
+    fn dials_to_unknown_nodes_are_rate_limited() {
         let known: Vec<u128> = (2..=40).collect();
         let mut discovery = discovery(&known, &[]);
         let heard = |node: u128, last: u8| Event::Heard { node: NodeId(node), address: address(last) };

@@ -14,7 +14,7 @@ use shoal_protocol::spec::{Availability, NodeSpec};
 pub const LABEL: &str = "shoal.drained";
 
 /// Time between two requests to change the record.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request of a node to a manager, about the node's own record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,21 +56,21 @@ pub struct Drain {
     /// End of the wait for tasks to move; `None` until the daemon is told to end.
     deadline: Option<Time>,
     /// Earliest time for the next request.
-    next_ask: Time,
+    next_request: Time,
     /// True while a request has not been answered.
-    is_asking: bool,
+    is_in_flight: bool,
 }
 
 impl Drain {
     /// Returns the state of a node whose daemon keeps running.
     pub fn new(now: Time) -> Self {
-        Self { deadline: None, next_ask: now, is_asking: false }
+        Self { deadline: None, next_request: now, is_in_flight: false }
     }
 
     /// Records that the daemon was told to end. It waits for its tasks to move, for at most `wait`.
     pub fn leave(&mut self, wait: Duration, now: Time) {
         self.deadline = Some(now + wait);
-        self.next_ask = now;
+        self.next_request = now;
     }
 
     /// Returns whether the daemon was told to end.
@@ -80,12 +80,12 @@ impl Drain {
 
     /// Returns the request to send to a manager, if one is due. [`Drain::answered`] has to follow.
     pub fn poll(&mut self, status: DrainStatus, now: Time) -> Option<Ask> {
-        let ask = self.wish(status).filter(|_| !self.is_asking && now >= self.next_ask)?;
-        self.is_asking = true;
-        Some(ask)
+        let request = self.needed_request(status).filter(|_| !self.is_in_flight && now >= self.next_request)?;
+        self.is_in_flight = true;
+        Some(request)
     }
 
-    fn wish(&self, status: DrainStatus) -> Option<Ask> {
+    fn needed_request(&self, status: DrainStatus) -> Option<Ask> {
         match (self.is_leaving(), status.availability?) {
             (true, Availability::Active | Availability::Pause) => status.others.then_some(Ask::Drain),
             (true, Availability::Drain) => None,
@@ -95,8 +95,8 @@ impl Drain {
 
     /// Records that the last request was answered or failed. Its effect, if any, shows in the node's record.
     pub fn answered(&mut self, now: Time) {
-        self.is_asking = false;
-        self.next_ask = now + ASK_AGAIN;
+        self.is_in_flight = false;
+        self.next_request = now + RETRY_INTERVAL;
     }
 
     /// Returns the reason why the daemon may end now, or `None` if it was not told to end or still has to wait.
@@ -113,21 +113,21 @@ impl Drain {
 
     /// Returns the latest time at which to check again, if there is anything to wait for.
     pub fn poll_timeout(&self, status: DrainStatus) -> Option<Time> {
-        let asks = self.wish(status).filter(|_| !self.is_asking).map(|_| self.next_ask);
-        [self.deadline, asks].into_iter().flatten().min()
+        let next_request = self.needed_request(status).filter(|_| !self.is_in_flight).map(|_| self.next_request);
+        [self.deadline, next_request].into_iter().flatten().min()
     }
 }
 
-/// Returns the new spec for the record of a node that sent `ask`, or `None` if nothing changes.
+/// Returns the new spec for the record of a node that sent `request`, or `None` if nothing changes.
 ///
 /// `json` and `index` are the spec and the index of the present record, and `next` is the index of the write. All other
 /// fields of the spec stay as they are.
-pub fn rewritten(ask: Ask, json: &str, index: u64, next: u64) -> Option<String> {
+pub fn rewritten(request: Ask, json: &str, index: u64, next: u64) -> Option<String> {
     let mut spec = NodeSpec::read(json).ok()?;
-    match ask {
+    match request {
         Ask::Drain if spec.availability == Availability::Drain => return None,
         Ask::Drain => {
-            spec.labels.insert(LABEL.to_owned(), format!("{}@{next}", word(spec.availability)));
+            spec.labels.insert(LABEL.to_owned(), format!("{}@{next}", availability_name(spec.availability)));
             spec.availability = Availability::Drain;
         }
         Ask::Resume => {
@@ -141,7 +141,7 @@ pub fn rewritten(ask: Ask, json: &str, index: u64, next: u64) -> Option<String> 
     serde_json::to_string(&spec).ok()
 }
 
-fn word(availability: Availability) -> &'static str {
+fn availability_name(availability: Availability) -> &'static str {
     match availability {
         Availability::Active => "active",
         Availability::Pause => "pause",
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_back_asks_until_its_mark_is_gone() {
+    fn a_restarted_node_retries_until_its_drain_label_is_removed() {
         let mut departure = Drain::new(at(0));
         let marked = DrainStatus { is_marked: true, ..drain_status(Availability::Drain, 0) };
         assert_eq!(departure.poll(marked, at(0)), Some(Ask::Resume));
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operators_word_stays() {
+    fn availability_set_by_an_operator_is_kept() {
         let by_operator = r#"{"Role":"worker","Availability":"drain","Labels":{}}"#;
         assert_eq!(rewritten(Ask::Drain, by_operator, 3, 4), None, "it is not marked as the node's own");
         assert_eq!(rewritten(Ask::Resume, by_operator, 3, 4), None);

@@ -53,7 +53,7 @@ pub struct Flows<T> {
     flows: BTreeMap<FlowKey, Flow<T>>,
     /// Flows in eviction order: those without an answer first, then by the time of their last datagram.
     order: BTreeSet<(bool, Time, FlowKey)>,
-    of_client: Quota<IpAddr>,
+    client_quota: Quota<IpAddr>,
     max: usize,
     next: u64,
 }
@@ -91,8 +91,8 @@ impl<T> Flows<T> {
     /// Returns a table for at most `max` flows; 0 counts as 1.
     pub fn new(max: usize) -> Self {
         let max = max.max(1);
-        let of_client = Quota::new(Limits::new(max, (max / CLIENT_SHARE).max(1)));
-        Self { flows: BTreeMap::new(), order: BTreeSet::new(), of_client, max, next: 0 }
+        let client_quota = Quota::new(Limits::new(max, (max / CLIENT_SHARE).max(1)));
+        Self { flows: BTreeMap::new(), order: BTreeSet::new(), client_quota, max, next: 0 }
     }
 
     /// Returns the number of flows.
@@ -110,7 +110,7 @@ impl<T> Flows<T> {
     pub fn sent(&mut self, key: &FlowKey, stays: impl FnOnce(TaskId) -> bool, now: Time) -> Option<(FlowId, &T)> {
         let task = self.flows.get(key)?.task;
         if !stays(task) {
-            self.take(key);
+            self.remove(key);
             return None;
         }
         let flow = self.flows.get_mut(key)?;
@@ -123,12 +123,12 @@ impl<T> Flows<T> {
     pub fn begin(&mut self, key: FlowKey, task: TaskId, now: Time, upstream: impl FnOnce(FlowId) -> T) -> Ended<T> {
         let id = FlowId(self.next);
         self.next += 1;
-        let before = self.take(&key);
+        let before = self.remove(&key);
         let evicted = match self.flows.len() < self.max {
             true => None,
-            false => self.dispensable(network(key.client.ip())).and_then(|flow| self.take(&flow)),
+            false => self.eviction_candidate(network(key.client.ip())).and_then(|flow| self.remove(&flow)),
         };
-        self.of_client.count(&network(key.client.ip()), 1);
+        self.client_quota.count(&network(key.client.ip()), 1);
         self.order.insert((false, now, key));
         self.flows.insert(key, Flow { id, task, used: now, answered: false, upstream: upstream(id) });
         Ended { before, evicted }
@@ -145,35 +145,36 @@ impl<T> Flows<T> {
     /// Ends a flow and returns its handle; `None` if it has already ended.
     pub fn end(&mut self, key: &FlowKey, id: FlowId) -> Option<T> {
         self.flows.get(key).filter(|flow| flow.id == id)?;
-        self.take(key)
+        self.remove(key)
     }
 
     /// Ends all flows of a port, because the port was closed.
     pub fn end_port(&mut self, port: u16) -> Vec<T> {
         let keys: Vec<FlowKey> = self.flows.keys().filter(|key| key.port == port).copied().collect();
-        keys.iter().filter_map(|key| self.take(key)).collect()
+        keys.iter().filter_map(|key| self.remove(key)).collect()
     }
 
     /// Ends the flows that have been silent for too long.
     pub fn expire(&mut self, now: Time) -> Vec<T> {
-        let silent = |flow: &Flow<T>| {
+        let is_idle = |flow: &Flow<T>| {
             let idle_max = if flow.answered { ANSWERED_IDLE_MAX } else { UNANSWERED_IDLE_MAX };
             flow.used + idle_max <= now
         };
-        let keys: Vec<FlowKey> = self.flows.iter().filter(|(_, flow)| silent(flow)).map(|(key, _)| *key).collect();
-        keys.iter().filter_map(|key| self.take(key)).collect()
+        let keys: Vec<FlowKey> = self.flows.iter().filter(|(_, flow)| is_idle(flow)).map(|(key, _)| *key).collect();
+        keys.iter().filter_map(|key| self.remove(key)).collect()
     }
 
     /// Returns the flow to evict for a new flow of a client.
-    fn dispensable(&self, client: IpAddr) -> Option<FlowKey> {
-        let greedy = if self.of_client.exceeds(&client, 1) { Some(client) } else { self.of_client.greedy().copied() };
+    fn eviction_candidate(&self, client: IpAddr) -> Option<FlowKey> {
+        let over_share =
+            if self.client_quota.exceeds(&client, 1) { Some(client) } else { self.client_quota.greedy().copied() };
         let mut keys = self.order.iter().map(|(.., key)| *key);
-        keys.find(|key| greedy.is_none_or(|greedy| network(key.client.ip()) == greedy))
+        keys.find(|key| over_share.is_none_or(|over_share| network(key.client.ip()) == over_share))
     }
 
-    fn take(&mut self, key: &FlowKey) -> Option<T> {
+    fn remove(&mut self, key: &FlowKey) -> Option<T> {
         let flow = self.flows.remove(key)?;
-        self.of_client.give_back(&network(key.client.ip()), 1);
+        self.client_quota.give_back(&network(key.client.ip()), 1);
         self.order.remove(&(flow.answered, flow.used, *key));
         Some(flow.upstream)
     }
@@ -243,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_without_an_answer_makes_room_first() {
+    fn the_oldest_unanswered_flow_is_evicted_first() {
         let mut flows = Flows::new(3);
         let (served, _) = begin(&mut flows, 1, at(0));
         begin(&mut flows, 2, at(1));
@@ -262,7 +263,7 @@ mod tests {
     #[test]
     fn a_client_with_all_flows_makes_room_for_others() {
         let mut flows = Flows::new(16);
-        let greedy = IpAddr::from([10, 0, 0, 1]);
+        let over_share = IpAddr::from([10, 0, 0, 1]);
         let other = IpAddr::from([10, 0, 0, 2]);
         let mut begin = |client: IpAddr, port: u16, now: Time| {
             let key = FlowKey { client: SocketAddr::new(client, port), ..key(0) };
@@ -275,11 +276,11 @@ mod tests {
             ended.evicted
         };
         for port in 0..16 {
-            assert_eq!(begin(greedy, port, at(9)), None);
+            assert_eq!(begin(over_share, port, at(9)), None);
         }
-        assert_eq!([begin(other, 1, at(1)), begin(other, 2, at(1))], [Some(greedy); 2]);
+        assert_eq!([begin(other, 1, at(1)), begin(other, 2, at(1))], [Some(over_share); 2]);
         for port in 20..90 {
-            assert_eq!(begin(greedy, port, at(10)), Some(greedy), "the other one's are older, but few");
+            assert_eq!(begin(over_share, port, at(10)), Some(over_share), "the other one's are older, but few");
         }
     }
 
@@ -295,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_takes_its_flows_along() {
+    fn closing_a_port_ends_its_flows() {
         let mut flows = Flows::new(8);
         begin(&mut flows, 1, at(0));
         flows.begin(FlowKey { port: 54, ..key(1) }, TaskId(1), at(0), |_| 9);
@@ -304,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flow_leaves_a_backend_that_failed_or_went() {
+    fn a_flow_leaves_a_failed_or_removed_backend() {
         let name = "dns.1".into();
         let backend = Backend { name, node: NodeId(1), address: [10, 0, 0, 9].into(), port: 53, suspect: true };
         let route = Route {
@@ -342,7 +343,7 @@ mod tests {
                     _ => { now = now + Duration::from_secs(seconds); flows.expire(now); }
                 }
                 prop_assert!(flows.len() <= max);
-                prop_assert_eq!(flows.len(), flows.of_client.total());
+                prop_assert_eq!(flows.len(), flows.client_quota.total());
                 let listed: BTreeSet<_> =
                     flows.flows.iter().map(|(key, flow)| (flow.answered, flow.used, *key)).collect();
                 prop_assert_eq!(&listed, &flows.order);

@@ -78,8 +78,8 @@ impl Rules {
     }
 
     /// Returns whether free space is below the threshold.
-    pub fn is_short(&self, room: Room) -> bool {
-        room.free_percent() < self.free_percent
+    pub fn is_short(&self, space: Room) -> bool {
+        space.free_percent() < self.free_percent
     }
 
     /// Returns the policy to use after an image did not fit on the disk. Its size is not known before it is unpacked,
@@ -140,18 +140,18 @@ pub fn mark_needed(images: &mut BTreeMap<String, Usage>, needed: &BTreeSet<Strin
 /// Returns the next image to remove, if any: the least recently used one.
 pub fn superfluous(
     images: &BTreeMap<String, Usage>,
-    room: Room,
-    rules: &Rules,
+    space: Room,
+    policy: &Rules,
     now: WallTime,
 ) -> Option<(String, Reason)> {
-    let may_go = |usage: &Usage| usage.was_needed && (usage.is_pulled || rules.takes_loaded);
-    let idle = images.iter().filter(|(_, usage)| may_go(usage));
+    let is_removable = |usage: &Usage| usage.was_needed && (usage.is_pulled || policy.takes_loaded);
+    let idle = images.iter().filter(|(_, usage)| is_removable(usage));
     let (since, id) = idle.filter_map(|(id, usage)| Some((usage.idle_since?, id))).min()?;
     let unused = now.since(since);
-    let free = room.free_percent();
-    if rules.kept.is_some_and(|kept| unused >= kept) {
+    let free = space.free_percent();
+    if policy.kept.is_some_and(|kept| unused >= kept) {
         Some((id.clone(), Reason::Unused(unused)))
-    } else if rules.is_short(room) {
+    } else if policy.is_short(space) {
         Some((id.clone(), Reason::Room(free)))
     } else {
         None
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn images_go_one_after_the_other_when_nothing_needs_them() {
+    fn unused_images_are_removed_one_at_a_time() {
         let needed = Usage { idle_since: None, ..pulled(0) };
         let by_hand = Usage { was_needed: false, ..pulled(0) };
         let loaded = Usage { is_pulled: false, ..pulled(0) };
@@ -186,7 +186,7 @@ mod tests {
         let all = Rules { takes_loaded: true, ..RULES };
         let for_ever = Rules { kept: None, ..RULES };
         let off = Rules { kept: None, free_percent: 0, takes_loaded: true };
-        for (name, images, room, rules, want) in [
+        for (name, images, space, policy, want) in [
             ("nothing is there", vec![], LITTLE, RULES, None),
             ("needed", vec![needed.clone()], LITTLE, RULES, None),
             ("unused for long", vec![needed, pulled(1)], MUCH, RULES, Some((1, long))),
@@ -203,12 +203,12 @@ mod tests {
         ] {
             let images = images.into_iter().enumerate().map(|(number, usage)| (number.to_string(), usage)).collect();
             let want = want.map(|(number, reason): (u32, _)| (number.to_string(), reason));
-            assert_eq!(superfluous(&images, room, &rules, at(10)), want, "{name}");
+            assert_eq!(superfluous(&images, space, &policy, at(10)), want, "{name}");
         }
     }
 
     #[test]
-    fn the_time_without_use_begins_with_the_last_one() {
+    fn idle_time_counts_from_the_last_use() {
         let mut images = BTreeMap::from([("a".to_owned(), Usage { is_pulled: true, ..Usage::default() })]);
         let used = BTreeSet::from(["a".to_owned()]);
         let unused = BTreeSet::new();

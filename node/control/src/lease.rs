@@ -37,15 +37,15 @@ pub use voter::{Granted, Holder};
 
 use candidate::Candidate;
 use journal::Journal;
-use reconfiguration::Change;
-use voter::{Slot, Verdict};
+use reconfiguration::Reconfiguration;
+use voter::{GrantState, Vote};
 
 /// Duration of a voter's grant.
 pub const LEASE: Duration = Duration::from_secs(3);
 
 /// Time for which a holder relies on a grant, counted from before it asked for it. It is 2% shorter than [`LEASE`]: 1%
 /// because the rates of two clocks may differ by that much, and 1% as a margin.
-pub const HOLD: Duration = Duration::from_millis(2940);
+pub const HOLD_DURATION: Duration = Duration::from_millis(2940);
 
 /// Interval at which a node renews the leases that it holds and contacts every voter.
 pub const RENEW_EVERY: Duration = Duration::from_secs(1);
@@ -181,14 +181,14 @@ pub struct Leases {
     faults: Faults,
     journal: Journal,
     recollection: Recollection,
-    slots: BTreeMap<LeaseId, Slot>,
+    slots: BTreeMap<LeaseId, GrantState>,
     candidate: Candidate,
-    change: Change,
+    change: Reconfiguration,
     actions: VecDeque<Action>,
     /// Messages of this node to itself: its voter and its candidate talk like those of two nodes.
     inbox: VecDeque<LeaseMessage>,
     /// Handover messages. They are sent after the messages that give the leases back.
-    invitations: Vec<(NodeId, LeaseMessage)>,
+    handovers: Vec<(NodeId, LeaseMessage)>,
     /// The time of the last event.
     now: Time,
 }
@@ -212,7 +212,7 @@ impl Leases {
             durable.grants.clear();
         }
         let locked = restarted && !faults.no_restart_wait;
-        let as_slot = |(&lease, &granted): (&LeaseId, &Granted)| (lease, Slot::restarted(granted, locked, now));
+        let as_slot = |(&lease, &granted): (&LeaseId, &Granted)| (lease, GrantState::restarted(granted, locked, now));
         let mut leases = Self {
             me,
             faults,
@@ -220,17 +220,17 @@ impl Leases {
             journal: Journal::new(durable),
             recollection: Recollection::Whole,
             candidate: Candidate::new(now),
-            change: Change::default(),
+            change: Reconfiguration::default(),
             actions: VecDeque::new(),
             inbox: VecDeque::new(),
-            invitations: Vec::new(),
+            handovers: Vec::new(),
             now,
         };
         for (&lease, slot) in &leases.slots {
-            leases.candidate.know_epoch(lease, slot.epoch());
+            leases.candidate.observe_epoch(lease, slot.epoch());
         }
         leases.resume_change(now);
-        leases.settle(now);
+        leases.run_due(now);
         leases
     }
 
@@ -266,10 +266,10 @@ impl Leases {
             Event::Recollection(recollection) => self.remember(recollection, now),
             Event::Leave => {
                 self.candidate.leaving = true;
-                self.give_up_all(now);
+                self.release_all(now);
             }
         }
-        self.settle(now);
+        self.run_due(now);
     }
 
     /// Returns the next action to carry out.
@@ -279,8 +279,8 @@ impl Leases {
 
     /// Returns the time at which [`Event::Tick`] is due. It may be in the past.
     pub fn poll_timeout(&self) -> Option<Time> {
-        let asks = LeaseId::all().filter_map(|lease| self.ask_at(lease, self.now));
-        asks.chain(self.claims_end_at()).chain([self.candidate.next_round]).min()
+        let asks = LeaseId::all().filter_map(|lease| self.next_request_at(lease, self.now));
+        asks.chain(self.next_claim_deadline()).chain([self.candidate.next_round]).min()
     }
 
     /// Returns the epoch under which this node holds a lease, or `None` unless it is certain that it holds the lease at
@@ -327,7 +327,7 @@ impl Leases {
     ///
     /// The caller has to apply the write in the same step: later holders and the next voters merge what was applied.
     pub fn may_append(&self, voters: SetVersion, lease: LeaseId, epoch: u64) -> bool {
-        let granted = self.slots.get(&lease).map_or(0, Slot::epoch);
+        let granted = self.slots.get(&lease).map_or(0, GrantState::epoch);
         let is_fenced = granted > epoch && !self.faults.no_epoch_fence;
         lease.is_valid() && voters == self.voters().version && self.is_ready() && !self.is_sealed() && !is_fenced
     }
@@ -360,11 +360,11 @@ impl Leases {
     }
 
     /// Carries out everything that is due, including the messages of this node to itself.
-    fn settle(&mut self, now: Time) {
+    fn run_due(&mut self, now: Time) {
         self.drain_inbox(now);
         let is_round = self.candidate.next_round <= now;
-        self.ask_voters(now);
-        for (to, message) in std::mem::take(&mut self.invitations) {
+        self.request_leases(now);
+        for (to, message) in std::mem::take(&mut self.handovers) {
             self.send(to, message);
         }
         if is_round {
@@ -372,7 +372,7 @@ impl Leases {
         }
         self.drain_inbox(now);
         if let Some((token, durable)) = self.journal.poll_write(is_round) {
-            self.act(Action::Persist { token, durable });
+            self.push_action(Action::Persist { token, durable });
         }
     }
 
@@ -382,7 +382,7 @@ impl Leases {
         }
     }
 
-    fn act(&mut self, action: Action) {
+    fn push_action(&mut self, action: Action) {
         self.actions.push_back(action);
     }
 
@@ -390,13 +390,13 @@ impl Leases {
         if to == self.me {
             self.inbox.push_back(message);
         } else {
-            self.act(Action::Send { to, message });
+            self.push_action(Action::Send { to, message });
         }
     }
 
     /// Sends a message once the current state is on disk.
     fn send_durably(&mut self, to: NodeId, message: LeaseMessage) {
-        if let Some(message) = self.journal.promise(to, message) {
+        if let Some(message) = self.journal.hold_until_durable(to, message) {
             self.send(to, message);
         }
     }
@@ -406,10 +406,10 @@ impl Leases {
             LeaseMessage::Ask { voters, round, incarnation, asks, releases } => {
                 if voters != self.voters().version || self.is_sealed() {
                     self.on_release(Holder { node: from, incarnation }, &releases);
-                    self.show_voters(from);
+                    self.send_voters(from);
                 } else if self.voters().contains(self.me) {
                     self.on_release(Holder { node: from, incarnation }, &releases);
-                    self.on_ask(Holder { node: from, incarnation }, round, &asks, now);
+                    self.on_request(Holder { node: from, incarnation }, round, &asks, now);
                 }
             }
             LeaseMessage::Answers { voters, round, ready, answers, ending } => {
@@ -432,7 +432,7 @@ impl Leases {
             LeaseMessage::Accepted { version, ballot } => self.on_accepted(from, version, ballot, now),
             LeaseMessage::Outbid { version, ballot } => self.on_outbid(version, ballot, now),
             LeaseMessage::Decided(set) => self.learn_voters(set, now),
-            LeaseMessage::GrantsWanted { version } => self.on_grants_wanted(from, version, now),
+            LeaseMessage::GrantsRequest { version } => self.on_grants_request(from, version, now),
             LeaseMessage::Grants { version, is_complete, grants } => {
                 self.on_grants(from, version, is_complete, grants, now);
             }
@@ -440,29 +440,29 @@ impl Leases {
     }
 
     /// Answers a candidate. Renewals and refusals are answered at once, new grants once they are on disk.
-    fn on_ask(&mut self, asker: Holder, round: u64, asks: &[Ask], now: Time) {
+    fn on_request(&mut self, requester: Holder, round: u64, asks: &[Ask], now: Time) {
         let voters = self.voters().version;
         if !self.is_ready() {
             let answers = Vec::new();
             let ending = Vec::new();
-            self.send(asker.node, LeaseMessage::Answers { voters, round, ready: false, answers, ending });
+            self.send(requester.node, LeaseMessage::Answers { voters, round, ready: false, answers, ending });
             return;
         }
         let mut at_once = Vec::new();
         let mut later = Vec::new();
         for &ask in asks.iter().filter(|ask| ask.lease.is_valid() && ask.epoch > 0).take(ITEMS_MAX) {
             let slot = self.slots.entry(ask.lease).or_default();
-            match slot.vote(asker, ask.epoch, now) {
-                Verdict::Granted { rose: false } if self.journal.is_saved(ask.lease) => {
+            match slot.vote(requester, ask.epoch, now) {
+                Vote::Granted { is_new_epoch: false } if self.journal.is_saved(ask.lease) => {
                     at_once.push(Answer::Granted(ask))
                 }
-                Verdict::Granted { rose } => {
+                Vote::Granted { is_new_epoch } => {
                     later.push(Answer::Granted(ask));
-                    if rose {
+                    if is_new_epoch {
                         self.journal.grant(ask.lease, slot.granted());
                     }
                 }
-                Verdict::Refused { granted, remaining } => at_once.push(Answer::Refused {
+                Vote::Refused { granted, remaining } => at_once.push(Answer::Refused {
                     ask,
                     epoch: granted.epoch,
                     holder: granted.holder.node,
@@ -470,25 +470,28 @@ impl Leases {
                 }),
             }
         }
-        let ending = self.ending(now);
+        let ending = self.expiring(now);
         let ready = true;
-        self.send(asker.node, LeaseMessage::Answers { voters, round, ready, answers: at_once, ending: ending.clone() });
+        self.send(
+            requester.node,
+            LeaseMessage::Answers { voters, round, ready, answers: at_once, ending: ending.clone() },
+        );
         if !later.is_empty() {
-            self.send_durably(asker.node, LeaseMessage::Answers { voters, round, ready, answers: later, ending });
+            self.send_durably(requester.node, LeaseMessage::Answers { voters, round, ready, answers: later, ending });
         }
     }
 
-    fn on_release(&mut self, asker: Holder, releases: &[Release]) {
+    fn on_release(&mut self, requester: Holder, releases: &[Release]) {
         for release in releases.iter().take(ITEMS_MAX) {
             let Some(slot) = self.slots.get_mut(&release.lease) else { continue };
-            if slot.release(asker, release.epoch, release.used) {
+            if slot.release(requester, release.epoch, release.used) {
                 self.journal.grant(release.lease, slot.granted());
             }
         }
     }
 
-    fn ending(&self, now: Time) -> Vec<Ending> {
-        let unknown = Slot::default();
+    fn expiring(&self, now: Time) -> Vec<Ending> {
+        let unknown = GrantState::default();
         let slots = LeaseId::all().map(|lease| (lease, self.slots.get(&lease).unwrap_or(&unknown)));
         let ending = slots.filter(|(_, slot)| slot.remaining(now) < OVERDUE);
         ending

@@ -170,11 +170,11 @@ impl Plan {
 pub fn reconcile(
     input: Input<'_>,
     cluster: &mut Cluster,
-    memory: &mut Memory,
+    observations: &mut Memory,
     ids: &mut dyn FnMut() -> TaskId,
 ) -> Plan {
     match input.desired {
-        Some(desired) => Reconciler::new(input, desired, cluster, memory, ids).run(),
+        Some(desired) => Reconciler::new(input, desired, cluster, observations, ids).run(),
         None => remove(input, cluster),
     }
 }
@@ -189,7 +189,7 @@ pub fn desired_tasks(spec: &ServiceSpec, cluster: &Cluster) -> u64 {
             let eligible = cluster
                 .nodes
                 .iter()
-                .filter(|(id, node)| !node.failed && !node.is_drained() && request.is_wanted_on(**id, node));
+                .filter(|(id, node)| !node.failed && !node.is_drained() && request.matches_node(**id, node));
             eligible.count() as u64
         }
     }
@@ -211,7 +211,7 @@ fn remove(input: Input<'_>, cluster: &Cluster) -> Plan {
 }
 
 /// Returns the state that a task's node reports, if any.
-fn reported(task: &SlotTask, input: &Input<'_>) -> Option<TaskState> {
+fn reported_state(task: &SlotTask, input: &Input<'_>) -> Option<TaskState> {
     Some((input.report)(task.node?, task.id)?.state)
 }
 
@@ -228,7 +228,7 @@ fn runs_nowhere(task: &SlotTask, input: &Input<'_>, cluster: &Cluster) -> bool {
 
 /// Returns whether a task is known to have ended.
 fn has_ended(task: &SlotTask, input: &Input<'_>) -> bool {
-    [reported(task, input), task.last_seen].into_iter().flatten().any(TaskState::is_terminal)
+    [reported_state(task, input), task.last_seen].into_iter().flatten().any(TaskState::is_terminal)
 }
 
 fn names_in_use(slots: &BTreeMap<SlotName, Slot>) -> BTreeSet<SlotName> {

@@ -14,7 +14,7 @@ use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{NodeId, ObjectId, TaskId};
 
 /// Prefix of the name that resolves to all tasks of a service, instead of its virtual address. Source: Docker.
-const TASKS: &str = "tasks.";
+const TASKS_PREFIX: &str = "tasks.";
 
 pub mod assigned;
 pub mod plan;
@@ -181,12 +181,12 @@ impl Plan {
 
     /// Returns the tasks that local containers can find by name: those of one service, or of all services.
     pub fn neighbours(&self, service: Option<&str>) -> Vec<Neighbour> {
-        let name = service.map(|service| format!("{TASKS}{}", service.to_ascii_lowercase()));
+        let name = service.map(|service| format!("{TASKS_PREFIX}{}", service.to_ascii_lowercase()));
         let mut neighbours = Vec::new();
         for network in self.networks.values() {
             let found = network.names.iter().filter(|(found, _)| match &name {
                 Some(name) => *found == name,
-                None => found.starts_with(TASKS),
+                None => found.starts_with(TASKS_PREFIX),
             });
             // Aliases resolve to the same tasks, so addresses are collected in a set.
             let addresses: BTreeSet<Ipv4Addr> = found.flat_map(|(_, addresses)| addresses).copied().collect();
@@ -205,7 +205,7 @@ impl Plan {
 
     /// Returns the attachments of a local container.
     pub fn places_of(&self, task: TaskId) -> Vec<Attachment> {
-        let place = |(id, network): (&ObjectId, &PlannedNetwork)| {
+        let attachment = |(id, network): (&ObjectId, &PlannedNetwork)| {
             let (address, _) = network.here.iter().find(|(_, of)| **of == task)?;
             Some(Attachment {
                 network: *id,
@@ -218,11 +218,11 @@ impl Plan {
                 is_internal: network.is_internal,
             })
         };
-        self.networks.iter().filter_map(place).collect()
+        self.networks.iter().filter_map(attachment).collect()
     }
 
-    fn networks_of(&self, asker: TaskId) -> impl Iterator<Item = &PlannedNetwork> {
-        self.networks.values().filter(move |network| network.here.values().any(|task| *task == asker))
+    fn networks_of(&self, client: TaskId) -> impl Iterator<Item = &PlannedNetwork> {
+        self.networks.values().filter(move |network| network.here.values().any(|task| *task == client))
     }
 
     /// Resolves a name for a container, in the first of its networks that knows the name. A name that ends with the
@@ -230,10 +230,10 @@ impl Plan {
     ///
     /// The networks of the container's own stack come first, then all others by name, as with Docker. So two copies of
     /// an application that share a proxy's network do not find each other's services.
-    pub fn look_up(&self, asker: TaskId, name: &str) -> Lookup {
+    pub fn look_up(&self, client: TaskId, name: &str) -> Lookup {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
-        let stack = self.stacks.get(&asker);
-        let mut networks: Vec<&PlannedNetwork> = self.networks_of(asker).collect();
+        let stack = self.stacks.get(&client);
+        let mut networks: Vec<&PlannedNetwork> = self.networks_of(client).collect();
         networks.sort_by_key(|network| (stack != Some(&network.stack), &network.name));
         let services = networks.iter().find_map(|network| network.find(&network.names, &name));
         let found = services.or_else(|| networks.iter().find_map(|network| network.find(&network.hosts, &name)));
@@ -247,9 +247,9 @@ impl Plan {
 
     /// Returns the full name of the task at an address, as seen by a container. Returns `Some(None)` if the address is
     /// in a network of the container but belongs to no task, and `None` if it is in none of its networks.
-    pub fn name_of(&self, asker: TaskId, address: impl Into<IpAddr>) -> Option<Option<String>> {
+    pub fn name_of(&self, client: TaskId, address: impl Into<IpAddr>) -> Option<Option<String>> {
         let address = self.ipv4_of(address.into())?;
-        let network = self.networks_of(asker).find(|network| network.subnet.holds(address))?;
+        let network = self.networks_of(client).find(|network| network.subnet.holds(address))?;
         Some(network.tasks.get(&address).map(|name| format!("{name}.{}", network.name)))
     }
 }
@@ -294,17 +294,17 @@ mod tests {
     }
 
     #[test]
-    fn a_container_has_a_place_in_each_of_its_networks() {
+    fn a_container_has_an_attachment_in_each_of_its_networks() {
         let plan = with_ipv6();
         let places = plan.places_of(ASKER);
-        let [place] = &places[..] else { panic!("{places:?}") };
-        assert_eq!((place.network, &*place.name, place.address), (ObjectId(1), "Skynet", address(2)));
-        assert_eq!((place.gateway, place.mtu, place.ipv6.is_some()), (address(1), MTU_DEFAULT, true));
+        let [attachment] = &places[..] else { panic!("{places:?}") };
+        assert_eq!((attachment.network, &*attachment.name, attachment.address), (ObjectId(1), "Skynet", address(2)));
+        assert_eq!((attachment.gateway, attachment.mtu, attachment.ipv6.is_some()), (address(1), MTU_DEFAULT, true));
         assert_eq!(plan.places_of(TaskId(8)), []);
     }
 
     #[test]
-    fn addresses_of_ipv6_mean_what_those_of_ipv4_do() {
+    fn ipv6_addresses_resolve_and_route_like_ipv4() {
         let (plan, without) = (with_ipv6(), plan());
         assert_eq!(plan.to_ipv6(&[address(9), Ipv4Addr::new(10, 0, 2, 9)]), [ipv6(9)], "the second is in no network");
         assert_eq!(without.to_ipv6(&[address(9)]), [] as [Ipv6Addr; 0]);
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_find_what_is_in_their_networks() {
+    fn containers_resolve_names_of_their_own_networks() {
         let plan = plan();
         for (name, want) in [
             ("web", Some(vec![254])),
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_means_one_thing_in_several_networks() {
+    fn a_name_in_several_networks_resolves_in_only_one() {
         let network = |name: &str, third: u8, stack: &str, names: &[(&str, u8)], hosts: &[(&str, u8)]| {
             let address = |last| Ipv4Addr::new(10, 0, third, last);
             let map = |names: &[(&str, u8)]| {
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_are_the_tasks_that_names_lead_to() {
+    fn neighbours_are_the_tasks_that_names_resolve_to() {
         let plan = plan();
         let found = |service| plan.neighbours(service).into_iter().map(|found| found.address).collect::<Vec<_>>();
         let task = |last| vec![IpAddr::V4(address(last))];

@@ -53,13 +53,13 @@ pub struct Quota<S> {
     used: BTreeMap<S, usize>,
     /// The sum of `used`, and the part of it that remote sources use.
     total: usize,
-    of_others: usize,
+    remote_total: usize,
 }
 
 impl<S: Source> Quota<S> {
     /// Returns a quota of which nothing is used.
     pub fn new(limits: Limits) -> Self {
-        Self { limits, used: BTreeMap::new(), total: 0, of_others: 0 }
+        Self { limits, used: BTreeMap::new(), total: 0, remote_total: 0 }
     }
 
     /// Returns the usage of all sources together.
@@ -75,7 +75,7 @@ impl<S: Source> Quota<S> {
     /// Acquires an amount for a source. Returns false, and acquires nothing, if that would exceed a limit.
     pub fn take(&mut self, source: &S, amount: usize) -> bool {
         let Limits { total, own, .. } = self.limits;
-        let is_left = self.total + amount <= total && (source.is_own() || self.of_others + amount <= total - own);
+        let is_left = self.total + amount <= total && (source.is_own() || self.remote_total + amount <= total - own);
         let fits = is_left && !self.exceeds(source, amount);
         if fits {
             self.count(source, amount);
@@ -87,7 +87,7 @@ impl<S: Source> Quota<S> {
     pub fn count(&mut self, source: &S, amount: usize) {
         *self.used.entry(source.clone()).or_default() += amount;
         self.total += amount;
-        self.of_others += if source.is_own() { 0 } else { amount };
+        self.remote_total += if source.is_own() { 0 } else { amount };
     }
 
     /// Releases an amount that a source had acquired.
@@ -99,7 +99,7 @@ impl<S: Source> Quota<S> {
             self.used.remove(source);
         }
         self.total -= amount;
-        self.of_others -= if source.is_own() { 0 } else { amount };
+        self.remote_total -= if source.is_own() { 0 } else { amount };
     }
 
     /// Returns whether a source would exceed its share if it acquired `more`.
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_that_takes_all_it_can_leaves_something_for_others() {
+    fn one_source_cannot_starve_the_others() {
         let limits = Limits { total: 100, each: 25, own: 10 };
         for (name, users, want) in [
             ("one stranger", &[11, 12, 1][..], &[25, 25, 50][..]),
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_amount_fits_whole_or_not_at_all() {
+    fn acquiring_is_all_or_nothing() {
         let mut quota = Quota::new(Limits::new(100, 50));
         assert!(quota.take(&User(11), 30));
         assert!(!quota.take(&User(11), 21));
@@ -179,14 +179,14 @@ mod tests {
                 let sum = |own: bool| {
                     taken.iter().filter(|(user, _)| own || !user.is_own()).map(|(_, amount)| amount).sum::<usize>()
                 };
-                prop_assert_eq!((quota.total, quota.of_others), (sum(true), sum(false)));
-                prop_assert!(quota.total <= limits.total && quota.of_others <= limits.total - limits.own);
+                prop_assert_eq!((quota.total, quota.remote_total), (sum(true), sum(false)));
+                prop_assert!(quota.total <= limits.total && quota.remote_total <= limits.total - limits.own);
                 prop_assert_eq!(quota.greedy(), None);
             }
             for (user, amount) in taken {
                 quota.give_back(&user, amount);
             }
-            prop_assert!(quota.used.is_empty() && quota.total == 0 && quota.of_others == 0);
+            prop_assert!(quota.used.is_empty() && quota.total == 0 && quota.remote_total == 0);
         }
     }
 }

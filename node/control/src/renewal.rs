@@ -23,17 +23,17 @@ pub const RENEW_BEFORE: Duration = Duration::from_secs(30 * 86_400);
 /// Time between two checks of the wall clock, which may be set at any time.
 const CHECK_EVERY: Duration = Duration::from_secs(600);
 
-/// Backoff after the first failure; it doubles up to [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_secs(60);
+/// Backoff after the first failure; it doubles up to [`BACKOFF_MAX`].
+const BACKOFF_MIN: Duration = Duration::from_secs(60);
 
 /// Upper bound on the backoff, to which up to a quarter of jitter is added.
-const PAUSE_MAX: Duration = Duration::from_secs(3600);
+const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 
-/// Backoff after the first failure to replace an outdated certificate; it doubles up to [`PAUSE_MIN`].
-const OUTDATED_PAUSE_MIN: Duration = Duration::from_secs(1);
+/// Backoff after the first failure to replace an outdated certificate; it doubles up to [`BACKOFF_MIN`].
+const OUTDATED_BACKOFF_MIN: Duration = Duration::from_secs(1);
 
 /// Retry interval while no manager can be reached. This is normal after a start, before the links are up.
-const NOBODY_PAUSE: Duration = Duration::from_secs(10);
+const NO_MANAGER_RETRY: Duration = Duration::from_secs(10);
 
 /// Tolerated difference between the clocks of the node that issued a certificate and of the node that has it.
 const SKEW: Duration = Duration::from_secs(3600);
@@ -84,8 +84,8 @@ pub struct Renewal {
     clocks: Now,
     failures: u32,
     /// Source of the last attempt, unless that succeeded.
-    asked: Option<Source>,
-    under_way: bool,
+    last_source: Option<Source>,
+    is_in_flight: bool,
     /// True if the content of the present certificate is outdated, for example because the node has another role now.
     outdated: bool,
 }
@@ -96,13 +96,13 @@ impl Renewal {
         let random = StdRng::seed_from_u64(seed);
         let next = now.time;
         let clocks = now;
-        Self { random, valid, next, clocks, failures: 0, asked: None, under_way: false, outdated: false }
+        Self { random, valid, next, clocks, failures: 0, last_source: None, is_in_flight: false, outdated: false }
     }
 
     /// Records the time, the lifetime of new certificates, and whether the present certificate is outdated. An outdated
     /// certificate is renewed at once. If the wall clock was set, the expiry is checked at once.
     pub fn observe(&mut self, outdated: bool, lifetime: Duration, now: Now) {
-        if (outdated && !self.outdated) || was_set(self.clocks, now) {
+        if (outdated && !self.outdated) || has_clock_stepped(self.clocks, now) {
             (self.next, self.failures) = (now.time, 0);
         }
         (self.outdated, self.valid.lifetime, self.clocks) = (outdated, lifetime, now);
@@ -112,7 +112,7 @@ impl Renewal {
     /// [`Renewal::failed`] has to follow. `signs` is true if this node can and may sign its own certificate; it may not
     /// give itself another role.
     pub fn poll(&mut self, managers: &BTreeSet<NodeId>, signs: bool, now: Now) -> Option<Source> {
-        if self.under_way || now.time < self.next {
+        if self.is_in_flight || now.time < self.next {
             return None;
         }
         if !self.outdated && !self.valid.is_renewal_due(now.wall) {
@@ -121,8 +121,8 @@ impl Renewal {
         }
         let source = self.choose(managers, signs);
         match source {
-            Some(_) => (self.asked, self.under_way) = (source, true),
-            None => self.next = now.time + if self.outdated { OUTDATED_PAUSE_MIN } else { NOBODY_PAUSE },
+            Some(_) => (self.last_source, self.is_in_flight) = (source, true),
+            None => self.next = now.time + if self.outdated { OUTDATED_BACKOFF_MIN } else { NO_MANAGER_RETRY },
         }
         source
     }
@@ -135,30 +135,30 @@ impl Renewal {
             // The issuer's clock differs from this node's, so back off and ask another manager.
             return self.failed(now.time);
         }
-        (self.failures, self.asked, self.under_way) = (0, None, false);
+        (self.failures, self.last_source, self.is_in_flight) = (0, None, false);
         self.next = now.time + CHECK_EVERY;
     }
 
     /// Records that the last attempt failed. The next one uses another source, if there is one.
     pub fn failed(&mut self, now: Time) {
-        let (least, most) = if self.outdated { (OUTDATED_PAUSE_MIN, PAUSE_MIN) } else { (PAUSE_MIN, PAUSE_MAX) };
-        let pause = backoff::exponential(least, most, self.failures);
+        let (min, max) = if self.outdated { (OUTDATED_BACKOFF_MIN, BACKOFF_MIN) } else { (BACKOFF_MIN, BACKOFF_MAX) };
+        let delay = backoff::exponential(min, max, self.failures);
         self.failures = self.failures.saturating_add(1);
-        self.under_way = false;
-        self.next = now + pause + (pause / 4).mul_f64(self.random.random());
+        self.is_in_flight = false;
+        self.next = now + delay + (delay / 4).mul_f64(self.random.random());
     }
 
     /// Returns when [`Renewal::poll`] is due; `None` while a request is in progress.
     pub fn poll_timeout(&self) -> Option<Time> {
-        (!self.under_way).then_some(self.next)
+        (!self.is_in_flight).then_some(self.next)
     }
 
     fn choose(&mut self, managers: &BTreeSet<NodeId>, signs: bool) -> Option<Source> {
-        if signs && self.asked != Some(Source::Itself) {
+        if signs && self.last_source != Some(Source::Itself) {
             return Some(Source::Itself);
         }
         let others: Vec<Source> = managers.iter().copied().map(Source::Manager).collect();
-        let fresh: Vec<Source> = others.iter().copied().filter(|source| Some(*source) != self.asked).collect();
+        let fresh: Vec<Source> = others.iter().copied().filter(|source| Some(*source) != self.last_source).collect();
         let pool = if fresh.is_empty() { others } else { fresh };
         match pool.len() {
             0 => signs.then_some(Source::Itself),
@@ -168,7 +168,7 @@ impl Renewal {
 }
 
 /// Returns whether the wall clock was set between two moments.
-fn was_set(before: Now, now: Now) -> bool {
+fn has_clock_stepped(before: Now, now: Now) -> bool {
     let expected = before.wall.0.saturating_add(nanos(now.time.since(before.time)));
     now.wall.0.abs_diff(expected) > nanos(CLOCK_STEP)
 }
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn one_is_renewed_before_it_ends_and_if_it_ends_too_late() {
+    fn renewal_is_due_near_expiry_and_if_expiry_is_too_far_ahead() {
         let due = |lifetime: u64, left: u64| {
             let lifetime = Duration::from_secs(lifetime);
             Validity { expires: at(1, left).wall, lifetime }.is_renewal_due(at(1, 0).wall)
@@ -253,7 +253,7 @@ mod tests {
 
     /// One of two managers has a wrong clock, so its certificates are due for renewal at once.
     #[test]
-    fn a_certificate_by_a_wrong_clock_is_replaced_by_another_manager_and_not_in_a_hurry() {
+    fn a_skewed_certificate_is_renewed_by_another_manager_after_a_backoff() {
         let mut renewal = renewal();
         let managers = BTreeSet::from([A, B]);
         let mut now = at(60, 0);
@@ -261,7 +261,7 @@ mod tests {
         renewal.renewed(at(800, 0).wall, now);
         assert_eq!(renewal.poll(&managers, false, now), None);
         now = Now { time: renewal.poll_timeout().unwrap(), wall: now.wall };
-        assert!(now.time.since(at(60, 0).time) >= PAUSE_MIN);
+        assert!(now.time.since(at(60, 0).time) >= BACKOFF_MIN);
         let second = renewal.poll(&managers, false, now);
         assert!(second.is_some() && second != Some(Manager(first)), "{second:?}");
         renewal.renewed(at(150, 0).wall, now);
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_followed_by_others_and_by_pauses_with_jitter() {
+    fn a_failure_switches_the_manager_and_backs_off_with_jitter() {
         let mut renewal = renewal();
         let managers = BTreeSet::from([A, B]);
         let mut now = at(60, 0);
@@ -287,8 +287,8 @@ mod tests {
             now = Now { time: next, ..now };
             last = Some(source);
         }
-        assert!(pauses[0] >= PAUSE_MIN && pauses[0] <= PAUSE_MIN * 5 / 4);
-        assert!(pauses.iter().all(|pause| *pause <= PAUSE_MAX * 5 / 4));
+        assert!(pauses[0] >= BACKOFF_MIN && pauses[0] <= BACKOFF_MIN * 5 / 4);
+        assert!(pauses.iter().all(|delay| *delay <= BACKOFF_MAX * 5 / 4));
         assert!(pauses[18] != pauses[19], "jitter: {pauses:?}");
         assert!(pauses.iter().sum::<Duration>() < RENEW_BEFORE, "many attempts fit in");
         renewal.renewed(at(150, 0).wall, now);

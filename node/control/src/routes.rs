@@ -83,7 +83,7 @@ fn add_routes(
     }
     let settings = PortSettings::from_labels(labels);
     let on_loss = OnNodeLoss::in_force(labels, false); // the cluster's rule only makes a long wait longer
-    let is_awaited = store.slots(service).any(|(_, slot)| is_awaited(slot, on_loss, store, health));
+    let is_awaited = store.slots(service).any(|(_, slot)| expects_backend(slot, on_loss, store, health));
     let route = |published: PublishedPort| {
         let settings = settings.get(&published).copied().unwrap_or_default();
         Route { service, settings, backends: BTreeMap::new(), is_awaited }
@@ -96,7 +96,7 @@ fn add_routes(
             let Some(address) = report.address else { continue };
             for port in &ports {
                 let name = name.clone();
-                let backend = Backend { name, node, address, port: target(task, port), suspect };
+                let backend = Backend { name, node, address, port: target_port(task, port), suspect };
                 if let Some(route) = routes.get_mut(&port.published()) {
                     route.backends.insert(task.id, backend);
                 }
@@ -109,7 +109,7 @@ fn add_routes(
 }
 
 /// Returns whether a slot is about to have a task that serves.
-fn is_awaited(slot: &Slot, on_loss: OnNodeLoss, store: &Store, health: &impl Fn(NodeId) -> Health) -> bool {
+fn expects_backend(slot: &Slot, on_loss: OnNodeLoss, store: &Store, health: &impl Fn(NodeId) -> Health) -> bool {
     let starts = |task: &SlotTask| {
         task.node.is_some_and(|node| {
             let report = store.report(node, task.id);
@@ -165,7 +165,7 @@ pub(crate) fn reachable<'a>(
 
 /// Returns the container port behind a published port. During an update, older tasks still listen on the port of their
 /// own version.
-fn target(task: &SlotTask, port: &PortConfig) -> u16 {
+fn target_port(task: &SlotTask, port: &PortConfig) -> u16 {
     let own = task.ports.iter().find(|own| is_routed(own) && own.published() == port.published());
     own.unwrap_or(port).target_port
 }
@@ -181,12 +181,12 @@ mod tests {
     }
 
     #[test]
-    fn one_number_leads_to_another_port_in_each_transport() {
+    fn tcp_and_udp_ports_of_one_number_have_separate_targets() {
         let task = SlotTask { ports: vec![port(Udp, 5353), port(Tcp, 53)], ..SlotTask::default() };
         for (protocol, want) in [(Tcp, 53), (Udp, 5353)] {
-            assert_eq!(target(&task, &port(protocol, 1)), want, "{protocol}");
+            assert_eq!(target_port(&task, &port(protocol, 1)), want, "{protocol}");
         }
-        assert_eq!(target(&SlotTask::default(), &port(Udp, 1)), 1, "a task without the port has the service's");
+        assert_eq!(target_port(&SlotTask::default(), &port(Udp, 1)), 1, "a task without the port has the service's");
     }
 
     #[test]
@@ -201,11 +201,11 @@ mod tests {
             ("it was scaled away", SlotTask { desired: TaskState::Remove, ..placed.clone() }, false),
         ] {
             let slot = Slot { tasks: vec![task] };
-            assert_eq!(is_awaited(&slot, OnNodeLoss::Wait, &Store::new(), &|_| Health::Alive), want, "{name}");
+            assert_eq!(expects_backend(&slot, OnNodeLoss::Wait, &Store::new(), &|_| Health::Alive), want, "{name}");
         }
         let slot = Slot { tasks: vec![placed] };
         for (policy, want) in [(OnNodeLoss::Reschedule(None), true), (OnNodeLoss::Wait, false)] {
-            let is_awaited = is_awaited(&slot, policy, &Store::new(), &|_| Health::Failed);
+            let is_awaited = expects_backend(&slot, policy, &Store::new(), &|_| Health::Failed);
             assert_eq!(is_awaited, want, "another node takes over, or nobody for long: {policy:?}");
         }
     }

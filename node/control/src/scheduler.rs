@@ -190,27 +190,27 @@ impl Cluster {
 
     /// Counts the resources that a task needs in addition to `other`, which is already counted on the node. The two
     /// never run together, and count as one task.
-    pub fn occupy_beyond(&mut self, node: NodeId, resources: TaskResources<'_>, other: TaskResources<'_>) {
+    pub fn occupy_extra(&mut self, node: NodeId, resources: TaskResources<'_>, other: TaskResources<'_>) {
         let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else { return };
         let own = resources.reservations;
         let others = other.reservations;
         usage.nano_cpus = usage.nano_cpus.saturating_add(own.nano_cpus.saturating_sub(others.nano_cpus));
         usage.memory_bytes = usage.memory_bytes.saturating_add(own.memory_bytes.saturating_sub(others.memory_bytes));
-        for port in resources.host_ports_beyond(other) {
+        for port in resources.extra_host_ports(other) {
             *usage.host_ports.entry(port).or_default() += 1;
         }
         usage.generic.add(&beyond(resources.generic, other.generic));
     }
 
     /// Removes a task from a node's account, except for the resources that it shares with `other`, which stays.
-    pub fn vacate_beyond(&mut self, node: NodeId, resources: TaskResources<'_>, other: TaskResources<'_>) {
+    pub fn vacate_extra(&mut self, node: NodeId, resources: TaskResources<'_>, other: TaskResources<'_>) {
         let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else { return };
         let own = resources.reservations;
         let others = other.reservations;
         usage.nano_cpus = usage.nano_cpus.saturating_sub(own.nano_cpus.saturating_sub(others.nano_cpus));
         usage.memory_bytes = usage.memory_bytes.saturating_sub(own.memory_bytes.saturating_sub(others.memory_bytes));
-        for port in resources.host_ports_beyond(other) {
-            count_down(&mut usage.host_ports, port);
+        for port in resources.extra_host_ports(other) {
+            decrement(&mut usage.host_ports, port);
         }
         usage.generic.remove(&beyond(resources.generic, other.generic));
     }
@@ -222,11 +222,11 @@ impl Cluster {
         usage.memory_bytes = usage.memory_bytes.saturating_sub(resources.reservations.memory_bytes);
         usage.tasks = usage.tasks.saturating_sub(1);
         for port in resources.ports.iter().filter_map(PortConfig::host_port) {
-            count_down(&mut usage.host_ports, port);
+            decrement(&mut usage.host_ports, port);
         }
         usage.generic.remove(resources.generic);
         if let Some(nodes) = self.services.get_mut(&service) {
-            count_down(nodes, node);
+            decrement(nodes, node);
             if nodes.is_empty() {
                 self.services.remove(&service);
             }
@@ -246,7 +246,7 @@ pub struct TaskResources<'a> {
 }
 
 impl TaskResources<'_> {
-    fn host_ports_beyond(&self, other: Self) -> Vec<PublishedPort> {
+    fn extra_host_ports(&self, other: Self) -> Vec<PublishedPort> {
         let others: BTreeSet<PublishedPort> = other.ports.iter().filter_map(PortConfig::host_port).collect();
         self.ports.iter().filter_map(PortConfig::host_port).filter(|port| !others.contains(port)).collect()
     }
@@ -261,7 +261,7 @@ pub struct Placed {
     pub generic: GenericResources,
 }
 
-fn count_down<K: Ord>(counts: &mut BTreeMap<K, u64>, key: K) {
+fn decrement<K: Ord>(counts: &mut BTreeMap<K, u64>, key: K) {
     if let Some(count) = counts.get_mut(&key) {
         *count = count.saturating_sub(1);
         if *count == 0 {
@@ -326,8 +326,8 @@ impl<'a> Request<'a> {
 
     /// Returns whether the node satisfies the service's constraints and platforms, regardless of its health,
     /// availability and load.
-    pub fn is_wanted_on(&self, id: NodeId, node: &Node) -> bool {
-        filter::suits(self, id, node).is_none()
+    pub fn matches_node(&self, id: NodeId, node: &Node) -> bool {
+        filter::placement_refusal(self, id, node).is_none()
     }
 
     /// Returns the node's values of the labels over which the tasks are spread, outermost first.
@@ -363,14 +363,14 @@ pub fn place(request: &Request<'_>, cluster: &Cluster) -> Result<NodeId, Refusal
         match filter::refusal(request, id, node, tasks) {
             Some(filter) => refusals.count(filter),
             None => {
-                let standing = branches.standing(request, node, rank::rank(request, id, node, tasks));
-                if best.is_none_or(|best| standing < best) {
-                    best = Some(standing);
+                let spread_rank = branches.spread_rank(request, node, rank::rank(request, id, node, tasks));
+                if best.is_none_or(|best| spread_rank < best) {
+                    best = Some(spread_rank);
                 }
             }
         }
     }
-    best.map(|standing| standing.rank.id).ok_or(refusals)
+    best.map(|spread_rank| spread_rank.rank.id).ok_or(refusals)
 }
 
 /// Assigns a task to a node that passed the filters: chooses its generic resources and counts it there.
@@ -426,7 +426,7 @@ impl Placer {
     }
 
     /// Updates the rank of a node that got a task outside of this placer.
-    pub fn recount(&mut self, request: &Request<'_>, id: NodeId, cluster: &Cluster) {
+    pub fn rerank(&mut self, request: &Request<'_>, id: NodeId, cluster: &Cluster) {
         let Tree::Nodes(heap) = &mut self.fitting else { return };
         let Some(node) = cluster.nodes.get(&id) else { return };
         let tasks = cluster.tasks_of(request.service).get(&id).copied().unwrap_or(0);

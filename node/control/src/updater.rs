@@ -17,7 +17,7 @@ use shoal_protocol::value::{Progress, UpdateState};
 use shoal_protocol::{Now, TaskId, Time};
 
 /// The message of a rollback that a user asked for.
-const ASKED: &str = "manually requested rollback";
+const MANUAL_ROLLBACK: &str = "manually requested rollback";
 
 /// The state of a slot relative to the service's current spec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,13 +27,13 @@ pub enum Phase {
         /// True if the task runs. Slots whose task does not run are replaced first.
         running: bool,
         /// False if the task is kept because another slot is unplaced and this slot's successor would not fit either.
-        has_place: bool,
+        successor_fits: bool,
         /// True if a node could not prepare the new task before. The slot is tried again, but the update does not wait
         /// for it.
         was_refused: bool,
     },
     /// The slot is between two tasks: the old one is stopping or the new one is starting.
-    Moving,
+    Replacing,
     /// The update has replaced the slot's task, but no node takes the new one.
     Unplaced,
     /// The slot's task runs the current spec.
@@ -102,7 +102,7 @@ pub struct Step {
 struct Dirty {
     running: bool,
     name: SlotName,
-    has_place: bool,
+    successor_fits: bool,
     was_refused: bool,
 }
 
@@ -110,17 +110,17 @@ struct Dirty {
 pub fn step(input: &Input<'_>) -> Step {
     let mut dirty: Vec<Dirty> = Vec::new();
     for &(name, phase) in input.slots {
-        if let Phase::Dirty { running, has_place, was_refused } = phase {
-            dirty.push(Dirty { running, name, has_place, was_refused });
+        if let Phase::Dirty { running, successor_fits, was_refused } = phase {
+            dirty.push(Dirty { running, name, successor_fits, was_refused });
         }
     }
     dirty.sort_unstable();
     let Some(progress) = input.progress.filter(|progress| progress.index == input.index) else {
         return match (dirty.is_empty(), input.progress) {
-            (false, _) => begin(input, &dirty),
+            (false, _) => start_update(input, &dirty),
             // A requested rollback gets a result even if there is no task to change.
-            (true, _) if input.rolls_back => begin(input, &dirty),
-            (true, _) if is_unseen(input) => join(input),
+            (true, _) if input.rolls_back => start_update(input, &dirty),
+            (true, _) if is_implicit_update(input) => start_implicit(input),
             (true, Some(_)) => Step { progress: Some(None), ..Step::default() },
             (true, None) => Step::default(),
         };
@@ -129,12 +129,12 @@ pub fn step(input: &Input<'_>) -> Step {
         UpdateState::Paused | UpdateState::RollbackPaused => Step::default(),
         UpdateState::Completed | UpdateState::RollbackCompleted if dirty.is_empty() => Step::default(),
         UpdateState::Completed | UpdateState::RollbackCompleted if dirty.iter().all(|slot| slot.was_refused) => {
-            batch(input, &dirty)
+            next_batch(input, &dirty)
         }
-        UpdateState::Completed | UpdateState::RollbackCompleted => begin(input, &dirty),
+        UpdateState::Completed | UpdateState::RollbackCompleted => start_update(input, &dirty),
         // The previous spec has not been restored yet.
         UpdateState::RollbackStarted if !input.rolls_back => Step::default(),
-        UpdateState::Updating | UpdateState::RollbackStarted => go_on(input, progress, &dirty),
+        UpdateState::Updating | UpdateState::RollbackStarted => continue_update(input, progress, &dirty),
     }
 }
 
@@ -145,36 +145,36 @@ pub fn wants_rollback(progress: &Progress, index: u64, rolls_back: bool) -> bool
 
 /// Returns whether there is an update although no slot is dirty, because all slots were between two tasks and got the
 /// new version anyway.
-fn is_unseen(input: &Input<'_>) -> bool {
+fn is_implicit_update(input: &Input<'_>) -> bool {
     let was_under_way = input.progress.is_some_and(|progress| progress.state == UpdateState::Updating);
     !input.slots.is_empty() && (was_under_way || input.change != Change::Other)
 }
 
 /// Creates the progress record of such an update. Tasks that run to completion are not monitored, since a rollback
 /// would make the earlier version do its work again.
-fn join(input: &Input<'_>) -> Step {
+fn start_implicit(input: &Input<'_>) -> Step {
     let state = UpdateState::Updating;
-    let message = in_progress(input);
+    let message = progress_message(input);
     let progress = Progress { index: input.index, state, started: input.now.wall, completed: None, message };
     let slots = if input.change == Change::OneOffTasks { &[] } else { input.slots };
-    let next = go_on(&Input { slots, ..*input }, &progress, &[]);
+    let next = continue_update(&Input { slots, ..*input }, &progress, &[]);
     Step { progress: next.progress.or(Some(Some(progress))), ..next }
 }
 
-fn begin(input: &Input<'_>, dirty: &[Dirty]) -> Step {
+fn start_update(input: &Input<'_>, dirty: &[Dirty]) -> Step {
     let (state, message) = match input.progress {
-        _ if !input.rolls_back => (UpdateState::Updating, in_progress(input)),
+        _ if !input.rolls_back => (UpdateState::Updating, progress_message(input)),
         // Other objects may have been written since, so the index of the rollback tells nothing.
         Some(failed) if failed.state == UpdateState::RollbackStarted => {
             (UpdateState::RollbackStarted, failed.message.clone())
         }
-        Some(_) | None => (UpdateState::RollbackStarted, ASKED.to_owned()),
+        Some(_) | None => (UpdateState::RollbackStarted, MANUAL_ROLLBACK.to_owned()),
     };
     let progress = Progress { index: input.index, state, started: input.now.wall, completed: None, message };
-    Step { progress: Some(Some(progress)), ..batch(input, dirty) }
+    Step { progress: Some(Some(progress)), ..next_batch(input, dirty) }
 }
 
-fn go_on(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> Step {
+fn continue_update(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> Step {
     let store = |progress| Step { progress: Some(Some(progress)), ..Step::default() };
     if let Some((task, error)) = input.failed
         && input.policy.failure_action != FailureAction::Continue
@@ -193,12 +193,12 @@ fn go_on(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> Step {
     // An unplaced slot does not keep the update from completing, unless the new version runs nowhere at all.
     let runs_nowhere =
         is_any(|phase| *phase == Phase::Unplaced) && !is_any(|phase| matches!(phase, Phase::Running { .. }));
-    let is_under_way = runs_nowhere || is_any(|phase| *phase == Phase::Moving);
-    let watched_until = pending_ends(input, Duration::from_nanos(input.policy.monitor)).max();
-    if dirty.is_empty() && !is_under_way && watched_until.is_none() {
+    let is_in_progress = runs_nowhere || is_any(|phase| *phase == Phase::Replacing);
+    let watched_until = pending_deadlines(input, Duration::from_nanos(input.policy.monitor)).max();
+    if dirty.is_empty() && !is_in_progress && watched_until.is_none() {
         let (state, message) = match (input.rolls_back, progress.message.as_str()) {
             (false, _) => (UpdateState::Completed, "update completed".to_owned()),
-            (true, ASKED) => (UpdateState::RollbackCompleted, "rollback completed".to_owned()),
+            (true, MANUAL_ROLLBACK) => (UpdateState::RollbackCompleted, "rollback completed".to_owned()),
             // Keep the reason for the rollback, since the user may not have seen it yet.
             (true, why) => (UpdateState::RollbackCompleted, format!("rollback completed: {why}")),
         };
@@ -206,28 +206,28 @@ fn go_on(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> Step {
     }
     let next = match dirty {
         [] => Step { wake: watched_until, ..Step::default() },
-        dirty => batch(input, dirty),
+        dirty => next_batch(input, dirty),
     };
     // The message of a rollback stays, since it tells why there is one.
-    let message = if input.rolls_back { progress.message.clone() } else { in_progress(input) };
-    let is_news = message != progress.message;
-    Step { progress: is_news.then(|| Some(Progress { message, ..progress.clone() })), ..next }
+    let message = if input.rolls_back { progress.message.clone() } else { progress_message(input) };
+    let has_changed = message != progress.message;
+    Step { progress: has_changed.then(|| Some(Progress { message, ..progress.clone() })), ..next }
 }
 
 /// Returns the message of an update in progress, with what it waits for.
-fn in_progress(input: &Input<'_>) -> String {
+fn progress_message(input: &Input<'_>) -> String {
     let refusal = input.refusal.map(|refusal| format!(": {refusal}")).unwrap_or_default();
     format!("update in progress{refusal}")
 }
 
 /// Returns the future times at which updated tasks will have run for `period`.
-fn pending_ends(input: &Input<'_>, period: Duration) -> impl Iterator<Item = Time> {
+fn pending_deadlines(input: &Input<'_>, period: Duration) -> impl Iterator<Item = Time> {
     let now = input.now.time;
     input.slots.iter().filter_map(move |(_, phase)| match *phase {
         Phase::Running { since, updated: true } => Some(since + period).filter(|end| *end > now),
         Phase::Running { updated: false, .. }
         | Phase::Dirty { .. }
-        | Phase::Moving
+        | Phase::Replacing
         | Phase::Unplaced
         | Phase::Settled => None,
     })
@@ -236,21 +236,22 @@ fn pending_ends(input: &Input<'_>, period: Duration) -> impl Iterator<Item = Tim
 /// Starts as many dirty slots as the policy's parallelism allows. Slots between two tasks, and slots whose delay is not
 /// over, count against it. Until a full batch of the new version has run for the monitor period, all updated slots
 /// count as well, so a version that fails costs one batch.
-fn batch(input: &Input<'_>, dirty: &[Dirty]) -> Step {
+fn next_batch(input: &Input<'_>, dirty: &[Dirty]) -> Step {
     let delay = Duration::from_nanos(input.policy.delay);
-    let moving = input.slots.iter().filter(|(_, phase)| *phase == Phase::Moving).count();
+    let replacing = input.slots.iter().filter(|(_, phase)| *phase == Phase::Replacing).count();
     let updated = input.slots.iter().filter(|(_, phase)| matches!(phase, Phase::Running { updated: true, .. })).count();
-    let watched = pending_ends(input, Duration::from_nanos(input.policy.monitor)).count();
+    let watched = pending_deadlines(input, Duration::from_nanos(input.policy.monitor)).count();
     let allowed = match usize::try_from(input.policy.parallelism) {
         Ok(0) | Err(_) => usize::MAX,
         Ok(parallelism) => parallelism,
     };
     let is_proven = updated - watched >= allowed.min(input.slots.len());
-    let rest = if is_proven { delay } else { delay.max(Duration::from_nanos(input.policy.monitor)) };
-    let resting = if is_proven { pending_ends(input, rest).count() } else { updated };
-    let free = allowed.saturating_sub(moving + resting);
-    let start: Vec<SlotName> = dirty.iter().filter(|slot| slot.has_place).take(free).map(|slot| slot.name).collect();
-    let wake = if start.len() < dirty.len() { pending_ends(input, rest).min() } else { None };
+    let wait = if is_proven { delay } else { delay.max(Duration::from_nanos(input.policy.monitor)) };
+    let waiting = if is_proven { pending_deadlines(input, wait).count() } else { updated };
+    let free = allowed.saturating_sub(replacing + waiting);
+    let start: Vec<SlotName> =
+        dirty.iter().filter(|slot| slot.successor_fits).take(free).map(|slot| slot.name).collect();
+    let wake = if start.len() < dirty.len() { pending_deadlines(input, wait).min() } else { None };
     Step { start, progress: None, wake }
 }
 

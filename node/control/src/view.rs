@@ -27,7 +27,7 @@ use shoal_protocol::message::Absence;
 use shoal_protocol::{NodeId, Time};
 
 pub use health::Health;
-pub use suspicion::PROBE_WAIT;
+pub use suspicion::PROBE_TIMEOUT;
 pub use ticks::TICK_EVERY;
 
 use crate::token_bucket::TokenBucket;
@@ -43,38 +43,38 @@ pub const PING_EVERY: Duration = Duration::from_millis(500);
 const SILENCE_MAX: Duration = Duration::from_millis(1100);
 
 /// Factor for the ping interval and the timeout of peers that are not watched closely.
-const REST_SLOWDOWN: u32 = 10;
+const UNWATCHED_SLOWDOWN: u32 = 10;
 
 /// Time for which a node is watched closely after one of its watchers reported it as silent. It is pinged often
 /// meanwhile, so a lying watcher causes at most one round of probes in this time.
-const HINT_LASTS: Duration = Duration::from_secs(30);
+const HINT_DURATION: Duration = Duration::from_secs(30);
 
 /// Longest time between two pings to a peer that is watched slowly. Pings carry the digest by which replicated states
 /// are compared.
-const PING_AT_LEAST: Duration = Duration::from_secs(3);
+const PING_INTERVAL_MAX: Duration = Duration::from_secs(3);
 
 /// Longest ping interval of the passive end of a connection. Both ends ping, so that both know the round-trip time.
-const PING_BACK_AT_LEAST: Duration = Duration::from_secs(30);
+const PASSIVE_PING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Time within which a listed node has to be heard for the first time before it becomes suspect.
-const UNHEARD_MAX: Duration = Duration::from_secs(5);
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time for which a node that announced its restart may be away.
 pub const RESTART_MAX: Duration = Duration::from_secs(30);
 
 /// Time after a departure message in which frames that were already in flight may still arrive; they do not count as a
 /// sign of life.
-const FAREWELL_ECHO: Duration = Duration::from_secs(1);
+const DEPARTURE_GRACE: Duration = Duration::from_secs(1);
 
 /// Minimum time from suspicion to failure, so that a daemon that is restarted at once by its supervisor keeps its
 /// tasks.
-const VERDICT_MIN: Duration = Duration::from_millis(250);
+const SUSPICION_MIN: Duration = Duration::from_millis(250);
 
 /// Minimum time from suspicion to failure if most members fell silent at once.
-const BRAKED_VERDICT_MIN: Duration = Duration::from_millis(2500);
+const MASS_SUSPICION_MIN: Duration = Duration::from_millis(2500);
 
 /// Time within which silent members count as having fallen silent at once.
-const BRAKE_WINDOW: Duration = Duration::from_secs(3);
+const MASS_SUSPICION_WINDOW: Duration = Duration::from_secs(3);
 
 /// Time without a new or refuted suspicion after which an overloaded node declares failures again. Its links are stable
 /// then, so it is busy rather than starved, and it may stay busy for ever.
@@ -82,7 +82,7 @@ const STEADY_MIN: Duration = Duration::from_secs(10);
 
 /// Rate limit for rounds of probes: the burst, and the refill interval. Each round costs three connections, and an
 /// overloaded node suspects many others at once. In large clusters the burst is a quarter of the nodes.
-const ROUNDS: (u32, Duration) = (64, Duration::from_secs(1));
+const ROUND_RATE_LIMIT: (u32, Duration) = (64, Duration::from_secs(1));
 
 /// Pause after a round of probes in which other nodes reached the suspect.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);
@@ -167,7 +167,7 @@ pub enum Action {
         /// Node to ping.
         node: NodeId,
     },
-    /// Dial a node on a fresh connection and report whether it answers, before [`PROBE_WAIT`] is over.
+    /// Dial a node on a fresh connection and report whether it answers, before [`PROBE_TIMEOUT`] is over.
     Probe {
         /// Node to probe.
         node: NodeId,
@@ -202,11 +202,11 @@ pub enum Action {
 struct Peer {
     health: Health,
     /// Time at which the node was last heard; at first the time at which it was listed.
-    heard: Time,
+    last_seen: Time,
     /// Time of the last ping on the present connection.
-    pinged: Option<Time>,
+    last_ping: Option<Time>,
     /// Time at which the node announced its departure; cleared when its connection ends.
-    farewell: Option<Time>,
+    departed_at: Option<Time>,
     suspicion: Option<Suspicion>,
     /// Time until which the node is watched closely because of an [`Event::Silent`].
     hinted_until: Time,
@@ -219,9 +219,9 @@ impl Peer {
     fn new(now: Time) -> Self {
         Self {
             health: Health::Unknown,
-            heard: now,
-            pinged: None,
-            farewell: None,
+            last_seen: now,
+            last_ping: None,
+            departed_at: None,
             suspicion: None,
             hinted_until: Time(0),
             is_incompatible: false,
@@ -239,16 +239,16 @@ pub struct View {
     /// Nodes with an open connection, including those not listed yet.
     connected: BTreeSet<NodeId>,
     voters: BTreeSet<NodeId>,
-    wiring: Wiring,
+    topology: Wiring,
     is_spoke: bool,
     /// The members that are not alive according to a manager. Only spokes use this.
     reported: BTreeMap<NodeId, Absence>,
     ticks: Ticks,
     /// Time at which a suspicion was last raised or refuted.
-    wavered: Time,
+    last_flap: Time,
     rounds: TokenBucket,
     /// Times at which members recently became suspect.
-    fallen: BTreeMap<NodeId, Time>,
+    recent_suspects: BTreeMap<NodeId, Time>,
     requests: u64,
     /// Number of suspects that turned out to be alive, since the last [`View::take_refuted`].
     refuted: u64,
@@ -264,13 +264,13 @@ impl View {
             suspects: BTreeSet::new(),
             connected: BTreeSet::new(),
             voters: BTreeSet::new(),
-            wiring: Wiring::default(),
+            topology: Wiring::default(),
             is_spoke: false,
             reported: BTreeMap::new(),
             ticks: Ticks::new(now),
-            wavered: now,
-            rounds: TokenBucket::new(ROUNDS.0, ROUNDS.1),
-            fallen: BTreeMap::new(),
+            last_flap: now,
+            rounds: TokenBucket::new(ROUND_RATE_LIMIT.0, ROUND_RATE_LIMIT.1),
+            recent_suspects: BTreeMap::new(),
             requests: 0,
             refuted: 0,
             actions: VecDeque::new(),
@@ -280,22 +280,22 @@ impl View {
     /// Processes an event.
     pub fn handle_event(&mut self, event: Event, now: Time) {
         match event {
-            Event::Heard { node } => self.on_heard(node, now),
+            Event::Heard { node } => self.mark_alive(node, now),
             Event::Connected { node } => self.on_connected(node, now),
             Event::Disconnected { node } => self.on_disconnected(node, now),
             Event::Incompatible { node } => self.on_incompatible(node, now),
             Event::Silent { by, node } => self.on_silent(by, node, now),
-            Event::Probe { node, request, alive } => self.on_probe(node, request, alive, now),
-            Event::Probed { by, node, request, alive } => self.on_probed(by, node, request, alive, now),
-            Event::Farewell { node, restarting } => self.on_farewell(node, restarting, now),
-            Event::Members(wiring) => self.on_members(wiring, now),
+            Event::Probe { node, request, alive } => self.on_probe_result(node, request, alive, now),
+            Event::Probed { by, node, request, alive } => self.on_indirect_probe_result(by, node, request, alive, now),
+            Event::Farewell { node, restarting } => self.on_departure(node, restarting, now),
+            Event::Members(topology) => self.on_members(topology, now),
             Event::Reported(absent) => self.on_reported(absent, now),
             Event::Voters(voters) => self.voters = voters,
-            Event::Stir => self.ticks.stir(now),
+            Event::Stir => self.ticks.record_activity(now),
             Event::Tick => self.on_tick(now),
         }
         if !self.suspects.is_empty() {
-            self.ticks.stir(now);
+            self.ticks.record_activity(now);
         }
     }
 
@@ -307,46 +307,46 @@ impl View {
     /// Returns when the next [`Event::Tick`] is due.
     pub fn poll_timeout(&self) -> Option<Time> {
         let suspicions = self.suspects.iter().filter_map(|node| self.peers.get(node)?.suspicion.as_ref());
-        let next_steps = suspicions.map(|suspicion| suspicion.next_step(VERDICT_MIN));
+        let next_steps = suspicions.map(|suspicion| suspicion.next_step(SUSPICION_MIN));
         next_steps.filter(|&at| at > self.ticks.last()).chain([self.ticks.due()]).min()
     }
 
-    fn on_heard(&mut self, node: NodeId, now: Time) {
+    fn mark_alive(&mut self, node: NodeId, now: Time) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        if peer.farewell.is_some_and(|at| now.since(at) < FAREWELL_ECHO) {
+        if peer.departed_at.is_some_and(|at| now.since(at) < DEPARTURE_GRACE) {
             return;
         }
         if peer.health == Health::Suspect {
-            self.wavered = now;
+            self.last_flap = now;
         }
-        peer.heard = now;
-        peer.farewell = None;
+        peer.last_seen = now;
+        peer.departed_at = None;
         peer.suspicion = None;
         let health = if peer.is_incompatible { Health::Incompatible } else { Health::Alive };
-        self.fallen.remove(&node);
+        self.recent_suspects.remove(&node);
         self.set_health(node, health);
     }
 
     fn on_incompatible(&mut self, node: NodeId, now: Time) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.is_incompatible = true;
-            self.on_heard(node, now);
+            self.mark_alive(node, now);
         }
     }
 
     fn on_connected(&mut self, node: NodeId, now: Time) {
         self.connected.insert(node);
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        peer.farewell = None;
-        peer.pinged = None;
+        peer.departed_at = None;
+        peer.last_ping = None;
         peer.is_incompatible = false;
-        self.on_heard(node, now);
+        self.mark_alive(node, now);
     }
 
     fn on_disconnected(&mut self, node: NodeId, now: Time) {
         self.connected.remove(&node);
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        peer.farewell = None;
+        peer.departed_at = None;
         match peer.health {
             Health::Alive => self.suspect(node, now),
             Health::Unknown
@@ -358,31 +358,31 @@ impl View {
         }
     }
 
-    fn on_farewell(&mut self, node: NodeId, restarting: bool, now: Time) {
+    fn on_departure(&mut self, node: NodeId, restarting: bool, now: Time) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        peer.farewell = Some(now);
+        peer.departed_at = Some(now);
         peer.suspicion = None;
-        self.fallen.remove(&node);
+        self.recent_suspects.remove(&node);
         let health = if restarting { Health::Restarting { until: now + RESTART_MAX } } else { Health::Left };
         self.set_health(node, health);
     }
 
-    fn on_probe(&mut self, node: NodeId, request: u64, alive: bool, now: Time) {
+    fn on_probe_result(&mut self, node: NodeId, request: u64, alive: bool, now: Time) {
         if alive {
-            return self.on_heard(node, now);
+            return self.mark_alive(node, now);
         }
         let suspicion = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut());
         if let Some(suspicion) = suspicion.filter(|suspicion| suspicion.request == request) {
-            suspicion.note_own(false);
-            self.judge(node, now);
+            suspicion.record_direct(false);
+            self.evaluate_suspect(node, now);
         }
     }
 
-    fn on_probed(&mut self, by: NodeId, node: NodeId, request: u64, alive: bool, now: Time) {
+    fn on_indirect_probe_result(&mut self, by: NodeId, node: NodeId, request: u64, alive: bool, now: Time) {
         let suspicion = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut());
         if let Some(suspicion) = suspicion.filter(|suspicion| suspicion.request == request) {
-            suspicion.note_helper(by, alive);
-            self.judge(node, now);
+            suspicion.record_indirect(by, alive);
+            self.evaluate_suspect(node, now);
         }
     }
 
@@ -391,14 +391,14 @@ impl View {
         // While this node was not listening, silence of others means nothing, and running probes had no chance to be
         // answered.
         for peer in self.peers.values_mut().filter(|_| !delay.is_zero()) {
-            peer.heard = (peer.heard + delay).min(now);
+            peer.last_seen = (peer.last_seen + delay).min(now);
             if let Some(suspicion) = &mut peer.suspicion {
                 suspicion.deadline = suspicion.deadline + delay;
             }
         }
         let nodes: Vec<NodeId> = self.peers.keys().copied().collect();
         for node in nodes {
-            let slowdown = if self.is_watched(node, now) { 1 } else { REST_SLOWDOWN };
+            let slowdown = if self.is_watched(node, now) { 1 } else { UNWATCHED_SLOWDOWN };
             self.tick_peer(node, slowdown, now);
             self.ping_if_due(node, slowdown, now);
         }
@@ -406,15 +406,15 @@ impl View {
 
     fn tick_peer(&mut self, node: NodeId, slowdown: u32, now: Time) {
         let Some(peer) = self.peers.get(&node) else { return };
-        let silence = now.since(peer.heard);
+        let silence = now.since(peer.last_seen);
         match peer.health {
             Health::Alive if silence > SILENCE_MAX * slowdown => self.suspect(node, now),
-            Health::Alive if slowdown == 1 && silence > PING_EVERY + TICK_EVERY => self.ticks.stir(now),
-            Health::Unknown if silence > UNHEARD_MAX => self.suspect(node, now),
+            Health::Alive if slowdown == 1 && silence > PING_EVERY + TICK_EVERY => self.ticks.record_activity(now),
+            Health::Unknown if silence > FIRST_CONTACT_TIMEOUT => self.suspect(node, now),
             Health::Restarting { until } if until <= now => self.suspect(node, now),
             // Such a node cannot announce the restart for its upgrade, so it gets the same time as one that did.
             Health::Incompatible if silence > RESTART_MAX => self.suspect(node, now),
-            Health::Suspect => self.judge(node, now),
+            Health::Suspect => self.evaluate_suspect(node, now),
             Health::Alive
             | Health::Unknown
             | Health::Restarting { .. }
@@ -427,15 +427,15 @@ impl View {
     /// Pings a peer if it is due. A ping and its answer refresh both ends, so only one end is active: the one that
     /// watches the other more closely, else the one with the lower ID. The passive end takes over if those pings stop.
     fn ping_if_due(&mut self, node: NodeId, slowdown: u32, now: Time) {
-        let leads = self.me < node || slowdown == 1 && !self.wiring.watches(node, self.me);
+        let is_active = self.me < node || slowdown == 1 && !self.topology.watches(node, self.me);
         let Some(peer) = self.peers.get_mut(&node).filter(|_| self.connected.contains(&node)) else { return };
-        let pause = match leads || now.since(peer.heard) >= PING_EVERY * slowdown * 3 / 2 {
-            true => (PING_EVERY * slowdown).min(PING_AT_LEAST),
-            false => PING_BACK_AT_LEAST,
+        let interval = match is_active || now.since(peer.last_seen) >= PING_EVERY * slowdown * 3 / 2 {
+            true => (PING_EVERY * slowdown).min(PING_INTERVAL_MAX),
+            false => PASSIVE_PING_INTERVAL,
         };
         // A ping is due if the next tick would be too late for it.
-        if peer.pinged.is_none_or(|at| now.since(at) + self.ticks.period(now) > pause + TICK_EVERY / 2) {
-            peer.pinged = Some(now);
+        if peer.last_ping.is_none_or(|at| now.since(at) + self.ticks.period(now) > interval + TICK_EVERY / 2) {
+            peer.last_ping = Some(now);
             self.actions.push_back(Action::Ping { node });
         }
     }

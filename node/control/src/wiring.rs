@@ -29,7 +29,7 @@ pub struct Wiring {
     /// The managers of a star; empty in a mesh.
     hubs: BTreeSet<NodeId>,
     /// The workers of a star whose version expects a link to every node.
-    older: BTreeSet<NodeId>,
+    legacy: BTreeSet<NodeId>,
 }
 
 /// Collects the members of a mesh.
@@ -46,18 +46,18 @@ impl Wiring {
         members: BTreeSet<NodeId>,
         mesh_limit: usize,
         is_manager: impl Fn(NodeId) -> bool,
-        is_older: impl Fn(NodeId) -> bool,
+        is_legacy: impl Fn(NodeId) -> bool,
     ) -> Self {
         if members.len() <= mesh_limit {
             return members.into_iter().collect();
         }
         let hubs: BTreeSet<NodeId> = members.iter().copied().filter(|node| is_manager(*node)).collect();
-        let older: BTreeSet<NodeId> = members.iter().copied().filter(|node| is_older(*node)).collect();
-        if hubs.is_disjoint(&older) { Self::star(members, hubs, older) } else { members.into_iter().collect() }
+        let legacy: BTreeSet<NodeId> = members.iter().copied().filter(|node| is_legacy(*node)).collect();
+        if hubs.is_disjoint(&legacy) { Self::star(members, hubs, legacy) } else { members.into_iter().collect() }
     }
 
-    fn star(members: BTreeSet<NodeId>, hubs: BTreeSet<NodeId>, older: BTreeSet<NodeId>) -> Self {
-        Self { ring: members.difference(&hubs).copied().collect(), hubs, older }
+    fn star(members: BTreeSet<NodeId>, hubs: BTreeSet<NodeId>, legacy: BTreeSet<NodeId>) -> Self {
+        Self { ring: members.difference(&hubs).copied().collect(), hubs, legacy }
     }
 
     /// Returns all members.
@@ -82,7 +82,7 @@ impl Wiring {
 
     /// Returns whether a node is a member that keeps links to a few others only.
     pub fn is_spoke(&self, node: NodeId) -> bool {
-        self.is_star() && self.ring.binary_search(&node).is_ok() && !self.older.contains(&node)
+        self.is_star() && self.ring.binary_search(&node).is_ok() && !self.legacy.contains(&node)
     }
 
     /// Returns whether two members keep a link.
@@ -123,23 +123,23 @@ mod tests {
     use super::*;
 
     /// Returns a cluster whose first three nodes are managers.
-    fn cluster(size: u128, mesh_limit: usize, older: &[u128]) -> Wiring {
-        Wiring::new((1..=size).map(NodeId).collect(), mesh_limit, |node| node.0 <= 3, |node| older.contains(&node.0))
+    fn cluster(size: u128, mesh_limit: usize, legacy: &[u128]) -> Wiring {
+        Wiring::new((1..=size).map(NodeId).collect(), mesh_limit, |node| node.0 <= 3, |node| legacy.contains(&node.0))
     }
 
-    fn links(wiring: &Wiring, of: u128) -> Vec<u128> {
-        let near = wiring.members().filter(|node| node.0 != of && wiring.are_near(NodeId(of), *node));
+    fn links(topology: &Wiring, of: u128) -> Vec<u128> {
+        let near = topology.members().filter(|node| node.0 != of && topology.are_near(NodeId(of), *node));
         near.map(|node| node.0).collect()
     }
 
     #[test]
-    fn a_worker_has_as_many_links_at_any_size() {
+    fn the_links_of_a_worker_do_not_grow_with_the_cluster() {
         for size in [33, 100, 1000] {
-            let wiring = cluster(size, MESH_LIMIT_DEFAULT, &[]);
-            assert_eq!(links(&wiring, 5), [1, 2, 3, 4, 6, 7, 8, size - 1, size]);
-            assert_eq!(links(&wiring, 2).len() as u128, size - 1);
-            for node in wiring.members() {
-                let watchers = wiring.members().filter(|other| *other != node && wiring.watches(*other, node));
+            let topology = cluster(size, MESH_LIMIT_DEFAULT, &[]);
+            assert_eq!(links(&topology, 5), [1, 2, 3, 4, 6, 7, 8, size - 1, size]);
+            assert_eq!(links(&topology, 2).len() as u128, size - 1);
+            for node in topology.members() {
+                let watchers = topology.members().filter(|other| *other != node && topology.watches(*other, node));
                 assert_eq!(watchers.count(), if node.0 <= 3 { 2 } else { WATCHED }, "{node} of {size}");
             }
         }
@@ -148,16 +148,16 @@ mod tests {
 
     #[test]
     fn managers_of_a_small_star_watch_all_workers() {
-        let wiring = cluster(6, 3, &[]);
-        assert_eq!(links(&wiring, 5), [1, 2, 3]);
-        assert!(wiring.watches(NodeId(1), NodeId(5)) && !wiring.watches(NodeId(4), NodeId(5)));
+        let topology = cluster(6, 3, &[]);
+        assert_eq!(links(&topology, 5), [1, 2, 3]);
+        assert!(topology.watches(NodeId(1), NodeId(5)) && !topology.watches(NodeId(4), NodeId(5)));
     }
 
     #[test]
-    fn nodes_of_the_version_before_keep_all_links() {
-        let wiring = cluster(40, MESH_LIMIT_DEFAULT, &[20]);
-        assert_eq!(links(&wiring, 10), [1, 2, 3, 7, 8, 9, 11, 12, 13, 20]);
-        assert!(!wiring.is_spoke(NodeId(20)) && links(&wiring, 20).len() == 39);
+    fn older_nodes_keep_links_to_all_nodes() {
+        let topology = cluster(40, MESH_LIMIT_DEFAULT, &[20]);
+        assert_eq!(links(&topology, 10), [1, 2, 3, 7, 8, 9, 11, 12, 13, 20]);
+        assert!(!topology.is_spoke(NodeId(20)) && links(&topology, 20).len() == 39);
         assert!(!cluster(40, MESH_LIMIT_DEFAULT, &[2]).is_star(), "that manager would tell its workers nothing");
     }
 }

@@ -177,7 +177,7 @@ mod tests {
     const NOW: WallTime = WallTime(1_795_398_702_000_000_000);
 
     #[test]
-    fn the_text_of_a_key_is_dockers() {
+    fn an_unlock_key_has_dockers_text_format() {
         // The text is from a real Docker Engine 20.10.
         let text = "SWMKEY-1-pJZtYLo2J/LAV5EZNKEnzUwcX83r9k7IdvBbVuAPXGU";
         let key = UnlockKey::from_text(text).unwrap();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn sealed_keys_open_with_their_unlock_key_as_themselves_alone() {
+    fn sealed_keys_are_bound_to_their_unlock_key_and_purpose() {
         let (key, membership) = locked();
         let lock = membership.lock.clone().unwrap();
         let AtRest { identity, membership: place } = AtRest::new(&key, &membership).unwrap();

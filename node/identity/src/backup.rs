@@ -2,7 +2,7 @@
 //!
 //! A file consists of [`MAGIC`], a salt, and the sealed rest. The key is derived from passphrase and salt: PBKDF2
 //! (RFC 8018) with HMAC-SHA-256 and as many rounds as OWASP recommends (Password Storage Cheat Sheet, 2023). The sealed
-//! part has frames of the codec, each with its length before it: first [`Head`], then the records. So no frame is
+//! part has frames of the codec, each with its length before it: first [`Header`], then the records. So no frame is
 //! larger than a message between nodes, however large the state is.
 
 use std::num::NonZeroU32;
@@ -59,8 +59,8 @@ pub struct Backup {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Head {
-    made: WallTime,
+struct Header {
+    created: WallTime,
     key: ManagerKey,
     applied: Position,
     records: u64,
@@ -80,12 +80,13 @@ impl Backup {
     /// block.
     pub fn seal(&self, passphrase: &[u8]) -> Result<Vec<u8>, BackupError> {
         let salt = random::<SALT_BYTES>().map_err(|_| BackupError::Failed)?;
-        let key = derive(passphrase, &salt)?;
+        let key = derive_key(passphrase, &salt)?;
         let mut plain = Zeroizing::new(Vec::new());
-        let Self { made, key: manager_key, applied, records } = self;
-        let head = Head { made: *made, key: manager_key.clone(), applied: *applied, records: records.len() as u64 };
-        push(&mut plain, &head)?;
-        records.iter().try_for_each(|record| push(&mut plain, record))?;
+        let Self { made: created, key: manager_key, applied, records } = self;
+        let head =
+            Header { created: *created, key: manager_key.clone(), applied: *applied, records: records.len() as u64 };
+        write_frame(&mut plain, &head)?;
+        records.iter().try_for_each(|record| write_frame(&mut plain, record))?;
         let sealed = seal::seal(&key, MAGIC, &plain).map_err(|_| BackupError::Failed)?;
         Ok([MAGIC, &salt, &sealed].concat())
     }
@@ -94,22 +95,22 @@ impl Backup {
     pub fn open(file: &[u8], passphrase: &[u8]) -> Result<Self, BackupError> {
         let rest = file.strip_prefix(MAGIC).ok_or(BackupError::NotABackup)?;
         let (salt, sealed) = rest.split_first_chunk::<SALT_BYTES>().ok_or(BackupError::NotABackup)?;
-        let key = derive(passphrase, salt)?;
+        let key = derive_key(passphrase, salt)?;
         let plain = seal::open(&key, MAGIC, sealed).map_err(|_| BackupError::Sealed)?;
         let mut frames = plain.as_slice();
-        let Head { made, key, applied, records: count } = pull(&mut frames)?;
+        let Header { created, key, applied, records: count } = read_frame(&mut frames)?;
         let mut records = Vec::new();
         while !frames.is_empty() {
-            records.push(pull(&mut frames)?);
+            records.push(read_frame(&mut frames)?);
         }
         if records.len() as u64 != count {
             return Err(BackupError::NotABackup);
         }
-        Ok(Self { made, key, applied, records })
+        Ok(Self { made: created, key, applied, records })
     }
 }
 
-fn derive(passphrase: &[u8], salt: &[u8]) -> Result<Zeroizing<[u8; 32]>, BackupError> {
+fn derive_key(passphrase: &[u8], salt: &[u8]) -> Result<Zeroizing<[u8; 32]>, BackupError> {
     if passphrase.is_empty() {
         return Err(BackupError::NoPassphrase);
     }
@@ -118,7 +119,7 @@ fn derive(passphrase: &[u8], salt: &[u8]) -> Result<Zeroizing<[u8; 32]>, BackupE
     Ok(key)
 }
 
-fn push<T: Serialize>(plain: &mut Vec<u8>, value: &T) -> Result<(), BackupError> {
+fn write_frame<T: Serialize>(plain: &mut Vec<u8>, value: &T) -> Result<(), BackupError> {
     let frame = Zeroizing::new(codec::encode(value).map_err(|_| BackupError::Failed)?);
     let length = u32::try_from(frame.len()).map_err(|_| BackupError::Failed)?;
     plain.extend(length.to_le_bytes());
@@ -126,7 +127,7 @@ fn push<T: Serialize>(plain: &mut Vec<u8>, value: &T) -> Result<(), BackupError>
     Ok(())
 }
 
-fn pull<T: serde::de::DeserializeOwned>(frames: &mut &[u8]) -> Result<T, BackupError> {
+fn read_frame<T: serde::de::DeserializeOwned>(frames: &mut &[u8]) -> Result<T, BackupError> {
     let (length, rest) = frames.split_first_chunk::<4>().ok_or(BackupError::NotABackup)?;
     let length = u32::from_le_bytes(*length) as usize;
     let (frame, rest) = rest.split_at_checked(length).ok_or(BackupError::NotABackup)?;

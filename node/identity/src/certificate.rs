@@ -79,7 +79,7 @@ impl Root {
     /// Creates the self-signed root of a new cluster and returns it with its private key (PKCS #8, DER). The cluster's
     /// identifier is derived from it.
     pub(super) fn generate(now: WallTime) -> Result<(Self, Vec<u8>), IdentityError> {
-        Self::make(None, now)
+        Self::self_signed(None, now)
     }
 
     /// Creates a later root of a cluster and returns it with its private key. Its subject names the cluster (O) and the
@@ -89,11 +89,11 @@ impl Root {
         key_generation: u64,
         now: WallTime,
     ) -> Result<(Self, Vec<u8>), IdentityError> {
-        Self::make(Some((cluster, key_generation)), now)
+        Self::self_signed(Some((cluster, key_generation)), now)
     }
 
-    fn make(of: Option<(ClusterId, u64)>, now: WallTime) -> Result<(Self, Vec<u8>), IdentityError> {
-        let key = KeyPair::generate_for(&PKCS_ED25519).map_err(signing)?;
+    fn self_signed(of: Option<(ClusterId, u64)>, now: WallTime) -> Result<(Self, Vec<u8>), IdentityError> {
+        let key = KeyPair::generate_for(&PKCS_ED25519).map_err(signing_error)?;
         let mut params = params(now, DAY * 365 * ROOT_YEARS as u32)?;
         params.distinguished_name.push(DnType::CommonName, "shoal root");
         if let Some((cluster, key_generation)) = of {
@@ -102,7 +102,7 @@ impl Root {
         }
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        let certificate = params.self_signed(&key).map_err(signing)?;
+        let certificate = params.self_signed(&key).map_err(signing_error)?;
         let der = certificate.der().to_vec();
         let (cluster, key_generation) = of.unwrap_or_else(|| (ClusterId::from_root(&der), 1));
         Ok((Self { der, pem: certificate.pem(), cluster, key_generation }, key.serialize_der()))
@@ -119,10 +119,11 @@ impl Root {
         if !certificate.is_ca() {
             return Err(bad("not a CA"));
         }
-        certificate.verify_signature(None).map_err(|_| bad("not signed by itself"))?;
+        certificate.verify_signature(None).map_err(|_| bad("not self-signed"))?;
         let (cluster, key_generation) = match certificate.subject().iter_organization().next() {
             None => (ClusterId::from_root(&pem.contents), 1),
-            Some(_) => named(&certificate).ok_or_else(|| bad("its subject has no cluster and key generation"))?,
+            Some(_) => cluster_and_generation(&certificate)
+                .ok_or_else(|| bad("its subject has no cluster and key generation"))?,
         };
         Ok(Self { der: pem.contents, pem: text.to_owned(), cluster, key_generation })
     }
@@ -156,8 +157,8 @@ impl Root {
         granted: RoleGrant,
         (now, lifetime): (WallTime, Duration),
     ) -> Result<Vec<u8>, IdentityError> {
-        let key = KeyPair::try_from(root_key).map_err(signing)?;
-        let issuer = Issuer::from_ca_cert_der(&self.der.as_slice().into(), key).map_err(signing)?;
+        let key = KeyPair::try_from(root_key).map_err(signing_error)?;
+        let issuer = Issuer::from_ca_cert_der(&self.der.as_slice().into(), key).map_err(signing_error)?;
         let mut params = params(now, lifetime)?;
         let unit = match granted.role {
             Role::Manager => MANAGER_UNIT,
@@ -168,7 +169,7 @@ impl Root {
         params.distinguished_name.push(DnType::OrganizationName, self.cluster().to_string());
         params.distinguished_name.push(DnType::CustomDnType(SERIAL_NUMBER.to_vec()), granted.index.to_string());
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        let certificate = params.signed_by(&RawKey(*public_key), &issuer).map_err(signing)?;
+        let certificate = params.signed_by(&RawKey(*public_key), &issuer).map_err(signing_error)?;
         Ok(certificate.der().to_vec())
     }
 
@@ -228,7 +229,7 @@ impl Root {
         let index = subject(&certificate, &OID_X509_SERIALNUMBER)?;
         let index = index.parse().map_err(|_| Malformed("the index of the node's record is not a number"))?;
         let granted = RoleGrant { role, index, key_generation: if root.is_some() { self.key_generation } else { 0 } };
-        let expires = wall(certificate.validity().not_after.timestamp());
+        let expires = wall_time(certificate.validity().not_after.timestamp());
         Ok(Certificate { node, cluster: self.cluster(), granted, expires })
     }
 }
@@ -275,7 +276,7 @@ fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
 }
 
 /// Returns the cluster and the key generation in the subject of a later root.
-fn named(root: &X509Certificate<'_>) -> Option<(ClusterId, u64)> {
+fn cluster_and_generation(root: &X509Certificate<'_>) -> Option<(ClusterId, u64)> {
     let cluster = subject(root, &OID_X509_ORGANIZATION_NAME).ok()?.parse().ok()?;
     let key_generation = subject(root, &OID_X509_SERIALNUMBER).ok()?.parse().ok()?;
     (key_generation > 1).then_some((cluster, key_generation))
@@ -290,10 +291,10 @@ fn subject<'a>(certificate: &'a X509Certificate<'_>, kind: &Oid<'a>) -> Result<&
     }
 }
 
-fn wall(secs: i64) -> WallTime {
+fn wall_time(secs: i64) -> WallTime {
     WallTime(u64::try_from(secs).unwrap_or(0).saturating_mul(1_000_000_000))
 }
 
-fn signing(source: rcgen::Error) -> IdentityError {
+fn signing_error(source: rcgen::Error) -> IdentityError {
     IdentityError::Signing { source }
 }

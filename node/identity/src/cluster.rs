@@ -25,7 +25,7 @@ pub struct ClusterSecrets {
     #[zeroize(skip)]
     manager: JoinSecret,
     /// The unlock key, which seals managers' keys on their disks; `None` without autolock.
-    unlock: Option<UnlockKey>,
+    unlock_key: Option<UnlockKey>,
     /// Managers' keys of earlier generations, newest first, for secrets that are not sealed with the present key yet.
     former: Vec<(u64, ManagerKey)>,
 }
@@ -81,19 +81,19 @@ impl ClusterSecrets {
     /// Returns the lock that managers have to use for the keys on their disks; `None` without autolock.
     pub fn lock(&self, cluster: &ClusterObject) -> Option<Lock> {
         let number = cluster.wanted_lock()?;
-        Some(Lock { number, key: self.unlock.clone()? })
+        Some(Lock { number, key: self.unlock_key.clone()? })
     }
 
     /// Replaces the unlock key. The earlier one opens only the disks of managers that have not sealed their keys again
     /// yet.
     pub fn relock(&mut self) -> Result<(), IdentityError> {
-        self.unlock = Some(UnlockKey::generate()?);
+        self.unlock_key = Some(UnlockKey::generate()?);
         Ok(())
     }
 
     /// Removes the unlock key, as autolock was switched off.
     pub fn unlock(&mut self) {
-        self.unlock = None;
+        self.unlock_key = None;
     }
 
     /// Returns the managers' key of an earlier generation.
@@ -129,7 +129,7 @@ pub fn create_cluster(
         ca_key,
         worker: JoinSecret::from_random(random()?),
         manager: JoinSecret::from_random(random()?),
-        unlock: settings.auto_lock.then(UnlockKey::generate).transpose()?,
+        unlock_key: settings.auto_lock.then(UnlockKey::generate).transpose()?,
         former: Vec::new(),
     };
     let sealed = secrets.seal(&manager_key, root.cluster())?;
@@ -159,16 +159,16 @@ pub fn next_edition(
 ) -> Result<ClusterObject, IdentityError> {
     let mut next = cluster.next_edition();
     let mut former = Vec::new();
-    let mut unlock = None;
+    let mut unlock_key = None;
     if let Some(key) = key {
         let mut present = ClusterSecrets::open(&cluster.sealed, key, cluster.id)?;
         former.push((cluster.key_generation, key.clone()));
         former.append(&mut present.former);
         former.truncate(FORMER_KEYS_MAX);
-        unlock = present.unlock.take();
+        unlock_key = present.unlock_key.take();
     }
-    if unlock.is_none() && next.settings.auto_lock {
-        unlock = Some(UnlockKey::generate()?);
+    if unlock_key.is_none() && next.settings.auto_lock {
+        unlock_key = Some(UnlockKey::generate()?);
         next.lock += 1;
     }
     let (root, ca_key) = Root::next(cluster.id, next.key_generation, now)?;
@@ -177,7 +177,7 @@ pub fn next_edition(
         ca_key,
         worker: JoinSecret::from_random(random()?),
         manager: JoinSecret::from_random(random()?),
-        unlock,
+        unlock_key,
         former,
     };
     next.root_pem = root.pem().to_owned();

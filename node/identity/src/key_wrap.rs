@@ -26,14 +26,14 @@ pub(super) fn seal_to(public_key: &[u8; 32], purpose: &[u8], plain: &[u8]) -> Re
     let point =
         ed25519_dalek::VerifyingKey::from_bytes(public_key).map_err(|_| IdentityError::NotAKey)?.to_montgomery();
     let recipient = PublicKey::from_bytes(point.as_bytes()).map_err(|_| IdentityError::NotAKey)?;
-    let mut drawn = StdRng::from_seed(random()?);
+    let mut rng = StdRng::from_seed(random()?);
     let (encapsulated, sealed) = hpke::single_shot_seal_with_rng::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
         &OpModeS::Base,
         &recipient,
         purpose,
         plain,
         &[],
-        &mut drawn,
+        &mut rng,
     )
     .map_err(|_| IdentityError::Sealed)?;
     Ok([encapsulated.to_bytes().as_slice(), &sealed].concat())
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_owner_opens_it_for_its_purpose() {
+    fn a_wrapped_key_opens_only_for_its_recipient_and_purpose() {
         let key = NodeKey::generate();
         let other = NodeKey::generate();
         let sealed = seal_to(&key.public_key(), b"keys", b"hidden").unwrap();

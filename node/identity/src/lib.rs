@@ -40,7 +40,7 @@ pub enum IdentityError {
     #[error("the managers' key of generation {0} is no longer known")]
     NoKey(u64),
     /// The data was sealed with another key or for another cluster, or is damaged.
-    #[error("the cluster's secrets cannot be opened: wrong key or damaged")]
+    #[error("failed to decrypt the cluster's secrets: the key is wrong or the data is damaged")]
     Sealed,
     /// The keys are sealed, and no unlock key was given.
     #[error("the keys of this node are locked")]
@@ -58,7 +58,7 @@ pub enum IdentityError {
         source: rcgen::Error,
     },
     /// The operating system gave no random bytes.
-    #[error("the operating system gave no random bytes")]
+    #[error("failed to get random bytes from the operating system")]
     NoRandomness,
     /// The certificate is invalid.
     #[error(transparent)]

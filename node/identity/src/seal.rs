@@ -84,7 +84,7 @@ mod tests {
     const ID: ObjectId = ObjectId(2);
 
     #[test]
-    fn a_secret_opens_with_its_key_as_itself_alone() {
+    fn a_sealed_secret_is_bound_to_its_key_and_identity() {
         let key = ManagerKey::generate().unwrap();
         let other = ManagerKey::generate().unwrap();
         let sealed = seal_secret(&key, CLUSTER, ID, b"hidden").unwrap();

@@ -10,7 +10,7 @@ use super::*;
 const NOW: WallTime = WallTime(1_795_398_702_000_000_000);
 
 /// Default lifetime of a certificate in days.
-const CREDENTIAL_DAYS: u64 = 90;
+const CERTIFICATE_DAYS: u64 = 90;
 
 /// Issue time and lifetime of a certificate with the default settings.
 const VALID: (WallTime, Duration) = (NOW, CERTIFICATE_DEFAULT);
@@ -20,7 +20,7 @@ fn days_later(days: u64) -> WallTime {
 }
 
 #[test]
-fn a_key_survives_the_disk() {
+fn a_node_key_round_trips_through_bytes() {
     let key = NodeKey::generate();
     let read = NodeKey::from_bytes(&key.to_bytes()).unwrap();
     assert_eq!(read.node_id(), key.node_id());
@@ -35,14 +35,14 @@ fn the_first_manager_is_a_member_of_its_cluster() {
     let certificate = membership.verify(&key.public_key()).unwrap();
     assert_eq!(certificate.node, key.node_id());
     assert_eq!(certificate.granted.role, Role::Manager);
-    assert_eq!(certificate.expires, days_later(CREDENTIAL_DAYS));
+    assert_eq!(certificate.expires, days_later(CERTIFICATE_DAYS));
     assert!(membership.verify(&NodeKey::generate().public_key()).is_err());
     assert_eq!(membership.cluster().unwrap(), cluster.id);
     assert_eq!(Membership::from_bytes(&membership.to_bytes().unwrap()).unwrap(), membership);
 }
 
 #[test]
-fn credentials_that_do_not_fit_are_refused() {
+fn mismatched_certificates_are_refused() {
     let key = NodeKey::generate();
     let other_key = NodeKey::generate();
     let (membership, cluster) = create_cluster(&key, &Default::default(), NOW).unwrap();
@@ -123,7 +123,7 @@ fn sealed_secrets_open_with_their_key_only() {
 }
 
 #[test]
-fn credentials_last_as_long_as_users_want() {
+fn certificates_have_the_configured_lifetime() {
     let key = NodeKey::generate();
     let settings = ClusterSettings { certificate_ns: 3_600_000_000_000, ..Default::default() };
     let (membership, _) = create_cluster(&key, &settings, NOW).unwrap();
@@ -132,7 +132,7 @@ fn credentials_last_as_long_as_users_want() {
 }
 
 #[test]
-fn the_unlock_key_is_the_managers_and_outlives_an_edition() {
+fn managers_share_the_unlock_key_and_it_survives_a_key_rotation() {
     let key = NodeKey::generate();
     let (open, cluster) = create_cluster(&key, &Default::default(), NOW).unwrap();
     let opened = |cluster: &_, key: &ManagerKey| -> ClusterSecrets {

@@ -24,11 +24,11 @@ impl Trust {
 
     /// Returns the trust of a node with this membership and the given part of the replicated state. Roots that cannot
     /// be read or belong to another cluster are ignored.
-    pub fn with(membership: &Membership, document: &shoal_control::core::Trust) -> Result<Self, IdentityError> {
+    pub fn with(membership: &Membership, state: &shoal_control::core::Trust) -> Result<Self, IdentityError> {
         let own = membership.root()?;
         let cluster = own.cluster();
-        let members = Members(document.listed.clone());
-        let texts = std::iter::once(&document.root_pem).chain(&document.former_roots);
+        let members = Members(state.listed.clone());
+        let texts = std::iter::once(&state.root_pem).chain(&state.former_roots);
         let read = texts.filter_map(|text| Root::from_pem(text).ok());
         let mut roots: Vec<Root> = read.filter(|root| root.cluster() == cluster).collect();
         if !roots.contains(&own) {
@@ -55,13 +55,17 @@ impl Trust {
         public_key: &[u8; 32],
         now: WallTime,
     ) -> Result<Certificate, CertificateError> {
-        let verified = self.recognize(certificate, public_key)?;
+        let verified = self.verify_ignoring_expiry(certificate, public_key)?;
         let is_in_time = self.members.is_in_time(verified.node, verified.expires, now);
         if is_in_time { Ok(verified) } else { Err(CertificateError::Expired(verified.expires)) }
     }
 
     /// Verifies a certificate without checking its expiry.
-    fn recognize(&self, certificate: &[u8], public_key: &[u8; 32]) -> Result<Certificate, CertificateError> {
+    fn verify_ignoring_expiry(
+        &self,
+        certificate: &[u8],
+        public_key: &[u8; 32],
+    ) -> Result<Certificate, CertificateError> {
         let verified = self.newest.verify(certificate, public_key);
         let Err(CertificateError::NotIssuedHere) = verified else { return verified };
         let node = NodeId::from_public_key(public_key);
@@ -111,7 +115,7 @@ mod tests {
         }
     }
 
-    fn said(cluster: &ClusterObject, listed: &[(&NodeKey, Role)]) -> shoal_control::core::Trust {
+    fn replicated_trust(cluster: &ClusterObject, listed: &[(&NodeKey, Role)]) -> shoal_control::core::Trust {
         shoal_control::core::Trust {
             level: Default::default(),
             key_generation: cluster.key_generation,
@@ -122,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_former_root_vouches_for_nobody() {
+    fn a_former_root_admits_only_listed_members() {
         let [me, member, stranger] = [(); 3].map(|()| NodeKey::generate());
         let (membership, cluster) = create_cluster(&me, &Default::default(), NOW).unwrap();
         let first = KeyGeneration { key: membership.manager_key.clone().unwrap(), cluster };
@@ -132,7 +136,7 @@ mod tests {
         assert_eq!(Root::from_pem(&second.cluster.root_pem).unwrap().cluster(), first.cluster.id, "it is the same one");
 
         // Before the change, everyone with a certificate of the present root is admitted.
-        let before = Trust::with(&membership, &said(&first.cluster, &[(&member, Role::Worker)])).unwrap();
+        let before = Trust::with(&membership, &replicated_trust(&first.cluster, &[(&member, Role::Worker)])).unwrap();
         let old = |key| first.issue(key, Role::Manager);
         assert!(before.verify(&old(&stranger), &stranger.public_key(), NOW).is_ok());
         // With a certificate of an unknown root, only nodes known as managers are admitted, with the role in their
@@ -141,13 +145,13 @@ mod tests {
         let refused = Err(CertificateError::NotIssuedHere);
         assert_eq!(before.verify(&new(&stranger), &stranger.public_key(), NOW), refused);
         assert_eq!(before.verify(&new(&member), &member.public_key(), NOW), refused, "a worker is not enough");
-        let before = Trust::with(&membership, &said(&first.cluster, &[(&member, Role::Manager)])).unwrap();
+        let before = Trust::with(&membership, &replicated_trust(&first.cluster, &[(&member, Role::Manager)])).unwrap();
         let unknown = before.verify(&new(&member), &member.public_key(), NOW).unwrap();
         assert_eq!((unknown.granted.key_generation, unknown.node), (0, member.node_id()));
         assert_eq!(before.verify(&new(&member), &stranger.public_key(), NOW), refused, "another one's certificate");
 
         // After the change, certificates of the former root admit only listed members.
-        let after = Trust::with(&membership, &said(&second.cluster, &[(&member, Role::Worker)])).unwrap();
+        let after = Trust::with(&membership, &replicated_trust(&second.cluster, &[(&member, Role::Worker)])).unwrap();
         assert_eq!(after.verify(&old(&stranger), &stranger.public_key(), NOW), refused);
         assert_eq!(after.verify(&old(&member), &member.public_key(), NOW).unwrap().granted.key_generation, 1);
         assert_eq!(after.verify(&new(&stranger), &stranger.public_key(), NOW).unwrap().granted.key_generation, 2);
@@ -169,14 +173,14 @@ mod tests {
     }
 
     #[test]
-    fn a_document_of_nonsense_changes_nothing() {
+    fn malformed_roots_in_the_state_are_ignored() {
         let me = NodeKey::generate();
         let (membership, cluster) = create_cluster(&me, &Default::default(), NOW).unwrap();
         let (other, _) = create_cluster(&me, &Default::default(), NOW).unwrap();
         for text in [String::new(), "nonsense".to_owned(), other.root_pem] {
-            let mut document = said(&cluster, &[]);
-            document.root_pem = text;
-            let trust = Trust::with(&membership, &document).unwrap();
+            let mut state = replicated_trust(&cluster, &[]);
+            state.root_pem = text;
+            let trust = Trust::with(&membership, &state).unwrap();
             assert_eq!(trust.newest(), &membership.root().unwrap());
             assert!(trust.verify(&membership.certificate, &me.public_key(), NOW).is_ok());
         }

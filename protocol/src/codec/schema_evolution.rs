@@ -19,62 +19,62 @@ use serde::{Deserialize, de};
 /// one.
 const FIELD_BYTES_MAX: usize = 64;
 
-const MISSING: [u8; FIELD_BYTES_MAX] = [0; FIELD_BYTES_MAX];
+const ZERO_PADDING: [u8; FIELD_BYTES_MAX] = [0; FIELD_BYTES_MAX];
 
 /// The unread part of a frame, shared with its decoder.
 pub(super) struct Frame<'a> {
-    left: Cell<&'a [u8]>,
+    remaining: Cell<&'a [u8]>,
     /// True once a field was missing.
-    is_older: Cell<bool>,
+    is_padded: Cell<bool>,
     /// The number of a message or value that this version does not know.
-    unknown: Cell<Option<u32>>,
+    unknown_variant: Cell<Option<u32>>,
 }
 
 impl<'a> Frame<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Self {
-        Self { left: Cell::new(bytes), is_older: Cell::new(false), unknown: Cell::new(None) }
+        Self { remaining: Cell::new(bytes), is_padded: Cell::new(false), unknown_variant: Cell::new(None) }
     }
 
     /// Decodes the value at the beginning of the frame.
     pub(super) fn read<T: de::DeserializeOwned>(&self, config: impl Config) -> Result<T, DecodeError> {
-        let mut decoder = OwnedSerdeDecoder::from_reader(Rest(self), config);
+        let mut decoder = OwnedSerdeDecoder::from_reader(FrameReader(self), config);
         T::deserialize(Outermost { frame: self, decoder: &mut decoder })
     }
 
     /// Returns the number of bytes that a later version added.
-    pub(super) fn added(&self) -> usize {
-        if self.is_older.get() { 0 } else { self.left.get().len() }
+    pub(super) fn trailing_bytes(&self) -> usize {
+        if self.is_padded.get() { 0 } else { self.remaining.get().len() }
     }
 
     /// Returns the index of the variant if this version does not know it.
-    pub(super) fn unknown(&self) -> Option<u32> {
-        self.unknown.get()
+    pub(super) fn unknown_variant(&self) -> Option<u32> {
+        self.unknown_variant.get()
     }
 }
 
-struct Rest<'f, 'a>(&'f Frame<'a>);
+struct FrameReader<'f, 'a>(&'f Frame<'a>);
 
-impl Reader for Rest<'_, '_> {
+impl Reader for FrameReader<'_, '_> {
     fn read(&mut self, bytes: &mut [u8]) -> Result<(), DecodeError> {
-        let left = self.0.left.get();
+        let left = self.0.remaining.get();
         let Some((now, later)) = left.split_at_checked(bytes.len()) else {
             return Err(DecodeError::UnexpectedEnd { additional: bytes.len() - left.len() });
         };
         bytes.copy_from_slice(now);
-        self.0.left.set(later);
+        self.0.remaining.set(later);
         Ok(())
     }
 
     fn peek_read(&mut self, count: usize) -> Option<&[u8]> {
-        self.0.left.get().get(..count)
+        self.0.remaining.get().get(..count)
     }
 
     fn consume(&mut self, count: usize) {
-        self.0.left.set(self.0.left.get().get(count..).unwrap_or_default());
+        self.0.remaining.set(self.0.remaining.get().get(count..).unwrap_or_default());
     }
 }
 
-type Decoder<'f, 'a, C> = OwnedSerdeDecoder<DecoderImpl<Rest<'f, 'a>, C, ()>>;
+type Decoder<'f, 'a, C> = OwnedSerdeDecoder<DecoderImpl<FrameReader<'f, 'a>, C, ()>>;
 
 /// Deserializes the outermost type of a frame.
 struct Outermost<'d, 'f, 'a, C: Config> {
@@ -89,7 +89,7 @@ impl<C: Config> Outermost<'_, '_, '_, C> {
 }
 
 /// Forwards the types that have no fields to bincode's deserializer.
-macro_rules! whole {
+macro_rules! forward {
     ($($method:ident($($argument:ident: $type:ty),*))+) => {$(
         fn $method<V: Visitor<'de>>(self, $($argument: $type,)* visitor: V) -> Result<V::Value, DecodeError> {
             self.decoder.as_deserializer().$method($($argument,)* visitor)
@@ -100,7 +100,7 @@ macro_rules! whole {
 impl<'de, C: Config> Deserializer<'de> for Outermost<'_, '_, '_, C> {
     type Error = DecodeError;
 
-    whole! {
+    forward! {
         deserialize_any() deserialize_bool() deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64()
         deserialize_i128() deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64() deserialize_u128()
         deserialize_f32() deserialize_f64() deserialize_char() deserialize_str() deserialize_string()
@@ -161,9 +161,9 @@ impl<'de, C: Config> SeqAccess<'de> for Fields<'_, '_, '_, C> {
         }
         let Outermost { frame, decoder } = &mut self.outermost;
         // No version writes a type without its first field.
-        if self.next > 0 && (frame.is_older.get() || frame.left.get().is_empty()) {
-            frame.is_older.set(true);
-            frame.left.set(&MISSING);
+        if self.next > 0 && (frame.is_padded.get() || frame.remaining.get().is_empty()) {
+            frame.is_padded.set(true);
+            frame.remaining.set(&ZERO_PADDING);
         }
         self.next += 1;
         seed.deserialize(decoder.as_deserializer()).map(Some)
@@ -187,7 +187,7 @@ impl<'de, 'd, 'f, 'a, C: Config> EnumAccess<'de> for Variant<'d, 'f, 'a, C> {
     fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self::Variant), DecodeError> {
         let number = u32::deserialize(self.outermost.decoder.as_deserializer())?;
         if number as usize >= self.count {
-            self.outermost.frame.unknown.set(Some(number));
+            self.outermost.frame.unknown_variant.set(Some(number));
         }
         let number: U32Deserializer<DecodeError> = number.into_deserializer();
         Ok((seed.deserialize(number)?, self.outermost))

@@ -10,7 +10,7 @@ use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, IntoDeserialize
 use serde::forward_to_deserialize_any;
 use serde_json::{Map, Value};
 
-use super::{JsonError, Word};
+use super::{JsonError, VariantName};
 
 /// The fields of a type and of all types within it, with their zero values.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -134,7 +134,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         visitor: V,
     ) -> Result<V::Value, JsonError> {
         *self.zero = Value::from("");
-        visitor.visit_enum(Word(variants.first().copied().unwrap_or_default().to_owned()))
+        visitor.visit_enum(VariantName(variants.first().copied().unwrap_or_default().to_owned()))
     }
 
     forward_to_deserialize_any! {
@@ -188,7 +188,7 @@ mod tests {
     use crate::docker_api::Service;
 
     #[test]
-    fn types_tell_which_fields_they_have() {
+    fn zero_values_cover_all_fields_of_a_type() {
         let zeros = Zeros::of_type::<Service>();
         for (parent, name, want) in [
             ("", "ID", Some(json!(""))),

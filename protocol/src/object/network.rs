@@ -231,10 +231,10 @@ impl NetworkSpec {
             return unsupported(&format!("without Docker Engine, networks with the driver '{}' are", request.driver));
         }
         if request.name.trim().is_empty() || request.name.len() > LOCAL_NAME_BYTES_MAX {
-            return invalid(format!("a network's name has 1 to {LOCAL_NAME_BYTES_MAX} bytes"));
+            return invalid(format!("a network's name must have 1 to {LOCAL_NAME_BYTES_MAX} bytes"));
         }
         if request.name.contains(|char: char| char.is_whitespace() || char.is_control()) {
-            return invalid(format!("invalid name: {:?} has white space", request.name));
+            return invalid(format!("invalid name: {:?} contains white space", request.name));
         }
         Self::from_request(request.clone())
     }
@@ -308,7 +308,7 @@ fn read_ipam(ipam: &Ipam) -> Result<Vec<Block>, SpecError> {
     let blocks: Vec<Block> =
         ipam.config.iter().filter(|config| !is_ipv6(config)).map(read_block).collect::<Result<_, _>>()?;
     if blocks.len() > BLOCKS_MAX {
-        return invalid(format!("{} subnets are more than the limit of {BLOCKS_MAX}", blocks.len()));
+        return invalid(format!("{} subnets exceed the limit of {BLOCKS_MAX}", blocks.len()));
     }
     for (number, block) in blocks.iter().enumerate() {
         if blocks[..number].iter().any(|other| other.subnet.overlaps(block.subnet)) {

@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_somebody_would_rely_on_is_refused() {
+    fn only_unsupported_settings_with_an_effect_are_refused() {
         for (json, want) in [
             (r#"{"AcceptancePolicy":{"Policies":[{"Role":"manager"}]},"Raft":{"ElectionTick":3}}"#, None),
             (r#"{"CAConfig":{"ExternalCAs":[],"SigningCACert":""}}"#, None),

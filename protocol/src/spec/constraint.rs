@@ -128,7 +128,7 @@ fn is_within(address: IpAddr, block: IpAddr, prefix: u32) -> Option<bool> {
 impl Constraint {
     /// Returns true if the constraint holds for a node with this address. If the constraint's value is neither an
     /// address nor a block, it never holds, whichever the operator. Source: SwarmKit, `constraint.NodeMatches`.
-    pub fn holds_for_ip(&self, actual: Option<IpAddr>) -> bool {
+    pub fn matches_ip(&self, actual: Option<IpAddr>) -> bool {
         let Some(actual) = actual else { return false };
         let is_same = match self.value.split_once('/') {
             None => self.value.parse().ok().map(|wanted: IpAddr| wanted == actual),
@@ -142,7 +142,7 @@ impl Constraint {
 
     /// Returns true if the constraint holds for a node whose attribute has the value `actual`. A missing attribute
     /// counts as empty.
-    pub fn holds_for(&self, actual: &str) -> bool {
+    pub fn matches(&self, actual: &str) -> bool {
         self.value.eq_ignore_ascii_case(actual) == self.equal
     }
 }

@@ -358,7 +358,7 @@ pub(super) fn validate(settings: &ContainerSpec) -> Result<(), SpecError> {
             ([user, role, r#type, level].iter().any(|part| part.is_given), "SELinux labels are"),
             (
                 seccomp.is_some_and(|own| own.mode == SeccompMode::Custom || own.profile.is_given),
-                "own seccomp profiles are",
+                "custom seccomp profiles are",
             ),
         ] {
             if is_given {
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn capabilities_have_many_names() {
+    fn capability_names_are_normalized() {
         for (text, want) in [
             ("net_admin", Some("CAP_NET_ADMIN")),
             ("CAP_NET_ADMIN", Some("CAP_NET_ADMIN")),

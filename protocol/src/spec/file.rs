@@ -160,7 +160,7 @@ pub(super) fn validate(container: &ContainerSpec) -> Result<(), SpecError> {
     }
     for (what, count) in [("secrets", container.secrets.len()), ("configs", container.configs.len())] {
         if count > FILES_MAX {
-            return invalid(format!("ContainerSpec: {count} {what} are more than the limit of {FILES_MAX}"));
+            return invalid(format!("ContainerSpec: {count} {what} exceed the limit of {FILES_MAX}"));
         }
     }
     Ok(())
@@ -227,6 +227,6 @@ mod tests {
             assert_eq!(parse(&container).unwrap_err(), want, "{container}");
         }
         let many: Vec<String> = (0..=FILES_MAX).map(|number| secret("s", &number.to_string())).collect();
-        assert!(parse(&secrets(&many.join(","))).unwrap_err().contains("more than the limit of 128"));
+        assert!(parse(&secrets(&many.join(","))).unwrap_err().contains("exceed the limit of 128"));
     }
 }

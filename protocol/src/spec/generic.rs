@@ -153,14 +153,11 @@ impl GenericResources {
             })
         };
         if self.0.len() > KINDS_MAX {
-            return invalid(format!(
-                "{} kinds of generic resources are more than the limit of {KINDS_MAX}",
-                self.0.len()
-            ));
+            return invalid(format!("{} kinds of generic resources exceed the limit of {KINDS_MAX}", self.0.len()));
         }
         let count = names().map(BTreeSet::len).sum::<usize>();
         if count > NAMES_MAX {
-            return invalid(format!("{count} named generic resources are more than the limit of {NAMES_MAX}"));
+            return invalid(format!("{count} named generic resources exceed the limit of {NAMES_MAX}"));
         }
         self.0.keys().chain(names().flatten()).try_for_each(|word| check_word(word))
     }
@@ -193,7 +190,7 @@ pub fn wanted(resources: &[GenericResource]) -> BTreeMap<String, u64> {
 /// Checks the resources that a service requests. Source: SwarmKit, `genericresource.ValidateTask`.
 pub(super) fn validate(resources: &[GenericResource]) -> Result<(), SpecError> {
     if resources.len() > KINDS_MAX {
-        return invalid(format!("{} generic resources are more than the limit of {KINDS_MAX}", resources.len()));
+        return invalid(format!("{} generic resources exceed the limit of {KINDS_MAX}", resources.len()));
     }
     for resource in resources {
         let GenericResource { named_resource_spec, discrete_resource_spec } = resource;

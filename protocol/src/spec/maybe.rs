@@ -8,20 +8,20 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// answers too.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Maybe<T> {
-    is_given: bool,
+    is_set: bool,
     value: T,
 }
 
 impl<T: Default + PartialEq> Maybe<T> {
     /// Returns true if the client left the object out and nothing was put into it since.
     pub fn is_absent(&self) -> bool {
-        !self.is_given && self.value == T::default()
+        !self.is_set && self.value == T::default()
     }
 }
 
 impl<T> From<T> for Maybe<T> {
     fn from(value: T) -> Self {
-        Self { is_given: true, value }
+        Self { is_set: true, value }
     }
 }
 

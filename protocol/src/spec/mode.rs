@@ -126,7 +126,7 @@ impl Mode {
     }
 
     /// Returns the number of modes that are set; more than one are refused.
-    pub(super) fn given(&self) -> usize {
+    pub(super) fn count_set(&self) -> usize {
         let given = [
             self.replicated.is_some(),
             self.global.is_some(),
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gaps_are_filled_in_as_docker_engine_does() {
+    fn mode_defaults_match_docker_engine() {
         for (json, want) in [
             ("{}", ModeKind::Replicated { replicas: 1 }),
             (r#"{"Replicated":{}}"#, ModeKind::Replicated { replicas: 1 }),

@@ -207,7 +207,7 @@ impl Mount {
     }
 
     /// Returns true for a named volume whose files are on the node itself, not on a server or with a plugin.
-    pub fn is_kept_by_node(&self) -> bool {
+    pub fn is_local_volume(&self) -> bool {
         let driver = self.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());
         let is_mount = driver.is_some_and(|driver| !driver.options.is_empty());
         self.is_named_volume() && !is_mount && !self.needs_engine()
@@ -234,7 +234,7 @@ pub fn clean_path(path: &str) -> String {
 /// have them.
 pub(super) fn validate(mounts: &[Mount]) -> Result<(), SpecError> {
     if mounts.len() > MOUNTS_MAX {
-        return invalid(format!("ContainerSpec: {} mounts are more than the limit of {MOUNTS_MAX}", mounts.len()));
+        return invalid(format!("ContainerSpec: {} mounts exceed the limit of {MOUNTS_MAX}", mounts.len()));
     }
     let mut targets = BTreeSet::new();
     for mount in mounts {
@@ -309,8 +309,8 @@ pub fn validate_volume_name(name: &str) -> Result<(), SpecError> {
     if name.len() > VOLUME_NAME_CHARS_MAX {
         return invalid(format!("volume name must be {VOLUME_NAME_CHARS_MAX} characters or fewer"));
     }
-    let starts_well = name.starts_with(|char: char| char.is_ascii_alphanumeric());
-    if !starts_well || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte)) {
+    let has_valid_start = name.starts_with(|char: char| char.is_ascii_alphanumeric());
+    if !has_valid_start || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte)) {
         return invalid(format!(
             "create {name}: \"{name}\" includes invalid characters for a local volume name, only \
              \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" are allowed. If you intended to pass a host directory, use absolute path"
@@ -330,7 +330,7 @@ impl Mount {
             (self.cluster_options, "mounts of type 'cluster' are"),
             (bind.read_only_non_recursive, "a bind mount that is read-only in part is"),
             (bind.read_only_force_recursive, "the bind option 'readonly' is"),
-            (tmpfs.options, "further options of a tmpfs are"),
+            (tmpfs.options, "additional tmpfs options are"),
         ];
         parts.into_iter().find(|(part, _)| part.is_given).map_or(Ok(()), |(_, what)| unsupported(what))
     }
@@ -354,7 +354,7 @@ fn validate_options(mount: &Mount) -> Result<(), SpecError> {
         let options = driver_config.as_ref().map_or(0, |driver| driver.options.len());
         for (count, what) in [(labels.len(), "labels of a volume"), (options, "options of a volume's driver")] {
             if count > VOLUME_LABELS_MAX {
-                return invalid(format!("{count} {what} are more than the limit of {VOLUME_LABELS_MAX}"));
+                return invalid(format!("{count} {what} exceed the limit of {VOLUME_LABELS_MAX}"));
             }
         }
     }
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_cleaned_by_their_text() {
+    fn paths_are_cleaned_lexically() {
         for (path, want) in [
             ("/", "/"),
             ("/a/./b//c/", "/a/b/c"),
@@ -444,7 +444,7 @@ mod tests {
             );
         }
         let many = vec![Mount::default(); MOUNTS_MAX + 1];
-        assert!(validate(&many).unwrap_err().to_string().contains("more than the limit"));
+        assert!(validate(&many).unwrap_err().to_string().contains("exceed the limit"));
         let long = format!(r#"[{{"Type":"tmpfs","Target":"/{}"}}]"#, "a".repeat(PATH_BYTES_MAX));
         assert!(read(&long).unwrap_err().to_string().contains("exceeds 4095"));
     }

@@ -43,10 +43,10 @@ impl OnNodeLoss {
     /// Reads the policy from the labels of a service.
     pub fn from_labels(labels: &BTreeMap<String, String>) -> Result<Self, SpecError> {
         let invalid = |label, reason| SpecError::Invalid(format!("label {label}: {reason}"));
-        let patience = labels.get(PATIENCE).map(|text| text.parse::<Nanos>().map_err(|error| invalid(PATIENCE, error)));
-        let patience = patience.transpose()?.map(|patience| Duration::from_nanos(patience.0));
-        match (labels.get(ON_NODE_LOSS).map(String::as_str), patience) {
-            (None | Some(RESCHEDULE), patience) => Ok(Self::Reschedule(patience)),
+        let timeout = labels.get(PATIENCE).map(|text| text.parse::<Nanos>().map_err(|error| invalid(PATIENCE, error)));
+        let timeout = timeout.transpose()?.map(|timeout| Duration::from_nanos(timeout.0));
+        match (labels.get(ON_NODE_LOSS).map(String::as_str), timeout) {
+            (None | Some(RESCHEDULE), timeout) => Ok(Self::Reschedule(timeout)),
             (Some(WAIT), None) => Ok(Self::Wait),
             (Some(WAIT), Some(_)) => {
                 Err(invalid(PATIENCE, format!("this label has no effect with {ON_NODE_LOSS}={WAIT}")))
@@ -70,7 +70,7 @@ impl OnNodeLoss {
     /// Returns the time to wait for a task's node; `None` means without limit.
     pub fn patience(self, keeps_data: bool) -> Option<Duration> {
         match self {
-            Self::Reschedule(Some(patience)) => Some(patience),
+            Self::Reschedule(Some(timeout)) => Some(timeout),
             Self::Reschedule(None) => Some(if keeps_data { PATIENCE_WITH_DATA } else { Duration::ZERO }),
             Self::Wait => None,
             Self::WaitForData => (!keeps_data).then_some(Duration::ZERO),
@@ -85,7 +85,7 @@ pub fn is_chosen(labels: &BTreeMap<String, String>) -> bool {
 
 impl ServiceSpec {
     /// Returns the name or identifier of the node on which the tasks of an update start; see [`NODE`].
-    pub fn first_node(&self) -> Option<&str> {
+    pub fn requested_node(&self) -> Option<&str> {
         self.labels.get(NODE).map(String::as_str).filter(|node| !node.is_empty())
     }
 }
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_say_who_waits_for_a_lost_node_and_how_long() {
+    fn labels_set_the_node_loss_policy_and_timeout() {
         let secs = Duration::from_secs;
         for (labels, want) in [
             (&[][..], Ok(OnNodeLoss::Reschedule(None))),
@@ -113,15 +113,15 @@ mod tests {
                 (got, want) => panic!("{labels:?}: {got:?} instead of {want:?}"),
             }
         }
-        let patience = |policy: OnNodeLoss| (policy.patience(false), policy.patience(true));
-        assert_eq!(patience(OnNodeLoss::Reschedule(None)), (Some(secs(0)), Some(secs(30))));
-        assert_eq!(patience(OnNodeLoss::Reschedule(Some(secs(5)))), (Some(secs(5)), Some(secs(5))));
-        assert_eq!(patience(OnNodeLoss::Wait), (None, None));
-        assert_eq!(patience(OnNodeLoss::WaitForData), (Some(secs(0)), None));
+        let timeout = |policy: OnNodeLoss| (policy.patience(false), policy.patience(true));
+        assert_eq!(timeout(OnNodeLoss::Reschedule(None)), (Some(secs(0)), Some(secs(30))));
+        assert_eq!(timeout(OnNodeLoss::Reschedule(Some(secs(5)))), (Some(secs(5)), Some(secs(5))));
+        assert_eq!(timeout(OnNodeLoss::Wait), (None, None));
+        assert_eq!(timeout(OnNodeLoss::WaitForData), (Some(secs(0)), None));
     }
 
     #[test]
-    fn the_clusters_rule_is_for_services_without_one() {
+    fn the_cluster_policy_applies_to_services_without_their_own() {
         for (label, waits_for_data, want) in [
             (("other", ""), true, OnNodeLoss::WaitForData),
             (("other", ""), false, OnNodeLoss::Reschedule(None)),

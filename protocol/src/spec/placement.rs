@@ -98,7 +98,7 @@ impl Placement {
         }
         let count = self.preferences.len();
         if count > PREFERENCES_MAX {
-            return invalid(format!("{count} placement preferences are more than the limit of {PREFERENCES_MAX}"));
+            return invalid(format!("{count} placement preferences exceed the limit of {PREFERENCES_MAX}"));
         }
         Ok(())
     }

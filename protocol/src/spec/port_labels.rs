@@ -62,10 +62,10 @@ impl Setting {
     /// Returns the setting and port of a label: `None` for any other label, and no port if the port is malformed.
     fn from_label(label: &str) -> Option<(Self, Option<PublishedPort>)> {
         let (setting, port) = Self::ALL.into_iter().find_map(|one| Some((one, label.strip_prefix(one.prefix())?)))?;
-        Some((setting, read_port(port).filter(|port| setting.fits(port.transport))))
+        Some((setting, read_port(port).filter(|port| setting.applies_to(port.transport))))
     }
 
-    fn fits(self, transport: Transport) -> bool {
+    fn applies_to(self, transport: Transport) -> bool {
         match self {
             Self::Proxy | Self::Connections => transport == Transport::Tcp,
             Self::Address => transport != Transport::Sctp,
@@ -133,16 +133,17 @@ impl PortSettings {
     fn set(&mut self, setting: Setting, value: &str) -> Result<(), SpecError> {
         match setting {
             Setting::Proxy => self.proxy = Some(value.parse()?),
-            Setting::Address => self.address = Some(value.parse().map_err(|_| not(value, "an IP address"))?),
+            Setting::Address => self.address = Some(value.parse().map_err(|_| invalid_value(value, "an IP address"))?),
             Setting::Connections => {
-                self.connections = Some(value.parse().map_err(|_| not(value, "a number of connections, 1 or more"))?);
+                self.connections =
+                    Some(value.parse().map_err(|_| invalid_value(value, "a number of connections, 1 or more"))?);
             }
         }
         Ok(())
     }
 }
 
-fn not(value: &str, what: &str) -> SpecError {
+fn invalid_value(value: &str, what: &str) -> SpecError {
     SpecError::Invalid(format!("'{value}' is not {what}"))
 }
 
@@ -153,7 +154,7 @@ pub(super) fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
         let Some((setting, port)) = Setting::from_label(label) else { continue };
         let invalid = |reason: &str| Err(SpecError::Invalid(format!("label {label}: {reason}")));
         let Some(port) = port else {
-            return match setting.fits(Transport::Udp) {
+            return match setting.applies_to(Transport::Udp) {
                 true => invalid("expected a published port, such as shoal.publish.80 or shoal.publish.53/udp"),
                 false => invalid(&format!("expected a published TCP port, such as {}80", setting.prefix())),
             };
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_are_about_ports_that_are_published_on_every_node() {
+    fn labels_must_name_an_ingress_port() {
         let port = |published_port, protocol: &str, publish_mode| PortConfig {
             published_port,
             publish_mode,
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_say_what_was_set_and_back() {
+    fn port_settings_round_trip_through_labels() {
         let all = PortSettings {
             proxy: Some(ProxyVersion::V2),
             address: Some([127, 0, 0, 1].into()),

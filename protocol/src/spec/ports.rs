@@ -109,7 +109,7 @@ impl<'de> Deserialize<'de> for PublishMode {
         match u32::deserialize(deserializer)? {
             0 => Ok(Self::Ingress),
             1 => Ok(Self::Host),
-            other => Err(serde::de::Error::custom(format_args!("{other} is no publish mode"))),
+            other => Err(serde::de::Error::custom(format_args!("{other} is not a publish mode"))),
         }
     }
 }

@@ -47,7 +47,7 @@ pub struct TaskContext {
 
 impl TaskContext {
     /// Returns a context with placeholders, to check the templates of a service before it has tasks.
-    fn trial(spec: &ServiceSpec) -> Self {
+    fn placeholder(spec: &ServiceSpec) -> Self {
         Self {
             service_id: "serviceid".to_owned(),
             service_name: spec.name.clone(),
@@ -100,7 +100,7 @@ pub fn expand(container: &ContainerSpec, context: &TaskContext) -> Result<Contai
 /// are left out.
 pub fn volume_names(mounts: &[Mount], context: &TaskContext) -> BTreeSet<String> {
     let mut expander = Expander { data: None, context, texts: 0, bytes: 0 };
-    let volumes = mounts.iter().filter(|mount| mount.is_kept_by_node());
+    let volumes = mounts.iter().filter(|mount| mount.is_local_volume());
     let mut name = |mount: &Mount| {
         let expanded = expander.expand(&mount.source, String::new).ok()?;
         Some(expanded.unwrap_or_else(|| mount.source.clone()))
@@ -110,7 +110,7 @@ pub fn volume_names(mounts: &[Mount], context: &TaskContext) -> BTreeSet<String>
 
 /// Checks the templates of a service by expanding them with placeholders.
 pub(super) fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
-    expand(&spec.task_template.container_spec, &TaskContext::trial(spec)).map(drop)
+    expand(&spec.task_template.container_spec, &TaskContext::placeholder(spec)).map(drop)
 }
 
 /// The expansion of one container's templates.
@@ -178,7 +178,7 @@ pub struct PayloadContext<'a> {
 
 /// Expands the data of a secret or config that is a template.
 pub fn expand_payload(content: &[u8], context: PayloadContext<'_>) -> Result<String, SpecError> {
-    let template = payload(content)?;
+    let template = parse_payload(content)?;
     let read = |name: &str, argument: &str| {
         let files = match name {
             "env" => {
@@ -193,20 +193,20 @@ pub fn expand_payload(content: &[u8], context: PayloadContext<'_>) -> Result<Str
         let found = found.ok_or_else(|| format!("{name} target {argument} not found"))?;
         std::str::from_utf8(found).map(str::to_owned).map_err(|_| format!("{name} target {argument} is not a text"))
     };
-    template.expand(&context.task.data(), &read).map_err(refused)
+    template.expand(&context.task.data(), &read).map_err(expansion_error)
 }
 
 /// Checks that the data of a secret or config are a valid template.
 pub fn check_payload(content: &[u8]) -> Result<(), SpecError> {
-    payload(content).map(drop)
+    parse_payload(content).map(drop)
 }
 
-fn payload(content: &[u8]) -> Result<Template, SpecError> {
+fn parse_payload(content: &[u8]) -> Result<Template, SpecError> {
     let Ok(text) = std::str::from_utf8(content) else { return invalid("a template must be a text in UTF-8") };
-    Template::parse_as(Dialect::Payload, text).map_err(refused)
+    Template::parse_as(Dialect::Payload, text).map_err(expansion_error)
 }
 
-fn refused(error: TemplateError) -> SpecError {
+fn expansion_error(error: TemplateError) -> SpecError {
     SpecError::Invalid(format!("failed to expand templated data: {error}"))
 }
 
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn content_reads_what_the_task_has() {
+    fn payload_templates_read_the_secrets_configs_and_env_of_the_task() {
         let task = context();
         let env = ["A=1=2".to_owned()];
         let context = PayloadContext {

@@ -19,7 +19,7 @@ pub struct UpdateConfig {
     #[serde(skip_serializing_if = "is_zero")]
     pub monitor: u64,
     /// Tolerated ratio of failed tasks, from 0 to 1.
-    #[serde(serialize_with = "as_go_writes_it")]
+    #[serde(serialize_with = "serialize_go_float")]
     pub max_failure_ratio: f64,
     /// Order in which the old and the new task of a slot are stopped and started.
     pub order: UpdateOrder,
@@ -88,7 +88,7 @@ impl UpdateOrder {
 }
 
 /// Writes 0 and 1 without a fraction, as Go does.
-fn as_go_writes_it<S: Serializer>(number: &f64, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_go_float<S: Serializer>(number: &f64, serializer: S) -> Result<S::Ok, S::Error> {
     if *number == 0.0 || *number == 1.0 {
         serializer.serialize_u64(*number as u64)
     } else {

@@ -59,11 +59,11 @@ impl NodeSpec {
     pub fn parse(json: &str) -> Result<Self, SpecError> {
         #[derive(Default, Deserialize)]
         #[serde(default, rename_all = "PascalCase")]
-        struct Words {
+        struct RequiredFields {
             role: String,
             availability: String,
         }
-        let Words { role, availability } = read(json, SPEC_BYTES_MAX)?;
+        let RequiredFields { role, availability } = read(json, SPEC_BYTES_MAX)?;
         for (field, word, words) in
             [("Role", role, &["worker", "manager"][..]), ("Availability", availability, &["active", "pause", "drain"])]
         {
@@ -128,7 +128,7 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     validate_mode(spec)?;
     let networks = spec.networks().len();
     if networks > NETWORKS_MAX {
-        return invalid(format!("{networks} networks are more than the limit of {NETWORKS_MAX}"));
+        return invalid(format!("{networks} networks exceed the limit of {NETWORKS_MAX}"));
     }
     if let Some(policy) = &spec.update_config {
         validate_update(policy, "update")?;
@@ -168,9 +168,9 @@ fn refuse_unsupported(template: &TaskTemplate) -> Result<(), SpecError> {
 /// Checks that a name is a DNS label. Underscores are allowed, as in SwarmKit, because stacks name their services
 /// `stack_service`.
 pub(crate) fn validate_name(name: &str) -> Result<(), SpecError> {
-    let ends_well = |char: Option<char>| char.is_some_and(|char| char.is_ascii_alphanumeric());
-    let all_fit = name.chars().all(|char| char.is_ascii_alphanumeric() || char == '-' || char == '_');
-    if !all_fit || !ends_well(name.chars().next()) || !ends_well(name.chars().next_back()) {
+    let is_alphanumeric = |char: Option<char>| char.is_some_and(|char| char.is_ascii_alphanumeric());
+    let has_valid_chars = name.chars().all(|char| char.is_ascii_alphanumeric() || char == '-' || char == '_');
+    if !has_valid_chars || !is_alphanumeric(name.chars().next()) || !is_alphanumeric(name.chars().next_back()) {
         return invalid("name must be valid as a DNS name component");
     }
     if name.len() > NAME_CHARS_MAX {
@@ -191,7 +191,7 @@ fn validate_resources(nano_cpus: u64, memory_bytes: u64) -> Result<(), SpecError
 }
 
 fn validate_mode(spec: &ServiceSpec) -> Result<(), SpecError> {
-    if spec.mode.given() > 1 {
+    if spec.mode.count_set() > 1 {
         return invalid("must specify only one service mode");
     }
     if spec.mode.is_job() && spec.update_config.is_some() {
@@ -202,10 +202,10 @@ fn validate_mode(spec: &ServiceSpec) -> Result<(), SpecError> {
     }
     match spec.mode.kind() {
         ModeKind::Replicated { replicas } if replicas > REPLICAS_MAX => {
-            invalid(format!("{replicas} replicas are more than the limit of {REPLICAS_MAX}"))
+            invalid(format!("{replicas} replicas exceed the limit of {REPLICAS_MAX}"))
         }
         ModeKind::ReplicatedJob { completions, .. } if completions > REPLICAS_MAX => {
-            invalid(format!("{completions} completions are more than the limit of {REPLICAS_MAX}"))
+            invalid(format!("{completions} completions exceed the limit of {REPLICAS_MAX}"))
         }
         ModeKind::ReplicatedJob { completions: 1.., concurrent: 0 } => {
             invalid("a job whose tasks may not run never completes: MaxConcurrent must be at least 1")

@@ -39,7 +39,7 @@ impl ServiceSpec {
     /// Returns the mounts of volumes that are on a node's disk and have the same name for each task.
     pub fn common_mounts(&self) -> impl Iterator<Item = &Mount> {
         let mounts = self.task_template.container_spec.mounts.iter();
-        mounts.filter(|mount| mount.is_kept_by_node() && !mount.source.contains("{{"))
+        mounts.filter(|mount| mount.is_local_volume() && !mount.source.contains("{{"))
     }
 
     /// Returns true if each volume name means a single volume in the cluster, rather than one on each node.

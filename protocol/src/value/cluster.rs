@@ -108,11 +108,11 @@ impl ClusterObject {
 
     /// Returns true if a node is known to have the managers' key of this generation: it was encrypted for the node, or
     /// the node reports it.
-    pub fn is_key_known_to(&self, node: NodeId, said: Option<&NodeStatus>) -> bool {
+    pub fn is_key_known_to(&self, node: NodeId, status: Option<&NodeStatus>) -> bool {
         let is_sealed = self.keys.get(&node).is_some_and(|key| !key.is_empty());
-        let says_so =
+        let is_current_manager =
             |granted: RoleGrant| granted.role == Role::Manager && granted.key_generation == self.key_generation;
-        is_sealed || said.is_some_and(|status| says_so(status.granted))
+        is_sealed || status.is_some_and(|status| is_current_manager(status.granted))
     }
 
     /// Returns the number of the unlock key that managers have to encrypt their keys with; `None` if they are not to be

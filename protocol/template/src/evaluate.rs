@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::functions::{self, is_true};
 use crate::tree::{BranchKind, Command, Node, Operand, OperandKind, Pipeline};
-use crate::{Absent, Limits, Mode, Template, TemplateError, format, line_of};
+use crate::{Limits, MissingField, Mode, Template, TemplateError, format, line_of};
 
 /// A value that is either part of the data or was computed.
 type Item<'v> = Cow<'v, Value>;
@@ -17,7 +17,7 @@ pub(super) struct Evaluator<'v> {
     limits: Limits,
     root: &'v Value,
     mode: Mode<'v>,
-    absent: Absent<'v>,
+    absent: MissingField<'v>,
     /// Variables in scope, the innermost last.
     variables: Vec<(&'v str, Item<'v>)>,
     output: String,
@@ -25,7 +25,7 @@ pub(super) struct Evaluator<'v> {
 }
 
 impl<'v> Evaluator<'v> {
-    pub(super) fn new(template: &'v Template, root: &'v Value, mode: Mode<'v>, absent: Absent<'v>) -> Self {
+    pub(super) fn new(template: &'v Template, root: &'v Value, mode: Mode<'v>, absent: MissingField<'v>) -> Self {
         let limits = template.dialect.limits();
         Self { template, limits, root, mode, absent, variables: Vec::new(), output: String::new(), steps: 0 }
     }
@@ -46,7 +46,7 @@ impl<'v> Evaluator<'v> {
                 Node::Output(pipeline) => {
                     let value = self.pipeline(pipeline, dot)?;
                     if pipeline.variables.is_empty() {
-                        self.output.push_str(&format::top(&value));
+                        self.output.push_str(&format::action_output(&value));
                     }
                 }
                 Node::Branch { kind, pipeline, body, otherwise } => {
@@ -57,7 +57,7 @@ impl<'v> Evaluator<'v> {
             }
             if self.output.len() > self.limits.bytes {
                 let text = format!(": an output of more than {} bytes is not supported", self.limits.bytes);
-                return Err(TemplateError { text, is_no_field: false });
+                return Err(TemplateError { text, is_unknown_field: false });
             }
         }
         Ok(())
@@ -78,7 +78,7 @@ impl<'v> Evaluator<'v> {
             BranchKind::If | BranchKind::With => self.list(otherwise, dot),
             BranchKind::Range => {
                 let items = items(value, self.limits.steps)
-                    .map_err(|reason| self.failed(&pipeline.commands[0].first, reason))?;
+                    .map_err(|reason| self.error(&pipeline.commands[0].first, reason))?;
                 if items.is_empty() {
                     return self.list(otherwise, dot);
                 }
@@ -128,7 +128,7 @@ impl<'v> Evaluator<'v> {
         let OperandKind::Function(name) = &command.first.kind else {
             if !command.arguments.is_empty() || last.is_some() {
                 let reason = format!("can't give argument to non-function {}", self.text_of(&command.first));
-                return Err(self.failed(&command.first, reason));
+                return Err(self.error(&command.first, reason));
             }
             return self.operand(&command.first, dot);
         };
@@ -148,11 +148,11 @@ impl<'v> Evaluator<'v> {
         }
         arguments.extend(last);
         let value = functions::call(name, arguments, self.mode)
-            .map_err(|reason| self.failed(&command.first, format!("error calling {name}: {reason}")))?;
+            .map_err(|reason| self.error(&command.first, format!("error calling {name}: {reason}")))?;
         match value.as_str() {
             Some(text) if text.len() > self.limits.bytes => {
                 let reason = format!("a text of more than {} bytes is not supported", self.limits.bytes);
-                Err(self.failed(&command.first, reason))
+                Err(self.error(&command.first, reason))
             }
             _ => Ok(value),
         }
@@ -167,7 +167,7 @@ impl<'v> Evaluator<'v> {
                 self.path(value, path, operand)
             }
             OperandKind::Function(name) => functions::call(name, Vec::new(), self.mode)
-                .map_err(|reason| self.failed(operand, format!("error calling {name}: {reason}"))),
+                .map_err(|reason| self.error(operand, format!("error calling {name}: {reason}"))),
             OperandKind::Literal(value) => Ok(Cow::Borrowed(value)),
             OperandKind::Nested(pipeline, path) => {
                 let outer = self.variables.len();
@@ -187,18 +187,18 @@ impl<'v> Evaluator<'v> {
                 Cow::Borrowed(Value::Object(fields)) => fields.get(name).map(Cow::Borrowed),
                 Cow::Owned(Value::Object(fields)) => fields.get(name).map(|value| Cow::Owned(value.clone())),
                 Cow::Borrowed(Value::Null) | Cow::Owned(Value::Null) => {
-                    return Err(self.failed_at(operand, at, format!("nil pointer evaluating {parent}.{name}")));
+                    return Err(self.error_at(operand, at, format!("nil pointer evaluating {parent}.{name}")));
                 }
                 other => {
                     let reason = format!("can't evaluate field {name} in type {}", functions::type_name(other));
-                    return Err(self.failed_at(operand, at, reason));
+                    return Err(self.error_at(operand, at, reason));
                 }
             };
             value = match found.or_else(|| (self.absent)(parent, name).map(Cow::Owned)) {
                 Some(value) => value,
                 None => {
                     let reason = format!("can't evaluate field {name}: there is no such field");
-                    return Err(TemplateError { is_no_field: true, ..self.failed_at(operand, at, reason) });
+                    return Err(TemplateError { is_unknown_field: true, ..self.error_at(operand, at, reason) });
                 }
             };
             parent = name;
@@ -212,7 +212,7 @@ impl<'v> Evaluator<'v> {
     fn step(&mut self, operand: &Operand) -> Result<(), TemplateError> {
         self.steps += 1;
         if self.steps > self.limits.steps {
-            return Err(self.failed(operand, format!("more than {} steps are not supported", self.limits.steps)));
+            return Err(self.error(operand, format!("more than {} steps are not supported", self.limits.steps)));
         }
         Ok(())
     }
@@ -221,15 +221,15 @@ impl<'v> Evaluator<'v> {
         &self.template.source[operand.start..operand.end]
     }
 
-    fn failed(&self, operand: &Operand, reason: impl std::fmt::Display) -> TemplateError {
-        self.failed_at(operand, operand.start, reason)
+    fn error(&self, operand: &Operand, reason: impl std::fmt::Display) -> TemplateError {
+        self.error_at(operand, operand.start, reason)
     }
 
-    fn failed_at(&self, operand: &Operand, at: usize, reason: impl std::fmt::Display) -> TemplateError {
+    fn error_at(&self, operand: &Operand, at: usize, reason: impl std::fmt::Display) -> TemplateError {
         let (line, column) = line_of(&self.template.source, at);
         let name = self.template.dialect.name();
         let text = format!(":{line}:{column}: executing {name:?} at <{}>: {reason}", self.text_of(operand));
-        TemplateError { text, is_no_field: false }
+        TemplateError { text, is_unknown_field: false }
     }
 }
 
@@ -254,7 +254,7 @@ fn items(value: Item<'_>, count_max: usize) -> Result<Vec<(Value, Item<'_>)>, St
         other => match other.as_i64().map(|count| usize::try_from(count).unwrap_or(0)) {
             Some(count) if count > count_max => Err(format!("range over more than {count_max} is not supported")),
             Some(count) => Ok((0..count).map(|index| (Value::from(index), Cow::Owned(Value::from(index)))).collect()),
-            None => Err(format!("range can't iterate over {}", format::top(&other))),
+            None => Err(format!("range can't iterate over {}", format::action_output(&other))),
         },
     }
 }

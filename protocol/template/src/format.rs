@@ -8,19 +8,20 @@ use serde_json::Value;
 const WIDTH_MAX: usize = 1024;
 
 /// Formats the value of an action.
-pub(super) fn top(value: &Value) -> String {
-    if value.is_null() { "<no value>".to_owned() } else { show(value) }
+pub(super) fn action_output(value: &Value) -> String {
+    if value.is_null() { "<no value>".to_owned() } else { nested_value(value) }
 }
 
 /// Formats a value that is part of another one.
-fn show(value: &Value) -> String {
+fn nested_value(value: &Value) -> String {
     match value {
         Value::Null => "<nil>".to_owned(),
         Value::String(text) => text.clone(),
         Value::Bool(_) | Value::Number(_) => value.to_string(),
-        Value::Array(list) => format!("[{}]", list.iter().map(show).collect::<Vec<_>>().join(" ")),
+        Value::Array(list) => format!("[{}]", list.iter().map(nested_value).collect::<Vec<_>>().join(" ")),
         Value::Object(fields) => {
-            let fields: Vec<String> = fields.iter().map(|(key, value)| format!("{key}:{}", show(value))).collect();
+            let fields: Vec<String> =
+                fields.iter().map(|(key, value)| format!("{key}:{}", nested_value(value))).collect();
             format!("map[{}]", fields.join(" "))
         }
     }
@@ -28,13 +29,13 @@ fn show(value: &Value) -> String {
 
 /// Formats values, with a space between two neighbours if neither is a text.
 pub(super) fn print(first: &Value, rest: &[Cow<'_, Value>]) -> String {
-    let mut text = show(first);
+    let mut text = nested_value(first);
     let mut previous = first;
     for value in rest {
         if !previous.is_string() && !value.is_string() {
             text.push(' ');
         }
-        text.push_str(&show(value));
+        text.push_str(&nested_value(value));
         previous = value;
     }
     text
@@ -42,10 +43,10 @@ pub(super) fn print(first: &Value, rest: &[Cow<'_, Value>]) -> String {
 
 /// Formats values with spaces between them and a newline at the end.
 pub(super) fn println(first: &Value, rest: &[Cow<'_, Value>]) -> String {
-    let mut text = show(first);
+    let mut text = nested_value(first);
     for value in rest {
         text.push(' ');
-        text.push_str(&show(value));
+        text.push_str(&nested_value(value));
     }
     text + "\n"
 }
@@ -64,27 +65,27 @@ pub(super) fn printf(format: &str, arguments: &[Cow<'_, Value>]) -> Result<Strin
     let mut arguments = arguments.iter();
     let mut text = String::new();
     let mut rest = format;
-    while let Some((before, behind)) = rest.split_once('%') {
+    while let Some((before, after)) = rest.split_once('%') {
         text.push_str(before);
-        let (layout, behind) = layout(behind)?;
-        let mut chars = behind.chars();
+        let (layout, after) = parse_layout(after)?;
+        let mut chars = after.chars();
         let verb = chars.next().ok_or("the format ends with %")?;
         rest = chars.as_str();
         if verb == '%' {
             text.push('%');
             continue;
         }
-        let argument = arguments.next().ok_or_else(|| format!("no argument is left for %{verb}"))?;
-        push(&mut text, &written(verb, argument, layout.precision)?, &layout, argument.is_number());
+        let argument = arguments.next().ok_or_else(|| format!("missing argument for %{verb}"))?;
+        push_padded(&mut text, &format_verb(verb, argument, layout.precision)?, &layout, argument.is_number());
     }
     text.push_str(rest);
     match arguments.next() {
-        Some(argument) => Err(format!("no verb is left for {}", show(argument))),
+        Some(argument) => Err(format!("extra argument {}", nested_value(argument))),
         None => Ok(text),
     }
 }
 
-fn layout(mut text: &str) -> Result<(Layout, &str), String> {
+fn parse_layout(mut text: &str) -> Result<(Layout, &str), String> {
     let mut layout = Layout::default();
     loop {
         text = match text.as_bytes().first() {
@@ -100,9 +101,9 @@ fn layout(mut text: &str) -> Result<(Layout, &str), String> {
         };
     }
     (layout.width, text) = digits(text)?;
-    if let Some(behind) = text.strip_prefix('.') {
-        let (precision, behind) = digits(behind)?;
-        (layout.precision, text) = (Some(precision), behind);
+    if let Some(after) = text.strip_prefix('.') {
+        let (precision, after) = digits(after)?;
+        (layout.precision, text) = (Some(precision), after);
     }
     Ok((layout, text))
 }
@@ -116,15 +117,15 @@ fn digits(text: &str) -> Result<(usize, &str), String> {
     }
 }
 
-fn written(verb: char, value: &Value, precision: Option<usize>) -> Result<String, String> {
-    let wrong = || format!("%{verb} does not fit {}", show(value));
+fn format_verb(verb: char, value: &Value, precision: Option<usize>) -> Result<String, String> {
+    let wrong = || format!("%{verb} does not fit {}", nested_value(value));
     let cut = |text: String| match precision {
         Some(chars) => text.chars().take(chars).collect(),
         None => text,
     };
     match verb {
-        'v' => Ok(show(value)),
-        's' => Ok(cut(show(value))),
+        'v' => Ok(nested_value(value)),
+        's' => Ok(cut(nested_value(value))),
         'q' => value.as_str().map(|text| format!("\"{}\"", text.escape_debug())).ok_or_else(wrong),
         't' => value.as_bool().map(|truth| truth.to_string()).ok_or_else(wrong),
         'd' => value
@@ -141,7 +142,7 @@ fn written(verb: char, value: &Value, precision: Option<usize>) -> Result<String
     }
 }
 
-fn push(text: &mut String, written: &str, layout: &Layout, is_number: bool) {
+fn push_padded(text: &mut String, written: &str, layout: &Layout, is_number: bool) {
     let missing = layout.width.saturating_sub(written.chars().count());
     let zeros = layout.zeros && is_number && !layout.left;
     if layout.left {

@@ -8,12 +8,12 @@ use serde_json::Value;
 use crate::{Dialect, Mode, format};
 
 /// Functions of every dialect.
-const COMMON: [&str; 15] =
+const COMMON_FUNCTIONS: [&str; 15] =
     ["and", "eq", "ge", "gt", "index", "join", "le", "len", "lt", "ne", "not", "or", "print", "printf", "println"];
 /// Additional functions of Docker's client.
-const OF_CLIENT: [&str; 7] = ["json", "lower", "pad", "split", "title", "truncate", "upper"];
+const CLIENT_FUNCTIONS: [&str; 7] = ["json", "lower", "pad", "split", "title", "truncate", "upper"];
 /// Additional functions in the data of secrets and configs.
-const OF_PAYLOAD: [&str; 3] = ["config", "env", "secret"];
+const PAYLOAD_FUNCTIONS: [&str; 3] = ["config", "env", "secret"];
 /// Functions of Go that are not supported.
 pub(super) const UNSUPPORTED: [&str; 5] = ["call", "html", "js", "slice", "urlquery"];
 
@@ -22,12 +22,12 @@ const PAD_MAX: usize = 1024;
 
 /// Returns true if the dialect has the function.
 pub(super) fn has_function(dialect: Dialect, name: &str) -> bool {
-    let further: &[&str] = match dialect {
-        Dialect::Client => &OF_CLIENT,
+    let extra: &[&str] = match dialect {
+        Dialect::Client => &CLIENT_FUNCTIONS,
         Dialect::Spec => &[],
-        Dialect::Payload => &OF_PAYLOAD,
+        Dialect::Payload => &PAYLOAD_FUNCTIONS,
     };
-    COMMON.contains(&name) || further.contains(&name)
+    COMMON_FUNCTIONS.contains(&name) || extra.contains(&name)
 }
 
 /// Returns true if a value is neither zero nor empty, which is Go's rule for conditions.
@@ -85,7 +85,7 @@ pub(super) fn call<'v>(name: &str, arguments: Vec<Cow<'v, Value>>, mode: Mode<'_
             let texts: Vec<&str> = rest.iter().map(|value| text(value)).collect::<Result<_, _>>()?;
             return Ok(Cow::Owned(Value::from(texts.join(text(&first)?))));
         }
-        Mode::Expansion(read) if OF_PAYLOAD.contains(&name) => {
+        Mode::Expansion(read) if PAYLOAD_FUNCTIONS.contains(&name) => {
             return read(name, text(&first)?).map(|read| Cow::Owned(Value::from(read)));
         }
         Mode::Values | Mode::Headings | Mode::Expansion(_) => {}
@@ -93,12 +93,12 @@ pub(super) fn call<'v>(name: &str, arguments: Vec<Cow<'v, Value>>, mode: Mode<'_
     match name {
         "and" | "or" => Ok(rest.into_iter().next_back().unwrap_or(first)),
         "index" => index(first, &rest, mode),
-        _ => made(name, &first, &rest).map(Cow::Owned),
+        _ => compute(name, &first, &rest).map(Cow::Owned),
     }
 }
 
 /// Calls a function that returns a new value.
-fn made(name: &str, first: &Value, rest: &[Cow<'_, Value>]) -> Result<Value, String> {
+fn compute(name: &str, first: &Value, rest: &[Cow<'_, Value>]) -> Result<Value, String> {
     let compared = |wanted: fn(Ordering) -> bool| compare(first, &rest[0]).map(|order| Value::from(wanted(order)));
     Ok(match name {
         "not" => Value::from(!is_true(first)),
@@ -130,12 +130,12 @@ fn made(name: &str, first: &Value, rest: &[Cow<'_, Value>]) -> Result<Value, Str
 }
 
 fn text(value: &Value) -> Result<&str, String> {
-    value.as_str().ok_or_else(|| format!("expected string; found {}", format::top(value)))
+    value.as_str().ok_or_else(|| format!("expected string; found {}", format::action_output(value)))
 }
 
 fn number(value: &Value) -> Result<usize, String> {
     let number = value.as_u64().and_then(|number| usize::try_from(number).ok());
-    number.ok_or_else(|| format!("expected a number that is not negative; found {}", format::top(value)))
+    number.ok_or_else(|| format!("expected a number that is not negative; found {}", format::action_output(value)))
 }
 
 fn length(value: &Value) -> Result<usize, String> {
@@ -221,11 +221,11 @@ fn truncate(text: &str, chars: usize) -> Value {
     Value::from(text.chars().take(chars).collect::<String>())
 }
 
-fn pad(text: &str, before: usize, behind: usize) -> Result<Value, String> {
-    if before.max(behind) > PAD_MAX {
-        return Err(format!("more than {PAD_MAX} blanks are not supported"));
+fn pad(text: &str, before: usize, after: usize) -> Result<Value, String> {
+    if before.max(after) > PAD_MAX {
+        return Err(format!("more than {PAD_MAX} spaces are not supported"));
     }
-    Ok(if text.is_empty() { Value::from("") } else { Value::from(" ".repeat(before) + text + &" ".repeat(behind)) })
+    Ok(if text.is_empty() { Value::from("") } else { Value::from(" ".repeat(before) + text + &" ".repeat(after)) })
 }
 
 fn split(text: &str, separator: &str) -> Value {
@@ -243,6 +243,6 @@ fn join(list: &Value, separator: &str) -> Result<Value, String> {
         }
         Value::Null => Ok(Value::from("")),
         Value::String(text) if text.is_empty() => Ok(Value::from("")),
-        _ => Err(format!("expected a list of strings; found {}", format::top(list))),
+        _ => Err(format!("expected a list of strings; found {}", format::action_output(list))),
     }
 }

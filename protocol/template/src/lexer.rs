@@ -30,9 +30,9 @@ pub(super) enum TokenKind {
     /// A string, number, `true`, `false` or `nil`.
     Literal(Value),
     /// `(`
-    Left,
+    LeftParen,
     /// `)`
-    Right,
+    RightParen,
     /// `|`
     Pipe,
     /// `,`
@@ -106,13 +106,13 @@ impl<'a> Lexer<'a> {
     fn comment(&mut self) -> Result<bool, TemplateError> {
         let end = self.rest().find("*/").ok_or_else(|| self.error("unclosed comment"))?;
         self.at += end + 2;
-        let behind = self.rest().trim_ascii_start();
-        let has_blank = behind.len() < self.rest().len();
-        let trims = has_blank && behind.starts_with("-}}");
-        if !trims && (has_blank || !behind.starts_with("}}")) {
+        let after = self.rest().trim_ascii_start();
+        let has_blank = after.len() < self.rest().len();
+        let trims = has_blank && after.starts_with("-}}");
+        if !trims && (has_blank || !after.starts_with("}}")) {
             return Err(self.error("comment ends before closing delimiter"));
         }
-        self.at = self.source.len() - behind.len() + if trims { 3 } else { 2 };
+        self.at = self.source.len() - after.len() + if trims { 3 } else { 2 };
         Ok(trims)
     }
 
@@ -141,8 +141,8 @@ impl<'a> Lexer<'a> {
             return Err(self.error("unclosed action"));
         };
         match first {
-            '(' => self.push(TokenKind::Left, 1),
-            ')' => self.push(TokenKind::Right, 1),
+            '(' => self.push(TokenKind::LeftParen, 1),
+            ')' => self.push(TokenKind::RightParen, 1),
             '|' => self.push(TokenKind::Pipe, 1),
             ',' => self.push(TokenKind::Comma, 1),
             '=' => self.push(TokenKind::Assign, 1),
@@ -182,8 +182,8 @@ impl<'a> Lexer<'a> {
     fn path(&self, text: &str) -> Result<(Vec<String>, usize), TemplateError> {
         let mut path = Vec::new();
         let mut bytes = 0;
-        while let Some(behind) = text[bytes..].strip_prefix('.') {
-            let name = word(behind);
+        while let Some(after) = text[bytes..].strip_prefix('.') {
+            let name = word(after);
             if name.starts_with(|first: char| first.is_ascii_digit()) || (name.is_empty() && bytes > 0) {
                 return Err(self.error(format!("bad field name in {:?}", &text[..bytes + 1 + name.len()])));
             }

@@ -75,12 +75,12 @@ impl Dialect {
 #[error("template: {text}")]
 pub struct TemplateError {
     text: String,
-    is_no_field: bool,
+    is_unknown_field: bool,
 }
 
 impl TemplateError {
     fn parse(source: &str, at: usize, reason: impl std::fmt::Display) -> Self {
-        Self { text: format!(":{}: {reason}", line_of(source, at).0), is_no_field: false }
+        Self { text: format!(":{}: {reason}", line_of(source, at).0), is_unknown_field: false }
     }
 
     /// Prepends the template's name to the error text.
@@ -90,14 +90,14 @@ impl TemplateError {
 
     /// Returns true if the template names a field that does not exist.
     pub fn is_no_field(&self) -> bool {
-        self.is_no_field
+        self.is_unknown_field
     }
 }
 
 /// Returns the value of a field that an object lacks; `None` if there is no such field.
 ///
 /// The arguments are the name of the object, empty at the top, and the name of the field.
-pub type Absent<'a> = &'a dyn Fn(&str, &str) -> Option<Value>;
+pub type MissingField<'a> = &'a dyn Fn(&str, &str) -> Option<Value>;
 
 /// Calls a function that reads data of a task, given its name and argument. Returns an error text if the data are not
 /// available.
@@ -140,7 +140,7 @@ impl Template {
     }
 
     /// Returns the output of the template for `data`.
-    pub fn execute(&self, data: &Value, absent: Absent<'_>) -> Result<String, TemplateError> {
+    pub fn execute(&self, data: &Value, absent: MissingField<'_>) -> Result<String, TemplateError> {
         Evaluator::new(self, data, Mode::Values, absent).run()
     }
 

@@ -14,14 +14,14 @@ pub(super) fn parse(dialect: Dialect, source: &str, tokens: Vec<Token>) -> Resul
     let mut parser = Parser { dialect, source, tokens, index: 0, at: 0, depth: 0, variables: Vec::new() };
     let (nodes, stop) = parser.list()?;
     match stop {
-        Stop::End => Err(parser.error("unexpected {{end}}")),
-        Stop::Else | Stop::ElseBranch(_) => Err(parser.error("unexpected {{else}}")),
-        Stop::Eof => Ok(nodes),
+        Terminator::End => Err(parser.error("unexpected {{end}}")),
+        Terminator::Else | Terminator::ElseBranch(_) => Err(parser.error("unexpected {{else}}")),
+        Terminator::Eof => Ok(nodes),
     }
 }
 
 /// The reason for the end of a list of nodes. Its keyword has already been consumed.
-enum Stop {
+enum Terminator {
     Eof,
     End,
     Else,
@@ -74,7 +74,7 @@ impl Parser<'_> {
         }
     }
 
-    fn deeper(&mut self) -> Result<(), TemplateError> {
+    fn descend(&mut self) -> Result<(), TemplateError> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return Err(self.error(format!("nesting deeper than {DEPTH_MAX} is not supported")));
@@ -82,7 +82,7 @@ impl Parser<'_> {
         Ok(())
     }
 
-    fn list(&mut self) -> Result<(Vec<Node>, Stop), TemplateError> {
+    fn list(&mut self) -> Result<(Vec<Node>, Terminator), TemplateError> {
         let mut nodes = Vec::new();
         while let Some(token) = self.next() {
             // Outside of actions there are only texts and opening delimiters.
@@ -100,22 +100,22 @@ impl Parser<'_> {
             } else if word == "end" {
                 self.next();
                 self.close("end")?;
-                return Ok((nodes, Stop::End));
+                return Ok((nodes, Terminator::End));
             } else if word == "else" {
                 self.next();
                 let Some(kind) = self.next_word().and_then(|word| BranchKind::from_keyword(&word)) else {
                     self.close("else")?;
-                    return Ok((nodes, Stop::Else));
+                    return Ok((nodes, Terminator::Else));
                 };
                 self.next();
-                return Ok((nodes, Stop::ElseBranch(kind)));
+                return Ok((nodes, Terminator::ElseBranch(kind)));
             } else {
                 let pipeline = self.pipeline("command")?;
                 self.close("command")?;
                 nodes.push(Node::Output(pipeline));
             }
         }
-        Ok((nodes, Stop::Eof))
+        Ok((nodes, Terminator::Eof))
     }
 
     fn close(&mut self, context: &str) -> Result<(), TemplateError> {
@@ -132,7 +132,7 @@ impl Parser<'_> {
 
     /// Parses a block after its keyword, up to its end.
     fn branch(&mut self, kind: BranchKind) -> Result<Node, TemplateError> {
-        self.deeper()?;
+        self.descend()?;
         let outer = self.variables.len();
         let context = match kind {
             BranchKind::If => "if",
@@ -146,15 +146,17 @@ impl Parser<'_> {
         }
         let (body, stop) = self.list()?;
         let otherwise = match stop {
-            Stop::End => Vec::new(),
-            Stop::ElseBranch(BranchKind::Range) => return Err(self.error("unexpected \"range\" in else")),
-            Stop::ElseBranch(kind) => vec![self.branch(kind)?],
-            Stop::Else => match self.list()? {
-                (nodes, Stop::End) => nodes,
-                (_, Stop::Else | Stop::ElseBranch(_)) => return Err(self.error("expected end; found {{else}}")),
-                (_, Stop::Eof) => return Err(self.error("unexpected EOF")),
+            Terminator::End => Vec::new(),
+            Terminator::ElseBranch(BranchKind::Range) => return Err(self.error("unexpected \"range\" in else")),
+            Terminator::ElseBranch(kind) => vec![self.branch(kind)?],
+            Terminator::Else => match self.list()? {
+                (nodes, Terminator::End) => nodes,
+                (_, Terminator::Else | Terminator::ElseBranch(_)) => {
+                    return Err(self.error("expected end; found {{else}}"));
+                }
+                (_, Terminator::Eof) => return Err(self.error("unexpected EOF")),
             },
-            Stop::Eof => return Err(self.error("unexpected EOF")),
+            Terminator::Eof => return Err(self.error("unexpected EOF")),
         };
         self.variables.truncate(outer);
         self.depth -= 1;
@@ -216,8 +218,8 @@ impl Parser<'_> {
     }
 
     fn operand(&mut self) -> Result<Option<Operand>, TemplateError> {
-        use TokenKind::{Field, Left, Literal, Variable, Word};
-        if !matches!(self.peek(0), Some(Field(_) | Variable(..) | Word(_) | Literal(_) | Left)) {
+        use TokenKind::{Field, LeftParen, Literal, Variable, Word};
+        if !matches!(self.peek(0), Some(Field(_) | Variable(..) | Word(_) | Literal(_) | LeftParen)) {
             return Ok(None);
         }
         let Some(token) = self.next() else { return Ok(None) };
@@ -243,9 +245,9 @@ impl Parser<'_> {
 
     /// Parses a pipeline in parentheses, after the opening one, and the path that follows.
     fn nested(&mut self) -> Result<OperandKind, TemplateError> {
-        self.deeper()?;
+        self.descend()?;
         let pipeline = self.pipeline("parenthesized pipeline")?;
-        if !self.next_if(&TokenKind::Right) {
+        if !self.next_if(&TokenKind::RightParen) {
             return Err(self.error("unclosed left paren"));
         }
         self.depth -= 1;

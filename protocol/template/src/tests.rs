@@ -25,7 +25,7 @@ fn run(source: &str) -> Result<String, String> {
 }
 
 #[test]
-fn templates_give_what_go_gives() {
+fn output_matches_go() {
     for (source, want) in [
         ("plain", "plain"),
         ("{{.ID}}: {{.Spec.Name}}", "abc: web"),
@@ -71,7 +71,7 @@ fn templates_give_what_go_gives() {
 }
 
 #[test]
-fn mistakes_are_named_in_gos_words() {
+fn error_messages_match_go() {
     for (source, want) in [
         ("{{", ":1: unclosed action"),
         ("a\n{{.ID", ":2: unclosed action"),
@@ -107,7 +107,7 @@ fn mistakes_are_named_in_gos_words() {
 }
 
 #[test]
-fn limits_end_what_would_not_end() {
+fn limits_stop_runaway_templates() {
     let nested =
         |depth: usize| format!("{}1{}", "{{print ".to_owned() + &"(print ".repeat(depth), ")".repeat(depth) + "}}");
     assert_eq!(run(&nested(DEPTH_MAX)).unwrap(), "1");

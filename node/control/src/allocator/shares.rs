@@ -17,7 +17,7 @@ use shoal_protocol::{NodeId, ServiceId};
 const SHARES_MAX: u64 = 1024;
 
 /// Nodes return unused shares while less than one in this many addresses of a network is free.
-const TIGHT: u64 = 8;
+const LOW_WATERMARK_DIVISOR: u64 = 8;
 
 /// The addresses that one node needs in a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub fn allocate(block: &Block, now: &Shares, nodes: &BTreeMap<NodeId, Need>, ser
     let is_kept =
         |(service, address): &(&ServiceId, &Ipv4Addr)| services.contains(service) && block.subnet.holds(**address);
     next.services = now.services.iter().filter(is_kept).map(|(service, address)| (*service, *address)).collect();
-    let mut free = Free::new(block, &next);
+    let mut free = FreeRanges::new(block, &next);
     for service in services {
         if !next.services.contains_key(service)
             && let Some(address) = free.take_last()
@@ -64,29 +64,29 @@ pub fn allocate(block: &Block, now: &Shares, nodes: &BTreeMap<NodeId, Need>, ser
     next
 }
 
-/// Returns whether less than 1/[`TIGHT`] of the addresses in a block are free. Nodes then return unused shares, and no
-/// address is quarantined.
+/// Returns whether less than 1/[`LOW_WATERMARK_DIVISOR`] of the addresses in a block are free. Nodes then return unused
+/// shares, and no address is quarantined.
 pub fn is_tight(block: &Block, shares: &Shares) -> bool {
     let (left, all) = free(block, shares);
-    left * TIGHT < all
+    left * LOW_WATERMARK_DIVISOR < all
 }
 
 /// Returns the number of free addresses in a block and the number of all that can be assigned.
 pub fn free(block: &Block, shares: &Shares) -> (u64, u64) {
-    let count = |free: &Free| free.ranges.iter().map(|(from, to)| to - from).sum();
-    (count(&Free::new(block, shares)), count(&Free::new(block, &Shares::default())))
+    let count = |free: &FreeRanges| free.ranges.iter().map(|(from, to)| to - from).sum();
+    (count(&FreeRanges::new(block, shares)), count(&FreeRanges::new(block, &Shares::default())))
 }
 
 /// The addresses that are not assigned.
 #[derive(Debug)]
-struct Free {
+struct FreeRanges {
     /// Free ranges as first address and the one after the last, ascending.
     ranges: Vec<(u64, u64)>,
     /// Smallest number of addresses that a node gets at once.
-    least: u64,
+    share_size_min: u64,
 }
 
-impl Free {
+impl FreeRanges {
     fn new(block: &Block, shares: &Shares) -> Self {
         let one = |address: Ipv4Addr| (u64::from(address.to_bits()), u64::from(address.to_bits()) + 1);
         let mut taken: Vec<(u64, u64)> = shares.nodes.values().flatten().map(|share| bounds(share.subnet())).collect();
@@ -94,7 +94,7 @@ impl Free {
         taken.extend([block.subnet.host(0), block.gateway, block.subnet.host(u32::MAX)].map(one));
         taken.sort_unstable();
         let (mut at, end) = bounds(block.range.unwrap_or(block.subnet));
-        let least = ((end - at) / SHARES_MAX).max(1);
+        let share_size_min = ((end - at) / SHARES_MAX).max(1);
         let mut ranges = Vec::new();
         for (from, to) in taken.into_iter().filter(|(from, _)| *from < end) {
             if from > at {
@@ -105,7 +105,7 @@ impl Free {
         if at < end {
             ranges.push((at, end));
         }
-        Self { ranges, least }
+        Self { ranges, share_size_min }
     }
 
     /// Takes the highest free address.
@@ -119,24 +119,24 @@ impl Free {
         address
     }
 
-    /// Takes a free aligned block with at most `wanted` addresses, or `least` if that is more. The largest size that is
-    /// available is preferred, then the lowest address.
+    /// Takes a free aligned block with at most `wanted` addresses, or `share_size_min` if that is more. The largest
+    /// size that is available is preferred, then the lowest address.
     fn allocate(&mut self, wanted: u64) -> Option<Share> {
-        let mut size = 1 << wanted.max(self.least).ilog2();
+        let mut size = 1 << wanted.max(self.share_size_min).ilog2();
         loop {
-            let place = self.ranges.iter().position(|(from, to)| from.next_multiple_of(size) + size <= *to);
-            if let Some(place) = place {
-                let (from, to) = self.ranges[place];
+            let index = self.ranges.iter().position(|(from, to)| from.next_multiple_of(size) + size <= *to);
+            if let Some(index) = index {
+                let (from, to) = self.ranges[index];
                 let first = from.next_multiple_of(size);
                 let rest = [(from, first), (first + size, to)];
-                self.ranges.splice(place..=place, rest.into_iter().filter(|(from, to)| from < to));
+                self.ranges.splice(index..=index, rest.into_iter().filter(|(from, to)| from < to));
                 return Some(Share {
                     first: Ipv4Addr::from_bits(u32::try_from(first).ok()?),
                     prefix: 32 - size.ilog2() as u8,
                 });
             }
             // In a large network the remaining small ranges are left to services.
-            if size <= self.least {
+            if size <= self.share_size_min {
                 return None;
             }
             size /= 2;
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_get_what_they_lack_in_few_blocks() {
+    fn nodes_get_missing_addresses_in_few_blocks() {
         let services = BTreeSet::from([ServiceId(1), ServiceId(2)]);
         let block = network("10.0.1.0/24");
         let first = allocate(&block, &Shares::default(), &needs(&[1, 4, 0]), &services);

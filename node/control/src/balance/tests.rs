@@ -47,7 +47,7 @@ fn an_idle_port_prefers_local_and_uses_remote() {
 }
 
 #[test]
-fn equals_share_equally() {
+fn equal_backends_get_equal_load() {
     let backends: Vec<_> = (1..=10).map(|task| (task, 2, false)).collect();
     let shares = shares(&Balancer::default(), &route(&backends), &NONE, Time(0));
     assert!(shares.len() == 10 && shares.values().all(|share| (60..140).contains(share)), "{shares:?}");
@@ -63,7 +63,7 @@ fn fewer_connections_beat_local() {
 }
 
 #[test]
-fn usable_backends_come_before_resting_and_suspect_ones() {
+fn healthy_backends_come_before_ejected_and_suspect_ones() {
     let route = route(&[(1, 1, true), (2, 2, false), (3, 3, false)]);
     let mut balancer = Balancer::default();
     balancer.failed(TaskId(2), Time(0));
@@ -78,19 +78,19 @@ fn usable_backends_come_before_resting_and_suspect_ones() {
 }
 
 #[test]
-fn rests_grow_until_a_success() {
+fn ejection_time_grows_until_a_success() {
     let mut balancer = Balancer::default();
     let mut now = Time(0);
     for seconds in [1, 2, 4, 8, 10, 10] {
         assert!(balancer.failed(TaskId(1), now));
         assert!(!balancer.failed(TaskId(1), now), "failures during a rest change nothing");
-        let until = balancer.backends[&TaskId(1)].resting_until;
+        let until = balancer.backends[&TaskId(1)].ejected_until;
         assert_eq!(until, Some(now + Duration::from_secs(seconds)));
         now = now + Duration::from_secs(seconds);
     }
     balancer.connected(TaskId(1));
     assert!(balancer.failed(TaskId(1), now));
-    assert_eq!(balancer.backends[&TaskId(1)].resting_until, Some(now + EJECTION_MIN));
+    assert_eq!(balancer.backends[&TaskId(1)].ejected_until, Some(now + EJECTION_MIN));
 }
 
 #[test]
@@ -154,7 +154,7 @@ proptest! {
             None => prop_assert!(untried.next().is_none()),
             Some(task) => {
                 prop_assert!(!tried.contains(&task));
-                let sound = |task: TaskId, backend: &Backend| balancer.tier(task, backend, now) == Tier::Good;
+                let sound = |task: TaskId, backend: &Backend| balancer.tier(task, backend, now) == Tier::Healthy;
                 if untried.any(|(task, backend)| sound(*task, backend)) {
                     prop_assert!(sound(task, &route.backends[&task]));
                 }
@@ -165,12 +165,12 @@ proptest! {
     }
 
     #[test]
-    fn no_rest_outlasts_its_bound(failures in 1..80u32) {
+    fn no_ejection_exceeds_its_limit(failures in 1..80u32) {
         let mut balancer = Balancer::default();
         let mut now = Time(0);
         for _ in 0..failures {
             balancer.failed(TaskId(1), now);
-            let until = balancer.backends[&TaskId(1)].resting_until.unwrap();
+            let until = balancer.backends[&TaskId(1)].ejected_until.unwrap();
             prop_assert!(until.since(now) >= EJECTION_MIN && until.since(now) <= EJECTION_MAX);
             now = until;
         }

@@ -30,7 +30,7 @@ fn next(dialer: &mut Dialer, now: Time) -> (Time, u16) {
 }
 
 #[test]
-fn a_member_that_is_not_reached_is_tried_for_ever_and_everywhere() {
+fn an_unreachable_member_is_retried_for_ever_at_all_addresses() {
     // An attempt retransmits its SYN after a second, so only the rest of the interval passes without a packet.
     for (takes, between_max) in [(Duration::ZERO, SECOND), (REACH_MAX, REACH_MAX + SECOND / 2)] {
         let mut dialer = dialer(&[10, 11]);
@@ -46,7 +46,7 @@ fn a_member_that_is_not_reached_is_tried_for_ever_and_everywhere() {
 }
 
 #[test]
-fn an_attempt_that_takes_long_is_not_begun_again() {
+fn a_slow_attempt_is_not_restarted() {
     let mut dialer = dialer(&[10]);
     next(&mut dialer, Time(0));
     assert_eq!(dialer.next_due(), None);
@@ -76,15 +76,15 @@ fn linked_members_and_those_about_to_link_are_not_dialled() {
     dialer.set(peers(5, &[10]), |_| false, Time(0));
     assert_eq!(dialer.next_due(), None, "the node itself");
     dialer.set(peers(2, &[10]), |_| false, Time(0));
-    assert_eq!(dialer.next_due(), Some(Time(0) + POLITENESS), "the lower identifier dials first");
+    assert_eq!(dialer.next_due(), Some(Time(0) + HEAD_START), "the lower identifier dials first");
     dialer.linked(NodeId(2));
     assert_eq!(dialer.next_due(), None);
     assert!(!dialer.heard(address(10), Time(0)), "another node may be there by now");
     dialer.unlinked(NodeId(2), Time(1000));
     let due = dialer.next_due().unwrap();
-    assert!(due.since(Time(1000)) < POLITENESS * 2);
+    assert!(due.since(Time(1000)) < HEAD_START * 2);
     assert_eq!(dialer.take_due(due, |node| node == NodeId(2)), []);
-    assert_eq!(next(&mut dialer, due), (due + POLITENESS, 10), "nothing came of it");
+    assert_eq!(next(&mut dialer, due), (due + HEAD_START, 10), "nothing came of it");
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn a_node_that_refuses_is_dialled_rarely_until_certificates_change() {
 }
 
 #[test]
-fn many_missing_members_cost_no_more_than_some() {
+fn failed_attempts_are_rate_limited_across_members() {
     let everybody = |count: u128| (2..count + 2).flat_map(|node| peers(node, &[10])).collect::<BTreeMap<_, _>>();
     let attempts = |members| {
         let mut dialer = Dialer::new(NodeId(1), 7);
@@ -128,12 +128,12 @@ fn many_missing_members_cost_no_more_than_some() {
 }
 
 #[test]
-fn links_that_come_about_are_not_held_up() {
+fn successful_attempts_are_not_rate_limited() {
     let mut dialer = Dialer::new(NodeId(1), 7);
     dialer.set((2..1002).flat_map(|node| peers(node, &[10])).collect(), |_| false, Time(0));
     let mut linked = 0;
     while let begun @ [_, ..] = dialer.take_due(Time(1), |_| false).as_slice() {
-        assert!(begun.len() <= UNDER_WAY_MAX);
+        assert!(begun.len() <= IN_FLIGHT_MAX);
         for (node, to) in begun {
             dialer.ended(*node, *to, Outcome::Admitted, Time(1));
             dialer.linked(*node);
@@ -144,7 +144,7 @@ fn links_that_come_about_are_not_held_up() {
 }
 
 #[test]
-fn a_far_member_is_dialled_once_for_each_time_that_it_is_needed() {
+fn an_on_demand_member_is_dialled_once_for_each_request() {
     let mut dialer = Dialer::new(NodeId(3), 1);
     let far = NodeId(2);
     dialer.set_far([far].into());

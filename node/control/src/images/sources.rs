@@ -13,11 +13,11 @@ use crate::store::Store;
 use crate::view::Health;
 
 /// Number of children of each node in the tree.
-const CHILDREN: usize = 3;
+const FANOUT: usize = 3;
 
 /// Returns the nodes that `me` asks for the layers of an image, the best one first.
 pub fn to_ask(store: &Store, me: NodeId, image: &str, health: impl Fn(NodeId) -> Health) -> Vec<NodeId> {
-    let mut having = BTreeSet::new();
+    let mut holders = BTreeSet::new();
     let mut pulling = BTreeSet::new();
     for (service, _, spec) in store.services() {
         let named = spec.task_template.container_spec.image_to_pull();
@@ -32,24 +32,24 @@ pub fn to_ask(store: &Store, me: NodeId, image: &str, health: impl Fn(NodeId) ->
                 continue;
             }
             match store.report(node, task.id) {
-                Some(report) if !report.container_id.is_empty() => having.insert(node),
+                Some(report) if !report.container_id.is_empty() => holders.insert(node),
                 Some(report) if report.state > TaskState::Preparing => false,
                 Some(_) | None => task.desired <= TaskState::Running && pulling.insert(node),
             };
         }
     }
-    choose(me, &having, &(&pulling - &having))
+    choose(me, &holders, &(&pulling - &holders))
 }
 
 /// Returns the parent of `me` in the tree, and then its root. Nodes that have the image come before those that pull it.
-fn choose(me: NodeId, having: &BTreeSet<NodeId>, pulling: &BTreeSet<NodeId>) -> Vec<NodeId> {
-    let mut order: Vec<NodeId> = having.iter().copied().collect();
+fn choose(me: NodeId, holders: &BTreeSet<NodeId>, pulling: &BTreeSet<NodeId>) -> Vec<NodeId> {
+    let mut order: Vec<NodeId> = holders.iter().copied().collect();
     // Each node sorts these differently, which spreads the load.
     order.sort_by_key(|node| node.0 ^ me.0);
     let before: Vec<NodeId> = pulling.range(..me).copied().collect();
-    let place = before.len().saturating_sub(usize::from(order.is_empty()));
+    let position = before.len().saturating_sub(usize::from(order.is_empty()));
     order.extend(before);
-    let mut chosen: Vec<NodeId> = order.get(place / CHILDREN).into_iter().chain(order.first()).copied().collect();
+    let mut chosen: Vec<NodeId> = order.get(position / FANOUT).into_iter().chain(order.first()).copied().collect();
     chosen.dedup();
     chosen
 }
@@ -60,22 +60,22 @@ mod tests {
 
     use super::*;
 
-    fn parents(having: u128, pulling: u128) -> BTreeMap<NodeId, Option<NodeId>> {
-        let having = (1..=having).map(NodeId).collect();
+    fn parents(holders: u128, pulling: u128) -> BTreeMap<NodeId, Option<NodeId>> {
+        let holders = (1..=holders).map(NodeId).collect();
         let pulling = (100..100 + pulling).map(NodeId).collect::<BTreeSet<_>>();
-        let parent = |me: &NodeId| (*me, choose(*me, &having, &(&pulling - &[*me].into())).first().copied());
+        let parent = |me: &NodeId| (*me, choose(*me, &holders, &(&pulling - &[*me].into())).first().copied());
         pulling.iter().map(parent).collect()
     }
 
     #[test]
-    fn one_node_asks_the_registry_and_none_has_more_than_three_that_ask_it() {
-        for (having, pulling, want_roots) in [(0, 1, 1), (0, 2, 1), (0, 40, 1), (1, 1, 0), (1, 40, 0)] {
-            let parents = parents(having, pulling);
-            assert_eq!(parents.values().filter(|parent| parent.is_none()).count(), want_roots, "{having} {pulling}");
+    fn peers_form_a_tree_with_one_root_and_fanout_three() {
+        for (holders, pulling, want_roots) in [(0, 1, 1), (0, 2, 1), (0, 40, 1), (1, 1, 0), (1, 40, 0)] {
+            let parents = parents(holders, pulling);
+            assert_eq!(parents.values().filter(|parent| parent.is_none()).count(), want_roots, "{holders} {pulling}");
             for (node, parent) in &parents {
-                assert!(parent.is_none() || parents.values().filter(|other| *other == parent).count() <= CHILDREN);
+                assert!(parent.is_none() || parents.values().filter(|other| *other == parent).count() <= FANOUT);
                 let way = std::iter::successors(Some(*node), |node| *parents.get(node)?);
-                assert!(way.take(10).count() <= 5, "{having} {pulling}: a circle, or a long way");
+                assert!(way.take(10).count() <= 5, "{holders} {pulling}: a circle, or a long way");
             }
         }
     }

@@ -6,23 +6,24 @@ use std::time::Duration;
 use shoal_protocol::lease::{Answer, Ask, Ending, LeaseId, LeaseMessage, Release};
 use shoal_protocol::{NodeId, Time};
 
-use super::rank::{favourite, rank};
+use super::rank::{preferred_holder, rank};
 use super::voter::valid_until;
 use super::{
-    ACQUIRE_TIMEOUT, ACQUIRE_TIMEOUT_MAX, Action, HOLD, Leases, QUORUM_WINDOW, RANK_DELAY, RENEW_EVERY, Recollection,
+    ACQUIRE_TIMEOUT, ACQUIRE_TIMEOUT_MAX, Action, HOLD_DURATION, Leases, QUORUM_WINDOW, RANK_DELAY, RENEW_EVERY,
+    Recollection,
 };
 
 /// Number of rounds whose answers are still counted. Answers to older rounds arrive too late to matter.
 const ROUNDS_MAX: usize = 32;
 
 /// Time for which a node does not ask for a lease that it handed over to a better placed node.
-const HANDOVER_PAUSE: Duration = Duration::from_secs(2);
+const HANDOVER_COOLDOWN: Duration = Duration::from_secs(2);
 
 /// Time for which a lease that came back after a handover is kept before it is handed over again.
 const HANDOVER_REPEAT: Duration = Duration::from_secs(60);
 
 /// Pause before voters that are not ready are asked again.
-const NOT_READY_PAUSE: Duration = Duration::from_millis(200);
+const NOT_READY_RETRY: Duration = Duration::from_millis(200);
 
 /// Counters of the renewals of the leases that this node holds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -55,11 +56,11 @@ pub(super) struct Candidate {
     /// The holder and epoch of each lease, from claims in the replicated state and from this node's own leases.
     pub(super) holders: BTreeMap<LeaseId, (NodeId, u64)>,
     /// The time at which each voter may grant each lease, from the voter's last answer.
-    open: BTreeMap<NodeId, BTreeMap<LeaseId, Time>>,
+    free_at: BTreeMap<NodeId, BTreeMap<LeaseId, Time>>,
     /// The time of the last answer of each voter that is ready.
     answered: BTreeMap<NodeId, Time>,
     /// Leases that this node does not ask for before the given time.
-    pauses: BTreeMap<LeaseId, Time>,
+    not_before: BTreeMap<LeaseId, Time>,
     /// Leases that their holders gave back for this node to take.
     invited: BTreeSet<LeaseId>,
     handed_over: BTreeMap<LeaseId, Time>,
@@ -69,7 +70,7 @@ pub(super) struct Candidate {
     releases: Vec<Release>,
     pub(super) renewals: Renewals,
     /// Latency of the last grant of a new epoch, which includes the voter's disk write.
-    grant_took: Duration,
+    grant_latency: Duration,
     pub(super) eligible: Vec<NodeId>,
     /// The rank of this node among the eligible ones, for each lease. Cached, because every event needs it and it costs
     /// hashes.
@@ -89,8 +90,8 @@ impl Candidate {
         eligible.sort_unstable();
         eligible.dedup();
         if eligible != self.eligible {
-            let place = |lease| u32::try_from(rank(lease, me, &eligible)).unwrap_or(u32::MAX);
-            self.ranks = LeaseId::all().map(|lease| (lease, place(lease))).collect();
+            let position = |lease| u32::try_from(rank(lease, me, &eligible)).unwrap_or(u32::MAX);
+            self.ranks = LeaseId::all().map(|lease| (lease, position(lease))).collect();
             self.eligible = eligible;
         }
     }
@@ -100,7 +101,7 @@ impl Candidate {
         self.ranks.get(&lease).map_or(Duration::ZERO, |rank| RANK_DELAY * *rank)
     }
 
-    pub(super) fn know_epoch(&mut self, lease: LeaseId, epoch: u64) {
+    pub(super) fn observe_epoch(&mut self, lease: LeaseId, epoch: u64) {
         let known = self.epochs.entry(lease).or_default();
         *known = epoch.max(*known);
     }
@@ -112,22 +113,22 @@ impl Candidate {
             claim.granted.clear();
             claim.refused.clear();
         }
-        self.open.clear();
+        self.free_at.clear();
         self.answered.clear();
         self.rounds.clear();
         self.next_round = now;
     }
 
     /// Forgets the last answer of a voter that grants nothing under the current set.
-    pub(super) fn sealed(&mut self, voter: NodeId) {
+    pub(super) fn forget_voter(&mut self, voter: NodeId) {
         self.answered.remove(&voter);
-        self.open.remove(&voter);
+        self.free_at.remove(&voter);
     }
 
     /// Returns the timeout for an attempt to acquire a lease. Each attempt needs a disk write on every voter, so the
     /// timeout grows if the last grant was slow.
-    fn patience(&self) -> Duration {
-        (self.grant_took * 2).clamp(ACQUIRE_TIMEOUT, ACQUIRE_TIMEOUT_MAX)
+    fn acquire_timeout(&self) -> Duration {
+        (self.grant_latency * 2).clamp(ACQUIRE_TIMEOUT, ACQUIRE_TIMEOUT_MAX)
     }
 
     pub(super) fn granters(&self, lease: LeaseId) -> Vec<NodeId> {
@@ -155,70 +156,70 @@ impl Leases {
     /// The node that ranks first asks as soon as a majority of the voters may grant the lease; each further one waits a
     /// little longer. So the first live node wins without competition, and no node raises epochs while it cannot reach
     /// a majority.
-    pub(super) fn ask_at(&self, lease: LeaseId, now: Time) -> Option<Time> {
+    pub(super) fn next_request_at(&self, lease: LeaseId, now: Time) -> Option<Time> {
         let candidate = &self.candidate;
         if !self.may_hold() || !self.journal.started || candidate.claims.contains_key(&lease) {
             return None;
         }
-        let pause = candidate.pauses.get(&lease).copied().unwrap_or_default();
+        let not_before = candidate.not_before.get(&lease).copied().unwrap_or_default();
         if candidate.invited.contains(&lease) {
-            return Some(pause);
+            return Some(not_before);
         }
         let mut open: Vec<Time> = Vec::new();
-        for (&voter, leases) in &candidate.open {
+        for (&voter, leases) in &candidate.free_at {
             open.extend(leases.get(&lease).filter(|_| self.is_answering(voter, now)));
         }
         open.sort_unstable();
         let free_at = *open.get(self.voters().majority() - 1)?;
-        Some(free_at.max(pause) + candidate.delay(lease))
+        Some(free_at.max(not_before) + candidate.delay(lease))
     }
 
     /// Returns the time at which the next lease expires or the next attempt is given up.
-    pub(super) fn claims_end_at(&self) -> Option<Time> {
-        let patience = self.candidate.patience();
-        let end = |claim: &Claim| claim.held_until.unwrap_or(claim.since + patience);
+    pub(super) fn next_claim_deadline(&self) -> Option<Time> {
+        let timeout = self.candidate.acquire_timeout();
+        let end = |claim: &Claim| claim.held_until.unwrap_or(claim.since + timeout);
         self.candidate.claims.values().map(end).min()
     }
 
     /// Ends leases that were not renewed, and attempts that did not get a majority in time.
     pub(super) fn expire_claims(&mut self, now: Time) {
-        let patience = self.candidate.patience();
+        let timeout = self.candidate.acquire_timeout();
         let is_over = |claim: &Claim| match claim.held_until {
             Some(until) => until <= now,
-            None => claim.since + patience <= now,
+            None => claim.since + timeout <= now,
         };
         let claims = &self.candidate.claims;
         let over: Vec<LeaseId> = claims.iter().filter(|(_, claim)| is_over(claim)).map(|(&lease, _)| lease).collect();
         for lease in over {
-            self.give_up(lease, true, now);
+            self.release(lease, true, now);
         }
     }
 
     /// Asks for leases that are free, renews those that this node holds, and gives back those that it gave up.
-    pub(super) fn ask_voters(&mut self, now: Time) {
-        let whole_round = self.candidate.next_round <= now;
-        if whole_round {
+    pub(super) fn request_leases(&mut self, now: Time) {
+        let is_full_round = self.candidate.next_round <= now;
+        if is_full_round {
             self.candidate.next_round = now + RENEW_EVERY;
             if self.may_hold() {
                 self.hand_over_one(now);
             } else {
-                self.give_up_all(now);
+                self.release_all(now);
             }
         }
         let mut asks = Vec::new();
         for lease in LeaseId::all() {
-            if self.ask_at(lease, now).is_some_and(|at| at <= now) {
+            if self.next_request_at(lease, now).is_some_and(|at| at <= now) {
                 asks.push(self.begin_claim(lease, now));
-            } else if let Some(claim) = self.candidate.claims.get(&lease).filter(|_| whole_round) {
+            } else if let Some(claim) = self.candidate.claims.get(&lease).filter(|_| is_full_round) {
                 asks.push(Ask { lease, epoch: claim.epoch });
                 if let Some(until) = claim.held_until {
                     self.candidate.renewals.asked += 1;
                     // If the last renewal had been granted, more than this would be left.
-                    self.candidate.renewals.missed += u64::from(until.since(now) < HOLD - RENEW_EVERY * 3 / 2);
+                    self.candidate.renewals.missed += u64::from(until.since(now) < HOLD_DURATION - RENEW_EVERY * 3 / 2);
                 }
             }
         }
-        let probes = whole_round && self.journal.started && (self.may_hold() || self.voters().contains(self.me));
+        let probes = is_full_round && self.journal.started && (self.may_hold() || self.voters().contains(self.me));
         if asks.is_empty() && self.candidate.releases.is_empty() && !probes {
             return;
         }
@@ -228,9 +229,9 @@ impl Leases {
     fn begin_claim(&mut self, lease: LeaseId, now: Time) -> Ask {
         let candidate = &mut self.candidate;
         let epoch = candidate.epochs.get(&lease).copied().unwrap_or(0).saturating_add(1);
-        candidate.know_epoch(lease, epoch);
+        candidate.observe_epoch(lease, epoch);
         candidate.invited.remove(&lease);
-        candidate.pauses.remove(&lease);
+        candidate.not_before.remove(&lease);
         let granted = BTreeMap::new();
         let refused = BTreeSet::new();
         candidate.claims.insert(lease, Claim { epoch, granted, refused, since: now, held_until: None });
@@ -262,17 +263,17 @@ impl Leases {
         self.candidate.answered.insert(from, now);
         let mut open = BTreeMap::new();
         for ending in ending.iter().filter(|ending| ending.lease.is_valid()) {
-            self.candidate.know_epoch(ending.lease, ending.epoch);
+            self.candidate.observe_epoch(ending.lease, ending.epoch);
             open.insert(ending.lease, now + Duration::from_millis(ending.remaining_ms));
         }
-        self.candidate.open.insert(from, open);
+        self.candidate.free_at.insert(from, open);
         for answer in answers {
             match *answer {
                 Answer::Granted(ask) => self.on_granted(from, ask, asked, now),
                 Answer::Refused { ask, epoch, remaining_ms, .. } if ask.lease.is_valid() => {
-                    self.candidate.know_epoch(ask.lease, epoch);
+                    self.candidate.observe_epoch(ask.lease, epoch);
                     let free_at = now + Duration::from_millis(remaining_ms);
-                    self.candidate.open.entry(from).or_default().insert(ask.lease, free_at);
+                    self.candidate.free_at.entry(from).or_default().insert(ask.lease, free_at);
                     self.on_refused(from, ask, now);
                 }
                 Answer::Refused { .. } => {}
@@ -283,18 +284,18 @@ impl Leases {
     /// Schedules the next round soon, because the voter is still catching up and held leases have to be renewed before
     /// they expire.
     pub(super) fn on_not_ready(&mut self, from: NodeId, now: Time) {
-        self.candidate.sealed(from);
-        self.candidate.next_round = self.candidate.next_round.min(now + NOT_READY_PAUSE);
+        self.candidate.forget_voter(from);
+        self.candidate.next_round = self.candidate.next_round.min(now + NOT_READY_RETRY);
     }
 
     fn on_granted(&mut self, from: NodeId, ask: Ask, asked: Time, now: Time) {
         let majority = self.voters().majority();
         let Some(claim) = self.candidate.claims.get_mut(&ask.lease).filter(|claim| claim.epoch == ask.epoch) else {
-            self.candidate.grant_took = now.since(asked); // the attempt was given up before
+            self.candidate.grant_latency = now.since(asked); // the attempt was given up before
             return;
         };
         if claim.held_until.is_none() {
-            self.candidate.grant_took = now.since(claim.since);
+            self.candidate.grant_latency = now.since(claim.since);
         }
         claim.refused.remove(&from);
         let last = claim.granted.entry(from).or_default();
@@ -304,7 +305,7 @@ impl Leases {
         claim.held_until = claim.held_until.max(Some(until));
         if !was_held {
             self.candidate.holders.insert(ask.lease, (self.me, ask.epoch));
-            self.act(Action::Acquired { lease: ask.lease, epoch: ask.epoch });
+            self.push_action(Action::Acquired { lease: ask.lease, epoch: ask.epoch });
         }
     }
 
@@ -319,45 +320,45 @@ impl Leases {
         let refused = claim.refused.clone();
         let may_grant = |voter: &&NodeId| !refused.contains(*voter) && self.is_answering(**voter, now);
         if is_attempt && voters.members.iter().filter(may_grant).count() < voters.majority() {
-            self.give_up(ask.lease, false, now);
+            self.release(ask.lease, false, now);
         }
     }
 
     /// Gives a claim up and returns it to the voters, so that other nodes need not wait for the grants to expire.
-    fn give_up(&mut self, lease: LeaseId, expired: bool, now: Time) {
+    fn release(&mut self, lease: LeaseId, expired: bool, now: Time) {
         let Some(claim) = self.candidate.claims.remove(&lease) else { return };
         let used = claim.held_until.is_some();
         self.candidate.releases.push(Release { lease, epoch: claim.epoch, used });
-        self.candidate.pauses.insert(lease, now + self.candidate.delay(lease) + RANK_DELAY);
+        self.candidate.not_before.insert(lease, now + self.candidate.delay(lease) + RANK_DELAY);
         if used {
-            self.act(Action::Lost { lease, epoch: claim.epoch, expired });
+            self.push_action(Action::Lost { lease, epoch: claim.epoch, expired });
         }
     }
 
     /// Gives up all leases, and forgets the known holders and epochs.
     pub(super) fn drop_claims(&mut self, now: Time) {
         for lease in LeaseId::all() {
-            self.give_up(lease, false, now);
+            self.release(lease, false, now);
         }
         let candidate = &mut self.candidate;
         candidate.epochs.clear();
         candidate.holders.clear();
-        candidate.pauses.clear();
+        candidate.not_before.clear();
         candidate.invited.clear();
         candidate.handed_over.clear();
         candidate.releases.clear();
     }
 
     /// Gives all leases back, and invites for each one the node that should hold it next.
-    pub(super) fn give_up_all(&mut self, now: Time) {
+    pub(super) fn release_all(&mut self, now: Time) {
         for lease in LeaseId::all() {
             let Some(claim) = self.candidate.claims.get(&lease) else { continue };
             let epoch = claim.epoch;
             let held = claim.held_until.is_some();
-            self.give_up(lease, false, now);
+            self.release(lease, false, now);
             let others = self.candidate.eligible.iter().copied().filter(|&node| node != self.me);
-            if let Some(heir) = favourite(lease, others).filter(|_| held) {
-                self.invitations.push((heir, LeaseMessage::Handover { lease, epoch }));
+            if let Some(successor) = preferred_holder(lease, others).filter(|_| held) {
+                self.handovers.push((successor, LeaseMessage::Handover { lease, epoch }));
             }
         }
     }
@@ -368,29 +369,31 @@ impl Leases {
         let candidate = &self.candidate;
         let settled = candidate.settled.iter().copied().filter(|node| candidate.eligible.contains(node));
         let settled: Vec<NodeId> = settled.chain([self.me]).collect();
-        let rests =
+        let is_cooled_down =
             |lease: &LeaseId| candidate.handed_over.get(lease).is_none_or(|&at| now.since(at) >= HANDOVER_REPEAT);
         let shards = candidate.claims.iter().filter(|(lease, _)| **lease != LeaseId::CATALOG);
         let held = shards.filter(|(_, claim)| claim.held_until.is_some());
-        let wanted = held.map(|(&lease, claim)| (lease, claim.epoch)).filter(|(lease, _)| rests(lease));
+        let wanted = held.map(|(&lease, claim)| (lease, claim.epoch)).filter(|(lease, _)| is_cooled_down(lease));
         let mut moves = wanted.filter_map(|(lease, epoch)| {
-            favourite(lease, settled.iter().copied()).filter(|&heir| heir != self.me).map(|heir| (lease, epoch, heir))
+            preferred_holder(lease, settled.iter().copied())
+                .filter(|&successor| successor != self.me)
+                .map(|successor| (lease, epoch, successor))
         });
-        let Some((lease, epoch, heir)) = moves.next() else { return };
+        let Some((lease, epoch, successor)) = moves.next() else { return };
         if !self.has_quorum(now) {
             return;
         }
-        self.give_up(lease, false, now);
-        self.candidate.pauses.insert(lease, now + HANDOVER_PAUSE);
+        self.release(lease, false, now);
+        self.candidate.not_before.insert(lease, now + HANDOVER_COOLDOWN);
         self.candidate.handed_over.insert(lease, now);
-        self.invitations.push((heir, LeaseMessage::Handover { lease, epoch }));
+        self.handovers.push((successor, LeaseMessage::Handover { lease, epoch }));
     }
 
     /// Prepares to ask at once for a lease that its holder gave back for this node.
     pub(super) fn on_handover(&mut self, lease: LeaseId, epoch: u64) {
         if lease.is_valid() && self.may_hold() {
-            self.candidate.know_epoch(lease, epoch);
-            self.candidate.pauses.remove(&lease);
+            self.candidate.observe_epoch(lease, epoch);
+            self.candidate.not_before.remove(&lease);
             self.candidate.invited.insert(lease);
         }
     }
@@ -400,11 +403,11 @@ impl Leases {
         if !lease.is_valid() {
             return;
         }
-        self.candidate.know_epoch(lease, epoch);
+        self.candidate.observe_epoch(lease, epoch);
         let known = self.candidate.holders.entry(lease).or_insert((holder, epoch));
         if epoch > known.1 {
             *known = (holder, epoch);
-            for leases in self.candidate.open.values_mut() {
+            for leases in self.candidate.free_at.values_mut() {
                 leases.remove(&lease);
             }
         }

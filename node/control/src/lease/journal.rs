@@ -37,7 +37,7 @@ pub(super) struct Journal {
     pub(super) state: Durable,
     /// The value of [`Durable::ready`] that is on disk.
     ready: SetVersion,
-    changed: bool,
+    is_dirty: bool,
     has_failed: bool,
     /// The token of the write in progress, and the value of [`Durable::ready`] in it.
     writing: Option<(u64, SetVersion)>,
@@ -57,7 +57,7 @@ impl Journal {
         Self {
             state,
             ready,
-            changed: true,
+            is_dirty: true,
             has_failed: false,
             writing: None,
             next: 1,
@@ -69,7 +69,7 @@ impl Journal {
 
     /// Marks the state as changed, so that it will be written.
     pub(super) fn touch(&mut self) {
-        self.changed = true;
+        self.is_dirty = true;
     }
 
     /// Changes the grant of a lease. Messages about it have to wait for the disk.
@@ -78,7 +78,7 @@ impl Journal {
             Some(granted) => self.state.grants.insert(lease, granted),
             None => self.state.grants.remove(&lease),
         };
-        self.changed = true;
+        self.is_dirty = true;
         self.unsaved.insert(lease, self.next);
     }
 
@@ -93,9 +93,9 @@ impl Journal {
     }
 
     /// Returns the message if the current state is on disk. Otherwise keeps it until then and returns `None`.
-    pub(super) fn promise(&mut self, to: NodeId, message: LeaseMessage) -> Option<LeaseMessage> {
+    pub(super) fn hold_until_durable(&mut self, to: NodeId, message: LeaseMessage) -> Option<LeaseMessage> {
         let token = match self.writing {
-            _ if self.changed => self.next,
+            _ if self.is_dirty => self.next,
             Some((token, _)) => token,
             None => return Some(message),
         };
@@ -108,12 +108,12 @@ impl Journal {
     /// Returns the next write, if one is needed and none is in progress. After a failure the next write waits for the
     /// next round.
     pub(super) fn poll_write(&mut self, is_round: bool) -> Option<(u64, Durable)> {
-        if !self.changed || self.writing.is_some() || (self.has_failed && !is_round) {
+        if !self.is_dirty || self.writing.is_some() || (self.has_failed && !is_round) {
             return None;
         }
         let token = self.next;
         self.next += 1;
-        (self.changed, self.has_failed) = (false, false);
+        (self.is_dirty, self.has_failed) = (false, false);
         self.writing = Some((token, self.state.ready));
         Some((token, self.state.clone()))
     }
@@ -131,7 +131,7 @@ impl Journal {
     /// Notes that a write failed. The next write contains the same changes and later ones.
     pub(super) fn failed(&mut self, token: u64) {
         if self.writing.take_if(|(writing, _)| *writing == token).is_some() {
-            (self.changed, self.has_failed) = (true, true);
+            (self.is_dirty, self.has_failed) = (true, true);
         }
     }
 }

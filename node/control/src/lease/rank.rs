@@ -12,7 +12,7 @@ pub(super) fn rank(lease: LeaseId, me: NodeId, nodes: &[NodeId]) -> usize {
 }
 
 /// Returns the node among `nodes` that should hold `lease`. The greater ID wins a tie.
-pub(super) fn favourite(lease: LeaseId, nodes: impl IntoIterator<Item = NodeId>) -> Option<NodeId> {
+pub(super) fn preferred_holder(lease: LeaseId, nodes: impl IntoIterator<Item = NodeId>) -> Option<NodeId> {
     nodes.into_iter().max_by_key(|&node| (lease.weight(node), node))
 }
 
@@ -35,22 +35,22 @@ pub fn desired_voters(
     if listed.is_empty() {
         return current.members.clone();
     }
-    let least = current.members.len().min(3).min(voters_of(listed.len()));
-    let target = voters_of(listed.difference(lost).count()).max(least);
-    let is_there = |node: &NodeId| alive.contains(node);
+    let size_min = current.members.len().min(3).min(voter_count(listed.len()));
+    let target = voter_count(listed.difference(lost).count()).max(size_min);
+    let is_alive = |node: &NodeId| alive.contains(node);
     let (gone, mut members): (Vec<NodeId>, Vec<NodeId>) =
         current.members.iter().copied().filter(|node| listed.contains(node)).partition(|node| lost.contains(node));
-    members.sort_by_key(|node| (!is_there(node), *node));
+    members.sort_by_key(|node| (!is_alive(node), *node));
     let others = || listed.iter().copied().filter(|&node| !current.contains(node));
     let mut members: Vec<NodeId> =
-        members.into_iter().chain(others().filter(is_there)).chain(gone).take(target).collect();
+        members.into_iter().chain(others().filter(is_alive)).chain(gone).take(target).collect();
     if members.is_empty() {
         return current.members.clone();
     }
     if members.len().is_multiple_of(2) {
         match members.iter().rposition(|node| !current.contains(*node)) {
             Some(added) => drop(members.remove(added)),
-            None => members.extend(others().find(|node| !is_there(node))),
+            None => members.extend(others().find(|node| !is_alive(node))),
         }
     }
     members.sort_unstable();
@@ -58,7 +58,7 @@ pub fn desired_voters(
 }
 
 /// Returns the number of voters for a number of managers.
-fn voters_of(managers: usize) -> usize {
+fn voter_count(managers: usize) -> usize {
     match managers {
         0..=2 => 1,
         3 | 4 => 3,

@@ -24,7 +24,7 @@ const BALLOT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Backoff of a proposer that was outbid. It is multiplied by the proposer's position among the managers, from 1, so
 /// that two proposers do not outbid each other for ever.
-const OUTBID_PAUSE: Duration = Duration::from_millis(300);
+const OUTBID_BACKOFF: Duration = Duration::from_millis(300);
 
 /// Time that a sealed voter waits for the decision before it completes the proposal itself. It is multiplied by the
 /// voter's place in the set, from 1.
@@ -32,7 +32,7 @@ const STUCK_AFTER: Duration = Duration::from_secs(2);
 
 /// Time after which a proposal without any vote is dropped. The catalog lease's holder proposes again if the change is
 /// still wanted.
-const PROPOSAL_MAX: Duration = Duration::from_secs(10);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time after which a node that has not merged the replicated state asks again, then also from nodes that answered
 /// meanwhile.
@@ -70,7 +70,7 @@ struct Joining {
 
 /// The state of a change of voters, as this node sees it.
 #[derive(Debug, Default)]
-pub(super) struct Change {
+pub(super) struct Reconfiguration {
     proposal: Option<Proposal>,
     /// The highest round of all ballots that this node has seen.
     round: u64,
@@ -79,7 +79,7 @@ pub(super) struct Change {
     joining: Option<Joining>,
 }
 
-impl Change {
+impl Reconfiguration {
     /// Abandons any change in progress. The highest round is kept for later ballots.
     pub(super) fn abandon(&mut self) {
         *self = Self { round: self.round, ..Self::default() };
@@ -123,11 +123,11 @@ impl Leases {
         let ballot = Ballot { round: self.change.round, node: self.me };
         let phase = Phase::Preparing(BTreeMap::new());
         self.change.proposal = Some(Proposal { ballot, value, phase, began, retry_at: now + BALLOT_TIMEOUT, renews });
-        self.pursue_proposal();
+        self.send_proposal();
     }
 
     /// Sends the message of the current phase to every voter that has not answered it.
-    fn pursue_proposal(&mut self) {
+    fn send_proposal(&mut self) {
         let Some(proposal) = &self.change.proposal else { return };
         let version = self.voters().version;
         let ballot = proposal.ballot;
@@ -149,14 +149,14 @@ impl Leases {
 
     /// Repeats messages that were not answered, and completes a proposal that its proposer left unfinished.
     pub(super) fn tick_change(&mut self, now: Time) {
-        self.want_grants(now);
+        self.request_grants(now);
         let Some(proposal) = &self.change.proposal else {
             self.complete_if_stuck(now);
             self.renew_voters(now);
             return;
         };
         let has_votes = matches!(proposal.phase, Phase::Accepting(_)) || self.is_sealed();
-        if !has_votes && now.since(proposal.began) >= PROPOSAL_MAX {
+        if !has_votes && now.since(proposal.began) >= PROPOSAL_TIMEOUT {
             self.change.proposal = None;
         } else if proposal.retry_at <= now {
             let value = proposal.value.clone();
@@ -164,15 +164,15 @@ impl Leases {
             let began = proposal.began;
             self.start_ballot(value, renews, began, now);
         } else {
-            self.pursue_proposal();
+            self.send_proposal();
         }
     }
 
     fn complete_if_stuck(&mut self, now: Time) {
         let Some((_, value)) = self.journal.state.accepted.clone() else { return };
-        let place = self.voters().members.iter().position(|&voter| voter == self.me).unwrap_or_default();
-        let patience = STUCK_AFTER * u32::try_from(place + 1).unwrap_or(u32::MAX);
-        if self.change.sealed_since.is_some_and(|since| now.since(since) >= patience) {
+        let position = self.voters().members.iter().position(|&voter| voter == self.me).unwrap_or_default();
+        let timeout = STUCK_AFTER * u32::try_from(position + 1).unwrap_or(u32::MAX);
+        if self.change.sealed_since.is_some_and(|since| now.since(since) >= timeout) {
             self.start_ballot(value, false, now, now);
         }
     }
@@ -181,13 +181,13 @@ impl Leases {
     /// that set, because the next voters rely on any majority of it.
     fn is_acceptor(&mut self, from: NodeId, version: SetVersion) -> bool {
         if version != self.voters().version {
-            self.show_voters(from);
+            self.send_voters(from);
             return false;
         }
         self.is_ready()
     }
 
-    fn outbid(&mut self, from: NodeId, version: SetVersion, ballot: Ballot) -> bool {
+    fn reject_if_outbid(&mut self, from: NodeId, version: SetVersion, ballot: Ballot) -> bool {
         let promised = self.journal.state.promised;
         if ballot >= promised {
             return false;
@@ -197,7 +197,7 @@ impl Leases {
     }
 
     pub(super) fn on_prepare(&mut self, from: NodeId, version: SetVersion, ballot: Ballot) {
-        if !self.is_acceptor(from, version) || self.outbid(from, version, ballot) {
+        if !self.is_acceptor(from, version) || self.reject_if_outbid(from, version, ballot) {
             return;
         }
         self.promise_ballot(ballot);
@@ -210,7 +210,7 @@ impl Leases {
         if !self.is_acceptor(from, version) || !is_successor || next.previous != self.voters().members {
             return;
         }
-        if self.outbid(from, version, ballot) {
+        if self.reject_if_outbid(from, version, ballot) {
             return;
         }
         self.promise_ballot(ballot);
@@ -257,7 +257,7 @@ impl Leases {
         }
         proposal.phase = Phase::Accepting(BTreeSet::new());
         proposal.retry_at = now + BALLOT_TIMEOUT;
-        self.pursue_proposal();
+        self.send_proposal();
     }
 
     pub(super) fn on_accepted(&mut self, from: NodeId, version: SetVersion, ballot: Ballot, now: Time) {
@@ -290,10 +290,10 @@ impl Leases {
             return;
         }
         self.change.round = self.change.round.max(ballot.round);
-        let place = self.candidate.eligible.iter().position(|&node| node == self.me).unwrap_or_default();
-        let pause = OUTBID_PAUSE * u32::try_from(place + 1).unwrap_or(u32::MAX);
+        let position = self.candidate.eligible.iter().position(|&node| node == self.me).unwrap_or_default();
+        let backoff = OUTBID_BACKOFF * u32::try_from(position + 1).unwrap_or(u32::MAX);
         if let Some(proposal) = self.change.proposal.as_mut().filter(|proposal| proposal.ballot < ballot) {
-            proposal.retry_at = proposal.retry_at.min(now + pause);
+            proposal.retry_at = proposal.retry_at.min(now + backoff);
         }
     }
 
@@ -301,15 +301,15 @@ impl Leases {
     pub(super) fn on_stale_voters(&mut self, from: NodeId, theirs: VoterSet, now: Time) {
         if theirs.version < self.voters().version {
             self.send(from, LeaseMessage::Decided(self.voters().clone()));
-            self.change_grants_wanted_from(from);
+            self.request_grants_from(from);
         } else if theirs.version == self.voters().version {
-            self.candidate.sealed(from);
+            self.candidate.forget_voter(from);
         } else {
             self.learn_voters(theirs, now);
         }
     }
 
-    pub(super) fn show_voters(&mut self, to: NodeId) {
+    pub(super) fn send_voters(&mut self, to: NodeId) {
         let current = self.voters().clone();
         self.send(to, LeaseMessage::StaleVoters { current });
     }
@@ -320,15 +320,15 @@ impl Leases {
             return;
         }
         if set.lineage() > self.voters().lineage() {
-            self.restart(now);
+            self.reset_for_lineage(now);
         }
         let state = &mut self.journal.state;
         state.voters = set.clone();
         (state.promised, state.accepted) = (Ballot::default(), None);
         self.journal.touch();
-        self.change = Change { round: 0, ..Change::default() };
+        self.change = Reconfiguration { round: 0, ..Reconfiguration::default() };
         self.candidate.voters_changed(now);
-        self.act(Action::VotersChanged(set.clone()));
+        self.push_action(Action::VotersChanged(set.clone()));
         if set.contains(self.me) && matches!(self.recollection, Recollection::Whole | Recollection::Unproven) {
             self.join(now);
         }
@@ -336,7 +336,7 @@ impl Leases {
 
     /// Drops all grants and claims, because the cluster was recovered from one manager's state. They belong to the old
     /// lineage.
-    fn restart(&mut self, now: Time) {
+    fn reset_for_lineage(&mut self, now: Time) {
         self.drop_claims(now);
         self.slots.clear();
         self.journal.state.grants.clear();
@@ -344,10 +344,10 @@ impl Leases {
 
     fn join(&mut self, now: Time) {
         self.change.joining = Some(Joining::default());
-        self.want_grants(now);
+        self.request_grants(now);
     }
 
-    fn want_grants(&mut self, now: Time) {
+    fn request_grants(&mut self, now: Time) {
         let Some(joining) = &mut self.change.joining else { return };
         let is_over = |at: Time| now.since(at) >= CATCH_UP_REPEAT;
         if joining.sponsor.is_some() && joining.asked_to_catch_up.is_some_and(is_over) {
@@ -360,26 +360,26 @@ impl Leases {
         let known: BTreeSet<NodeId> = voters.previous.iter().chain(&voters.members).copied().collect();
         let missing = |node: &NodeId| joining.sponsor.is_none() && !joining.reports.contains_key(node);
         for node in known.into_iter().filter(missing).collect::<Vec<_>>() {
-            self.change_grants_wanted_from(node);
+            self.request_grants_from(node);
         }
         self.catch_up(now);
     }
 
-    fn change_grants_wanted_from(&mut self, node: NodeId) {
+    fn request_grants_from(&mut self, node: NodeId) {
         let voters = self.voters();
         let may_know = voters.previous.contains(&node) || (voters.contains(node) && node != self.me);
         if self.change.joining.is_some() && may_know {
             let version = voters.version - 1;
-            self.send(node, LeaseMessage::GrantsWanted { version });
+            self.send(node, LeaseMessage::GrantsRequest { version });
         }
     }
 
     /// Tells a next voter what this voter granted. It answers only once it can grant nothing more under the old set,
     /// not even after a crash.
-    pub(super) fn on_grants_wanted(&mut self, from: NodeId, version: SetVersion, now: Time) {
+    pub(super) fn on_grants_request(&mut self, from: NodeId, version: SetVersion, now: Time) {
         let current = self.voters().version;
         if current < version || (current == version && !self.is_sealed()) {
-            self.show_voters(from);
+            self.send_voters(from);
         } else if self.recollection == Recollection::Whole && self.journal.ready() >= version {
             let grants = self.slots.iter().filter_map(|(&lease, slot)| slot.report(lease, now)).collect();
             let is_complete = self.journal.ready() > version;
@@ -422,7 +422,7 @@ impl Leases {
             slot.adopt(&of_lease, now);
             if let Some(granted) = slot.granted() {
                 self.journal.grant(lease, Some(granted));
-                self.candidate.know_epoch(lease, granted.epoch);
+                self.candidate.observe_epoch(lease, granted.epoch);
             }
         }
         self.journal.touch();
@@ -451,7 +451,7 @@ impl Leases {
         if need == 0 {
             self.on_caught_up(version);
         } else {
-            self.act(Action::CatchUp { version, from, need });
+            self.push_action(Action::CatchUp { version, from, need });
         }
     }
 

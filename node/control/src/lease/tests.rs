@@ -10,7 +10,7 @@ use shoal_protocol::lease::Grant;
 
 use super::*;
 use cluster::{Cluster, Counts, chaos};
-use rank::{favourite, rank};
+use rank::{preferred_holder, rank};
 
 fn id(number: u128) -> NodeId {
     NodeId(number)
@@ -30,7 +30,7 @@ fn seeds(count: u64) -> std::ops::Range<u64> {
 
 #[test]
 fn a_voter_grants_renews_and_refuses() {
-    let granted = |rose| (true, rose, 0);
+    let granted = |is_new_epoch| (true, is_new_epoch, 0);
     let refused = |remaining_ms| (false, false, remaining_ms);
     // Node 1 got epoch 5 at time 1000, in its second start.
     for (name, asker, epoch, now, want) in [
@@ -44,18 +44,18 @@ fn a_voter_grants_renews_and_refuses() {
         ("the holder's last start is dead", start(1, 1), 6, 9000, refused(0)),
         ("the holder may start again", start(1, 2), 6, 2000, granted(true)),
     ] {
-        let mut slot = Slot::default();
-        assert_eq!(slot.vote(start(1, 2), 5, Time(1000)), Verdict::Granted { rose: true });
+        let mut slot = GrantState::default();
+        assert_eq!(slot.vote(start(1, 2), 5, Time(1000)), Vote::Granted { is_new_epoch: true });
         let got = match slot.vote(asker, epoch, Time(now)) {
-            Verdict::Granted { rose } => (true, rose, 0),
-            Verdict::Refused { remaining, .. } => (false, false, as_millis(remaining)),
+            Vote::Granted { is_new_epoch } => (true, is_new_epoch, 0),
+            Vote::Refused { remaining, .. } => (false, false, as_millis(remaining)),
         };
         assert_eq!(got, want, "{name}");
     }
 }
 
 #[test]
-fn a_voter_takes_grants_back() {
+fn a_voter_accepts_releases() {
     for (name, asker, epoch, used, want_epoch, want_remaining_ms) in [
         ("used: free, but the epoch stays", start(2, 1), 6, true, 6, 0),
         ("never used: as if never granted", start(2, 1), 6, false, 5, 0),
@@ -63,14 +63,14 @@ fn a_voter_takes_grants_back() {
         ("not that grant", start(2, 1), 5, true, 6, 3000),
         ("not that start", start(2, 2), 6, false, 6, 3000),
     ] {
-        let mut slot = Slot::default();
+        let mut slot = GrantState::default();
         slot.vote(start(1, 2), 5, Time(1000));
         slot.vote(start(2, 1), 6, Time(4000));
         slot.release(asker, epoch, used);
         assert_eq!(slot.epoch(), want_epoch, "{name}");
         assert_eq!(as_millis(slot.remaining(Time(4000))), want_remaining_ms, "{name}");
     }
-    let mut restarted = Slot::restarted(Granted { epoch: 6, holder: start(2, 1) }, true, Time(0));
+    let mut restarted = GrantState::restarted(Granted { epoch: 6, holder: start(2, 1) }, true, Time(0));
     restarted.release(start(2, 1), 6, false);
     assert_eq!(restarted.epoch(), 6, "what stood before was forgotten in the restart, so the epoch stays");
 }
@@ -97,17 +97,18 @@ fn the_next_voters_leave_a_lease_to_the_node_that_may_still_hold_it() {
         ("one of two that ended may have held it", vec![grant(5, 2, 0), grant(5, 1, 0)], 5, nobody, false),
     ] {
         let adopted = || {
-            let mut slot = Slot::default();
+            let mut slot = GrantState::default();
             slot.adopt(&reports, Time(1000));
             slot
         };
-        let renews =
-            |holder, epoch| adopted().vote(start(holder, 1), epoch, Time(1000)) == Verdict::Granted { rose: false };
+        let renews = |holder, epoch| {
+            adopted().vote(start(holder, 1), epoch, Time(1000)) == Vote::Granted { is_new_epoch: false }
+        };
         assert_eq!(adopted().epoch(), want_epoch, "{name}");
         assert_eq!((renews(1, 5), renews(2, 4)), want_renewed, "{name}");
-        let granted = matches!(adopted().vote(start(3, 1), 6, Time(1000)), Verdict::Granted { .. });
+        let granted = matches!(adopted().vote(start(3, 1), 6, Time(1000)), Vote::Granted { .. });
         assert_eq!(!granted, want_others_wait, "{name}");
-        assert!(matches!(adopted().vote(start(3, 1), 6, Time(4000)), Verdict::Granted { .. }), "{name}");
+        assert!(matches!(adopted().vote(start(3, 1), 6, Time(4000)), Vote::Granted { .. }), "{name}");
     }
 }
 
@@ -170,7 +171,8 @@ fn enough_managers_vote() {
 fn leases_are_spread_over_all_nodes() {
     let nodes: Vec<NodeId> = (1..=3).map(id).collect();
     for &node in &nodes {
-        let first = LeaseId::all().filter(|&lease| favourite(lease, nodes.iter().copied()) == Some(node)).count();
+        let first =
+            LeaseId::all().filter(|&lease| preferred_holder(lease, nodes.iter().copied()) == Some(node)).count();
         assert!((2..=10).contains(&first), "{node} would hold {first}");
     }
     for lease in LeaseId::all() {
@@ -245,7 +247,7 @@ fn shard_leases_move_to_settled_nodes_and_stay_there() {
 fn the_catalog_lease_stays_with_its_holder_when_a_manager_of_higher_rank_returns() {
     let mut cluster = settled(1, 3);
     let first = cluster.nodes[0].id;
-    assert_eq!(favourite(LeaseId::CATALOG, cluster.listed.iter().copied()), Some(first));
+    assert_eq!(preferred_holder(LeaseId::CATALOG, cluster.listed.iter().copied()), Some(first));
     cluster.crash(0, 10_000);
     cluster.expect_within(Duration::from_secs(5), "take-over", |cluster| !cluster.holders(LeaseId::CATALOG).is_empty());
     let successor = cluster.holders(LeaseId::CATALOG);
@@ -329,7 +331,7 @@ fn a_voter_that_restarts_interrupts_nobody_elses_lease() {
 }
 
 #[test]
-fn one_voter_in_place_brings_the_others_in() {
+fn new_voters_catch_up_from_a_single_ready_voter() {
     for seed in seeds(20) {
         let mut cluster = Cluster::new(seed, 4, Faults::default());
         let removed = cluster.nodes[2].id;
@@ -485,7 +487,7 @@ fn no_message_makes_a_node_panic() {
             LeaseMessage::Accept { version, ballot, next: set.clone() },
             LeaseMessage::Accepted { version, ballot },
             LeaseMessage::Outbid { version, ballot },
-            LeaseMessage::GrantsWanted { version },
+            LeaseMessage::GrantsRequest { version },
             LeaseMessage::Grants { version, is_complete: false, grants: vec![grant; 99] },
             LeaseMessage::Decided(set),
             LeaseMessage::Decided(next),

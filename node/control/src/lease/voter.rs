@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use shoal_protocol::lease::{Grant, LeaseId};
 use shoal_protocol::{NodeId, Time};
 
-use super::{HOLD, LEASE};
+use super::{HOLD_DURATION, LEASE};
 
 /// One start of one node. A lease that was granted to an earlier start of the node does not belong to a later one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
@@ -32,16 +32,16 @@ pub struct Granted {
 
 /// A voter's decision on one request for a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
-    /// The lease is granted. If `rose` is true, the grant has to be on disk before the answer is sent.
-    Granted { rose: bool },
+pub(super) enum Vote {
+    /// The lease is granted. If `is_new_epoch` is true, the grant has to be on disk before the answer is sent.
+    Granted { is_new_epoch: bool },
     /// The lease is not granted, because of an earlier grant.
     Refused { granted: Granted, remaining: Duration },
 }
 
 /// One lease as one voter sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub(super) struct Slot {
+pub(super) struct GrantState {
     granted: Option<Granted>,
     until: Time,
     /// The grant before the current one, which is restored if the current one is never used. `None` if this voter did
@@ -49,7 +49,7 @@ pub(super) struct Slot {
     before: Option<Option<Granted>>,
 }
 
-impl Slot {
+impl GrantState {
     /// Restores a grant from disk. The voter cannot know when it was made, so a `locked` grant counts as made just now.
     pub(super) fn restarted(granted: Granted, locked: bool, now: Time) -> Self {
         Self { granted: Some(granted), until: if locked { now + LEASE } else { Time(0) }, before: None }
@@ -72,32 +72,32 @@ impl Slot {
     ///
     /// The node that has the last grant need not wait for its end, even after a restart: it knows that it no longer
     /// uses that grant.
-    pub(super) fn vote(&mut self, asker: Holder, epoch: u64, now: Time) -> Verdict {
-        let wanted = Granted { epoch, holder: asker };
+    pub(super) fn vote(&mut self, requester: Holder, epoch: u64, now: Time) -> Vote {
+        let wanted = Granted { epoch, holder: requester };
         if self.granted == Some(wanted) {
             self.until = now + LEASE;
-            return Verdict::Granted { rose: false };
+            return Vote::Granted { is_new_epoch: false };
         }
         let remaining = self.remaining(now);
         if let Some(granted) = self.granted {
-            let same_node = granted.holder.node == asker.node;
-            let from_the_past = same_node && granted.holder.incarnation > asker.incarnation;
+            let same_node = granted.holder.node == requester.node;
+            let is_stale = same_node && granted.holder.incarnation > requester.incarnation;
             let is_free = remaining.is_zero() || same_node;
-            if epoch <= granted.epoch || from_the_past || !is_free {
+            if epoch <= granted.epoch || is_stale || !is_free {
                 let remaining = if is_free { Duration::ZERO } else { remaining };
-                return Verdict::Refused { granted, remaining };
+                return Vote::Refused { granted, remaining };
             }
         }
         *self = Self { granted: Some(wanted), until: now + LEASE, before: Some(self.granted) };
-        Verdict::Granted { rose: true }
+        Vote::Granted { is_new_epoch: true }
     }
 
     /// Takes a grant back. Returns whether the durable state changed; no answer has to wait for that change.
     ///
     /// An epoch under which no node ever held the lease is forgotten. Otherwise it would block renewals by the real
     /// holder, whose epoch may be lower.
-    pub(super) fn release(&mut self, asker: Holder, epoch: u64, used: bool) -> bool {
-        if self.granted != Some(Granted { epoch, holder: asker }) {
+    pub(super) fn release(&mut self, requester: Holder, epoch: u64, used: bool) -> bool {
+        if self.granted != Some(Granted { epoch, holder: requester }) {
             return false;
         }
         self.until = Time(0);
@@ -145,9 +145,9 @@ impl Slot {
 
 /// Returns the time until which a lease certainly belongs to its holder, or `None` if fewer than `majority` voters
 /// granted it. A voter's grant lasts for at least [`LEASE`] after the voter was asked. So no other node can get a
-/// majority while a majority was asked within the last [`HOLD`].
+/// majority while a majority was asked within the last [`HOLD_DURATION`].
 pub(super) fn valid_until(asked: &BTreeMap<NodeId, Time>, majority: usize) -> Option<Time> {
     let mut times: Vec<Time> = asked.values().copied().collect();
     times.sort_unstable_by(|a, b| b.cmp(a));
-    times.get(majority.checked_sub(1)?).map(|&time| time + HOLD)
+    times.get(majority.checked_sub(1)?).map(|&time| time + HOLD_DURATION)
 }

@@ -77,7 +77,7 @@ impl Memory {
     }
 
     /// Clears the restarts of earlier runs when a new run of a job begins.
-    pub(super) fn watch_run(&mut self, index: u64) {
+    pub(super) fn track_job_run(&mut self, index: u64) {
         if self.run != index {
             self.run = index;
             self.restarts.clear();
@@ -86,18 +86,18 @@ impl Memory {
     }
 
     pub(super) fn note_update_failure(&mut self, index: u64, task: TaskId) {
-        self.watch_update(index);
+        self.track_update(index);
         self.update_failures.insert(task);
         self.update_failed_last = Some(task);
     }
 
     /// Returns the number of tasks that ended too early during an update, and the last of them.
     pub(super) fn update_failures(&mut self, index: u64) -> (usize, Option<TaskId>) {
-        self.watch_update(index);
+        self.track_update(index);
         (self.update_failures.len(), self.update_failed_last)
     }
 
-    fn watch_update(&mut self, index: u64) {
+    fn track_update(&mut self, index: u64) {
         if self.update != index {
             self.update = index;
             self.update_failures.clear();
@@ -106,7 +106,7 @@ impl Memory {
     }
 
     /// Returns the nodes that should be used only as a last resort.
-    pub(super) fn avoid(&self, now: Time) -> BTreeSet<NodeId> {
+    pub(super) fn nodes_to_avoid(&self, now: Time) -> BTreeSet<NodeId> {
         let failed = self.failures.iter().filter(|(_, times)| {
             times.len() >= FAILURES_MAX && times.first().is_some_and(|first| now.since(*first) < FAILURES_WINDOW)
         });

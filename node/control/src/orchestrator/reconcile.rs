@@ -10,8 +10,8 @@ use shoal_protocol::spec::{
 use shoal_protocol::value::{Progress, Slot, SlotTask, UpdateState};
 use shoal_protocol::{NodeId, TaskId, TaskState, Time};
 
-use super::slot::{Until, head, is_held, should_run, shut_down};
-use super::{Desired, Input, Memory, Plan, reported, slot, template_of};
+use super::slot::{KeepUntil, head, is_held_back, should_run, shut_down};
+use super::{Desired, Input, Memory, Plan, reported_state, slot, template_of};
 use crate::scheduler::{Cluster, Node, Placer, Refusals, Request, TaskResources};
 
 mod colocation;
@@ -29,7 +29,7 @@ pub(super) struct Reconciler<'a, 'w> {
     input: Input<'a>,
     desired: &'a Desired,
     cluster: &'w mut Cluster,
-    memory: &'w mut Memory,
+    observations: &'w mut Memory,
     ids: &'w mut dyn FnMut() -> TaskId,
     request: Request<'a>,
     placer: Option<Placer>,
@@ -49,7 +49,7 @@ pub(super) struct Reconciler<'a, 'w> {
     needs_another_round: bool,
     wake: Option<Time>,
     /// Node that the service's user chose for the first task of the present version.
-    first_node: Option<NodeId>,
+    requested_node: Option<NodeId>,
     on_node_loss: OnNodeLoss,
 }
 
@@ -62,18 +62,18 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         input: Input<'a>,
         desired: &'a Desired,
         cluster: &'w mut Cluster,
-        memory: &'w mut Memory,
+        observations: &'w mut Memory,
         ids: &'w mut dyn FnMut() -> TaskId,
     ) -> Self {
         let request = Request::new(input.service, &desired.spec.task_template, &desired.ports);
         let policy = if desired.rolled_back { desired.spec.rollback_policy() } else { desired.spec.update_policy() };
-        let first_node = locality::first_node(desired.spec.first_node(), cluster);
+        let requested_node = locality::find_node(desired.spec.requested_node(), cluster);
         let starts_first = !desired.spec.mode.is_job() && desired.spec.update_policy().order == UpdateOrder::StartFirst;
         Self {
             input,
             desired,
             cluster,
-            memory,
+            observations,
             ids,
             request,
             placer: None,
@@ -86,19 +86,19 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             progress: input.progress.cloned(),
             needs_another_round: false,
             wake: None,
-            first_node,
+            requested_node,
             on_node_loss: OnNodeLoss::in_force(&desired.spec.labels, input.waits_for_data),
         }
     }
 
     pub(super) fn run(mut self) -> Plan {
         self.observe();
-        self.request.avoid = self.memory.avoid(self.input.now.time);
+        self.request.avoid = self.observations.nodes_to_avoid(self.input.now.time);
         for _ in 0..ROUNDS_MAX {
             self.needs_another_round = false;
             self.round();
             if !self.needs_another_round {
-                self.watch_sharers();
+                self.schedule_colocation_retry();
                 return self.finish();
             }
         }
@@ -112,9 +112,9 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             ModeKind::Global => global::ensure_per_node(self),
             ModeKind::ReplicatedJob { completions, concurrent } => self.run_replicated_job(completions, concurrent),
             ModeKind::GlobalJob => {
-                self.memory.watch_run(self.desired.index);
+                self.observations.track_job_run(self.desired.index);
                 global::ensure_per_node(self);
-                self.settle_runs();
+                self.stop_obsolete_job_tasks();
             }
         }
         let is_wanted = |(name, slot): &(&SlotName, &Slot)| self.fillable.contains(name) || slot::is_live(slot);
@@ -133,23 +133,23 @@ impl<'a, 'w> Reconciler<'a, 'w> {
 
     /// Tells a task to end. If its node has not reported the task yet, its resources are free at once.
     fn shut_down(&mut self, task: &mut SlotTask, last_seen: Option<TaskState>, note: &str) {
-        self.free(task);
+        self.release_resources(task);
         shut_down(task, last_seen, note);
     }
 
     /// Removes a task that is about to end from its node's account, if the node has not reported the task yet.
-    fn free(&mut self, task: &SlotTask) {
+    fn release_resources(&mut self, task: &SlotTask) {
         let Some(node) = task.node.filter(|_| should_run(task) && self.state(task).is_none()) else { return };
         let reservations = |task: &SlotTask| {
             template_of(task).map(|template| Reservations::clone(&template.resources.reservations)).unwrap_or_default()
         };
         let own = reservations(task);
         let resources = TaskResources { reservations: &own, ports: &task.ports, generic: &task.generic };
-        match if is_held(task) { self.neighbour(task).cloned() } else { None } {
+        match if is_held_back(task) { self.colocated_task(task).cloned() } else { None } {
             Some(other) => {
                 let own = reservations(&other);
                 let others = TaskResources { reservations: &own, ports: &other.ports, generic: &other.generic };
-                self.cluster.vacate_beyond(node, resources, others);
+                self.cluster.vacate_extra(node, resources, others);
             }
             None => self.cluster.vacate(node, self.input.service, resources),
         }
@@ -166,7 +166,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     fn takes_tasks(&self, id: NodeId, node: &Node) -> bool {
         let is_up = node.ready && !node.failed && node.availability == Availability::Active;
         let takes_part = self.mode != ModeKind::GlobalJob || node.joined < self.desired.updated;
-        is_up && takes_part && self.request.is_wanted_on(id, node)
+        is_up && takes_part && self.request.matches_node(id, node)
     }
 
     /// Returns whether the slot belongs to a node that takes no new tasks at the moment.
@@ -184,52 +184,52 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     }
 
     fn state(&self, task: &SlotTask) -> Option<TaskState> {
-        reported(task, &self.input)
+        reported_state(task, &self.input)
     }
 
     /// Records when tasks were first seen running or ended, and counts failures.
     fn observe(&mut self) {
-        self.watch_lost_nodes();
+        self.schedule_wait_deadline();
         let now = self.input.now.time;
         let is_updating = self.input.progress.is_some_and(|progress| {
             progress.index == self.desired.update
                 && matches!(progress.state, UpdateState::Updating | UpdateState::RollbackStarted)
         });
         for task in self.input.slots.values().flat_map(|slot| slot.tasks.iter()).filter(|task| should_run(task)) {
-            let (Some(node), Some(state)) = (task.node, reported(task, &self.input)) else { continue };
+            let (Some(node), Some(state)) = (task.node, reported_state(task, &self.input)) else { continue };
             if state == TaskState::Running {
-                self.memory.running.entry(task.id).or_insert(now);
+                self.observations.running.entry(task.id).or_insert(now);
             }
-            if !state.is_terminal() || self.memory.ended.contains_key(&task.id) {
+            if !state.is_terminal() || self.observations.ended.contains_key(&task.id) {
                 continue;
             }
-            self.memory.ended.insert(task.id, now);
+            self.observations.ended.insert(task.id, now);
             match state {
-                TaskState::Rejected => self.memory.note_rejection(node, now),
-                TaskState::Failed => self.memory.note_failure(node, now),
+                TaskState::Rejected => self.observations.note_rejection(node, now),
+                TaskState::Failed => self.observations.note_failure(node, now),
                 _ => {}
             }
             let monitor = Duration::from_nanos(self.policy.monitor);
-            let ran_long = self.memory.running.get(&task.id).is_some_and(|since| now.since(*since) >= monitor);
+            let ran_long = self.observations.running.get(&task.id).is_some_and(|since| now.since(*since) >= monitor);
             // A one-off task that completed is not a failure: a rollback would make the old version do its work again.
             let is_done = state == TaskState::Complete && self.restart_policy().condition != RestartCondition::Any;
             if is_updating && self.desired.is_updated(task) && !ran_long && !is_done {
-                self.memory.note_update_failure(self.desired.update, task.id);
+                self.observations.note_update_failure(self.desired.update, task.id);
             }
         }
     }
 
     fn reconcile_slot(&mut self, name: SlotName, slot: &mut Slot) {
         if let Some(position) = head(slot) {
-            self.retire(slot, position, |reconciler, task| {
-                reconciler.must_leave(task).is_some() && !reconciler.goes_on(task)
+            self.stop_predecessors(slot, position, |reconciler, task| {
+                reconciler.eviction_reason(task).is_some() && !reconciler.keeps_running(task)
             });
         }
         match head(slot) {
             None => {
                 let may_fill = !matches!(self.mode, ModeKind::ReplicatedJob { .. }) || self.fillable.contains(&name);
                 if may_fill && !self.is_finished(slot) && !self.is_stopping(slot) {
-                    self.fill(name, slot, !self.starts_first);
+                    self.add_task(name, slot, !self.starts_first);
                 }
             }
             Some(position) if slot.tasks[position].node.is_none() => self.reconcile_pending(name, slot, position),
@@ -259,8 +259,8 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     fn reconcile_pending(&mut self, name: SlotName, slot: &mut Slot, position: usize) {
         let predecessor = slot.tasks[position + 1..].iter().find(|task| should_run(task)).cloned();
         if let Some(predecessor) = predecessor
-            && !self.is_given_up(&predecessor)
-            && self.must_leave(&predecessor).is_none()
+            && !self.is_abandoned(&predecessor)
+            && self.eviction_reason(&predecessor).is_none()
             && self.desired.matches(&predecessor)
             && !self.state(&predecessor).is_some_and(TaskState::is_terminal)
         {
@@ -270,33 +270,35 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         }
         if !self.starts_first {
             // The node of these tasks is back, but they have to leave it anyway.
-            self.retire(slot, position, |reconciler, task| !reconciler.is_given_up(task) && !reconciler.goes_on(task));
+            self.stop_predecessors(slot, position, |reconciler, task| {
+                !reconciler.is_abandoned(task) && !reconciler.keeps_running(task)
+            });
             if self.is_stopping(slot) {
                 return;
             }
         }
         // The index is updated even if only the registry credentials changed, so that the task pulls its image with the
         // present ones.
-        let is_run = self.desired.matches(&slot.tasks[position]);
+        let is_current = self.desired.matches(&slot.tasks[position]);
         let task = &mut slot.tasks[position];
         task.index = self.desired.index;
-        if !is_run {
+        if !is_current {
             task.template = self.desired.template.clone().into();
             task.ports.clone_from(&self.desired.ports);
         }
-        let ends_first = is_held(&slot.tasks[position]) || self.ends_first(slot);
-        match self.place(name, slot, ends_first) {
+        let stops_first = is_held_back(&slot.tasks[position]) || self.stops_first(slot);
+        match self.place(name, slot, stops_first) {
             Ok(placed) => {
                 slot.tasks[position].node = Some(placed.node);
                 slot.tasks[position].generic = placed.generic;
                 slot.tasks[position].note.clear();
-                slot.tasks[position].desired = self.first_desired(slot, position, ends_first);
-                self.retire(slot, position, |reconciler, task| {
-                    reconciler.is_given_up(task) || reconciler.state(task).is_some_and(TaskState::is_terminal)
+                slot.tasks[position].desired = self.initial_desired_state(slot, position, stops_first);
+                self.stop_predecessors(slot, position, |reconciler, task| {
+                    reconciler.is_abandoned(task) || reconciler.state(task).is_some_and(TaskState::is_terminal)
                 });
             }
             Err(note) => {
-                self.explain_stay(slot, position, &note);
+                self.note_blocked_eviction(slot, position, &note);
                 if slot.tasks[position].note != note {
                     slot.tasks[position].note = note;
                 }
@@ -309,30 +311,31 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         match self.state(task) {
             Some(state) if state.is_terminal() => self.reconcile_ended(name, slot, position, state),
             state => {
-                let note = self.waiting_for_node(task).unwrap_or_default();
+                let note = self.node_wait_note(task).unwrap_or_default();
                 if task.note != note {
                     slot.tasks[position].note = note;
                 }
                 let task = &slot.tasks[position];
-                if is_held(task) {
-                    self.reconcile_held(slot, position);
-                } else if self.is_given_up(task) {
+                if is_held_back(task) {
+                    self.reconcile_held_back(slot, position);
+                } else if self.is_abandoned(task) {
                     if matches!(name, SlotName::Replica(_)) {
-                        let until = if self.must_leave(task).is_some() { Until::Now } else { Until::Placed };
+                        let until =
+                            if self.eviction_reason(task).is_some() { KeepUntil::Now } else { KeepUntil::Placed };
                         self.replace(name, slot, "its node failed", until);
                     }
-                } else if let Some(reason) = self.must_leave(task) {
+                } else if let Some(reason) = self.eviction_reason(task) {
                     if self.mode.is_job() {
                         // Its work starts elsewhere only after it has ended here.
                         self.shut_down(&mut slot.tasks[position], None, reason);
                         return;
                     }
-                    self.replace(name, slot, reason, Until::Now);
+                    self.replace(name, slot, reason, KeepUntil::Now);
                 } else if state == Some(TaskState::Running) {
                     if self.desired.matches(task) {
-                        self.memory.rejections.remove(&name);
+                        self.observations.rejections.remove(&name);
                     }
-                    self.retire(slot, position, |_, _| true);
+                    self.stop_predecessors(slot, position, |_, _| true);
                 }
             }
         }
@@ -347,20 +350,20 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         &self.desired.spec.task_template.restart_policy
     }
 
-    /// Adds a new task to a slot, either placed on a node or pending. With `ends_first` it starts only after the slot's
-    /// other tasks have ended.
-    fn fill(&mut self, name: SlotName, slot: &mut Slot, ends_first: bool) {
+    /// Adds a new task to a slot, either placed on a node or pending. With `stops_first` it starts only after the
+    /// slot's other tasks have ended.
+    fn add_task(&mut self, name: SlotName, slot: &mut Slot, stops_first: bool) {
         if self.node_takes_no_tasks(name) {
             return;
         }
-        let (node, generic, note) = match self.place(name, slot, ends_first) {
+        let (node, generic, note) = match self.place(name, slot, stops_first) {
             Ok(placed) => (Some(placed.node), placed.generic, String::new()),
             Err(note) => (None, GenericResources::default(), note),
         };
         let task = SlotTask {
             id: (self.ids)(),
             node,
-            desired: self.first_desired(slot, usize::MAX, ends_first),
+            desired: self.initial_desired_state(slot, usize::MAX, stops_first),
             created: self.input.now.wall,
             index: self.desired.index,
             template: self.desired.template.clone().into(),
@@ -374,10 +377,10 @@ impl<'a, 'w> Reconciler<'a, 'w> {
 
     /// Returns the node on which the next task of a slot has to start, or `None` if the scheduler is free to choose.
     /// Returns an error with the reason if the task has to wait.
-    fn chosen_node(&self, name: SlotName, slot: &Slot) -> Result<Option<NodeId>, String> {
+    fn required_node(&self, name: SlotName, slot: &Slot) -> Result<Option<NodeId>, String> {
         let chosen = match name {
             SlotName::Replica(_) => match self.preferred_node(name, slot)? {
-                None => self.beside_sharers(name)?,
+                None => self.colocated_node(name)?,
                 node => node,
             },
             SlotName::Node(id) => match self.request.refusal(id, self.cluster) {
@@ -407,7 +410,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             kept.insert(name, slot);
         }
         let cluster = &self.cluster;
-        self.memory.prune(&kept, |node| cluster.nodes.contains_key(&node));
+        self.observations.prune(&kept, |node| cluster.nodes.contains_key(&node));
         let is_same = self.progress.as_ref() == self.input.progress;
         Plan { slots, progress: (!is_same).then_some(self.progress), wake: self.wake }
     }

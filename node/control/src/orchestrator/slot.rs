@@ -6,12 +6,12 @@ use shoal_protocol::settings::TASK_HISTORY_MAX;
 use shoal_protocol::value::{Slot, SlotTask};
 
 /// Size of a slot in bytes above which history is dropped. A record has to hold the whole slot, so there is a margin
-/// for what [`weight`] does not count.
+/// for what [`estimated_bytes`] does not count.
 const SLOT_BYTES_MAX: usize = BODY_BYTES_MAX - 32 * 1024;
 
 /// How long replaced tasks stay wanted while their successor has no node yet.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Until {
+pub(super) enum KeepUntil {
     /// Replaced tasks end at once.
     Now,
     /// Replaced tasks stay wanted, and are adopted if their node returns before the successor is placed.
@@ -24,7 +24,7 @@ pub(super) fn should_run(task: &SlotTask) -> bool {
 }
 
 /// Returns whether a task is held back: prepared, but not started until the other tasks of its slot have ended.
-pub(super) fn is_held(task: &SlotTask) -> bool {
+pub(super) fn is_held_back(task: &SlotTask) -> bool {
     task.desired == TaskState::Ready
 }
 
@@ -62,13 +62,13 @@ pub(super) fn discard(slot: &mut Slot, runs_nowhere: impl Fn(&SlotTask) -> bool)
 
 /// Upper bound on the tasks of a slot that were told to end but have not. If more still run, their node ends them
 /// without being told.
-const ENDING_MAX: u64 = TASK_HISTORY_MAX;
+const STOPPING_MAX: u64 = TASK_HISTORY_MAX;
 
 /// Drops removed tasks that are gone, and the oldest tasks if the history is longer than `limit` or too large. Tasks
 /// that still take up resources on their node are kept longer.
 pub(super) fn trim(slot: &mut Slot, limit: u64, runs_nowhere: impl Fn(&SlotTask) -> bool) {
     slot.tasks.retain(|task| task.desired != TaskState::Remove || !runs_nowhere(task));
-    let mut bytes: usize = slot.current().map(weight).sum();
+    let mut bytes: usize = slot.current().map(estimated_bytes).sum();
     let has_successor = slot.current().count() > 1;
     let mut history = 0;
     slot.tasks.retain(|task| {
@@ -76,8 +76,8 @@ pub(super) fn trim(slot: &mut Slot, limit: u64, runs_nowhere: impl Fn(&SlotTask)
             return true;
         }
         history += 1;
-        bytes = bytes.saturating_add(weight(task));
-        let limit = if runs_nowhere(task) { limit.min(TASK_HISTORY_MAX) } else { ENDING_MAX };
+        bytes = bytes.saturating_add(estimated_bytes(task));
+        let limit = if runs_nowhere(task) { limit.min(TASK_HISTORY_MAX) } else { STOPPING_MAX };
         // The newest past task is kept, since an update is judged by what it replaced. A record has room for two tasks
         // of the largest size.
         (history <= 1 && !has_successor) || (history <= limit && bytes <= SLOT_BYTES_MAX)
@@ -85,7 +85,7 @@ pub(super) fn trim(slot: &mut Slot, limit: u64, runs_nowhere: impl Fn(&SlotTask)
 }
 
 /// Returns the approximate size of a task in a record, in bytes.
-fn weight(task: &SlotTask) -> usize {
+fn estimated_bytes(task: &SlotTask) -> usize {
     const PORT_BYTES: usize = 64;
     const OTHER_BYTES: usize = 128;
     let names = task.generic.variables().iter().map(String::len).sum::<usize>();

@@ -311,7 +311,7 @@ fn replicas_are_spread_and_scaled() {
 }
 
 #[test]
-fn scaling_down_gives_up_what_does_not_run_first() {
+fn scaling_down_removes_slots_that_do_not_run_first() {
     let mut world = World::new(3, &spec(3, "a", ""));
     world.settle();
     world.end(1, TaskState::Failed, "exit 1");
@@ -368,7 +368,7 @@ fn a_global_service_covers_the_nodes() {
 }
 
 #[test]
-fn a_removed_service_goes_and_leaves_nothing() {
+fn a_removed_service_leaves_no_records() {
     let mut world = World::new(3, &spec(3, "a", ""));
     world.settle();
     world.set_failed(3, true);
@@ -438,7 +438,7 @@ fn any_step() -> impl Strategy<Value = Step> {
 proptest! {
     /// A slot whose task waits for a lost node never gets a second task, whatever fails and whichever holder plans.
     #[test]
-    fn waiting_for_lost_nodes_no_slot_runs_twice(steps in proptest::collection::vec(any_step(), 0..60)) {
+    fn no_slot_runs_twice_with_the_wait_policy(steps in proptest::collection::vec(any_step(), 0..60)) {
         let mut world = World::new(4, &node_loss::with_label(1, "a", "shoal.on-node-loss", "wait"));
         for step in steps {
             match step {
@@ -459,7 +459,7 @@ proptest! {
 
     /// With stop-first order, no planned change makes a slot run twice, even if nodes are slow to act.
     #[test]
-    fn stopping_first_no_slot_runs_twice_as_long_as_no_node_fails(
+    fn with_stop_first_no_slot_runs_twice_unless_a_node_fails(
         steps in proptest::collection::vec(any_step(), 0..60),
         prepares: bool,
     ) {
@@ -555,7 +555,7 @@ fn converges(steps: Vec<Step>, global: bool) -> Result<(), TestCaseError> {
 }
 
 #[test]
-fn a_service_that_is_scaled_to_nothing_while_nodes_are_lost_comes_back_whole() {
+fn a_service_scaled_to_zero_during_node_loss_scales_up_again() {
     use Step::{Agents, Fail, Scale, StartFirst};
     let drain = Step::Availability(2, Availability::Drain);
     let steps = vec![Fail(1), Agents, drain, Fail(3), Scale(2), Agents, StartFirst(true), Scale(0), Scale(2)];

@@ -17,15 +17,15 @@ pub fn occupy<'a>(
     mut reservations: impl FnMut(&'a SlotTask) -> Reservations,
 ) {
     let report = |task: &SlotTask| task.node.and_then(|node| report(node, task.id));
-    let takes_room = |task: &&SlotTask| occupies(task, report(task));
+    let uses_resources = |task: &&SlotTask| occupies(task, report(task));
     // A cancelled successor never started, but its node may still reserve resources for it.
     let has_not_started = |task: &&SlotTask| {
-        slot::is_held(task)
+        slot::is_held_back(task)
             || !slot::should_run(task) && report(task).is_some_and(|report| report.state <= TaskState::Ready)
     };
-    let held = slot.tasks.iter().position(|task| has_not_started(&task) && takes_room(&task));
+    let held = slot.tasks.iter().position(|task| has_not_started(&task) && uses_resources(&task));
     let mut has_predecessor = false;
-    for (position, task) in slot.tasks.iter().enumerate().filter(|(_, task)| takes_room(task)) {
+    for (position, task) in slot.tasks.iter().enumerate().filter(|(_, task)| uses_resources(task)) {
         let Some(node) = task.node else { continue };
         let own = reservations(task);
         let resources = TaskResources { reservations: &own, ports: &task.ports, generic: &task.generic };
@@ -36,7 +36,7 @@ pub fn occupy<'a>(
             Some(next) => {
                 let wanted = reservations(next);
                 let next = TaskResources { reservations: &wanted, ports: &next.ports, generic: &next.generic };
-                cluster.occupy_beyond(node, resources, next);
+                cluster.occupy_extra(node, resources, next);
             }
             None => cluster.occupy(node, service, resources),
         }

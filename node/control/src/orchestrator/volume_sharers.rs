@@ -29,12 +29,14 @@ impl Sharers {
         if !spec.shares_volumes() || spec.common_mounts().next().is_none() {
             return sharers;
         }
-        for (id, object, other) in store.services().filter(|(id, _, other)| *id != service && is_sharer(spec, other)) {
+        for (id, object, other) in
+            store.services().filter(|(id, _, other)| *id != service && shares_volume(spec, other))
+        {
             let mut is_planned = store.slots(id).next().is_some() || other.tasks_at_once() == Some(0);
             for node in store.slots(id).flat_map(|(_, slot)| slot.current()).filter_map(|task| task.node) {
                 match cluster.nodes.get(&node) {
                     Some(known) if !known.failed => drop(sharers.nodes.insert(node, other.name.clone())),
-                    Some(known) if known.failed_since.is_some() && stays(other, store) => {}
+                    Some(known) if known.failed_since.is_some() && waits_indefinitely(other, store) => {}
                     Some(_) | None => is_planned = false,
                 }
             }
@@ -46,12 +48,12 @@ impl Sharers {
     }
 }
 
-fn is_sharer(spec: &ServiceSpec, other: &ServiceSpec) -> bool {
+fn shares_volume(spec: &ServiceSpec, other: &ServiceSpec) -> bool {
     other.common_mounts().any(|theirs| spec.common_mounts().any(|own| own.source == theirs.source))
         && other.shares_volumes()
 }
 
 /// Returns true if a service waits for a lost node without a limit.
-fn stays(spec: &ServiceSpec, store: &Store) -> bool {
+fn waits_indefinitely(spec: &ServiceSpec, store: &Store) -> bool {
     OnNodeLoss::in_force(&spec.labels, store.waits_for_data()).patience(true).is_none()
 }

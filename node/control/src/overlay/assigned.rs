@@ -22,37 +22,37 @@ impl AssignedAddresses {
 
     /// Releases the addresses of tasks for which `has_container` returns false.
     pub fn retain(&mut self, has_container: impl Fn(TaskId) -> bool) {
-        self.0.values_mut().for_each(|given| given.retain(|_, task| has_container(*task)));
-        self.0.retain(|_, given| !given.is_empty());
+        self.0.values_mut().for_each(|assigned| assigned.retain(|_, task| has_container(*task)));
+        self.0.retain(|_, assigned| !assigned.is_empty());
     }
 
     /// Returns the address of a container in a network. A container without one gets the lowest free address of
-    /// `shares` that `may_have` allows; returns `None` if there is none.
+    /// `shares` that `is_allowed` allows; returns `None` if there is none.
     pub fn give(
         &mut self,
         network: ObjectId,
         task: TaskId,
         shares: &[Share],
-        may_have: impl Fn(Ipv4Addr) -> bool,
+        is_allowed: impl Fn(Ipv4Addr) -> bool,
     ) -> Option<Ipv4Addr> {
-        let given = self.0.entry(network).or_default();
-        if let Some((address, _)) = given.iter().find(|(_, owner)| **owner == task) {
+        let assigned = self.0.entry(network).or_default();
+        if let Some((address, _)) = assigned.iter().find(|(_, owner)| **owner == task) {
             return Some(*address);
         }
         let all = shares.iter().flat_map(|share| share.addresses());
-        let address = all.into_iter().find(|address| !given.contains_key(address) && may_have(*address))?;
-        given.insert(address, task);
+        let address = all.into_iter().find(|address| !assigned.contains_key(address) && is_allowed(*address))?;
+        assigned.insert(address, task);
         Some(address)
     }
 
     /// Returns whether an address belongs to this container.
     pub fn is_owner(&self, task: TaskId, network: ObjectId, address: Ipv4Addr) -> bool {
-        self.0.get(&network).and_then(|given| given.get(&address)) == Some(&task)
+        self.0.get(&network).and_then(|assigned| assigned.get(&address)) == Some(&task)
     }
 
     /// Returns the containers in a network by address, or `None` if there are none.
     pub fn within(&self, network: ObjectId) -> Option<&BTreeMap<Ipv4Addr, TaskId>> {
-        self.0.get(&network).filter(|given| !given.is_empty())
+        self.0.get(&network).filter(|assigned| !assigned.is_empty())
     }
 
     /// Returns the containers; one with several addresses is returned once for each.
@@ -62,15 +62,15 @@ impl AssignedAddresses {
 
     /// Returns the networks that have containers.
     pub fn networks(&self) -> impl Iterator<Item = ObjectId> {
-        self.0.iter().filter(|(_, given)| !given.is_empty()).map(|(network, _)| *network)
+        self.0.iter().filter(|(_, assigned)| !assigned.is_empty()).map(|(network, _)| *network)
     }
 
     /// Returns the shares that can be given back while keeping at least `wanted` addresses. No container uses an
     /// address in them.
     pub fn spare(&self, network: ObjectId, shares: &[Share], wanted: u64) -> Vec<Share> {
         let is_used = |share: &&Share| {
-            let given = self.0.get(&network).into_iter().flat_map(BTreeMap::keys);
-            given.into_iter().any(|address| share.subnet().holds(*address))
+            let assigned = self.0.get(&network).into_iter().flat_map(BTreeMap::keys);
+            assigned.into_iter().any(|address| share.subnet().holds(*address))
         };
         let mut have: u64 = shares.iter().map(|share| share.count()).sum();
         let mut spare = Vec::new();
@@ -87,7 +87,7 @@ impl AssignedAddresses {
 /// Returns whether an address is in a node's shares of a network. Other addresses in its reports are ignored, so that
 /// no node can receive or reset the connections of another.
 pub(super) fn node_owns(store: &Store, node: NodeId, network: ObjectId, address: Ipv4Addr) -> bool {
-    store.shares(network).is_some_and(|shares| shares.is_of(node, address))
+    store.shares(network).is_some_and(|shares| shares.is_owner(node, address))
 }
 
 #[cfg(test)]
@@ -101,21 +101,21 @@ mod tests {
     }
 
     #[test]
-    fn containers_keep_their_addresses_and_leave_them_to_others() {
+    fn addresses_are_stable_until_released_and_then_reused() {
         let shares = [Share { first: address(2), prefix: 32 }, Share { first: address(4), prefix: 31 }];
-        let mut given = AssignedAddresses::default();
-        given.adopt(TaskId(1), &BTreeMap::from([(NETWORK, address(4))]));
+        let mut assigned = AssignedAddresses::default();
+        assigned.adopt(TaskId(1), &BTreeMap::from([(NETWORK, address(4))]));
         for (task, want) in [(2, Some(2)), (3, Some(5)), (1, Some(4)), (2, Some(2)), (4, None)] {
-            assert_eq!(given.give(NETWORK, TaskId(task), &shares, |_| true), want.map(address), "task {task}");
+            assert_eq!(assigned.give(NETWORK, TaskId(task), &shares, |_| true), want.map(address), "task {task}");
         }
-        assert_eq!(given.spare(NETWORK, &shares, 0), [], "all are in use");
-        given.retain(|task| task != TaskId(2));
-        assert_eq!(given.spare(NETWORK, &shares, 2), shares[..1]);
-        assert_eq!(given.spare(NETWORK, &shares, 3), []);
-        assert_eq!(given.give(NETWORK, TaskId(4), &shares, |free| free != address(2)), None);
-        assert_eq!(given.give(NETWORK, TaskId(4), &shares, |_| true), Some(address(2)));
-        assert_eq!(given.within(NETWORK).unwrap().len(), 3);
-        given.retain(|_| false);
-        assert_eq!((given.networks().count(), given.within(NETWORK)), (0, None));
+        assert_eq!(assigned.spare(NETWORK, &shares, 0), [], "all are in use");
+        assigned.retain(|task| task != TaskId(2));
+        assert_eq!(assigned.spare(NETWORK, &shares, 2), shares[..1]);
+        assert_eq!(assigned.spare(NETWORK, &shares, 3), []);
+        assert_eq!(assigned.give(NETWORK, TaskId(4), &shares, |free| free != address(2)), None);
+        assert_eq!(assigned.give(NETWORK, TaskId(4), &shares, |_| true), Some(address(2)));
+        assert_eq!(assigned.within(NETWORK).unwrap().len(), 3);
+        assigned.retain(|_| false);
+        assert_eq!((assigned.networks().count(), assigned.within(NETWORK)), (0, None));
     }
 }

@@ -14,7 +14,7 @@ use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, Record, ServiceId, Task
 
 use super::assigned::{AssignedAddresses, node_owns};
 use super::standalone::{self, Standalones};
-use super::{MTU_DEFAULT, Plan, PlannedNetwork, TASKS};
+use super::{MTU_DEFAULT, Plan, PlannedNetwork, TASKS_PREFIX};
 use crate::routes::reachable;
 use crate::store::Store;
 use crate::view::Health;
@@ -26,26 +26,26 @@ pub type Templates = BTreeMap<TaskId, Result<Arc<TaskTemplate>, String>>;
 pub fn first(records: &[Record]) -> Plan {
     let level = records.iter().find(|record| record.key == Key::LEVEL).map(Value::open);
     let level = if let Some(Ok(Some(Value::Level(level)))) = level { level } else { Level::FIRST };
-    Plan { goes_back: goes_back(level), ..Plan::default() }
+    Plan { goes_back: may_downgrade(level), ..Plan::default() }
 }
 
-fn goes_back(level: Level) -> bool {
+fn may_downgrade(level: Level) -> bool {
     level < Level(3)
 }
 
-/// Returns the network plan of the node `me`. `given` are the addresses of its containers: tasks, which run
+/// Returns the network plan of the node `me`. `assigned` are the addresses of its containers: tasks, which run
 /// `templates`, and standalone ones.
 pub fn plan(
     store: &Store,
     me: NodeId,
-    given: &AssignedAddresses,
+    assigned: &AssignedAddresses,
     templates: &Templates,
     standalones: &Standalones,
     health: impl Fn(NodeId) -> Health,
 ) -> Plan {
-    let mut plan = Plan { goes_back: goes_back(store.level()), ..Plan::default() };
+    let mut plan = Plan { goes_back: may_downgrade(store.level()), ..Plan::default() };
     let mut attachable = Vec::new();
-    for id in given.networks() {
+    for id in assigned.networks() {
         let block = store.network(id).and_then(NetworkState::block_in_use);
         let (Some(head), Some(block)) = (store.object(Kind::Network, id), block) else { continue };
         let spec = NetworkRequest::read(&head.spec);
@@ -55,7 +55,7 @@ pub fn plan(
             mtu: spec.as_ref().ok().and_then(NetworkRequest::mtu).unwrap_or(MTU_DEFAULT),
             is_internal: spec.as_ref().is_ok_and(|spec| spec.internal),
             stack: spec.map_or_else(|_| String::new(), |spec| stack(&spec.labels)),
-            here: given.within(id).cloned().unwrap_or_default(),
+            here: assigned.within(id).cloned().unwrap_or_default(),
             ..PlannedNetwork::new(head.name.clone(), block.subnet, block.gateway)
         };
         plan.networks.insert(id, network);
@@ -80,7 +80,7 @@ pub fn plan(
             standalone::add_names(network, id, &nodes, store);
         }
     }
-    plan.gone = gone(store, &plan, &health);
+    plan.gone = released_addresses(store, &plan, &health);
     plan.servers.extend(standalones.servers());
     let here: BTreeSet<TaskId> = plan.networks.values().flat_map(|network| network.here.values().copied()).collect();
     for (service, _, task) in store.slots_on(me).filter(|(_, _, task)| here.contains(&task.id)) {
@@ -101,22 +101,22 @@ pub fn plan(
 }
 
 /// Returns the addresses of containers that have ended or were lost, unless another container has the address now.
-fn gone(store: &Store, plan: &Plan, health: &impl Fn(NodeId) -> Health) -> BTreeSet<Ipv4Addr> {
+fn released_addresses(store: &Store, plan: &Plan, health: &impl Fn(NodeId) -> Health) -> BTreeSet<Ipv4Addr> {
     let mut gone = BTreeSet::new();
-    let mut there = BTreeSet::new();
+    let mut in_use = BTreeSet::new();
     for node in store.listed() {
         let is_lost = health(node).is_gone();
         let standalone = plan.networks.keys().flat_map(|network| standalone::running(store, node, *network));
-        if is_lost { &mut gone } else { &mut there }.extend(standalone.map(|(address, _)| address));
+        if is_lost { &mut gone } else { &mut in_use }.extend(standalone.map(|(address, _)| address));
         for (_, report) in store.reports_of(node).filter(|(_, report)| !report.networks.is_empty()) {
             let of_task = report.networks.iter().filter(|(network, address)| {
                 plan.networks.contains_key(network) && node_owns(store, node, **network, **address)
             });
             let is_gone = is_lost || report.state.is_terminal();
-            if is_gone { &mut gone } else { &mut there }.extend(of_task.map(|(_, address)| *address));
+            if is_gone { &mut gone } else { &mut in_use }.extend(of_task.map(|(_, address)| *address));
         }
     }
-    &gone - &there
+    &gone - &in_use
 }
 
 fn add_service(
@@ -128,7 +128,7 @@ fn add_service(
     store: &Store,
     health: &impl Fn(NodeId) -> Health,
 ) {
-    let mut good = BTreeSet::new();
+    let mut healthy = BTreeSet::new();
     let mut suspect = BTreeSet::new();
     for (slot, content) in store.slots(service) {
         for task in content.tasks.iter().filter(|task| task.desired == TaskState::Running) {
@@ -139,16 +139,16 @@ fn add_service(
                 network.hosts.entry(host.to_ascii_lowercase()).or_default().insert(address);
             }
             network.tasks.insert(address, name);
-            if is_suspect { &mut suspect } else { &mut good }.insert(address);
+            if is_suspect { &mut suspect } else { &mut healthy }.insert(address);
         }
     }
-    let tasks = if good.is_empty() { suspect } else { good };
+    let tasks = if healthy.is_empty() { suspect } else { healthy };
     let virtual_address = store.shares(id).and_then(|shares| shares.services.get(&service)).copied();
     let virtual_address = virtual_address.filter(|_| spec.endpoint_spec.mode == EndpointMode::Vip);
-    let meant = virtual_address.map_or_else(|| tasks.clone(), |address| BTreeSet::from([address]));
+    let resolved = virtual_address.map_or_else(|| tasks.clone(), |address| BTreeSet::from([address]));
     for name in attachment.aliases.iter().chain([&spec.name]) {
-        add_name(network, name, meant.iter().copied());
-        add_name(network, &format!("{TASKS}{name}"), tasks.iter().copied());
+        add_name(network, name, resolved.iter().copied());
+        add_name(network, &format!("{TASKS_PREFIX}{name}"), tasks.iter().copied());
     }
     if let Some(address) = virtual_address {
         network.services.insert(address, tasks);
@@ -170,7 +170,7 @@ fn host_names(
     store: &Store,
 ) -> impl Iterator<Item = String> {
     let hostname = &spec.task_template.container_spec.hostname;
-    let said = || {
+    let from_spec = || {
         if !hostname.contains("{{") {
             return Some(hostname.clone());
         }
@@ -190,7 +190,7 @@ fn host_names(
         let alone = ContainerSpec { hostname: hostname.clone(), ..ContainerSpec::default() };
         templates::expand(&alone, &context).ok().map(|expanded| expanded.hostname)
     };
-    [Some(task.id.short()), said()].into_iter().flatten().filter(|name| !name.is_empty())
+    [Some(task.id.short()), from_spec()].into_iter().flatten().filter(|name| !name.is_empty())
 }
 
 /// Returns the first 12 digits of the ID that an engine gave a container, as clients show it.

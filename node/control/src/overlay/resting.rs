@@ -25,48 +25,49 @@ pub struct Resting {
     /// The addresses of containers when they were last assigned.
     last: BTreeMap<ObjectId, Owners>,
     /// The quarantined addresses, each with its last service and the end of its quarantine.
-    resting: BTreeMap<ObjectId, BTreeMap<Ipv4Addr, (Option<ServiceId>, Time)>>,
+    quarantined: BTreeMap<ObjectId, BTreeMap<Ipv4Addr, (Option<ServiceId>, Time)>>,
 }
 
 impl Resting {
     /// Quarantines the addresses that were released since the last [`Resting::record`], and frees those whose time is
-    /// over. Networks for which `has_room` returns false have no quarantine.
-    pub fn follow(&mut self, given: &AssignedAddresses, has_room: impl Fn(ObjectId) -> bool, now: Time) {
+    /// over. Networks for which `has_capacity` returns false have no quarantine.
+    pub fn follow(&mut self, assigned: &AssignedAddresses, has_capacity: impl Fn(ObjectId) -> bool, now: Time) {
         for (network, owners) in std::mem::take(&mut self.last) {
-            let resting = self.resting.entry(network).or_default();
-            resting.extend(owners.into_iter().map(|(address, service)| (address, (service, now + REST))));
+            let quarantined = self.quarantined.entry(network).or_default();
+            quarantined.extend(owners.into_iter().map(|(address, service)| (address, (service, now + REST))));
         }
-        for (network, resting) in &mut self.resting {
-            let given = given.within(*network);
-            let is_given = |address: &Ipv4Addr| given.is_some_and(|given| given.contains_key(address));
-            resting.retain(|address, (_, until)| now < *until && !is_given(address));
-            while resting.len() > RESTING_MAX
-                && let Some(first) = resting.iter().min_by_key(|(_, (_, until))| *until).map(|(address, _)| *address)
+        for (network, quarantined) in &mut self.quarantined {
+            let assigned = assigned.within(*network);
+            let is_assigned = |address: &Ipv4Addr| assigned.is_some_and(|assigned| assigned.contains_key(address));
+            quarantined.retain(|address, (_, until)| now < *until && !is_assigned(address));
+            while quarantined.len() > RESTING_MAX
+                && let Some(first) =
+                    quarantined.iter().min_by_key(|(_, (_, until))| *until).map(|(address, _)| *address)
             {
-                resting.remove(&first);
+                quarantined.remove(&first);
             }
         }
-        self.resting.retain(|network, resting| !resting.is_empty() && has_room(*network));
+        self.quarantined.retain(|network, quarantined| !quarantined.is_empty() && has_capacity(*network));
     }
 
     /// Notes the addresses of containers until the next call of [`Resting::follow`], and their services.
-    pub fn record(&mut self, given: &AssignedAddresses, service: impl Fn(TaskId) -> Option<ServiceId>) {
+    pub fn record(&mut self, assigned: &AssignedAddresses, service: impl Fn(TaskId) -> Option<ServiceId>) {
         let owners = |network| -> Owners {
-            let given = given.within(network).into_iter().flatten();
-            given.map(|(address, task)| (*address, service(*task))).collect()
+            let assigned = assigned.within(network).into_iter().flatten();
+            assigned.map(|(address, task)| (*address, service(*task))).collect()
         };
-        self.last = given.networks().map(|network| (network, owners(network))).collect();
+        self.last = assigned.networks().map(|network| (network, owners(network))).collect();
     }
 
     /// Returns whether a container of a service may have an address.
     pub fn is_free(&self, network: ObjectId, address: Ipv4Addr, service: Option<ServiceId>) -> bool {
-        let rests = self.resting.get(&network).and_then(|resting| resting.get(&address));
-        rests.is_none_or(|(last, _)| last.is_some() && *last == service)
+        let entry = self.quarantined.get(&network).and_then(|quarantined| quarantined.get(&address));
+        entry.is_none_or(|(last, _)| last.is_some() && *last == service)
     }
 
     /// Returns the number of quarantined addresses in a network.
     pub fn count(&self, network: ObjectId) -> usize {
-        self.resting.get(&network).map_or(0, BTreeMap::len)
+        self.quarantined.get(&network).map_or(0, BTreeMap::len)
     }
 }
 
@@ -81,43 +82,43 @@ mod tests {
     }
 
     /// Tasks with these numbers run, each at the address of its number and of the service with the number's last digit.
-    fn run(resting: &mut Resting, tasks: &[u8], secs: u64) {
-        let mut given = AssignedAddresses::default();
+    fn run(quarantined: &mut Resting, tasks: &[u8], secs: u64) {
+        let mut assigned = AssignedAddresses::default();
         for task in tasks {
-            given.adopt(TaskId(u128::from(*task)), &BTreeMap::from([(NETWORK, address(*task))]));
+            assigned.adopt(TaskId(u128::from(*task)), &BTreeMap::from([(NETWORK, address(*task))]));
         }
-        resting.follow(&given, |_| true, Time(secs * 1000));
-        resting.record(&given, |task| Some(ServiceId(task.0 % 10)));
+        quarantined.follow(&assigned, |_| true, Time(secs * 1000));
+        quarantined.record(&assigned, |task| Some(ServiceId(task.0 % 10)));
     }
 
     #[test]
-    fn an_address_is_nobody_elses_for_a_while() {
-        let mut resting = Resting::default();
-        run(&mut resting, &[12, 13], 0);
-        assert_eq!(resting.count(NETWORK), 0);
-        run(&mut resting, &[13], 1);
-        let free = |resting: &Resting, service| resting.is_free(NETWORK, address(12), service);
+    fn a_released_address_is_quarantined_for_other_services() {
+        let mut quarantined = Resting::default();
+        run(&mut quarantined, &[12, 13], 0);
+        assert_eq!(quarantined.count(NETWORK), 0);
+        run(&mut quarantined, &[13], 1);
+        let free = |quarantined: &Resting, service| quarantined.is_free(NETWORK, address(12), service);
         for (service, want) in [(Some(ServiceId(2)), true), (Some(ServiceId(3)), false), (None, false)] {
-            assert_eq!(free(&resting, service), want, "{service:?}");
+            assert_eq!(free(&quarantined, service), want, "{service:?}");
         }
-        run(&mut resting, &[13], 60);
-        assert!(!free(&resting, None));
-        run(&mut resting, &[13], 61);
-        assert!(free(&resting, None));
-        run(&mut resting, &[], 62);
-        assert_eq!(resting.count(NETWORK), 1);
-        resting.follow(&AssignedAddresses::default(), |_| false, Time(0));
-        assert_eq!(resting.count(NETWORK), 0, "the network is nearly full");
+        run(&mut quarantined, &[13], 60);
+        assert!(!free(&quarantined, None));
+        run(&mut quarantined, &[13], 61);
+        assert!(free(&quarantined, None));
+        run(&mut quarantined, &[], 62);
+        assert_eq!(quarantined.count(NETWORK), 1);
+        quarantined.follow(&AssignedAddresses::default(), |_| false, Time(0));
+        assert_eq!(quarantined.count(NETWORK), 0, "the network is nearly full");
     }
 
     #[test]
-    fn only_so_many_addresses_rest() {
-        let mut resting = Resting::default();
+    fn the_quarantine_is_bounded() {
+        let mut quarantined = Resting::default();
         let tasks: Vec<u8> = (2..=RESTING_MAX as u8 + 3).collect();
-        run(&mut resting, &tasks, 0);
-        run(&mut resting, &tasks[1..], 1);
-        run(&mut resting, &[], 2);
-        assert_eq!(resting.count(NETWORK), RESTING_MAX);
-        assert!(resting.is_free(NETWORK, address(2), None), "the first one that ended");
+        run(&mut quarantined, &tasks, 0);
+        run(&mut quarantined, &tasks[1..], 1);
+        run(&mut quarantined, &[], 2);
+        assert_eq!(quarantined.count(NETWORK), RESTING_MAX);
+        assert!(quarantined.is_free(NETWORK, address(2), None), "the first one that ended");
     }
 }

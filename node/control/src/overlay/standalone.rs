@@ -40,31 +40,35 @@ pub struct StandalonePlace {
 
 /// The addresses that are reserved for a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Reserved {
+struct Reservation {
     networks: BTreeSet<ObjectId>,
     until: Time,
     /// Reserved attachments, or the reason why the container has to wait for them.
-    places: Result<Vec<Attachment>, String>,
+    attachments: Result<Vec<Attachment>, String>,
 }
 
 /// The standalone containers of a node, including those about to be created. They have IDs like tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Standalones {
     containers: BTreeMap<TaskId, Standalone>,
-    reserved: BTreeMap<TaskId, Reserved>,
+    reserved: BTreeMap<TaskId, Reservation>,
 }
 
 impl Standalones {
     /// Replaces the list of the engine's containers. Addresses that were reserved for one of them now belong to it.
-    pub fn found(&mut self, containers: BTreeMap<TaskId, Standalone>, given: &mut AssignedAddresses) {
-        given.retain(|id| !self.containers.contains_key(&id));
+    pub fn found(&mut self, containers: BTreeMap<TaskId, Standalone>, assigned: &mut AssignedAddresses) {
+        assigned.retain(|id| !self.containers.contains_key(&id));
         for (id, container) in &containers {
-            given.adopt(*id, &container.places.iter().map(|(network, place)| (*network, place.address)).collect());
+            assigned
+                .adopt(*id, &container.places.iter().map(|(network, endpoint)| (*network, endpoint.address)).collect());
         }
         self.containers = containers;
-        let is_kept = |id, place: &Attachment| given.is_owner(id, place.network, place.address);
+        let is_kept = |id, attachment: &Attachment| assigned.is_owner(id, attachment.network, attachment.address);
         self.reserved.retain(|id, reserved| {
-            reserved.places.as_ref().map_or(true, |places| places.iter().all(|place| is_kept(*id, place)))
+            reserved
+                .attachments
+                .as_ref()
+                .map_or(true, |attachments| attachments.iter().all(|attachment| is_kept(*id, attachment)))
         });
     }
 
@@ -72,8 +76,8 @@ impl Standalones {
     pub fn reserve(&mut self, id: TaskId, networks: BTreeSet<ObjectId>, now: Time) {
         self.reserved.remove(&id);
         if !networks.is_empty() {
-            let places = Err("waiting for an address".to_owned());
-            self.reserved.insert(id, Reserved { networks, until: now + RESERVED_FOR, places });
+            let attachments = Err("waiting for an address".to_owned());
+            self.reserved.insert(id, Reservation { networks, until: now + RESERVED_FOR, attachments });
         }
     }
 
@@ -90,17 +94,17 @@ impl Standalones {
         let mut count: usize = self.containers.values().map(|container| container.places.len()).sum();
         for (id, reserved) in &mut self.reserved {
             count += reserved.networks.len();
-            if reserved.places.is_ok() {
+            if reserved.attachments.is_ok() {
                 continue;
             }
-            reserved.places = if count > STANDALONE_MAX {
+            reserved.attachments = if count > STANDALONE_MAX {
                 Err(format!(
                     "this node already has {STANDALONE_MAX} standalone containers in networks, and may not have more; remove one of them"
                 ))
             } else {
                 // All networks are tried even after one failed, so that all missing addresses are requested at once.
-                let places: Vec<_> = reserved.networks.iter().map(|network| choose(*id, *network)).collect();
-                places.into_iter().collect()
+                let attachments: Vec<_> = reserved.networks.iter().map(|network| choose(*id, *network)).collect();
+                attachments.into_iter().collect()
             };
         }
     }
@@ -108,7 +112,7 @@ impl Standalones {
     /// Returns the reserved attachments of a container, or the reason why it has to wait; `None` if it has no
     /// reservation.
     pub fn reserved(&self, id: TaskId) -> Option<&Result<Vec<Attachment>, String>> {
-        self.reserved.get(&id).map(|reserved| &reserved.places)
+        self.reserved.get(&id).map(|reserved| &reserved.attachments)
     }
 
     /// Returns whether an ID belongs to a standalone container.
@@ -123,19 +127,19 @@ impl Standalones {
 
     /// Returns one address of a running container for each network that has any.
     pub fn running(&self) -> impl Iterator<Item = (ObjectId, Ipv4Addr)> {
-        let places = self.containers.values().flat_map(|container| &container.places);
-        let running = places.filter(|(_, place)| !place.names.is_empty());
-        running.map(|(network, place)| (*network, place.address)).collect::<BTreeMap<_, _>>().into_iter()
+        let endpoints = self.containers.values().flat_map(|container| &container.places);
+        let running = endpoints.filter(|(_, endpoint)| !endpoint.names.is_empty());
+        running.map(|(network, endpoint)| (*network, endpoint.address)).collect::<BTreeMap<_, _>>().into_iter()
     }
 
     /// Returns the running containers in a network with their names, limited to what other nodes accept.
     pub fn within(&self, network: ObjectId) -> BTreeMap<Ipv4Addr, Vec<String>> {
-        let places = self.containers.values().filter_map(|container| container.places.get(&network));
-        let with_names = |place: &StandalonePlace| {
-            let names = place.names.iter().filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
-            (place.address, names.take(NAMES_MAX).cloned().collect::<Vec<_>>())
+        let endpoints = self.containers.values().filter_map(|container| container.places.get(&network));
+        let with_names = |endpoint: &StandalonePlace| {
+            let names = endpoint.names.iter().filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
+            (endpoint.address, names.take(NAMES_MAX).cloned().collect::<Vec<_>>())
         };
-        places.map(with_names).filter(|(_, names)| !names.is_empty()).take(STANDALONE_MAX).collect()
+        endpoints.map(with_names).filter(|(_, names)| !names.is_empty()).take(STANDALONE_MAX).collect()
     }
 }
 
@@ -148,9 +152,9 @@ pub fn room(store: &Store, network: ObjectId) -> usize {
 /// Returns the running standalone containers of a node in a network, with their names. The node's report is trusted
 /// only for addresses in the node's own shares.
 pub fn running(store: &Store, node: NodeId, network: ObjectId) -> impl Iterator<Item = (Ipv4Addr, &[String])> {
-    let said = store.demand(node).and_then(|demand| demand.networks.get(&network));
-    let said = said.into_iter().flat_map(|demand| &demand.standalone).take(STANDALONE_MAX);
-    let own = said.filter(move |(address, _)| node_owns(store, node, network, **address));
+    let reported = store.demand(node).and_then(|demand| demand.networks.get(&network));
+    let reported = reported.into_iter().flat_map(|demand| &demand.standalone).take(STANDALONE_MAX);
+    let own = reported.filter(move |(address, _)| node_owns(store, node, network, **address));
     own.map(|(address, names)| (*address, &names[..names.len().min(NAMES_MAX)]))
 }
 
@@ -222,13 +226,13 @@ mod tests {
                 put(&mut store, key, &value.unwrap());
             }
         }
-        let said = [
+        let reported = [
             (ME, 4, vec![]),
             (OTHER, 8, vec![(8, vec!["shop", "web"]), (40, vec!["stolen"])]),
             (LOST, 16, vec![(16, vec!["old"])]),
         ];
         let mut shares = Shares { services: BTreeMap::from([(WEB, address(254))]), ..Shares::default() };
-        for (node, first, containers) in said {
+        for (node, first, containers) in reported {
             let spec = r#"{"Role":"worker","Availability":"active"}"#.to_owned();
             let object = NodeObject { index: 1, created: WallTime(1), updated: WallTime(1), spec };
             put(&mut store, Key::Node(node), &Value::Node(object));
@@ -248,14 +252,14 @@ mod tests {
     }
 
     fn planned(store: &Store) -> Plan {
-        let mut given = AssignedAddresses::default();
-        given.adopt(TaskId(70), &BTreeMap::from([(NETWORK, address(4))]));
+        let mut assigned = AssignedAddresses::default();
+        assigned.adopt(TaskId(70), &BTreeMap::from([(NETWORK, address(4))]));
         let health = |node| if node == LOST { Health::Failed } else { Health::Alive };
-        plan(store, ME, &given, &BTreeMap::new(), &Standalones::default(), health)
+        plan(store, ME, &assigned, &BTreeMap::new(), &Standalones::default(), health)
     }
 
     #[test]
-    fn names_that_nodes_report_are_believed_within_limits() {
+    fn reported_names_are_accepted_within_limits() {
         for (name, attachable, want) in [
             ("shop", true, Lookup::Addresses(vec![address(8)])),
             ("shop", false, Lookup::Unknown), // the network is not attachable
@@ -293,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_a_task_had_is_not_cut_off_once_a_container_has_it() {
+    fn connections_to_a_reused_address_are_not_reset() {
         let mut store = store(true);
         report(&mut store, TaskState::Shutdown, &[8, 9, 5]);
         let want = BTreeSet::from([address(9), address(16)]);
@@ -301,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_leads_clients_to_its_own_addresses_alone() {
+    fn reported_addresses_outside_a_nodes_shares_are_ignored() {
         let mut store = store(true);
         report(&mut store, TaskState::Running, &[9, 5, 40, 254]);
         let plan = planned(&store);

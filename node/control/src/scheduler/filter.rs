@@ -90,26 +90,28 @@ pub(super) fn refusal(request: &Request<'_>, id: NodeId, node: &Node, service_ta
     if node.availability != Availability::Active {
         return Some(Filter::NotAvailable);
     }
-    if let Some(filter) = suits(request, id, node) {
+    if let Some(filter) = placement_refusal(request, id, node) {
         return Some(filter);
     }
     if request.needs_engine && !node.has_engine || request.needs_terminal && !node.has_terminals {
         return Some(Filter::Driver);
     }
-    has_no_room(request, node, service_tasks)
+    capacity_refusal(request, node, service_tasks)
 }
 
 /// Returns why a node does not satisfy the service's constraints or platforms, regardless of its health and load.
-pub(super) fn suits(request: &Request<'_>, id: NodeId, node: &Node) -> Option<Filter> {
-    let all_hold = |constraints: &Vec<Constraint>| constraints.iter().all(|constraint| holds(constraint, id, node));
+pub(super) fn placement_refusal(request: &Request<'_>, id: NodeId, node: &Node) -> Option<Filter> {
+    let all_hold =
+        |constraints: &Vec<Constraint>| constraints.iter().all(|constraint| matches_constraint(constraint, id, node));
     if !request.constraints.as_ref().is_some_and(all_hold) {
         return Some(Filter::Constraints);
     }
-    let fits = request.platforms.is_empty() || request.platforms.iter().any(|platform| is_platform(platform, node));
+    let fits =
+        request.platforms.is_empty() || request.platforms.iter().any(|platform| matches_platform(platform, node));
     (!fits).then_some(Filter::Platform)
 }
 
-fn has_no_room(request: &Request<'_>, node: &Node, service_tasks: u64) -> Option<Filter> {
+fn capacity_refusal(request: &Request<'_>, node: &Node, service_tasks: u64) -> Option<Filter> {
     let lacks = |wanted: u64, used: u64, all: u64| wanted > 0 && wanted > all.saturating_sub(used);
     let wanted = &request.reservations;
     let usage = &node.usage;
@@ -125,33 +127,32 @@ fn has_no_room(request: &Request<'_>, node: &Node, service_tasks: u64) -> Option
     (request.max_replicas != 0 && service_tasks >= request.max_replicas).then_some(Filter::MaxReplicas)
 }
 
-fn holds(constraint: &Constraint, id: NodeId, node: &Node) -> bool {
+fn matches_constraint(constraint: &Constraint, id: NodeId, node: &Node) -> bool {
     match &constraint.key {
-        ConstraintKey::NodeId => constraint.holds_for(&id.to_string()),
-        ConstraintKey::Hostname => constraint.holds_for(&node.hostname),
-        ConstraintKey::Ip => constraint.holds_for_ip(node.address),
-        ConstraintKey::Role => constraint.holds_for(match node.role {
+        ConstraintKey::NodeId => constraint.matches(&id.to_string()),
+        ConstraintKey::Hostname => constraint.matches(&node.hostname),
+        ConstraintKey::Ip => constraint.matches_ip(node.address),
+        ConstraintKey::Role => constraint.matches(match node.role {
             Role::Manager => "manager",
             Role::Worker => "worker",
         }),
-        ConstraintKey::Os => constraint.holds_for(&node.os),
-        ConstraintKey::Architecture => constraint.holds_for(&node.architecture),
-        ConstraintKey::NodeLabel(name) => constraint.holds_for(node.labels.get(name).map_or("", String::as_str)),
-        ConstraintKey::EngineLabel(name) => {
-            constraint.holds_for(node.engine_labels.get(name).map_or("", String::as_str))
-        }
+        ConstraintKey::Os => constraint.matches(&node.os),
+        ConstraintKey::Architecture => constraint.matches(&node.architecture),
+        ConstraintKey::NodeLabel(name) => constraint.matches(node.labels.get(name).map_or("", String::as_str)),
+        ConstraintKey::EngineLabel(name) => constraint.matches(node.engine_labels.get(name).map_or("", String::as_str)),
     }
 }
 
 /// Returns whether a node matches a platform; an empty value on either side matches anything. Source: SwarmKit,
 /// `PlatformFilter`.
-fn is_platform(platform: &Platform, node: &Node) -> bool {
+fn matches_platform(platform: &Platform, node: &Node) -> bool {
     let same = |wanted: &str, actual: &str| wanted.is_empty() || actual.is_empty() || wanted == actual;
-    same(&platform.os, &node.os) && same(normal(&platform.architecture), normal(&node.architecture))
+    same(&platform.os, &node.os)
+        && same(normalize_architecture(&platform.architecture), normalize_architecture(&node.architecture))
 }
 
 /// Maps the kernel's name of an architecture to the one that image registries use.
-fn normal(architecture: &str) -> &str {
+fn normalize_architecture(architecture: &str) -> &str {
     match architecture {
         "x86_64" => "amd64",
         "aarch64" => "arm64",

@@ -20,8 +20,8 @@ struct Taken {
 
 impl GenericUsage {
     /// Counts the resources that a task was given.
-    pub fn add(&mut self, given: &GenericResources) {
-        for (kind, amount) in &given.0 {
+    pub fn add(&mut self, assigned: &GenericResources) {
+        for (kind, amount) in &assigned.0 {
             let taken = self.0.entry(kind.clone()).or_default();
             match amount {
                 Amount::Count(count) => taken.count = taken.count.saturating_add(*count),
@@ -33,8 +33,8 @@ impl GenericUsage {
     }
 
     /// Removes resources that [`GenericUsage::add`] counted.
-    pub fn remove(&mut self, given: &GenericResources) {
-        for (kind, amount) in &given.0 {
+    pub fn remove(&mut self, assigned: &GenericResources) {
+        for (kind, amount) in &assigned.0 {
             let Some(taken) = self.0.get_mut(kind) else { continue };
             match amount {
                 Amount::Count(count) => taken.count = taken.count.saturating_sub(*count),
@@ -55,10 +55,10 @@ impl GenericUsage {
 
     /// Returns whether a node that offers `offered` has the wanted number of each kind left.
     pub fn leaves(&self, wanted: &BTreeMap<String, u64>, offered: &GenericResources) -> bool {
-        wanted.iter().all(|(kind, &count)| count <= self.left(kind, offered))
+        wanted.iter().all(|(kind, &count)| count <= self.available(kind, offered))
     }
 
-    fn left(&self, kind: &str, offered: &GenericResources) -> u64 {
+    fn available(&self, kind: &str, offered: &GenericResources) -> u64 {
         let Some(amount) = offered.0.get(kind) else { return 0 };
         let Some(taken) = self.0.get(kind) else { return amount.count() };
         // The daemon's configuration may have changed from names to numbers, or may no longer list a name that a task
@@ -89,8 +89,8 @@ impl GenericUsage {
     }
 }
 
-/// Returns the resources in `given` that are not in `other`.
-pub fn beyond(given: &GenericResources, other: &GenericResources) -> GenericResources {
+/// Returns the resources in `assigned` that are not in `other`.
+pub fn beyond(assigned: &GenericResources, other: &GenericResources) -> GenericResources {
     let rest = |(kind, amount): (&String, &Amount)| {
         let rest = match (amount, other.0.get(kind)) {
             (Amount::Count(count), Some(Amount::Count(others))) => Amount::Count(count.saturating_sub(*others)),
@@ -99,19 +99,19 @@ pub fn beyond(given: &GenericResources, other: &GenericResources) -> GenericReso
         };
         (rest.count() > 0).then(|| (kind.clone(), rest))
     };
-    GenericResources(given.0.iter().filter_map(rest).collect())
+    GenericResources(assigned.0.iter().filter_map(rest).collect())
 }
 
-/// Returns the first conflict between the resources `given` to a task and those that other tasks hold, on a node that
-/// offers `offered`: the kind, and the name for named units.
+/// Returns the first conflict between the resources `assigned` to a task and those that other tasks hold, on a node
+/// that offers `offered`: the kind, and the name for named units.
 pub fn conflict<'a>(
-    given: &'a GenericResources,
+    assigned: &'a GenericResources,
     held: &GenericUsage,
     offered: &GenericResources,
 ) -> Option<(&'a str, Option<&'a str>)> {
-    for (kind, amount) in &given.0 {
+    for (kind, amount) in &assigned.0 {
         match amount {
-            Amount::Count(count) if *count > held.left(kind, offered) => return Some((kind, None)),
+            Amount::Count(count) if *count > held.available(kind, offered) => return Some((kind, None)),
             Amount::Count(_) => {}
             Amount::Names(names) => {
                 let is_offered =
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_given_once_and_the_first_that_are_free() {
+    fn the_first_free_named_resources_are_assigned_once() {
         let offered = resources(&["gpu=c", "gpu=a", "gpu=b", "ssd=2"]);
         let mut usage = GenericUsage::default();
         let first = usage.choose(&wanted("gpu", 2), &offered);
@@ -170,30 +170,30 @@ mod tests {
     }
 
     #[test]
-    fn a_task_that_takes_the_place_of_another_takes_only_what_that_lacks() {
-        for (given, other, want) in [
+    fn a_successor_needs_only_the_resources_that_its_predecessor_lacks() {
+        for (assigned, other, want) in [
             (&["gpu=a", "gpu=b", "ssd=3"][..], &["gpu=a", "ssd=1"][..], &["gpu=b", "ssd=2"][..]),
             (&["gpu=a", "ssd=1"], &["gpu=a", "ssd=2"], &[]),
             (&["gpu=a"], &["gpu=1"], &["gpu=a"]),
             (&["gpu=2"], &[], &["gpu=2"]),
         ] {
-            assert_eq!(beyond(&resources(given), &resources(other)), resources(want), "{given:?} and {other:?}");
+            assert_eq!(beyond(&resources(assigned), &resources(other)), resources(want), "{assigned:?} and {other:?}");
         }
     }
 
     #[test]
-    fn resources_that_two_holders_gave_away_are_noticed() {
+    fn resources_assigned_by_two_holders_conflict() {
         let offered = resources(&["gpu=a", "gpu=b", "ssd=2"]);
         let mut held = GenericUsage::default();
         held.add(&resources(&["gpu=a", "ssd=1"]));
-        for (given, want) in [
+        for (assigned, want) in [
             (&["gpu=b", "ssd=1"][..], None),
             (&["gpu=a"], Some(("gpu", Some("a")))),
             (&["gpu=x"], Some(("gpu", Some("x")))),
             (&["ssd=2"], Some(("ssd", None))),
             (&["fpga=1"], Some(("fpga", None))),
         ] {
-            assert_eq!(conflict(&resources(given), &held, &offered), want, "{given:?}");
+            assert_eq!(conflict(&resources(assigned), &held, &offered), want, "{assigned:?}");
         }
     }
 }

@@ -43,8 +43,8 @@ pub(super) fn rank(request: &Request<'_>, id: NodeId, node: &Node, service_tasks
         tasks_per_1000_cores: usage.tasks.saturating_mul(1000 * NANOS_PER_CORE) / nano_cpus,
         reserved_thousandths: reserved,
         free: Reverse((
-            left(usage.nano_cpus, node.nano_cpus, NANOS_PER_CORE / 1000),
-            left(usage.memory_bytes, node.memory_bytes, 1 << 20),
+            remaining(usage.nano_cpus, node.nano_cpus, NANOS_PER_CORE / 1000),
+            remaining(usage.memory_bytes, node.memory_bytes, 1 << 20),
         )),
         id,
     }
@@ -55,6 +55,6 @@ fn thousandths(used: u64, all: u64) -> u16 {
     u16::try_from(share).unwrap_or(u16::MAX)
 }
 
-fn left(used: u64, all: u64, unit: u64) -> u32 {
+fn remaining(used: u64, all: u64, unit: u64) -> u32 {
     u32::try_from(all.saturating_sub(used) / unit).unwrap_or(u32::MAX)
 }

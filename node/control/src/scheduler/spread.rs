@@ -15,7 +15,7 @@ use super::{Cluster, Node, Request};
 
 /// The rank of a node, or of the best node of a branch, with spreading taken into account; the lowest is chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Standing {
+pub(super) struct SpreadRank {
     /// Suspect and avoided: nodes that are taken only if no other fits. This counts more than the spread.
     last_resort: (bool, bool),
     /// Number of the service's tasks in the node's branch, for each preference.
@@ -45,13 +45,13 @@ impl<'a> Branches<'a> {
     }
 
     /// Returns the spread rank of a node that may get the task.
-    pub(super) fn standing(&self, request: &Request<'_>, node: &Node, rank: Rank) -> Standing {
-        let mut standing = Standing::from_rank(rank);
+    pub(super) fn spread_rank(&self, request: &Request<'_>, node: &Node, rank: Rank) -> SpreadRank {
+        let mut spread_rank = SpreadRank::from_rank(rank);
         let path = path(&request.spread, node);
         for depth in 1..=path.len().min(PREFERENCES_MAX) {
-            standing.tasks[depth - 1] = self.tasks_in(&path[..depth]);
+            spread_rank.tasks[depth - 1] = self.tasks_in(&path[..depth]);
         }
-        standing
+        spread_rank
     }
 
     fn tasks_in(&self, path: &[&str]) -> u64 {
@@ -59,7 +59,7 @@ impl<'a> Branches<'a> {
     }
 }
 
-impl Standing {
+impl SpreadRank {
     fn from_rank(rank: Rank) -> Self {
         Self { last_resort: (rank.suspect, rank.avoided), tasks: [0; PREFERENCES_MAX], rank }
     }
@@ -79,7 +79,7 @@ pub(super) fn path<'a>(spread: &[SpreadKey], node: &'a Node) -> Vec<&'a str> {
 #[derive(Debug, Clone)]
 pub(super) enum Tree {
     Nodes(BinaryHeap<Reverse<Rank>>),
-    Branches { best: BinaryHeap<Reverse<(Standing, usize)>>, branches: Vec<Branch> },
+    Branches { best: BinaryHeap<Reverse<(SpreadRank, usize)>>, branches: Vec<Branch> },
 }
 
 #[derive(Debug, Clone)]
@@ -92,14 +92,14 @@ pub(super) struct Branch {
 impl Tree {
     pub(super) fn new(request: &Request<'_>, cluster: &Cluster, fitting: Vec<Rank>) -> Self {
         if request.spread.is_empty() {
-            return Self::of_nodes(fitting);
+            return Self::leaf(fitting);
         }
         let branches = Branches::new(request, cluster);
         let member = |rank: Rank| Some((path(&request.spread, cluster.nodes.get(&rank.id)?), rank));
         Self::build(&branches, 0, fitting.into_iter().filter_map(member).collect())
     }
 
-    fn of_nodes(fitting: Vec<Rank>) -> Self {
+    fn leaf(fitting: Vec<Rank>) -> Self {
         Self::Nodes(fitting.into_iter().map(Reverse).collect::<Vec<_>>().into())
     }
 
@@ -114,50 +114,50 @@ impl Tree {
             }
         }
         if by_value.is_empty() {
-            return Self::of_nodes(fitting);
+            return Self::leaf(fitting);
         }
         let branch = |members: Vec<(Vec<&str>, Rank)>| Branch {
             tasks: members.first().map_or(0, |(path, _)| counts.tasks_in(&path[..=level])),
             tree: Self::build(counts, level + 1, members),
         };
         let branches: Vec<Branch> = by_value.into_values().map(branch).collect();
-        let standings = branches.iter().enumerate();
-        let best = standings.filter_map(|(index, branch)| Some(Reverse((branch.standing(level)?, index)))).collect();
+        let indexed = branches.iter().enumerate();
+        let best = indexed.filter_map(|(index, branch)| Some(Reverse((branch.spread_rank(level)?, index)))).collect();
         Self::Branches { best, branches }
     }
 
-    /// Gives a task to the best node. `settle` counts the task there and returns the node's new rank, or `None` if the
+    /// Gives a task to the best node. `assign` counts the task there and returns the node's new rank, or `None` if the
     /// node may not get another one.
-    pub(super) fn place(&mut self, level: usize, settle: &mut dyn FnMut(Rank) -> Option<Rank>) -> Option<()> {
+    pub(super) fn place(&mut self, level: usize, assign: &mut dyn FnMut(Rank) -> Option<Rank>) -> Option<()> {
         match self {
             Self::Nodes(heap) => {
                 let Reverse(rank) = heap.pop()?;
-                heap.extend(settle(rank).map(Reverse));
+                heap.extend(assign(rank).map(Reverse));
             }
             Self::Branches { best, branches } => {
                 let Reverse((_, index)) = best.pop()?;
                 let branch = branches.get_mut(index)?;
-                branch.tree.place(level + 1, settle)?;
+                branch.tree.place(level + 1, assign)?;
                 branch.tasks += 1;
-                best.extend(branch.standing(level).map(|standing| Reverse((standing, index))));
+                best.extend(branch.spread_rank(level).map(|spread_rank| Reverse((spread_rank, index))));
             }
         }
         Some(())
     }
 
-    pub(super) fn best(&self) -> Option<Standing> {
+    pub(super) fn best(&self) -> Option<SpreadRank> {
         match self {
-            Self::Nodes(heap) => heap.peek().map(|Reverse(rank)| Standing::from_rank(*rank)),
-            Self::Branches { best, .. } => best.peek().map(|Reverse((standing, _))| *standing),
+            Self::Nodes(heap) => heap.peek().map(|Reverse(rank)| SpreadRank::from_rank(*rank)),
+            Self::Branches { best, .. } => best.peek().map(|Reverse((spread_rank, _))| *spread_rank),
         }
     }
 }
 
 impl Branch {
     /// Returns the spread rank of the branch's best node, as seen by the tree at `level` that contains the branch.
-    fn standing(&self, level: usize) -> Option<Standing> {
-        let mut standing = self.tree.best()?;
-        standing.tasks[level] = self.tasks;
-        Some(standing)
+    fn spread_rank(&self, level: usize) -> Option<SpreadRank> {
+        let mut spread_rank = self.tree.best()?;
+        spread_rank.tasks[level] = self.tasks;
+        Some(spread_rank)
     }
 }

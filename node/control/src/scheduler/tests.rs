@@ -216,7 +216,7 @@ fn removing_a_task_frees_its_resources() {
 }
 
 /// Returns the labels of a node in a zone and a rack; 0 means no label.
-fn places(zone: u8, rack: u8) -> BTreeMap<String, String> {
+fn zone_labels(zone: u8, rack: u8) -> BTreeMap<String, String> {
     let labels = [("zone", zone), ("rack", rack)].into_iter().filter(|(_, value)| *value > 0);
     labels.map(|(name, value)| (name.to_owned(), value.to_string())).collect()
 }
@@ -237,7 +237,7 @@ fn placed(template: &TaskTemplate, count: usize, cluster: &mut Cluster) -> Vec<u
 
 #[test]
 fn tasks_are_spread_over_the_values_of_a_label() {
-    let zone = |zone| Node { labels: places(zone, 0), ..node("x") };
+    let zone = |zone| Node { labels: zone_labels(zone, 0), ..node("x") };
     let by_zone = spread_over(&["node.labels.zone"]);
     for (name, nodes, count, want) in [
         ("two zones, of which one is larger", vec![zone(1), zone(1), zone(1), zone(2)], 6, vec![1, 1, 1, 3]),
@@ -262,7 +262,7 @@ fn tasks_are_spread_over_the_values_of_a_label() {
 
 #[test]
 fn preferences_are_nested() {
-    let place = |zone, rack| Node { labels: places(zone, rack), ..node("x") };
+    let place = |zone, rack| Node { labels: zone_labels(zone, rack), ..node("x") };
     // Zone 1 has two racks, of which the first has two nodes; zone 2 has one node.
     let mut cluster = cluster([place(1, 1), place(1, 1), place(1, 2), place(2, 1)]);
     placed(&spread_over(&["node.labels.zone", "node.labels.rack"]), 8, &mut cluster);
@@ -271,8 +271,8 @@ fn preferences_are_nested() {
 }
 
 #[test]
-fn a_task_that_stays_counts_in_its_group_whatever_its_node_takes() {
-    let zone = |zone| Node { labels: places(zone, 0), ..node("x") };
+fn a_task_on_an_unavailable_node_still_counts_in_its_group() {
+    let zone = |zone| Node { labels: zone_labels(zone, 0), ..node("x") };
     let paused = Node { availability: Availability::Pause, ..zone(1) };
     for (staying, want) in [(BTreeMap::new(), [2, 3, 2]), (BTreeMap::from([(NodeId(1), 2)]), [3, 3, 2])] {
         let mut cluster = cluster([paused.clone(), zone(1), zone(2)]);
@@ -314,7 +314,7 @@ prop_compose! {
     ) -> Node {
         let gpus: Vec<String> = (0..gpus).map(|n| format!("gpu=u{n}")).collect();
         Node {
-            labels: places(zone, rack),
+            labels: zone_labels(zone, rack),
             generic: GenericResources::parse(gpus.iter().map(String::as_str)).unwrap(),
             ready: flags & 3 != 0,
             suspect: flags & 4 != 0,
@@ -390,7 +390,7 @@ proptest! {
 }
 
 prop_compose! {
-    fn a_place()(zone in 0u8..4, rack in 0u8..3, room in 0u64..5) -> (u8, u8, u64) {
+    fn any_location()(zone in 0u8..4, rack in 0u8..3, room in 0u64..5) -> (u8, u8, u64) {
         (zone, rack, room)
     }
 }
@@ -411,12 +411,12 @@ proptest! {
     /// one task.
     #[test]
     fn groups_that_have_room_are_even(
-        places in proptest::collection::vec(a_place(), 1..12),
+        places in proptest::collection::vec(any_location(), 1..12),
         batches in proptest::collection::vec(0usize..12, 1..4),
     ) {
         let task = 1 << 20;
         let nodes = places.iter().map(|&(zone, rack, room)| {
-            Node { labels: self::places(zone, rack), memory_bytes: room * task, ..node("x") }
+            Node { labels: self::zone_labels(zone, rack), memory_bytes: room * task, ..node("x") }
         });
         let mut cluster = cluster(nodes);
         let mut template = spread_over(&["node.labels.zone", "node.labels.rack"]);

@@ -81,7 +81,7 @@ impl Claims {
 
 /// An admitted task that has not ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holding<'a> {
+pub struct Allocation<'a> {
     /// ID of the task.
     pub task: TaskId,
     /// Resources that the task takes.
@@ -101,19 +101,19 @@ pub enum Admission {
     Reject(String),
 }
 
-/// Decides whether a task with `claims` fits next to `holdings` on a node with `capacity`.
-pub fn admit(claims: &Claims, holdings: &[Holding<'_>], capacity: &Capacity, hostname: &str) -> Admission {
-    let staying = || holdings.iter().filter(|held| !held.leaving);
+/// Decides whether a task with `claims` fits next to `allocations` on a node with `capacity`.
+pub fn admit(claims: &Claims, allocations: &[Allocation<'_>], capacity: &Capacity, hostname: &str) -> Admission {
+    let staying = || allocations.iter().filter(|held| !held.leaving);
     if let Err(reason) = fit(claims, staying, capacity, hostname) {
         return Admission::Reject(reason);
     }
-    match fit(claims, || holdings.iter(), capacity, hostname) {
+    match fit(claims, || allocations.iter(), capacity, hostname) {
         Ok(()) => Admission::Admit,
         Err(reason) => Admission::Wait(reason),
     }
 }
 
-fn fit<'a, I: Iterator<Item = &'a Holding<'a>>>(
+fn fit<'a, I: Iterator<Item = &'a Allocation<'a>>>(
     claims: &Claims,
     held: impl Fn() -> I,
     capacity: &Capacity,
@@ -176,11 +176,11 @@ mod tests {
     }
 
     #[test]
-    fn a_task_is_let_in_only_where_there_is_room() {
+    fn a_task_is_admitted_only_if_it_fits() {
         let offered = given(&["gpu=a", "gpu=b", "ssd=2"]);
         let capacity = Capacity { nano_cpus: 4_000_000_000, memory_bytes: 4 * GIB, generic: offered };
         let holding = |claims: Claims, leaving: bool| (claims, leaving);
-        for (name, holdings, asks, want) in [
+        for (name, allocations, asks, want) in [
             ("an empty node", vec![], claims(4, 4 * GIB, &[80]), "admit"),
             ("a task that reserves nothing", vec![holding(claims(4, 4 * GIB, &[]), false)], claims(0, 0, &[]), "admit"),
             ("memory is gone", vec![holding(claims(0, 3 * GIB, &[]), false)], claims(0, 2 * GIB, &[]), "reject"),
@@ -212,11 +212,15 @@ mod tests {
                 "reject",
             ),
         ] {
-            let holdings: Vec<Holding<'_>> = holdings
+            let allocations: Vec<Allocation<'_>> = allocations
                 .iter()
-                .map(|(claims, leaving)| Holding { task: TaskId(1), claims: Cow::Borrowed(claims), leaving: *leaving })
+                .map(|(claims, leaving)| Allocation {
+                    task: TaskId(1),
+                    claims: Cow::Borrowed(claims),
+                    leaving: *leaving,
+                })
                 .collect();
-            let got = match admit(&asks, &holdings, &capacity, "n1") {
+            let got = match admit(&asks, &allocations, &capacity, "n1") {
                 Admission::Admit => "admit",
                 Admission::Wait(_) => "wait",
                 Admission::Reject(_) => "reject",

@@ -9,7 +9,7 @@ use shoal_protocol::spec::PublishedPort;
 use shoal_protocol::value::TaskReport;
 use shoal_protocol::{Now, ServiceId, TaskId, TaskState, Time};
 
-use super::admission::{self, ADMISSION_WAIT_MAX, Admission, Capacity, Claims, Holding, QUIET_WAIT_MAX};
+use super::admission::{self, ADMISSION_WAIT_MAX, Admission, Allocation, Capacity, Claims, QUIET_WAIT_MAX};
 use super::life::{self, Call, Container, Goal, Life};
 use super::{DriverCall, DriverReport, Found, FoundState, NodeIdentity, Wanted, plan};
 
@@ -35,10 +35,10 @@ struct Entry {
     /// Container that was found at the start, until it is known whether the task is wanted.
     found: Option<Found>,
     /// Last published report; `None` if there is none or it was withdrawn.
-    said: Option<TaskReport>,
+    published: Option<TaskReport>,
     waits_since: Option<Time>,
     /// True if an earlier daemon already recorded how the task ended.
-    is_settled: bool,
+    has_final_report: bool,
 }
 
 /// The agent for all tasks of one node. It does nothing until [`Agent::found`] has told which containers exist, and it
@@ -83,11 +83,11 @@ impl Agent {
 
     fn entry(&self, task: TaskId, mut life: Life) -> Entry {
         let ended = self.ended.get(&task).filter(|_| life.container != Container::Running).cloned();
-        let is_settled = ended.is_some();
+        let has_final_report = ended.is_some();
         if let Some(report) = ended {
             life.status = report;
         }
-        Entry { is_settled, ..Entry::new(life) }
+        Entry { has_final_report, ..Entry::new(life) }
     }
 
     /// Replaces the list of wanted tasks. It has to contain every task that any slot places on this node, including
@@ -95,7 +95,7 @@ impl Agent {
     pub fn set_wanted(&mut self, mut wanted: BTreeMap<TaskId, Wanted>, now: Now) {
         for (task, entry) in &mut self.tasks {
             entry.set_wanted(wanted.remove(task), now);
-            if entry.wanted.is_none() && entry.said.take().is_some() {
+            if entry.wanted.is_none() && entry.published.take().is_some() {
                 self.dirty.remove(task);
                 self.forget.insert(*task);
             }
@@ -162,7 +162,7 @@ impl Agent {
 
     /// Makes [`Agent::poll_action`] return the reports of all tasks again.
     pub fn report_again(&mut self) {
-        self.tasks.values_mut().for_each(|entry| entry.said = None);
+        self.tasks.values_mut().for_each(|entry| entry.published = None);
         self.dirty.extend(self.tasks.keys());
     }
 
@@ -176,8 +176,8 @@ impl Agent {
         }
         while let Some(task) = self.dirty.pop_first() {
             let Some(entry) = self.tasks.get_mut(&task) else { continue };
-            if entry.wanted.is_some() && entry.said.as_ref() != Some(&entry.life.status) {
-                entry.said = Some(entry.life.status.clone());
+            if entry.wanted.is_some() && entry.published.as_ref() != Some(&entry.life.status) {
+                entry.published = Some(entry.life.status.clone());
                 return Some(AgentAction::Report(task, entry.life.status.clone()));
             }
         }
@@ -239,7 +239,7 @@ impl Agent {
         let Some(entry) = self.tasks.get(&task) else { return };
         let goal = goal(entry.wanted.as_ref(), self.synced);
         if matches!(goal, Goal::Ready | Goal::Run) && entry.life.status.state <= TaskState::Assigned {
-            self.ask_admission(task, now);
+            self.try_admit(task, now);
         }
         let Some(entry) = self.tasks.get_mut(&task) else { return };
         let (life, call) = life::step(entry.life.clone(), goal, report, now);
@@ -249,7 +249,7 @@ impl Agent {
             entry.waits_since = None;
         }
         let is_gone = entry.wanted.is_none() && entry.life.status.state == TaskState::Remove;
-        if entry.wanted.is_some() && entry.said.as_ref() != Some(&entry.life.status) {
+        if entry.wanted.is_some() && entry.published.as_ref() != Some(&entry.life.status) {
             self.forget.remove(&task);
             self.dirty.insert(task);
         }
@@ -264,7 +264,7 @@ impl Agent {
         }
     }
 
-    fn ask_admission(&mut self, task: TaskId, now: Now) {
+    fn try_admit(&mut self, task: TaskId, now: Now) {
         let Some(entry) = self.tasks.get(&task) else { return };
         let wanted = entry.wanted.as_ref();
         let admission = match wanted.map(|wanted| (&wanted.template, &wanted.annotations, &wanted.attachments)) {
@@ -272,7 +272,7 @@ impl Agent {
             Some((Err(error), ..)) => Admission::Reject(error.clone()),
             Some((Ok(_), Err(reason), _) | (Ok(_), Ok(_), Err(reason))) => Admission::Wait(reason.clone()),
             Some((Ok(_), Ok(_), Ok(_))) => {
-                admission::admit(&entry.claims, &self.holdings(task), &self.node.capacity, &self.node.hostname)
+                admission::admit(&entry.claims, &self.allocations(task), &self.node.capacity, &self.node.hostname)
             }
         };
         let Some(entry) = self.tasks.get_mut(&task) else { return };
@@ -307,12 +307,12 @@ impl Agent {
         own.filter(|port| !others().any(|ports| ports.contains(port))).copied().collect()
     }
 
-    /// Returns the resources on this node that `asker` cannot have: those of admitted tasks, until their containers
+    /// Returns the resources on this node that `requester` cannot have: those of admitted tasks, until their containers
     /// have ended. A held-back task takes over from the running task of its slot, so what both claim counts once.
-    fn holdings(&self, asker: TaskId) -> Vec<Holding<'_>> {
+    fn allocations(&self, requester: TaskId) -> Vec<Allocation<'_>> {
         let held: BTreeMap<_, (&TaskId, &Entry)> =
-            self.tasks.iter().filter_map(|(id, entry)| Some((entry.held_slot()?, (id, entry)))).collect();
-        let mut holdings = Vec::new();
+            self.tasks.iter().filter_map(|(id, entry)| Some((entry.held_back_slot()?, (id, entry)))).collect();
+        let mut allocations = Vec::new();
         for (task, entry) in self.tasks.iter().filter(|(_, entry)| entry.is_admitted()) {
             let leaving = match goal(entry.wanted.as_ref(), self.synced) {
                 Goal::Keep | Goal::Ready | Goal::Run => false,
@@ -320,13 +320,13 @@ impl Agent {
             };
             let next = held.get(&(entry.life.status.service, entry.life.status.slot)).filter(|(id, _)| *id != task);
             let claims = match next {
-                Some((id, _)) if **id == asker => continue,
+                Some((id, _)) if **id == requester => continue,
                 Some((_, next)) if next.is_admitted() => Cow::Owned(entry.claims.beyond(&next.claims)),
                 Some(_) | None => Cow::Borrowed(&entry.claims),
             };
-            holdings.push(Holding { task: *task, claims, leaving });
+            allocations.push(Allocation { task: *task, claims, leaving });
         }
-        holdings
+        allocations
     }
 }
 
@@ -337,9 +337,9 @@ impl Entry {
             wanted: None,
             claims: Claims::default(),
             found: None,
-            said: None,
+            published: None,
             waits_since: None,
-            is_settled: false,
+            has_final_report: false,
         }
     }
 
@@ -355,14 +355,14 @@ impl Entry {
         if let Ok(template) = &wanted.template {
             self.claims = Claims::new(&template.resources.reservations, &wanted.ports, &wanted.generic);
         }
-        let told_to_end = wanted.desired > TaskState::Running;
+        let should_stop = wanted.desired > TaskState::Running;
         if let Some(found) = self.found.take()
-            && told_to_end
-            && !self.is_settled
+            && should_stop
+            && !self.has_final_report
             && self.life.container == Container::Ended
             && matches!(found.state, FoundState::Exited { .. })
         {
-            self.life = Life::adopted(&found, told_to_end, now);
+            self.life = Life::adopted(&found, should_stop, now);
         }
     }
 
@@ -372,7 +372,7 @@ impl Entry {
     }
 
     /// Returns the slot of a task that is held back in the state `ready`.
-    fn held_slot(&self) -> Option<(ServiceId, SlotName)> {
+    fn held_back_slot(&self) -> Option<(ServiceId, SlotName)> {
         let wanted = self.wanted.as_ref().filter(|wanted| wanted.desired == TaskState::Ready)?;
         Some((wanted.service, wanted.slot))
     }
@@ -383,14 +383,15 @@ impl Entry {
             Call::Prepare => {
                 let planned = match self.wanted.as_ref().zip(template) {
                     Some((wanted, template)) => plan::container_plan(task, wanted, template, node),
-                    None => Err("its template cannot be read any more".to_owned()),
+                    None => Err("failed to read the task's template".to_owned()),
                 };
                 match planned {
                     Ok(plan) => {
-                        let places = plan.attachments.iter();
-                        self.life.status.networks = places.map(|place| (place.network, place.address)).collect();
+                        let attachments = plan.attachments.iter();
+                        self.life.status.networks =
+                            attachments.map(|attachment| (attachment.network, attachment.address)).collect();
                         let plan = Box::new(plan);
-                        Some(match self.held_slot() {
+                        Some(match self.held_back_slot() {
                             Some(_) => DriverCall::Check { plan, new_ports: Vec::new() },
                             None => DriverCall::Prepare(plan),
                         })

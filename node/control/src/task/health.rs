@@ -17,7 +17,7 @@ const RETRIES: u64 = 3;
 
 /// Shortest time between two checks, even if an image asks for less: each check costs CPU outside of the container's
 /// limits.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Shell for `CMD-SHELL` checks. The `SHELL` of an image only applies to its build. Source: moby, `getShell`.
 const SHELL: [&str; 2] = ["/bin/sh", "-c"];
@@ -99,7 +99,7 @@ impl Checks {
     /// Returns the state of a container that was just started.
     pub fn new(policy: &Policy, started: Time) -> Self {
         let mut checks = Self { status: HealthStatus::Starting, failures: 0, started, due: started };
-        checks.due = started + checks.pause(policy, started);
+        checks.due = started + checks.interval(policy, started);
         checks
     }
 
@@ -130,10 +130,10 @@ impl Checks {
                 self.status = HealthStatus::Unhealthy;
             }
         }
-        self.due = now + self.pause(policy, now).max(PAUSE_MIN);
+        self.due = now + self.interval(policy, now).max(INTERVAL_MIN);
     }
 
-    fn pause(&self, policy: &Policy, now: Time) -> Duration {
+    fn interval(&self, policy: &Policy, now: Time) -> Duration {
         let starts = self.status == HealthStatus::Starting && now.since(self.started) < policy.start_period;
         if starts { policy.start_interval } else { policy.interval }
     }
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn checks_leave_each_other_a_second() {
+    fn checks_are_at_least_a_second_apart() {
         let check = Healthcheck { start_period: 5_000_000_000, start_interval: 1, ..check(&["CMD", "x"], 0, 0) };
         let policy = Policy::resolve(None, Some(&Healthcheck { interval: 1, ..check })).unwrap();
         let mut checks = Checks::new(&policy, Time(1000));
@@ -195,7 +195,7 @@ mod tests {
     /// Each step has the start of a check in seconds and whether it succeeds, then the expected status and the time at
     /// which the next check is due. A check takes one second.
     #[test]
-    fn results_make_the_status_and_the_next_check() {
+    fn results_determine_the_status_and_the_next_check() {
         let secs = |secs: u64| Time(secs * 1000);
         let policy = |start_period: u64| Policy {
             command: texts(&["x"]),

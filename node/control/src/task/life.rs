@@ -146,18 +146,18 @@ impl Life {
         }
     }
 
-    /// Returns the state of a task whose container existed when the daemon started. `told_to_end` is true if the
+    /// Returns the state of a task whose container existed when the daemon started. `should_stop` is true if the
     /// cluster wants the task to have ended; an exit code that a stop can cause then counts as a normal shutdown.
-    pub fn adopted(found: &Found, told_to_end: bool, now: Now) -> Self {
+    pub fn adopted(found: &Found, should_stop: bool, now: Now) -> Self {
         let mut life = Self::assigned(found.service, found.slot, now);
         life.status.networks.clone_from(&found.networks);
         match &found.state {
             FoundState::Created => life.container = Container::Created,
-            FoundState::Running(running) => life.started(running.clone(), now),
+            FoundState::Running(running) => life.on_started(running.clone(), now),
             FoundState::Exited { code, error } => {
                 life.container = Container::Running;
-                let stopped = told_to_end && matches!(code, 0 | 137 | 143);
-                life.ended(*code, error, stopped, now);
+                let stopped = should_stop && matches!(code, 0 | 137 | 143);
+                life.on_exited(*code, error, stopped, now);
             }
         }
         life
@@ -184,14 +184,14 @@ impl Life {
     fn observe(&mut self, report: DriverReport, goal: Goal, now: Now) {
         match report {
             DriverReport::Checked => {
-                if self.answered(Call::Prepare) {
-                    self.settled();
+                if self.complete_call(Call::Prepare) {
+                    self.reset_backoff();
                     self.advance(TaskState::Ready, "checked", now.wall);
                 }
             }
             DriverReport::Prepared { container_id } => {
-                if self.answered(Call::Prepare) {
-                    self.settled();
+                if self.complete_call(Call::Prepare) {
+                    self.reset_backoff();
                     if !self.status.state.is_terminal() {
                         self.status.error.clear(); // what was missing is available now
                     }
@@ -206,7 +206,7 @@ impl Life {
                 }
             }
             DriverReport::NotYet { reason } => {
-                if self.answered(Call::Prepare) {
+                if self.complete_call(Call::Prepare) {
                     self.retry = now.time + backoff::exponential(PREPARE_DELAY_MIN, PREPARE_DELAY_MAX, self.attempts);
                     self.attempts = self.attempts.saturating_add(1);
                     if !self.status.state.is_terminal() {
@@ -215,26 +215,26 @@ impl Life {
                 }
             }
             DriverReport::Started(running) => {
-                if self.answered(Call::Start) {
-                    self.started(running, now);
+                if self.complete_call(Call::Start) {
+                    self.on_started(running, now);
                 }
             }
             DriverReport::Rejected { error } => self.call_failed(TaskState::Rejected, &error, now),
             DriverReport::Failed { error } => self.call_failed(TaskState::Failed, &error, now),
             DriverReport::Exited { code, error } => {
-                self.ended(code, &error, matches!(goal, Goal::Stop | Goal::Discard), now);
+                self.on_exited(code, &error, matches!(goal, Goal::Stop | Goal::Discard), now);
             }
             // Stop routing to the task. The next step depends on the exit code, so wait for that.
             DriverReport::Lost => self.status.address = None,
-            DriverReport::Health { status, output } => self.checked(status, &output, now),
+            DriverReport::Health { status, output } => self.on_health(status, &output, now),
             DriverReport::Stopped => {
-                if self.answered(Call::Stop) {
-                    self.gone(Container::Ended, goal, now);
+                if self.complete_call(Call::Stop) {
+                    self.on_stopped(Container::Ended, goal, now);
                 }
             }
             DriverReport::Removed => {
-                if self.answered(Call::Remove) {
-                    self.gone(Container::Absent, goal, now);
+                if self.complete_call(Call::Remove) {
+                    self.on_stopped(Container::Absent, goal, now);
                 }
             }
         }
@@ -244,7 +244,7 @@ impl Life {
         if self.call.is_some() {
             let is_unwanted = matches!(goal, Goal::Stop | Goal::Discard) && self.call == Some(Call::Prepare);
             if is_unwanted && !self.status.state.is_terminal() {
-                self.advance_to_end(now);
+                self.advance_to_shutdown(now);
                 return Some(Call::GiveUp);
             }
             return None;
@@ -256,28 +256,28 @@ impl Life {
         }
         let call = match goal {
             Goal::Keep => self.stop_if_unfit(),
-            Goal::Ready | Goal::Run => self.forward(goal, now),
+            Goal::Ready | Goal::Run => self.next_start_call(goal, now),
             Goal::Stop => match self.container {
                 Container::Running | Container::Unknown => Some(self.stop_or_force()),
                 // The container has no output to keep. It is removed here because an earlier daemon may have been
                 // killed while it was starting the container.
                 Container::Created => {
-                    self.advance_to_end(now);
+                    self.advance_to_shutdown(now);
                     Some(Call::Remove)
                 }
                 Container::Absent | Container::Ended => {
-                    self.advance_to_end(now);
+                    self.advance_to_shutdown(now);
                     None
                 }
             },
             Goal::Discard => match self.container {
                 Container::Running | Container::Unknown => Some(self.stop_or_force()),
                 Container::Created | Container::Ended => {
-                    self.advance_to_end(now);
+                    self.advance_to_shutdown(now);
                     Some(Call::Remove)
                 }
                 Container::Absent => {
-                    self.advance_to_end(now);
+                    self.advance_to_shutdown(now);
                     self.advance(TaskState::Remove, "removed", now.wall);
                     None
                 }
@@ -291,7 +291,7 @@ impl Life {
         call
     }
 
-    fn forward(&mut self, goal: Goal, now: Now) -> Option<Call> {
+    fn next_start_call(&mut self, goal: Goal, now: Now) -> Option<Call> {
         match self.status.state {
             TaskState::New | TaskState::Pending | TaskState::Assigned => None, // not admitted
             TaskState::Accepted => {
@@ -332,7 +332,7 @@ impl Life {
         if self.attempts < STOP_ATTEMPTS_MAX { Call::Stop } else { Call::Remove }
     }
 
-    fn answered(&mut self, call: Call) -> bool {
+    fn complete_call(&mut self, call: Call) -> bool {
         let answered = self.call == Some(call);
         if answered {
             self.call = None;
@@ -362,7 +362,7 @@ impl Life {
         }
     }
 
-    fn settled(&mut self) {
+    fn reset_backoff(&mut self) {
         if self.attempts > 0 && !self.status.state.is_terminal() {
             self.status.error.clear();
         }
@@ -370,7 +370,7 @@ impl Life {
         self.retry = Time(0);
     }
 
-    fn started(&mut self, running: Running, now: Now) {
+    fn on_started(&mut self, running: Running, now: Now) {
         self.container = Container::Running;
         self.status.container_id = running.container_id;
         self.status.pid = running.pid;
@@ -381,14 +381,14 @@ impl Life {
             Some(HealthStatus::Starting) => self.advance(TaskState::Starting, "starting", running.started),
             Some(HealthStatus::Unhealthy) => {
                 self.advance(TaskState::Starting, "starting", running.started);
-                self.checked(HealthStatus::Unhealthy, "", now);
+                self.on_health(HealthStatus::Unhealthy, "", now);
             }
         }
     }
 
     /// Processes the result of a health check. A task is still starting until its container is healthy for the first
     /// time.
-    fn checked(&mut self, status: HealthStatus, output: &str, now: Now) {
+    fn on_health(&mut self, status: HealthStatus, output: &str, now: Now) {
         if self.container != Container::Running || self.unhealthy.is_some() {
             return;
         }
@@ -406,8 +406,8 @@ impl Life {
     }
 
     /// Records that a call to stop or remove the container has succeeded, so nothing of it runs any more.
-    fn gone(&mut self, container: Container, goal: Goal, now: Now) {
-        self.settled();
+    fn on_stopped(&mut self, container: Container, goal: Goal, now: Now) {
+        self.reset_backoff();
         self.container = container;
         self.status.pid = 0;
         self.status.address = None;
@@ -418,11 +418,11 @@ impl Life {
             Some(why) if !matches!(goal, Goal::Stop | Goal::Discard) => {
                 self.fail(TaskState::Failed, &format!("task: {why}"), now);
             }
-            Some(_) | None => self.advance_to_end(now),
+            Some(_) | None => self.advance_to_shutdown(now),
         }
     }
 
-    fn ended(&mut self, code: i32, error: &str, stopped: bool, now: Now) {
+    fn on_exited(&mut self, code: i32, error: &str, stopped: bool, now: Now) {
         match self.container {
             Container::Absent | Container::Created | Container::Ended => return,
             Container::Running | Container::Unknown => self.container = Container::Ended,
@@ -433,7 +433,7 @@ impl Life {
         if let Some((state, error)) = self.start_failure.take() {
             self.fail(state, &error, now);
         } else if stopped {
-            self.advance_to_end(now);
+            self.advance_to_shutdown(now);
         } else if let Some(why) = self.unhealthy.clone() {
             // An unhealthy task has failed even if it exits with code 0 when it is stopped.
             let code = if code == 0 { String::new() } else { format!("non-zero exit ({code}): ") };
@@ -447,7 +447,7 @@ impl Life {
     }
 
     /// Moves a task to shutdown, unless it has already ended in another way.
-    fn advance_to_end(&mut self, now: Now) {
+    fn advance_to_shutdown(&mut self, now: Now) {
         if !self.status.state.is_terminal() {
             self.status.error.clear();
             self.advance(TaskState::Shutdown, "shutdown", now.wall);

@@ -18,7 +18,7 @@ pub const DRAIN_MAX: Duration = Duration::from_secs(5);
 
 /// Time for which a task in a network keeps running after it was told to stop. Its clients connect to it without
 /// passing its node, and it takes some milliseconds until all nodes know and have updated their packet rules.
-pub const NOTICE: Duration = Duration::from_millis(100);
+pub const PRE_STOP_DELAY: Duration = Duration::from_millis(100);
 
 /// Label with the ID of the cluster.
 pub const LABEL_CLUSTER: &str = "shoal.cluster.id";
@@ -59,7 +59,7 @@ pub fn farewell(ports: &[PortConfig], in_network: Option<u32>, grace: Duration) 
         |port: &PortConfig| port.publish_mode == PublishMode::Ingress && port.protocol == Transport::Tcp;
     let drain =
         if in_network.is_some() || ports.iter().any(has_connections) { grace.min(DRAIN_MAX) } else { Duration::ZERO };
-    Farewell { notice: if in_network.is_some() { NOTICE } else { Duration::ZERO }, drain, pid: in_network }
+    Farewell { notice: if in_network.is_some() { PRE_STOP_DELAY } else { Duration::ZERO }, drain, pid: in_network }
 }
 
 /// Resolves a task for the driver. Returns an error if a template cannot be filled in on this node, or if the service
@@ -97,7 +97,7 @@ pub fn container_plan(
     ]);
     let mut labels = spec.labels.clone();
     let networks: Vec<String> =
-        attachments.iter().map(|place| format!("{}={}", place.network, place.address)).collect();
+        attachments.iter().map(|attachment| format!("{}={}", attachment.network, attachment.address)).collect();
     if !networks.is_empty() {
         labels.insert(LABEL_NETWORKS.to_owned(), networks.join(","));
     }
@@ -132,7 +132,7 @@ pub fn container_plan(
         host_ports: wanted.ports.iter().filter(|port| port.publish_mode == PublishMode::Host).cloned().collect(),
         context,
         is_isolated: !attachments.is_empty()
-            && attachments.iter().all(|place| place.is_internal)
+            && attachments.iter().all(|attachment| attachment.is_internal)
             && wanted.ports.is_empty(),
         attachments,
     })

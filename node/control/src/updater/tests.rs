@@ -17,25 +17,25 @@ fn slots(phases: &[Phase]) -> Vec<(SlotName, Phase)> {
     phases.iter().enumerate().map(|(n, phase)| (SlotName::Replica(n as u32 + 1), *phase)).collect()
 }
 
-const OLD: Phase = Phase::Dirty { running: true, has_place: true, was_refused: false };
-const STUCK: Phase = Phase::Dirty { running: true, has_place: false, was_refused: false };
-const REFUSED: Phase = Phase::Dirty { running: true, has_place: true, was_refused: true };
+const OLD: Phase = Phase::Dirty { running: true, successor_fits: true, was_refused: false };
+const STUCK: Phase = Phase::Dirty { running: true, successor_fits: false, was_refused: false };
+const REFUSED: Phase = Phase::Dirty { running: true, successor_fits: true, was_refused: true };
 const UNPLACED: Phase = Phase::Unplaced;
-const DEAD: Phase = Phase::Dirty { running: false, has_place: true, was_refused: false };
+const DEAD: Phase = Phase::Dirty { running: false, successor_fits: true, was_refused: false };
 const NEW_AT_5: Phase = Phase::Running { since: Time(5000), updated: true };
 const PROVEN: Phase = Phase::Running { since: Time(0), updated: true };
 const KEPT: Phase = Phase::Running { since: Time(5000), updated: false };
 
 #[test]
-fn slots_are_taken_as_the_policy_says() {
-    use Phase::{Moving, Settled};
+fn batches_follow_the_update_policy() {
+    use Phase::{Replacing, Settled};
     let policy =
         |parallelism, delay_secs| UpdateConfig { parallelism, delay: delay_secs * SEC, ..UpdateConfig::of_swarm() };
     for (name, policy, phases, now, want, wake) in [
         ("one at a time", policy(1, 0), vec![OLD, OLD, OLD], 6, vec![1], None),
-        ("not while one is between two tasks", policy(1, 0), vec![Moving, OLD], 6, vec![], None),
+        ("not while one is between two tasks", policy(1, 0), vec![Replacing, OLD], 6, vec![], None),
         ("the first is watched", policy(1, 0), vec![NEW_AT_5, OLD], 6, vec![], Some(10_000)),
-        ("with all that began with it", policy(2, 0), vec![NEW_AT_5, Moving, OLD], 6, vec![], Some(10_000)),
+        ("with all that began with it", policy(2, 0), vec![NEW_AT_5, Replacing, OLD], 6, vec![], Some(10_000)),
         (
             "and all of them have to prove themselves",
             policy(2, 0),
@@ -46,8 +46,8 @@ fn slots_are_taken_as_the_policy_says() {
         ),
         ("once it has proved itself the others follow", policy(1, 0), vec![PROVEN, OLD], 6, vec![2], None),
         ("as soon as the last runs", policy(1, 0), vec![PROVEN, NEW_AT_5, OLD], 6, vec![3], None),
-        ("two at a time", policy(2, 0), vec![Moving, OLD, OLD], 6, vec![2], None),
-        ("all at once", policy(0, 0), vec![OLD, OLD, Moving], 6, vec![1, 2], None),
+        ("two at a time", policy(2, 0), vec![Replacing, OLD, OLD], 6, vec![2], None),
+        ("all at once", policy(0, 0), vec![OLD, OLD, Replacing], 6, vec![1, 2], None),
         ("after the delay", policy(1, 10), vec![PROVEN, NEW_AT_5, OLD], 6, vec![], Some(10_000)),
         ("and no later", policy(1, 10), vec![NEW_AT_5, OLD], 15, vec![2], None),
         ("what was not updated needs no delay", policy(1, 10), vec![KEPT, OLD], 6, vec![2], None),
@@ -87,7 +87,7 @@ fn an_update_begins_ends_and_pauses() {
         ("again with the next spec", &default, Some((1, Completed)), vec![OLD], 0, 6, set(Updating)),
         ("even from a pause", &default, Some((1, Paused)), vec![OLD], 0, 6, set(Updating)),
         ("a spec that changes no task forgets it", &default, Some((1, Completed)), vec![KEPT], 0, 6, Some(None)),
-        ("it goes on", &default, Some((2, Updating)), vec![OLD, Phase::Moving], 0, 6, None),
+        ("it goes on", &default, Some((2, Updating)), vec![OLD, Phase::Replacing], 0, 6, None),
         ("tasks are watched", &default, Some((2, Updating)), vec![NEW_AT_5, KEPT], 0, 9, None),
         ("and then it is over", &default, Some((2, Updating)), vec![NEW_AT_5, KEPT], 0, 10, set(Completed)),
         (
@@ -131,7 +131,7 @@ fn an_update_begins_ends_and_pauses() {
 }
 
 #[test]
-fn messages_are_swarms() {
+fn messages_match_swarm() {
     let policy = UpdateConfig::of_swarm();
     let stored = progress(2, UpdateState::Updating);
     let message = |phases: &[Phase], failed: bool, refusal| {
@@ -159,7 +159,7 @@ fn messages_are_swarms() {
 }
 
 #[test]
-fn a_failed_update_is_rolled_back_by_the_other_policy() {
+fn a_failed_update_is_rolled_back_with_the_rollback_policy() {
     use UpdateState::{Completed, Paused, RollbackCompleted, RollbackPaused, RollbackStarted, Updating};
     let back = UpdateConfig { failure_action: FailureAction::Rollback, ..UpdateConfig::of_swarm() };
     let pause = UpdateConfig::of_swarm();
@@ -195,7 +195,7 @@ fn a_failed_update_is_rolled_back_by_the_other_policy() {
             Some((RollbackCompleted, &*format!("rollback completed: {failed}"), 0)),
         ),
         ("or fails", &pause, true, (2, RollbackStarted, asked), vec![OLD], 1, Some((RollbackPaused, paused, 0))),
-        ("or goes on", &go_on, true, (2, RollbackStarted, asked), vec![NEW_AT_5, Phase::Moving], 1, None),
+        ("or goes on", &go_on, true, (2, RollbackStarted, asked), vec![NEW_AT_5, Phase::Replacing], 1, None),
         ("and then it stays", &pause, true, (2, RollbackPaused, paused), vec![OLD], 1, None),
         ("so does its end", &pause, true, (2, RollbackCompleted, ""), vec![KEPT], 0, None),
         (
@@ -244,7 +244,7 @@ fn an_update_that_finds_its_slots_between_two_tasks_has_a_status() {
             change,
             index: 2,
             progress: stored.as_ref(),
-            slots: &slots(&[Phase::Moving]),
+            slots: &slots(&[Phase::Replacing]),
             failures: 0,
             failed: None,
             refusal: None,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use shoal_protocol::{NodeId, Time};
 
-use super::{BRAKE_WINDOW, Health, Peer, STEADY_MIN, View};
+use super::{Health, MASS_SUSPICION_WINDOW, Peer, STEADY_MIN, View};
 use crate::wiring::Wiring;
 
 impl View {
@@ -20,12 +20,12 @@ impl View {
 
     /// Returns the nodes that are alive, including this one.
     pub fn alive(&self) -> BTreeSet<NodeId> {
-        self.wiring.members().filter(|node| self.health(*node) == Health::Alive).chain([self.me]).collect()
+        self.topology.members().filter(|node| self.health(*node) == Health::Alive).chain([self.me]).collect()
     }
 
     /// Returns the members and their links.
     pub fn wiring(&self) -> &Wiring {
-        &self.wiring
+        &self.topology
     }
 
     /// Returns whether this node is a spoke of a star.
@@ -46,20 +46,20 @@ impl View {
     /// Returns whether this node trusts its own observations: no recent tick was very late, and it is either not
     /// overloaded or its links are stable.
     pub fn judges(&self, now: Time) -> bool {
-        self.ticks.are_on_time(now) && (!self.ticks.show_shortage() || self.is_steady(now))
+        self.ticks.are_on_time(now) && (!self.ticks.show_overload() || self.is_steady(now))
     }
 
     /// Returns whether no suspicion was raised or refuted for a while, and no more peers are suspect than alive.
     fn is_steady(&self, now: Time) -> bool {
         let count = |health| self.peers.values().filter(|peer| peer.health == health).count();
-        now.since(self.wavered) >= STEADY_MIN && count(Health::Suspect) <= count(Health::Alive)
+        now.since(self.last_flap) >= STEADY_MIN && count(Health::Suspect) <= count(Health::Alive)
     }
 
     /// Returns whether this node currently hears a majority of the voters. One that does not may be cut off: it
     /// declares no failures, although it may hold leases for a few more seconds.
     pub fn hears_majority(&self) -> bool {
-        let hears = |node: &&NodeId| **node == self.me || self.health(**node) == Health::Alive;
-        self.voters.is_empty() || self.voters.iter().filter(hears).count() > self.voters.len() / 2
+        let is_alive = |node: &&NodeId| **node == self.me || self.health(**node) == Health::Alive;
+        self.voters.is_empty() || self.voters.iter().filter(is_alive).count() > self.voters.len() / 2
     }
 
     /// Returns the nodes that answer others but not this node.
@@ -70,16 +70,17 @@ impl View {
 
     /// Returns whether this node watches a peer closely.
     pub(super) fn is_watched(&self, node: NodeId, now: Time) -> bool {
-        self.wiring.watches(self.me, node) || self.peers.get(&node).is_some_and(|peer| now < peer.hinted_until)
+        self.topology.watches(self.me, node) || self.peers.get(&node).is_some_and(|peer| now < peer.hinted_until)
     }
 
     /// Returns whether most members that were alive fell silent at once. In that case this node itself is probably cut
     /// off.
-    pub(super) fn is_braked(&self, now: Time) -> bool {
-        let fell = |node: &NodeId| self.fallen.get(node).is_some_and(|&at| now.since(at) <= BRAKE_WINDOW);
-        let fallen = self.peers.keys().filter(|node| fell(node)).count();
-        let was_there = |(node, peer): &(&NodeId, &Peer)| fell(node) || peer.health == Health::Alive;
-        let members = 1 + self.peers.iter().filter(was_there).count();
-        fallen >= 2 && fallen * 2 > members
+    pub(super) fn is_mass_suspicion(&self, now: Time) -> bool {
+        let is_recent_suspect =
+            |node: &NodeId| self.recent_suspects.get(node).is_some_and(|&at| now.since(at) <= MASS_SUSPICION_WINDOW);
+        let suspects = self.peers.keys().filter(|node| is_recent_suspect(node)).count();
+        let was_alive = |(node, peer): &(&NodeId, &Peer)| is_recent_suspect(node) || peer.health == Health::Alive;
+        let members = 1 + self.peers.iter().filter(was_alive).count();
+        suspects >= 2 && suspects * 2 > members
     }
 }

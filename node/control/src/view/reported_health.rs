@@ -9,7 +9,7 @@ use std::time::Duration;
 use shoal_protocol::message::Absence;
 use shoal_protocol::{NodeId, Time};
 
-use super::{Action, Health, Peer, RESTART_MAX, ROUNDS, View};
+use super::{Action, Health, Peer, RESTART_MAX, ROUND_RATE_LIMIT, View};
 use crate::wiring::Wiring;
 
 /// Time after which a spoke flags a suspect that its manager still reaches.
@@ -18,12 +18,12 @@ const UNREACHED_MAX: Duration = Duration::from_secs(10);
 impl View {
     /// Returns the members that are not alive, for spokes.
     pub fn absent(&self) -> BTreeMap<NodeId, Absence> {
-        self.wiring.members().filter_map(|node| Some((node, self.health(node).absence()?))).collect()
+        self.topology.members().filter_map(|node| Some((node, self.health(node).absence()?))).collect()
     }
 
     /// Returns the health of a node according to a manager.
     pub(super) fn reported_health(&self, node: NodeId) -> Health {
-        if !self.is_spoke || !self.wiring.is_member(node) {
+        if !self.is_spoke || !self.topology.is_member(node) {
             return Health::Unknown;
         }
         match self.reported.get(&node) {
@@ -37,25 +37,25 @@ impl View {
         }
     }
 
-    pub(super) fn on_members(&mut self, wiring: Wiring, now: Time) {
-        let before: Vec<_> = wiring.members().map(|node| (node, self.health(node).absence())).collect();
+    pub(super) fn on_members(&mut self, topology: Wiring, now: Time) {
+        let before: Vec<_> = topology.members().map(|node| (node, self.health(node).absence())).collect();
         let me = self.me;
-        let was_spoke = std::mem::replace(&mut self.is_spoke, wiring.is_spoke(self.me));
+        let was_spoke = std::mem::replace(&mut self.is_spoke, topology.is_spoke(self.me));
         if !was_spoke {
             // A new spoke keeps its own view until a manager has reported.
             self.reported = before.iter().filter_map(|(node, absence)| Some((*node, (*absence)?))).collect();
         }
-        let near: BTreeSet<NodeId> =
-            wiring.members().filter(|node| *node != me && wiring.are_near(me, *node)).collect();
-        self.peers.retain(|node, _| near.contains(node));
-        self.fallen.retain(|node, _| near.contains(node));
-        self.suspects.retain(|node| near.contains(node));
-        for node in near {
+        let linked: BTreeSet<NodeId> =
+            topology.members().filter(|node| *node != me && topology.are_near(me, *node)).collect();
+        self.peers.retain(|node, _| linked.contains(node));
+        self.recent_suspects.retain(|node, _| linked.contains(node));
+        self.suspects.retain(|node| linked.contains(node));
+        for node in linked {
             self.peers.entry(node).or_insert_with(|| Peer::new(now));
         }
-        self.rounds.set_burst(ROUNDS.0.max(u32::try_from(wiring.size() / 4).unwrap_or(u32::MAX)));
-        self.wiring = wiring;
-        self.note_changes(before);
+        self.rounds.set_burst(ROUND_RATE_LIMIT.0.max(u32::try_from(topology.size() / 4).unwrap_or(u32::MAX)));
+        self.topology = topology;
+        self.emit_health_changes(before);
     }
 
     pub(super) fn on_reported(&mut self, mut absent: BTreeMap<NodeId, Absence>, now: Time) {
@@ -68,11 +68,11 @@ impl View {
             named.into_iter().filter(|node| self.reported.get(node) != absent.get(node)).collect();
         let before = changed.iter().map(|node| (*node, self.health(*node).absence())).collect();
         self.reported = absent;
-        self.note_changes(before);
+        self.emit_health_changes(before);
         for node in changed {
             match self.peers.get(&node).map(|peer| peer.health) {
-                Some(Health::Alive) if self.reported_health(node).is_gone() => self.doubt(node, now),
-                Some(Health::Suspect) => self.judge(node, now),
+                Some(Health::Alive) if self.reported_health(node).is_gone() => self.suspect_if_silent(node, now),
+                Some(Health::Suspect) => self.evaluate_suspect(node, now),
                 Some(Health::Failed) if !self.reported_health(node).is_gone() => self.suspect(node, now),
                 Some(_) | None => {}
             }
@@ -80,7 +80,7 @@ impl View {
     }
 
     /// Marks a suspect as failed or left once the manager reports that.
-    pub(super) fn believe(&mut self, node: NodeId, now: Time) {
+    pub(super) fn apply_reported_health(&mut self, node: NodeId, now: Time) {
         let reported = self.reported_health(node);
         if reported.is_gone() {
             return self.set_health(node, reported);
@@ -92,7 +92,7 @@ impl View {
     }
 
     /// Reports the nodes whose health is no longer what it was `before`.
-    fn note_changes(&mut self, before: Vec<(NodeId, Option<Absence>)>) {
+    fn emit_health_changes(&mut self, before: Vec<(NodeId, Option<Absence>)>) {
         for (node, absence) in before {
             let health = self.health(node);
             if health.absence() != absence {

@@ -9,17 +9,17 @@ use shoal_protocol::{NodeId, Time};
 
 /// Time limit for the probes of one round. After it, a missing result of this node's own probe means that the suspect
 /// did not answer, and a missing result of a helper means nothing.
-pub const PROBE_WAIT: Duration = Duration::from_millis(650);
+pub const PROBE_TIMEOUT: Duration = Duration::from_millis(650);
 
 /// Number of other nodes that are asked to probe the suspect as well.
-pub(super) const HELPERS: usize = 2;
+pub(super) const INDIRECT_PROBES: usize = 2;
 
 /// Number of own probes in a row that have to fail if no other node can confirm them.
-const ROUNDS_ALONE: u32 = 2;
+const UNCONFIRMED_ROUNDS: u32 = 2;
 
 /// The evaluation of a round of probes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Finding {
+pub(super) enum RoundOutcome {
     /// Some results are missing and may still arrive.
     Waiting,
     /// The suspect answers this node.
@@ -27,7 +27,7 @@ pub(super) enum Finding {
     /// The suspect answers others, but not this node.
     ReachableByOthers,
     /// The results prove nothing yet, so another round is needed.
-    Unclear,
+    Inconclusive,
     /// The suspect answers no node.
     Dead,
 }
@@ -41,14 +41,14 @@ pub(super) struct Suspicion {
     /// Time at which the present round ends.
     pub(super) deadline: Time,
     /// Time at which the next round starts, if the present one was inconclusive and another would be too early now.
-    pub(super) rests_until: Option<Time>,
+    pub(super) next_round_at: Option<Time>,
     /// True if the pause ends as soon as this node may declare failures.
     pub(super) is_idle: bool,
     /// True if a helper reached the suspect in the last round that ended.
     pub(super) is_reached_by_others: bool,
     /// Number of rounds in which this node's own probe failed, including the present one.
     failures: u32,
-    own: Option<bool>,
+    direct: Option<bool>,
     helpers: BTreeMap<NodeId, Option<bool>>,
 }
 
@@ -58,31 +58,31 @@ impl Suspicion {
             since: now,
             request: 0,
             deadline: now,
-            rests_until: None,
+            next_round_at: None,
             is_idle: false,
             is_reached_by_others: false,
             failures: 0,
-            own: None,
+            direct: None,
             helpers: BTreeMap::new(),
         }
     }
 
     pub(super) fn begin_round(&mut self, request: u64, helpers: impl IntoIterator<Item = NodeId>, now: Time) {
         self.request = request;
-        self.deadline = now + PROBE_WAIT;
-        (self.own, self.rests_until, self.is_idle) = (None, None, false);
+        self.deadline = now + PROBE_TIMEOUT;
+        (self.direct, self.next_round_at, self.is_idle) = (None, None, false);
         self.helpers = helpers.into_iter().map(|helper| (helper, None)).collect();
     }
 
     /// Ends the round, as this node may not declare failures. The next one begins when it may, or at `until`.
     pub(super) fn idle_until(&mut self, until: Time) {
-        (self.rests_until, self.is_idle) = (Some(until), true);
+        (self.next_round_at, self.is_idle) = (Some(until), true);
     }
 
-    /// Returns when the next step is due, whatever results arrive. No failure is declared before `verdict_min` has
+    /// Returns when the next step is due, whatever results arrive. No failure is declared before `suspicion_min` has
     /// passed.
-    pub(super) fn next_step(&self, verdict_min: Duration) -> Time {
-        self.rests_until.unwrap_or(if self.own.is_some() { self.since + verdict_min } else { self.deadline })
+    pub(super) fn next_step(&self, suspicion_min: Duration) -> Time {
+        self.next_round_at.unwrap_or(if self.direct.is_some() { self.since + suspicion_min } else { self.deadline })
     }
 
     pub(super) fn helpers(&self) -> impl Iterator<Item = NodeId> {
@@ -90,15 +90,15 @@ impl Suspicion {
     }
 
     /// Records the result of this node's own probe.
-    pub(super) fn note_own(&mut self, alive: bool) {
-        if self.own.is_none() {
-            self.own = Some(alive);
+    pub(super) fn record_direct(&mut self, alive: bool) {
+        if self.direct.is_none() {
+            self.direct = Some(alive);
             self.failures += u32::from(!alive);
         }
     }
 
     /// Records the result of a helper's probe. Helpers that were not asked in this round are ignored.
-    pub(super) fn note_helper(&mut self, helper: NodeId, alive: bool) {
+    pub(super) fn record_indirect(&mut self, helper: NodeId, alive: bool) {
         if let Some(answer) = self.helpers.get_mut(&helper) {
             *answer = Some(alive);
         }
@@ -106,20 +106,22 @@ impl Suspicion {
 
     /// Evaluates the results. A node is dead only if this node's own probe failed, no helper reached it, and at least
     /// one helper failed to. With fewer than two helpers available, two failed own probes in a row are enough.
-    pub(super) fn finding(&mut self, now: Time) -> Finding {
+    pub(super) fn outcome(&mut self, now: Time) -> RoundOutcome {
         let is_over = self.deadline <= now;
         if is_over {
-            self.note_own(false);
+            self.record_direct(false);
         }
-        let said = |wanted: Option<bool>| self.helpers.values().filter(|&&answer| answer == wanted).count();
-        match self.own {
-            None => Finding::Waiting,
-            Some(true) => Finding::Reachable,
-            Some(false) if said(Some(true)) > 0 => Finding::ReachableByOthers,
-            Some(false) if said(None) > 0 && !is_over => Finding::Waiting,
-            Some(false) if said(Some(false)) > 0 => Finding::Dead,
-            Some(false) if self.helpers.len() < HELPERS && self.failures >= ROUNDS_ALONE => Finding::Dead,
-            Some(false) => Finding::Unclear,
+        let count = |wanted: Option<bool>| self.helpers.values().filter(|&&answer| answer == wanted).count();
+        match self.direct {
+            None => RoundOutcome::Waiting,
+            Some(true) => RoundOutcome::Reachable,
+            Some(false) if count(Some(true)) > 0 => RoundOutcome::ReachableByOthers,
+            Some(false) if count(None) > 0 && !is_over => RoundOutcome::Waiting,
+            Some(false) if count(Some(false)) > 0 => RoundOutcome::Dead,
+            Some(false) if self.helpers.len() < INDIRECT_PROBES && self.failures >= UNCONFIRMED_ROUNDS => {
+                RoundOutcome::Dead
+            }
+            Some(false) => RoundOutcome::Inconclusive,
         }
     }
 }

@@ -71,7 +71,7 @@ fn a_node_whose_cable_is_cut_fails_in_time_and_is_alive_when_it_is_heard_again()
 }
 
 #[test]
-fn the_one_that_is_cut_off_takes_longer_to_condemn_all_others() {
+fn an_isolated_node_delays_declaring_all_others_failed() {
     let mut network = Network::new(1, 5);
     network.run_until(5000);
     let cut_at = network.now;
@@ -158,7 +158,7 @@ fn a_broken_connection_is_probed_at_once_through_two_others() {
 }
 
 #[test]
-fn verdicts_need_every_answer_to_be_no() {
+fn a_node_fails_only_if_no_probe_reaches_it() {
     use Health::{Alive, Failed, Suspect};
     for (name, own, two, four, want) in [
         ("nobody reaches it", Some(false), Some(false), Some(false), Failed),
@@ -184,7 +184,7 @@ fn verdicts_need_every_answer_to_be_no() {
 }
 
 #[test]
-fn a_late_judge_does_not_judge() {
+fn a_node_with_late_ticks_declares_no_failures() {
     let mut view = view(1000);
     tick(&mut view, 1100, 2000, 0);
     assert!(view.judges(Time(2000)));
@@ -203,7 +203,7 @@ fn a_late_judge_does_not_judge() {
 }
 
 #[test]
-fn a_node_that_may_not_judge_hardly_probes_and_does_so_at_once_when_it_may() {
+fn probes_pause_until_the_node_may_declare_failures_again() {
     let probes = |view: &mut View| drain(view).iter().filter(|action| matches!(action, Action::Probe { .. })).count();
     // Nodes 2 and 3 are voters, and both are gone: this node hears no majority.
     let mut alone = view(1000);
@@ -281,7 +281,7 @@ fn a_listed_node_that_is_never_heard_is_suspected_in_the_end() {
 }
 
 #[test]
-fn pings_keep_their_pace_when_a_node_becomes_calm() {
+fn pings_keep_their_interval_when_a_node_becomes_idle() {
     for stirred in (5000..5500).step_by(50).map(Time) {
         let mut view = view(0);
         let mut pinged = Vec::new();
@@ -320,7 +320,7 @@ fn in_a_large_cluster_three_are_watched_closely() {
 }
 
 #[test]
-fn only_a_watcher_makes_a_node_suspect_and_only_once_while_that_answers() {
+fn only_watchers_can_report_silence_and_false_reports_count_once() {
     let mut view = View::new(id(1), Time(0));
     view.handle_event(Event::Members((1..30).map(id).collect()), Time(0));
     for node in [10, 19, 20].map(id) {
@@ -394,7 +394,7 @@ fn only_suspicions_that_prove_wrong_count_as_refuted() {
 }
 
 #[test]
-fn many_ticks_that_are_a_little_late_are_a_shortage() {
+fn many_slightly_late_ticks_are_an_overload() {
     let mut view = view(0);
     let mut now = 0;
     let mut ticks = |every: u64, until: u64| {
@@ -437,7 +437,7 @@ fn verdict_of_a_busy_node(is_heard: impl Fn(u128, u64) -> bool) -> Option<u64> {
 }
 
 #[test]
-fn a_node_that_stays_busy_judges_as_long_as_its_other_links_hold() {
+fn a_busy_node_with_stable_links_still_declares_failures() {
     assert_eq!(verdict_of_a_busy_node(|_, _| true), Some(11));
     assert_eq!(verdict_of_a_busy_node(|node, now| node != 3 || now % 6000 < 3000), None, "another one comes and goes");
     assert_eq!(verdict_of_a_busy_node(|node, _| node == 5), None, "most are silent");

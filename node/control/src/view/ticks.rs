@@ -14,41 +14,41 @@ use super::PING_EVERY;
 pub const TICK_EVERY: Duration = Duration::from_millis(100);
 
 /// Time without activity after which a node is idle.
-const CALM_AFTER: Duration = Duration::from_secs(3);
+const IDLE_AFTER: Duration = Duration::from_secs(3);
 
 /// Delay of a tick above which this node stops trusting its own observations.
 const LATE_MAX: Duration = Duration::from_millis(150);
 
 /// After a late tick, a node distrusts its observations for the delay plus this margin, since queued answers have to be
 /// read first.
-const MISTRUST_EXTRA: Duration = Duration::from_millis(300);
+const DISTRUST_MARGIN: Duration = Duration::from_millis(300);
 
 /// Accumulated delay of ticks above which this node stops trusting its own observations, although no single tick was
 /// very late. It is short of CPU then, and other nodes may be too.
-const SHORTAGE: Duration = Duration::from_millis(500);
+const OVERLOAD_LAG: Duration = Duration::from_millis(500);
 
 /// Upper bound on the accumulated delay, so that an overload is forgotten within five seconds.
-const SHORTAGE_MAX: Duration = Duration::from_secs(1);
+const LAG_MAX: Duration = Duration::from_secs(1);
 
 /// The accumulated delay decays by the elapsed time divided by this number.
-const SHORTAGE_PART: u32 = 10;
+const LAG_DECAY_DIVISOR: u32 = 10;
 
 /// The past ticks and the next one.
 #[derive(Debug)]
 pub(super) struct Ticks {
     last: Time,
     due: Time,
-    calm_from: Time,
-    mistrust_until: Time,
-    /// Accumulated delay of recent ticks; see [`SHORTAGE_PART`].
-    late: Duration,
+    idle_from: Time,
+    distrust_until: Time,
+    /// Accumulated delay of recent ticks; see [`LAG_DECAY_DIVISOR`].
+    lag: Duration,
 }
 
 impl Ticks {
     pub(super) fn new(now: Time) -> Self {
         let due = now + TICK_EVERY;
-        let calm_from = now + CALM_AFTER;
-        Self { last: now, due, calm_from, mistrust_until: Time(0), late: Duration::ZERO }
+        let idle_from = now + IDLE_AFTER;
+        Self { last: now, due, idle_from, distrust_until: Time(0), lag: Duration::ZERO }
     }
 
     /// Returns the time of the last tick.
@@ -63,39 +63,39 @@ impl Ticks {
 
     /// Returns the time from a tick at `now` to the next one.
     pub(super) fn period(&self, now: Time) -> Duration {
-        if now < self.calm_from { TICK_EVERY } else { PING_EVERY }
+        if now < self.idle_from { TICK_EVERY } else { PING_EVERY }
     }
 
     /// Records activity, which ends or postpones the idle state.
-    pub(super) fn stir(&mut self, now: Time) {
-        self.calm_from = now + CALM_AFTER;
+    pub(super) fn record_activity(&mut self, now: Time) {
+        self.idle_from = now + IDLE_AFTER;
         self.due = self.due.min(now + TICK_EVERY);
     }
 
     /// Notes a tick, and returns by how much it was late.
     pub(super) fn tick(&mut self, now: Time) -> Duration {
         let delay = now.since(self.due);
-        let remembered = self.late.saturating_sub(now.since(self.last) / SHORTAGE_PART);
-        self.late = (remembered + delay.min(LATE_MAX)).min(SHORTAGE_MAX);
+        let remembered = self.lag.saturating_sub(now.since(self.last) / LAG_DECAY_DIVISOR);
+        self.lag = (remembered + delay.min(LATE_MAX)).min(LAG_MAX);
         (self.last, self.due) = (now, now + self.period(now));
         if delay > LATE_MAX {
-            self.mistrust_until = self.mistrust_until.max(now + delay + MISTRUST_EXTRA);
+            self.distrust_until = self.distrust_until.max(now + delay + DISTRUST_MARGIN);
         }
         // An overload can only be measured with frequent ticks.
-        if delay > TICK_EVERY / SHORTAGE_PART {
-            self.stir(now);
+        if delay > TICK_EVERY / LAG_DECAY_DIVISOR {
+            self.record_activity(now);
         }
         delay
     }
 
     /// Returns whether no tick has been very late for a while, and the next one is not either.
     pub(super) fn are_on_time(&self, now: Time) -> bool {
-        now.since(self.due) <= LATE_MAX && self.mistrust_until <= now
+        now.since(self.due) <= LATE_MAX && self.distrust_until <= now
     }
 
     /// Returns whether the accumulated delay shows that this node is short of CPU.
-    pub(super) fn show_shortage(&self) -> bool {
-        self.late > SHORTAGE
+    pub(super) fn show_overload(&self) -> bool {
+        self.lag > OVERLOAD_LAG
     }
 }
 
@@ -115,14 +115,14 @@ mod tests {
     fn a_node_ticks_slowly_until_something_happens() {
         let mut ticks = Ticks::new(Time(0));
         assert_eq!((run(&mut ticks, 2900), run(&mut ticks, 5000)), (100, 500));
-        ticks.stir(Time(5020));
+        ticks.record_activity(Time(5020));
         assert_eq!(ticks.due(), Time(5120));
         assert_eq!(ticks.tick(Time(5120)), Duration::ZERO, "the shortened wait is no delay");
         assert_eq!((run(&mut ticks, 8000), run(&mut ticks, 9000)), (100, 500));
     }
 
     #[test]
-    fn a_late_tick_ends_the_calm() {
+    fn a_late_tick_ends_the_idle_state() {
         for (late_ms, period_ms, is_on_time) in [(2, 500, true), (40, 100, true), (200, 100, false)] {
             let mut ticks = Ticks::new(Time(0));
             run(&mut ticks, 5000);

@@ -16,7 +16,7 @@ const SECOND: u64 = 1_000_000_000;
 const HOUR: i64 = 3600 * SECOND as i64;
 
 /// Time within which the cluster has to recover once all clocks are right.
-const WHOLE_AFTER_SECS: u64 = 30;
+const RECOVERY_SECS: u64 = 30;
 
 struct Node {
     key: NodeKey,
@@ -104,12 +104,12 @@ impl World {
         }
         let listed = nodes.iter().map(|node| (node.key.node_id(), node.role)).collect();
         let mut world = Self { random, nodes, listed, secs: 0, links: BTreeSet::new() };
-        world.meet();
+        world.update_links();
         world
     }
 
     /// Finds out who admits whom.
-    fn meet(&mut self) {
+    fn update_links(&mut self) {
         let pairs = (0..self.nodes.len()).flat_map(|a| (0..a).map(move |b| (b, a)));
         let nodes = &self.nodes;
         let trusts: Vec<Trust> = nodes.iter().map(|node| node.trust(&self.listed)).collect();
@@ -148,7 +148,7 @@ impl World {
             has_changed |= self.renew(at, &managers);
         }
         if has_changed {
-            self.meet();
+            self.update_links();
         }
     }
 
@@ -199,7 +199,7 @@ impl World {
     }
 
     /// Draws a wrong clock: an hour to 30 years ahead or behind.
-    fn wrong(&mut self) -> i64 {
+    fn random_skew(&mut self) -> i64 {
         let hours = 2f64.powf(self.random.random_range(0.0..18.0)) as i64;
         if self.random.random() { hours * HOUR } else { -hours * HOUR }
     }
@@ -208,9 +208,9 @@ impl World {
     fn break_something(&mut self) {
         let at = self.random.random_range(0..self.nodes.len());
         match self.random.random_range(0..7) {
-            0 => self.nodes[at].ahead = self.wrong(),
+            0 => self.nodes[at].ahead = self.random_skew(),
             1 => {
-                let ahead = self.wrong();
+                let ahead = self.random_skew();
                 self.nodes.iter_mut().for_each(|node| node.ahead = ahead);
             }
             2 => self.nodes[at].ahead = 0,
@@ -219,22 +219,22 @@ impl World {
             5 => self.replace_keys(0),
             _ => self.secs += self.random.random_range(0..90 * 86_400),
         }
-        self.meet();
+        self.update_links();
         let secs = self.random.random_range(1..40);
         (0..secs).for_each(|_| self.pass(1));
     }
 }
 
 #[test]
-fn a_cluster_whose_clocks_were_wrong_is_whole_once_they_are_right() {
+fn a_cluster_recovers_once_its_clocks_are_corrected() {
     for seed in 0..SEEDS {
         let mut world = World::new(seed);
         (0..8).for_each(|_| world.break_something());
         for node in &mut world.nodes {
             (node.ahead, node.is_cut_off) = (0, false);
         }
-        world.meet();
-        (0..WHOLE_AFTER_SECS).for_each(|_| world.pass(1));
+        world.update_links();
+        (0..RECOVERY_SECS).for_each(|_| world.pass(1));
         let count = world.nodes.len();
         assert_eq!(world.links.len(), count * (count - 1) / 2, "seed {seed}: some nodes are locked out");
         let generation = world.nodes[0].cluster.key_generation;

@@ -70,7 +70,7 @@ fn jobs_that_make_no_sense_are_refused() {
         (r#"{"Mode":{"GlobalJob":{}}}"#, "must specify only one service mode"),
         (
             r#"{"Mode":{"Replicated":null,"ReplicatedJob":{"TotalCompletions":100001}}}"#,
-            "100001 completions are more than the limit of 100000",
+            "100001 completions exceed the limit of 100000",
         ),
         (
             r#"{"Mode":{"Replicated":null,"ReplicatedJob":{"TotalCompletions":1,"MaxConcurrent":0}}}"#,
@@ -91,7 +91,7 @@ fn placement_and_resources_that_make_no_sense_are_refused() {
     for (patch, want) in [
         (
             r#"{"TaskTemplate":{"Placement":{"Preferences":[{},{},{},{},{},{},{},{},{}]}}}"#,
-            "9 placement preferences are more than the limit of 8",
+            "9 placement preferences exceed the limit of 8",
         ),
         (
             r#"{"TaskTemplate":{"Resources":{"Reservations":{"GenericResources":[{"DiscreteResourceSpec":{"Kind":"gpu","Value":-1}}]}}}}"#,
@@ -125,7 +125,7 @@ fn invalid_specs_are_refused() {
             "constraint expected one operator from ==, !=",
         ),
         (r#"{"Mode":{"Replicated":{},"Global":{}}}"#, "must specify only one service mode"),
-        (r#"{"Mode":{"Replicated":{"Replicas":100001}}}"#, "100001 replicas are more than the limit of 100000"),
+        (r#"{"Mode":{"Replicated":{"Replicas":100001}}}"#, "100001 replicas exceed the limit of 100000"),
         (
             r#"{"UpdateConfig":{"MaxFailureRatio":1.5}}"#,
             "TaskSpec: update-maxfailureratio cannot be less than 0 or bigger than 1",
@@ -177,13 +177,13 @@ fn unsupported_fields_are_refused_by_name() {
     for (patch, want) in [
         (r#"{"TaskTemplate":{"Runtime":"plugin"}}"#.to_owned(), "task runtimes other than 'container' are"),
         (r#"{"EndpointSpec":{"Ports":[{"TargetPort":53,"Protocol":"sctp"}]}}"#.to_owned(), "sctp ports are"),
-        (container(r#""Privileges":{"Seccomp":{"Mode":"custom","Profile":"e30="}}"#), "own seccomp profiles are"),
+        (container(r#""Privileges":{"Seccomp":{"Mode":"custom","Profile":"e30="}}"#), "custom seccomp profiles are"),
         (container(r#""Privileges":{"SELinuxContext":{"Type":"x"}}"#), "SELinux labels are"),
         (r#"{"TaskTemplate":{"Resources":{"SwapBytes":1}}}"#.to_owned(), "swap limits are"),
         (mount(r#""Type":"npipe","Source":"a""#), "mounts of type 'npipe' are"),
         (mount(r#""Type":"cluster","Source":"csi-v""#), "mounts of type 'cluster' are"),
         (mount(r#""Type":"image","Source":"i""#), "mounts of type 'image' are"),
-        (mount(r#""Type":"tmpfs","TmpfsOptions":{"Options":[["exec"]]}"#), "further options of a tmpfs are"),
+        (mount(r#""Type":"tmpfs","TmpfsOptions":{"Options":[["exec"]]}"#), "additional tmpfs options are"),
     ] {
         assert_eq!(ServiceSpec::parse(&spec(&patch)), Err(SpecError::Unsupported(want.to_owned())), "{patch}");
     }

@@ -17,7 +17,7 @@ const VOTERS: usize = 3;
 
 /// Rules that the model can leave out, to show that its checks notice it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Broken {
+enum BrokenRule {
     Nothing,
     /// A proposal counts as decided once a single voter has it.
     AppliedAtOnce,
@@ -43,7 +43,7 @@ enum Broken {
 
 #[derive(Debug, Clone, Copy)]
 struct Catalog {
-    broken: Broken,
+    broken: BrokenRule,
     epochs: u64,
     requests: u8,
     recoveries: usize,
@@ -180,15 +180,15 @@ impl State {
     }
 
     /// Returns whether each lineage that a live majority started has all writes that this majority had acknowledged.
-    fn are_successions_whole(&self) -> bool {
+    fn keeps_acknowledged_writes(&self) -> bool {
         self.successions.values().all(|(former, base)| {
             let mut acknowledged = self.decided.iter().filter(|(_, at)| at.stamp.lineage == *former as u64);
             acknowledged.all(|(_, at)| self.has(*base, *at))
         })
     }
 
-    fn is_well(&self) -> bool {
-        self.is_one_history() && !self.is_refused_and_done() && self.are_successions_whole()
+    fn is_safe(&self) -> bool {
+        self.is_one_history() && !self.is_refused_and_done() && self.keeps_acknowledged_writes()
     }
 
     fn is_refused_and_done(&self) -> bool {
@@ -245,7 +245,7 @@ impl Catalog {
             match holder.takeover.next(state.sets[holder.set].len() / 2 + 1, holder.applied) {
                 Next::Ask | Next::CatchUp(_) => return None,
                 Next::Finish(Some(found)) => state.propose(epoch, Purpose::Finish, Some(found)),
-                Next::Finish(None) if self.broken == Broken::NoWriteOfItsOwn => {
+                Next::Finish(None) if self.broken == BrokenRule::NoWriteOfItsOwn => {
                     state.holders[epoch].is_open = true;
                 }
                 Next::Finish(None) => state.propose(epoch, Purpose::Begin, None),
@@ -257,12 +257,12 @@ impl Catalog {
     fn replace(&self, state: &mut State, epoch: usize) -> Option<()> {
         let request = match state.holders[epoch].in_flight.as_ref()? {
             (Purpose::Request(request), ..) => *request,
-            (Purpose::Finish, proposal, _) if self.broken == Broken::InheritedReplaced => {
+            (Purpose::Finish, proposal, _) if self.broken == BrokenRule::InheritedReplaced => {
                 *state.places.get(&proposal.at)?
             }
             _ => return None,
         };
-        if self.broken == Broken::RefusedTooEarly {
+        if self.broken == BrokenRule::RefusedTooEarly {
             state.refused.insert(request);
         }
         state.propose(epoch, Purpose::Refuse(request), None);
@@ -291,16 +291,16 @@ impl Catalog {
         }
         let majority = state.sets[set].len() / 2 + 1;
         let (granted, history) = &mut state.voters[voter];
-        if proposal.ballot.epoch < *granted && self.broken != Broken::NoFence {
+        if proposal.ballot.epoch < *granted && self.broken != BrokenRule::NoFence {
             return None;
         }
         let mut is_stored = history.append(proposal.clone()).1.is_ok();
-        if !is_stored && self.broken == Broken::NoPredecessor {
+        if !is_stored && self.broken == BrokenRule::NoPredecessor {
             let pending = Some(proposal.clone());
             *history = History::new(Report { applied: history.applied(), pending });
             is_stored = true;
         }
-        if self.broken == Broken::AppliedAtOnce {
+        if self.broken == BrokenRule::AppliedAtOnce {
             history.decided(proposal.after, proposal.at);
         }
         let epoch = proposal.ballot.epoch as usize - 1;
@@ -320,7 +320,7 @@ impl Catalog {
         let Report { applied, pending } = history.report().clone();
         let last = pending.map_or(applied, |pending| pending.at);
         state.adopted.insert(last);
-        let lineage = if self.broken == Broken::NoLineage { state.follows[voter] } else { state.sets.len() };
+        let lineage = if self.broken == BrokenRule::NoLineage { state.follows[voter] } else { state.sets.len() };
         let base =
             Position { stamp: Stamp { lineage: lineage as u64, epoch: 99, seq: voter as u64 }, index: last.index + 1 };
         state.before.insert(base, last);
@@ -334,7 +334,7 @@ impl Catalog {
     }
 
     /// The voters shrink to one of them, which learns what a majority has stored. Then it begins a new lineage alone.
-    fn succeed(&self, state: &mut State, voter: usize, with: usize) -> Option<()> {
+    fn start_majority_lineage(&self, state: &mut State, voter: usize, with: usize) -> Option<()> {
         let set = state.follows[voter];
         let majority = BTreeSet::from([voter, with]);
         let votes = |voter: &usize| {
@@ -352,7 +352,7 @@ impl Catalog {
         history.caught_up(applied);
         let Next::Finish(candidate) = takeover.next(majority.len(), applied) else { return None };
         history.inherit(candidate);
-        if self.broken != Broken::NotAlone {
+        if self.broken != BrokenRule::NotAlone {
             state.sealed.extend(majority.into_iter().map(|voter| (voter, set)));
         }
         let lineage = state.sets.len();
@@ -431,7 +431,7 @@ impl Model for Catalog {
         match step {
             Step::NextEpoch { set } => state.holders.push(Holder { set, ..Holder::default() }),
             Step::Recover { voter } => self.recover(&mut state, voter),
-            Step::Succeed { voter, with } => self.succeed(&mut state, voter, with)?,
+            Step::Succeed { voter, with } => self.start_majority_lineage(&mut state, voter, with)?,
             Step::Grant { epoch, voter } => {
                 let set = state.holders[epoch].set;
                 let (granted, history) = &mut state.voters[voter];
@@ -442,7 +442,7 @@ impl Model for Catalog {
                 }
                 *granted = number;
                 let mut report = history.report().clone();
-                report.pending.take_if(|_| self.broken == Broken::NothingFinished);
+                report.pending.take_if(|_| self.broken == BrokenRule::NothingFinished);
                 state.holders[epoch].takeover.reported(NodeId(voter as u128), report);
             }
             Step::Compare { epoch, voter } => {
@@ -468,7 +468,7 @@ impl Model for Catalog {
             Step::Restart { voter } => {
                 let history = &mut state.voters[voter].1;
                 let mut report: Report = history.report().clone();
-                report.pending.take_if(|_| self.broken == Broken::ForgetfulVoter);
+                report.pending.take_if(|_| self.broken == BrokenRule::ForgetfulVoter);
                 *history = History::new(report);
             }
             Step::Crash { epoch } => {
@@ -484,7 +484,7 @@ impl Model for Catalog {
             Property::always("one history", |_, state: &State| state.is_one_history()),
             Property::always("what is refused never happens", |_, state: &State| !state.is_refused_and_done()),
             Property::always("a majority that goes on keeps its writes", |_, state: &State| {
-                state.are_successions_whole()
+                state.keeps_acknowledged_writes()
             }),
             Property::sometimes("a later holder carries out a request", |_, state: &State| {
                 state.holders.len() > 1 && state.holders[1].is_open && !state.done.is_empty()
@@ -493,22 +493,22 @@ impl Model for Catalog {
     }
 }
 
-const BROKEN: [Broken; 10] = [
-    Broken::AppliedAtOnce,
-    Broken::NoPredecessor,
-    Broken::NoFence,
-    Broken::ForgetfulVoter,
-    Broken::NothingFinished,
-    Broken::NoWriteOfItsOwn,
-    Broken::RefusedTooEarly,
-    Broken::InheritedReplaced,
-    Broken::NoLineage,
-    Broken::NotAlone,
+const BROKEN: [BrokenRule; 10] = [
+    BrokenRule::AppliedAtOnce,
+    BrokenRule::NoPredecessor,
+    BrokenRule::NoFence,
+    BrokenRule::ForgetfulVoter,
+    BrokenRule::NothingFinished,
+    BrokenRule::NoWriteOfItsOwn,
+    BrokenRule::RefusedTooEarly,
+    BrokenRule::InheritedReplaced,
+    BrokenRule::NoLineage,
+    BrokenRule::NotAlone,
 ];
 
 #[test]
 fn no_interleaving_gives_two_histories_or_carries_out_what_was_refused() {
-    let model = Catalog { broken: Broken::Nothing, epochs: 2, requests: 1, recoveries: 0, outlives: false };
+    let model = Catalog { broken: BrokenRule::Nothing, epochs: 2, requests: 1, recoveries: 0, outlives: false };
     let checker = model.checker().target_state_count(STATES_MAX).spawn_bfs().join();
     println!("{} states", checker.unique_state_count());
     checker.assert_no_discovery("one history");
@@ -520,17 +520,17 @@ fn no_interleaving_gives_two_histories_or_carries_out_what_was_refused() {
 /// start a new lineage.
 #[test]
 fn recoveries_never_mix_two_histories() {
-    let model = Catalog { broken: Broken::Nothing, epochs: 2, requests: 1, recoveries: 2, outlives: true };
+    let model = Catalog { broken: BrokenRule::Nothing, epochs: 2, requests: 1, recoveries: 2, outlives: true };
     let checker = model.checker().target_state_count(STATES_MAX).spawn_bfs().join();
     println!("{} states", checker.unique_state_count());
     checker.assert_no_discovery("one history");
     checker.assert_no_discovery("what is refused never happens");
     checker.assert_no_discovery("a majority that goes on keeps its writes");
-    assert!((0..WALKS_WELL).all(|seed| !goes_wrong(Broken::Nothing, seed)));
+    assert!((0..SAFE_WALKS).all(|seed| !finds_violation(BrokenRule::Nothing, seed)));
 }
 
 /// Number of random walks without a broken rule that have to succeed. They go deeper than the search.
-const WALKS_WELL: u64 = 30_000;
+const SAFE_WALKS: u64 = 30_000;
 
 /// Upper bound on the explored states, where there are too many to explore all.
 const STATES_MAX: usize = 400_000;
@@ -539,7 +539,7 @@ const STATES_MAX: usize = 400_000;
 #[ignore = "searches for minutes"]
 fn each_rule_is_needed() {
     for broken in BROKEN {
-        assert!((0..WALKS_MAX).any(|seed| goes_wrong(broken, seed)), "nothing notices {broken:?}");
+        assert!((0..WALKS_MAX).any(|seed| finds_violation(broken, seed)), "nothing notices {broken:?}");
     }
 }
 
@@ -547,11 +547,11 @@ fn each_rule_is_needed() {
 const WALKS_MAX: u64 = 200_000;
 
 /// Takes random steps. Returns whether a rule of the history was violated on the way.
-fn goes_wrong(broken: Broken, seed: u64) -> bool {
+fn finds_violation(broken: BrokenRule, seed: u64) -> bool {
     // Some missing rules show only with three holders, others sooner if there are fewer other faults.
-    let is_about_lineages = matches!(broken, Broken::NoLineage | Broken::NotAlone);
+    let is_about_lineages = matches!(broken, BrokenRule::NoLineage | BrokenRule::NotAlone);
     let recoveries = if seed.is_multiple_of(3) || is_about_lineages { 2 } else { 0 };
-    let outlives = broken == Broken::NotAlone || seed.is_multiple_of(2);
+    let outlives = broken == BrokenRule::NotAlone || seed.is_multiple_of(2);
     let model = Catalog { broken, epochs: 2 + seed % 2, requests: 1 + (seed % 2) as u8, recoveries, outlives };
     let mut random = StdRng::seed_from_u64(seed);
     let mut state = model.init_states().remove(0);
@@ -561,7 +561,7 @@ fn goes_wrong(broken: Broken, seed: u64) -> bool {
         model.actions(&state, &mut steps);
         let Some(next) = model.next_state(&state, steps[random.random_range(0..steps.len())]) else { continue };
         state = next;
-        if !state.is_well() {
+        if !state.is_safe() {
             return true;
         }
     }

@@ -55,9 +55,9 @@ impl Rules for Dialer {
 
 /// A policy that ignores cost: each missing member is dialled and probed at a fixed interval, whatever the last
 /// attempts did. It shows that the model can tell a good policy from a bad one.
-struct Eager(BTreeMap<NodeId, (SocketAddr, Time, bool)>);
+struct NaiveDialer(BTreeMap<NodeId, (SocketAddr, Time, bool)>);
 
-impl Rules for Eager {
+impl Rules for NaiveDialer {
     const PATIENCE: Duration = Duration::from_secs(3);
     const NOTICES_CLOSED: bool = false;
     fn new(me: NodeId, peers: BTreeMap<NodeId, Vec<SocketAddr>>) -> Self {
@@ -145,7 +145,7 @@ impl<R: Rules> Cluster<R> {
         while self.now.since(begun) < time {
             self.now = self.now + STEP;
             for node in (1..=NODES).map(NodeId) {
-                self.give(node, STEP.mul_f64(share / NODES as f64));
+                self.spend_cpu(node, STEP.mul_f64(share / NODES as f64));
             }
             let is_whole = |machine: &Machine<R>| machine.links.len() as u128 == NODES - 1;
             if until_linked && self.machines.values().all(is_whole) {
@@ -156,7 +156,7 @@ impl<R: Rules> Cluster<R> {
     }
 
     /// Lets a node work for some processor time.
-    fn give(&mut self, node: NodeId, time: Duration) {
+    fn spend_cpu(&mut self, node: NodeId, time: Duration) {
         let machine = self.machines.get_mut(&node).unwrap();
         if machine.beat_at <= self.now {
             machine.beat_at = Time(u64::MAX);
@@ -239,7 +239,7 @@ impl<R: Rules> Cluster<R> {
 
 /// Returns the time until all nodes are linked: after the start, and after they lost all links and then had a tenth of
 /// the CPU for a minute.
-fn shortage<R: Rules>() -> [Option<Duration>; 2] {
+fn time_to_link<R: Rules>() -> [Option<Duration>; 2] {
     let mut cluster = Cluster::<R>::new();
     let first = cluster.run(SECOND * 60, 1.0, true);
     cluster.unlink();
@@ -248,14 +248,14 @@ fn shortage<R: Rules>() -> [Option<Duration>; 2] {
 }
 
 #[test]
-fn links_come_back_after_a_shortage_of_processor_time() {
-    let [first, again] = shortage::<Dialer>();
+fn links_recover_after_a_cpu_overload() {
+    let [first, again] = time_to_link::<Dialer>();
     assert!(first.is_some_and(|took| took < SECOND * 5), "{first:?}");
     assert!(again.is_some_and(|took| took < SECOND * 10), "{again:?}");
 }
 
 #[test]
-fn a_dialer_without_regard_for_the_cost_stays_alone() {
-    let [_, again] = shortage::<Eager>();
+fn a_naive_dialer_does_not_recover_from_overload() {
+    let [_, again] = time_to_link::<NaiveDialer>();
     assert_eq!(again, None);
 }

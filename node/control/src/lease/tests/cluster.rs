@@ -9,7 +9,7 @@ use rand::{RngExt, SeedableRng};
 use shoal_protocol::lease::{LeaseId, LeaseMessage, SetVersion, VoterSet};
 use shoal_protocol::{NodeId, Time};
 
-use crate::lease::rank::favourite;
+use crate::lease::rank::preferred_holder;
 use crate::lease::{Action, Durable, Event, Faults, Leases, desired_voters};
 
 /// Simulated milliseconds between two checks of the cluster.
@@ -439,7 +439,7 @@ impl Cluster {
     /// Returns whether every shard lease is held by the node that should hold it.
     pub fn is_balanced(&self) -> bool {
         LeaseId::all().filter(|&lease| lease != LeaseId::CATALOG).all(|lease| {
-            let wanted = favourite(lease, self.nodes.iter().map(|node| node.id));
+            let wanted = preferred_holder(lease, self.nodes.iter().map(|node| node.id));
             self.holders(lease).first().map(|(holder, _)| *holder) == wanted
         })
     }

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_protocol::{NodeId, Time};
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
-use crate::lease::HOLD;
-use crate::lease::voter::{Holder, Slot, Verdict, valid_until};
+use crate::lease::HOLD_DURATION;
+use crate::lease::voter::{GrantState, Holder, Vote, valid_until};
 
 const CANDIDATES: usize = 2;
 const EPOCH_MAX: u64 = 2;
@@ -17,7 +17,7 @@ const STEP_MS: u64 = 3000;
 
 /// The safety rule that the model breaks, to show that its checks notice it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Broken {
+enum BrokenRule {
     Nothing,
     NoRestartWait,
     ForgetfulVoter,
@@ -25,7 +25,7 @@ enum Broken {
 
 /// The bounds of the exploration. All faults at once would give too many states.
 struct OneLease {
-    broken: Broken,
+    broken: BrokenRule,
     voters: usize,
     /// Upper bound on delayed messages; 0 if messages arrive at once or never.
     delayed_max: usize,
@@ -35,7 +35,7 @@ struct OneLease {
 
 /// How a message is delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Fate {
+enum Delivery {
     Delayed,
     /// The message arrives. Its answer, if it has one, is lost if `is_answered` is false.
     Arrives {
@@ -70,7 +70,7 @@ enum Content {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct State {
     now: Time,
-    slots: Vec<Slot>,
+    slots: Vec<GrantState>,
     candidates: Vec<Candidate>,
     messages: BTreeSet<Message>,
     restarts: u8,
@@ -85,13 +85,13 @@ enum Step {
     Ask {
         candidate: usize,
         voter: usize,
-        fate: Fate,
+        delivery: Delivery,
     },
     /// A candidate gives the lease back. One voter may learn of it; the other messages are lost.
     GiveUp {
         candidate: usize,
         voter: usize,
-        fate: Fate,
+        delivery: Delivery,
     },
     /// A delayed message arrives.
     Deliver {
@@ -127,17 +127,17 @@ impl State {
     }
 
     /// Keeps the number of states small by making all expired grants equal.
-    fn forget_what_cannot_matter(&mut self) {
+    fn normalize_expired_grants(&mut self) {
         let now = self.now;
         for candidate in &mut self.candidates {
-            candidate.granted.retain(|_, &mut at| now < at + HOLD);
+            candidate.granted.retain(|_, &mut at| now < at + HOLD_DURATION);
         }
     }
 
-    fn send(&mut self, message: Message, fate: Fate) {
-        match fate {
-            Fate::Delayed => drop(self.messages.insert(message)),
-            Fate::Arrives { is_answered } => self.deliver(message, is_answered),
+    fn send(&mut self, message: Message, delivery: Delivery) {
+        match delivery {
+            Delivery::Delayed => drop(self.messages.insert(message)),
+            Delivery::Arrives { is_answered } => self.deliver(message, is_answered),
         }
     }
 
@@ -153,7 +153,7 @@ impl State {
                 if !is_answered || !is_current || candidate.epoch != Some(message.epoch) {
                     return;
                 }
-                if matches!(verdict, Verdict::Granted { .. }) {
+                if matches!(verdict, Vote::Granted { .. }) {
                     let last = candidate.granted.entry(message.voter).or_default();
                     *last = at.max(*last);
                     self.note_held(message.candidate);
@@ -164,10 +164,10 @@ impl State {
 }
 
 impl OneLease {
-    fn fates(&self, state: &State) -> impl Iterator<Item = Fate> + use<> {
-        let delayed = (state.messages.len() < self.delayed_max).then_some(Fate::Delayed);
+    fn deliveries(&self, state: &State) -> impl Iterator<Item = Delivery> + use<> {
+        let delayed = (state.messages.len() < self.delayed_max).then_some(Delivery::Delayed);
         let at_once = (self.delayed_max == 0).then_some([true, false]).into_iter().flatten();
-        delayed.into_iter().chain(at_once.map(|is_answered| Fate::Arrives { is_answered }))
+        delayed.into_iter().chain(at_once.map(|is_answered| Delivery::Arrives { is_answered }))
     }
 }
 
@@ -178,7 +178,7 @@ impl Model for OneLease {
     fn init_states(&self) -> Vec<State> {
         vec![State {
             now: Time(0),
-            slots: vec![Slot::default(); self.voters],
+            slots: vec![GrantState::default(); self.voters],
             candidates: vec![Candidate::default(); CANDIDATES],
             messages: BTreeSet::new(),
             restarts: 0,
@@ -193,12 +193,15 @@ impl Model for OneLease {
         }
         for candidate in 0..CANDIDATES {
             let may_ask = state.candidates[candidate].epoch.is_some() || state.candidates[candidate].tried < EPOCH_MAX;
-            for (voter, fate) in (0..self.voters).flat_map(|voter| self.fates(state).map(move |fate| (voter, fate))) {
+            for (voter, delivery) in
+                (0..self.voters).flat_map(|voter| self.deliveries(state).map(move |delivery| (voter, delivery)))
+            {
                 if may_ask {
-                    steps.push(Step::Ask { candidate, voter, fate });
+                    steps.push(Step::Ask { candidate, voter, delivery });
                 }
-                if state.candidates[candidate].epoch.is_some() && fate != (Fate::Arrives { is_answered: false }) {
-                    steps.push(Step::GiveUp { candidate, voter, fate });
+                if state.candidates[candidate].epoch.is_some() && delivery != (Delivery::Arrives { is_answered: false })
+                {
+                    steps.push(Step::GiveUp { candidate, voter, delivery });
                 }
             }
             if state.restarts < self.restarts_max {
@@ -220,10 +223,10 @@ impl Model for OneLease {
         let mut state = last.clone();
         match step {
             Step::Wait => state.now = Time(state.now.0 + STEP_MS),
-            Step::Ask { candidate, voter, fate } => {
+            Step::Ask { candidate, voter, delivery } => {
                 // A candidate has to use an epoch above all that voters told it. The model lets every candidate know
                 // all of them.
-                let known = state.slots.iter().map(Slot::epoch).max().unwrap_or_default();
+                let known = state.slots.iter().map(GrantState::epoch).max().unwrap_or_default();
                 let chosen = &mut state.candidates[candidate];
                 let epoch = *chosen.epoch.get_or_insert(chosen.tried.max(known) + 1);
                 if epoch > EPOCH_MAX {
@@ -232,23 +235,23 @@ impl Model for OneLease {
                 chosen.tried = epoch;
                 let holder = state.holder(candidate);
                 let content = Content::Ask { at: state.now };
-                state.send(Message { candidate, holder, voter, epoch, content }, fate);
+                state.send(Message { candidate, holder, voter, epoch, content }, delivery);
             }
-            Step::GiveUp { candidate, voter, fate } => {
+            Step::GiveUp { candidate, voter, delivery } => {
                 let holder = state.holder(candidate);
                 let chosen = &mut state.candidates[candidate];
                 let epoch = chosen.epoch.take()?;
                 let content = Content::Release { used: chosen.was_held };
                 (chosen.was_held, chosen.granted) = (false, BTreeMap::new());
-                state.send(Message { candidate, holder, voter, epoch, content }, fate);
+                state.send(Message { candidate, holder, voter, epoch, content }, delivery);
             }
             Step::Deliver { message, is_answered } => state.deliver(message, is_answered),
             Step::RestartVoter(voter) => {
                 state.restarts += 1;
-                let locked = self.broken != Broken::NoRestartWait;
-                let granted = state.slots[voter].granted().filter(|_| self.broken != Broken::ForgetfulVoter);
-                state.slots[voter] =
-                    granted.map_or_else(Slot::default, |granted| Slot::restarted(granted, locked, state.now));
+                let locked = self.broken != BrokenRule::NoRestartWait;
+                let granted = state.slots[voter].granted().filter(|_| self.broken != BrokenRule::ForgetfulVoter);
+                state.slots[voter] = granted
+                    .map_or_else(GrantState::default, |granted| GrantState::restarted(granted, locked, state.now));
             }
             Step::RestartCandidate(candidate) => {
                 state.restarts += 1;
@@ -256,7 +259,7 @@ impl Model for OneLease {
                 state.candidates[candidate] = Candidate { incarnation, ..Candidate::default() };
             }
         }
-        state.forget_what_cannot_matter();
+        state.normalize_expired_grants();
         Some(state)
     }
 
@@ -272,14 +275,16 @@ impl Model for OneLease {
 }
 
 /// Delayed messages that overtake each other, in a cluster without other faults.
-const DELAYS: OneLease = OneLease { broken: Broken::Nothing, voters: 3, delayed_max: 1, steps_max: 1, restarts_max: 0 };
+const DELAYS: OneLease =
+    OneLease { broken: BrokenRule::Nothing, voters: 3, delayed_max: 1, steps_max: 1, restarts_max: 0 };
 
 /// Restarts of a voter or a candidate at any moment.
 const RESTARTS: OneLease =
-    OneLease { broken: Broken::Nothing, voters: 3, delayed_max: 0, steps_max: 1, restarts_max: 1 };
+    OneLease { broken: BrokenRule::Nothing, voters: 3, delayed_max: 0, steps_max: 1, restarts_max: 1 };
 
 /// Delayed messages and restarts, with the fewest voters that have a majority of more than one.
-const BOTH: OneLease = OneLease { broken: Broken::Nothing, voters: 2, delayed_max: 1, steps_max: 2, restarts_max: 1 };
+const BOTH: OneLease =
+    OneLease { broken: BrokenRule::Nothing, voters: 2, delayed_max: 1, steps_max: 2, restarts_max: 1 };
 
 #[test]
 fn no_interleaving_gives_a_lease_to_two() {
@@ -292,15 +297,15 @@ fn no_interleaving_gives_a_lease_to_two() {
 
 #[test]
 fn without_the_wait_after_a_restart_two_hold_the_lease() {
-    assert!(fails(Broken::NoRestartWait));
+    assert!(fails(BrokenRule::NoRestartWait));
 }
 
 #[test]
 fn with_voters_that_forget_two_hold_the_lease() {
-    assert!(fails(Broken::ForgetfulVoter));
+    assert!(fails(BrokenRule::ForgetfulVoter));
 }
 
-fn fails(broken: Broken) -> bool {
+fn fails(broken: BrokenRule) -> bool {
     let model = OneLease { broken, ..RESTARTS };
     let checker = model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
     checker.discovery("one holder at most").is_some()

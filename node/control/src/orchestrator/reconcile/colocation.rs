@@ -10,13 +10,13 @@ use super::Reconciler;
 use crate::orchestrator::slot;
 
 /// Interval of plans for a service that waits for another one. Changes of the other service do not trigger a plan.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Reconciler<'_, '_> {
     /// Returns the node on which other tasks use the volumes of a slot's next task; `None` if there is no such node.
     /// Returns an error with the reason if the task has to wait.
-    pub(super) fn beside_sharers(&self, name: SlotName) -> Result<Option<NodeId>, String> {
-        let nodes = self.nodes_of_sharers(name);
+    pub(super) fn colocated_node(&self, name: SlotName) -> Result<Option<NodeId>, String> {
+        let nodes = self.nodes_sharing_volumes(name);
         if let Some(node) = nodes.keys().find(|id| self.request.refusal(**id, self.cluster).is_none()) {
             return Ok(Some(*node));
         }
@@ -34,7 +34,7 @@ impl Reconciler<'_, '_> {
 
     /// Returns the nodes of the other tasks that share a slot's volumes, each with the name of a service. Nodes that
     /// the constraints exclude are ignored: a volume of the same name there is a different volume.
-    pub(super) fn nodes_of_sharers(&self, name: SlotName) -> BTreeMap<NodeId, &str> {
+    pub(super) fn nodes_sharing_volumes(&self, name: SlotName) -> BTreeMap<NodeId, &str> {
         let spec = &self.desired.spec;
         if !spec.shares_volumes() || spec.common_mounts().next().is_none() {
             return BTreeMap::new();
@@ -43,15 +43,15 @@ impl Reconciler<'_, '_> {
         let replicas = replicas.filter_map(|task| Some((task.node?, spec.name.as_str())));
         let others = self.input.sharers.nodes.iter().map(|(id, service)| (*id, service.as_str()));
         let counts = |id: &NodeId| {
-            self.cluster.nodes.get(id).is_some_and(|node| !node.failed && self.request.is_wanted_on(*id, node))
+            self.cluster.nodes.get(id).is_some_and(|node| !node.failed && self.request.matches_node(*id, node))
         };
         replicas.chain(others).filter(|(id, _)| counts(id)).collect()
     }
 
     /// Schedules another plan while a task may wait for another service.
-    pub(super) fn watch_sharers(&mut self) {
+    pub(super) fn schedule_colocation_retry(&mut self) {
         if self.input.sharers.unplanned.is_some() && self.slots.values().any(slot::is_pending) {
-            self.wake_at(self.input.now.time + LOOK_EVERY);
+            self.wake_at(self.input.now.time + POLL_INTERVAL);
         }
     }
 }

@@ -16,8 +16,8 @@ pub(super) fn ensure_per_node(reconciler: &mut Reconciler<'_, '_>) {
         };
         match reconciler.cluster.nodes.get(&id) {
             None => replicas::discard(reconciler, name),
-            Some(node) if node.is_drained() || (node.ready && !reconciler.request.is_wanted_on(id, node)) => {
-                end(reconciler, name)
+            Some(node) if node.is_drained() || (node.ready && !reconciler.request.matches_node(id, node)) => {
+                shut_down_slot(reconciler, name)
             }
             Some(_) => {}
         }
@@ -36,7 +36,7 @@ pub(super) fn ensure_per_node(reconciler: &mut Reconciler<'_, '_>) {
     }
 }
 
-fn end(reconciler: &mut Reconciler<'_, '_>, name: SlotName) {
+fn shut_down_slot(reconciler: &mut Reconciler<'_, '_>, name: SlotName) {
     let Some(mut slot) = reconciler.slots.remove(&name) else { return };
     slot.tasks.retain(|task| task.node.is_some() || !slot::should_run(task));
     for task in slot.tasks.iter_mut().filter(|task| slot::should_run(task)) {

@@ -17,18 +17,18 @@ impl Reconciler<'_, '_> {
     /// Chooses the slots of a replicated job that get a task now: the lowest ones that are not done, up to the limit of
     /// concurrent tasks.
     pub(super) fn run_replicated_job(&mut self, completions: u64, concurrent: u64) {
-        self.memory.watch_run(self.desired.index);
+        self.observations.track_job_run(self.desired.index);
         let completions = u32::try_from(completions).unwrap_or(u32::MAX);
-        let is_one = |name: &SlotName| matches!(name, SlotName::Replica(number) if *number < completions);
-        for name in names_in_use(&self.slots).into_iter().filter(|name| !is_one(name)) {
+        let is_job_slot = |name: &SlotName| matches!(name, SlotName::Replica(number) if *number < completions);
+        for name in names_in_use(&self.slots).into_iter().filter(|name| !is_job_slot(name)) {
             replicas::discard(self, name);
         }
-        self.settle_runs();
+        self.stop_obsolete_job_tasks();
         let concurrent = usize::try_from(concurrent).unwrap_or(usize::MAX);
-        let under_way = self.slots.values().filter(|slot| self.is_under_way(slot)).count();
-        let free = concurrent.saturating_sub(under_way);
+        let in_progress = self.slots.values().filter(|slot| self.is_in_progress(slot)).count();
+        let free = concurrent.saturating_sub(in_progress);
         let mut next = (0..completions).map(SlotName::Replica).filter(|name| match self.slots.get(name) {
-            Some(slot) => !self.is_under_way(slot) && !self.is_finished(slot),
+            Some(slot) => !self.is_in_progress(slot) && !self.is_finished(slot),
             None => true,
         });
         let chosen: Vec<SlotName> = next.by_ref().take(free.min(SLOTS_CREATED_MAX)).collect();
@@ -42,7 +42,7 @@ impl Reconciler<'_, '_> {
     }
 
     /// Ends tasks that do not belong to the present run of a job, and tasks whose work another task has completed.
-    pub(super) fn settle_runs(&mut self) {
+    pub(super) fn stop_obsolete_job_tasks(&mut self) {
         for name in names_in_use(&self.slots) {
             self.with_slot(name, |reconciler, _, slot| {
                 let index = reconciler.desired.index;
@@ -79,7 +79,7 @@ impl Reconciler<'_, '_> {
     }
 
     /// Returns whether a slot counts towards the limit of concurrent tasks.
-    fn is_under_way(&self, slot: &Slot) -> bool {
+    fn is_in_progress(&self, slot: &Slot) -> bool {
         slot::head(slot).is_some() || self.is_stopping(slot)
     }
 }

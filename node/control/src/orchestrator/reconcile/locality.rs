@@ -19,19 +19,19 @@ use crate::scheduler::{Cluster, Node};
 
 /// The locations of the named volumes of a slot's next task.
 #[derive(Default)]
-struct Whereabouts {
+struct VolumeLocations {
     /// Nodes that have all of the task's existing volumes. Empty if the task has no volumes, if they are all new, or if
     /// no node has all of them.
     holders: BTreeSet<NodeId>,
     /// The destination of a move in progress, if any, and whether the move includes all existing volumes.
     moving: Option<(NodeId, bool)>,
     /// The volumes on each node that has any.
-    parts: BTreeMap<NodeId, BTreeSet<String>>,
+    by_node: BTreeMap<NodeId, BTreeSet<String>>,
 }
 
 /// Finds the node, by host name or ID, on which a service's user wants its tasks to start. Returns `None` if no node
 /// matches, or more than one.
-pub(super) fn first_node(name: Option<&str>, cluster: &Cluster) -> Option<NodeId> {
+pub(super) fn find_node(name: Option<&str>, cluster: &Cluster) -> Option<NodeId> {
     let name = name?;
     let mut found = cluster.nodes.iter().filter(|(id, node)| node.hostname == name || id.to_string() == name);
     match (found.next(), found.next()) {
@@ -43,40 +43,40 @@ pub(super) fn first_node(name: Option<&str>, cluster: &Cluster) -> Option<NodeId
 impl Reconciler<'_, '_> {
     /// Returns whether this task belongs to an earlier version, and the user asked for another node for the current
     /// one.
-    pub(super) fn is_called_away(&self, task: &SlotTask) -> bool {
-        if self.first_node.is_none() {
+    pub(super) fn is_requested_elsewhere(&self, task: &SlotTask) -> bool {
+        if self.requested_node.is_none() {
             return false;
         }
         let report = task.node.and_then(|node| (self.input.report)(node, task.id));
         let first = match report {
-            Some(report) => self.called_to(&self.whereabouts(report.slot)),
-            None => self.first_node,
+            Some(report) => self.usable_requested_node(&self.locate_volumes(report.slot)),
+            None => self.requested_node,
         };
         first.is_some_and(|node| task.node != Some(node)) && !self.desired.matches(task)
     }
 
     /// Returns the node that the user asked for, unless the slot's volumes are elsewhere: they may have been moved
     /// since.
-    fn called_to(&self, volumes: &Whereabouts) -> Option<NodeId> {
-        self.first_node.filter(|first| volumes.parts.is_empty() || volumes.holders.contains(first))
+    fn usable_requested_node(&self, volumes: &VolumeLocations) -> Option<NodeId> {
+        self.requested_node.filter(|first| volumes.by_node.is_empty() || volumes.holders.contains(first))
     }
 
     /// Returns the node on which a slot's next task has to start, or `None` if the scheduler is free to choose. Returns
     /// an error with the reason if the task has to wait for a node.
     pub(super) fn preferred_node(&self, name: SlotName, slot: &Slot) -> Result<Option<NodeId>, String> {
-        let takes = |id: &NodeId| self.request.refusal(*id, self.cluster).is_none();
+        let accepts = |id: &NodeId| self.request.refusal(*id, self.cluster).is_none();
         let was_placed = slot.tasks.iter().any(|task| task.node.is_some() && self.desired.matches(task));
-        let volumes = self.whereabouts(name);
-        if let Some(first) = self.called_to(&volumes).filter(|first| !was_placed && takes(first)) {
+        let volumes = self.locate_volumes(name);
+        if let Some(first) = self.usable_requested_node(&volumes).filter(|first| !was_placed && accepts(first)) {
             return Ok(Some(first));
         }
-        let may_leave_data = self.may_leave_data();
-        if volumes.holders.is_empty() && !volumes.parts.is_empty() && !may_leave_data {
-            return Err(self.tell_scattered(&volumes.parts));
+        let is_disposable = self.is_data_disposable();
+        if volumes.holders.is_empty() && !volumes.by_node.is_empty() && !is_disposable {
+            return Err(self.scattered_volumes_message(&volumes.by_node));
         }
         if let Some((to, is_all)) = volumes.moving {
             let hostname = self.cluster.nodes.get(&to).map_or("", |node| &node.hostname);
-            return match (is_all, takes(&to)) {
+            return match (is_all, accepts(&to)) {
                 (true, true) => Ok(Some(to)),
                 (true, false) => Err(format!("waiting for room on node {hostname}, to which its data is being moved")),
                 (false, _) => Err(format!("waiting for a part of its data, which is being moved to node {hostname}")),
@@ -85,23 +85,23 @@ impl Reconciler<'_, '_> {
         let holders = volumes.holders;
         let is_up = |id: &NodeId| self.cluster.nodes.get(id).is_some_and(|node| node.ready);
         let may_run_there =
-            |id: &NodeId| self.cluster.nodes.get(id).is_some_and(|node| self.request.is_wanted_on(*id, node));
+            |id: &NodeId| self.cluster.nodes.get(id).is_some_and(|node| self.request.matches_node(*id, node));
         let last = slot.tasks.iter().find(|task| self.keeps_data(task)).and_then(|task| task.node);
         // An update added a volume that only another node has, and that node has its own copies of the other volumes.
-        let has_part = |id: &NodeId| volumes.parts.contains_key(id) && !holders.contains(id);
-        if let Some(last) = last.filter(|id| has_part(id) && !may_leave_data && self.writes_volumes()) {
+        let has_part = |id: &NodeId| volumes.by_node.contains_key(id) && !holders.contains(id);
+        if let Some(last) = last.filter(|id| has_part(id) && !is_disposable && self.writes_volumes()) {
             self.wait_for(last)?;
             if is_up(&last) {
-                return Err(self.tell_scattered(&volumes.parts));
+                return Err(self.scattered_volumes_message(&volumes.by_node));
             }
         }
         let last = match last.filter(|id| holders.is_empty() || holders.contains(id)) {
-            None => self.one_of_several(name, slot, &holders.iter().copied().filter(may_run_there).collect())?,
+            None => self.choose_copy(name, slot, &holders.iter().copied().filter(may_run_there).collect())?,
             known => known,
         };
         if let Some(last) = last {
             self.wait_for(last)?;
-            if takes(&last) {
+            if accepts(&last) {
                 return Ok(Some(last));
             }
         }
@@ -109,18 +109,18 @@ impl Reconciler<'_, '_> {
         // has different data.
         let waits = self.on_node_loss.patience(true).is_none();
         let stays = last.is_some_and(|last| is_up(&last) && (waits || may_run_there(&last)));
-        let other = holders.iter().copied().find(|id| takes(id));
+        let other = holders.iter().copied().find(|id| accepts(id));
         // The wait for the lost node has ended, but the other node's copy is probably stale.
         if other.is_some() && last.is_some_and(|last| !is_up(&last)) && self.needs_choice() {
-            return Err(self.tell_several(&holders));
+            return Err(self.ambiguous_volumes_message(&holders));
         }
-        if other.is_some() && (may_leave_data || !stays || !self.writes_volumes()) {
+        if other.is_some() && (is_disposable || !stays || !self.writes_volumes()) {
             return Ok(other);
         }
-        let own = last.filter(|_| !holders.is_empty());
-        let own = own.or_else(|| holders.iter().copied().find(|id| may_run_there(id)));
-        match own {
-            Some(holder) if is_up(&holder) && !may_leave_data => {
+        let home = last.filter(|_| !holders.is_empty());
+        let home = home.or_else(|| holders.iter().copied().find(|id| may_run_there(id)));
+        match home {
+            Some(holder) if is_up(&holder) && !is_disposable => {
                 let hostname = &self.cluster.nodes[&holder].hostname;
                 let remedy = match other {
                     None => "move it with 'shoal volume move'",
@@ -138,36 +138,32 @@ impl Reconciler<'_, '_> {
     /// Chooses among several nodes that have volumes of the same names: the node of the slot's last task, or the one
     /// where other tasks use the volumes. If there is none and the copies are not interchangeable, returns an error
     /// that asks the user to choose.
-    fn one_of_several(
-        &self,
-        name: SlotName,
-        slot: &Slot,
-        holders: &BTreeSet<NodeId>,
-    ) -> Result<Option<NodeId>, String> {
+    fn choose_copy(&self, name: SlotName, slot: &Slot, holders: &BTreeSet<NodeId>) -> Result<Option<NodeId>, String> {
         if holders.len() < 2 {
             return Ok(None);
         }
-        let used: Vec<NodeId> = self.nodes_of_sharers(name).into_keys().filter(|id| holders.contains(id)).collect();
+        let used: Vec<NodeId> =
+            self.nodes_sharing_volumes(name).into_keys().filter(|id| holders.contains(id)).collect();
         let used = used.first().copied().filter(|_| used.len() == 1);
         if !self.needs_choice() {
             return Ok(used);
         }
         let last = slot.tasks.iter().find_map(|task| task.node).filter(|id| holders.contains(id));
-        let chosen = last.or(self.first_node.filter(|id| holders.contains(id))).or(used);
-        chosen.map(Some).ok_or_else(|| self.tell_several(holders))
+        let chosen = last.or(self.requested_node.filter(|id| holders.contains(id))).or(used);
+        chosen.map(Some).ok_or_else(|| self.ambiguous_volumes_message(holders))
     }
 
     /// Returns true if only the user may choose between two volumes of one name.
     fn needs_choice(&self) -> bool {
-        self.desired.spec.shares_volumes() && self.writes_volumes() && !self.may_leave_data()
+        self.desired.spec.shares_volumes() && self.writes_volumes() && !self.is_data_disposable()
     }
 
     /// Returns true if the user set the node loss timeout to zero, which marks the data as disposable, like a cache.
-    fn may_leave_data(&self) -> bool {
+    fn is_data_disposable(&self) -> bool {
         self.on_node_loss.patience(true) == Some(Duration::ZERO)
     }
 
-    fn tell_several(&self, holders: &BTreeSet<NodeId>) -> String {
+    fn ambiguous_volumes_message(&self, holders: &BTreeSet<NodeId>) -> String {
         let names: Vec<&str> = holders.iter().map(|id| &*self.cluster.nodes[id].hostname).collect();
         format!("several nodes have its volumes: {}; choose one with 'shoal service move'", names.join(", "))
     }
@@ -175,17 +171,17 @@ impl Reconciler<'_, '_> {
     /// Returns false if tasks only read their named volumes, so that one copy is as good as another.
     fn writes_volumes(&self) -> bool {
         let mounts = &self.desired.spec.task_template.container_spec.mounts;
-        mounts.iter().any(|mount| mount.is_kept_by_node() && !mount.read_only)
+        mounts.iter().any(|mount| mount.is_local_volume() && !mount.read_only)
     }
 
     /// Returns an error while a node that has the task's data is away and may return.
     fn wait_for(&self, id: NodeId) -> Result<(), String> {
         let Some(node) = self.cluster.nodes.get(&id) else { return Ok(()) };
-        if let Some(until) = self.waited_for_until(id, true) {
+        if let Some(until) = self.node_wait_deadline(id, true) {
             return Err(format!(
                 "waiting for node {}, which has its data, until {}",
                 node.hostname,
-                self.describe(until)
+                self.describe_deadline(until)
             ));
         }
         if !node.ready && !node.failed {
@@ -195,10 +191,10 @@ impl Reconciler<'_, '_> {
     }
 
     /// Locates the named volumes of a slot's next task. Volumes that no node has yet do not restrict its placement.
-    fn whereabouts(&self, name: SlotName) -> Whereabouts {
+    fn locate_volumes(&self, name: SlotName) -> VolumeLocations {
         let mounts = &self.desired.spec.task_template.container_spec.mounts;
-        if !mounts.iter().any(Mount::is_kept_by_node) {
-            return Whereabouts::default();
+        if !mounts.iter().any(Mount::is_local_volume) {
+            return VolumeLocations::default();
         }
         let names =
             |slot: SlotName, id: &NodeId| volume_names(mounts, &self.context(slot, *id, &self.cluster.nodes[id]));
@@ -206,8 +202,9 @@ impl Reconciler<'_, '_> {
         let wanted: BTreeMap<NodeId, BTreeSet<String>> =
             self.cluster.nodes.keys().map(|id| (*id, names(name, id))).collect();
         // Where replicas have the same names for their volumes, those on a node belong to the replica that runs there.
-        let neighbours = if self.desired.spec.shares_volumes() { BTreeMap::new() } else { self.neighbours(name) };
-        let mut own: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
+        let neighbours =
+            if self.desired.spec.shares_volumes() { BTreeMap::new() } else { self.other_slots_by_node(name) };
+        let mut by_node: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
         for (id, wanted) in &wanted {
             let mut found: BTreeSet<String> = wanted.iter().filter(|volume| has(id, volume)).cloned().collect();
             if !found.is_empty() {
@@ -217,24 +214,24 @@ impl Reconciler<'_, '_> {
                 }
             }
             if !found.is_empty() {
-                own.insert(*id, found);
+                by_node.insert(*id, found);
             }
         }
-        let existing: BTreeSet<&String> = own.values().flatten().collect();
+        let existing: BTreeSet<&String> = by_node.values().flatten().collect();
         let has_all = |id: &&NodeId| wanted[*id].iter().all(|volume| has(id, volume) || !existing.contains(volume));
-        let holders: BTreeSet<NodeId> = own.keys().filter(has_all).copied().collect();
+        let holders: BTreeSet<NodeId> = by_node.keys().filter(has_all).copied().collect();
         let moving = holders.iter().find_map(|id| {
             let node = &self.cluster.nodes[id];
             // A lost node cannot move a volume, and one that is copied for a backup stays.
             let goes_to = |volume: &String| node.volumes[volume].filter(|to| node.ready && to != id);
-            let to = own[id].iter().find_map(goes_to)?;
-            Some((to, own[id].iter().all(|volume| goes_to(volume) == Some(to))))
+            let to = by_node[id].iter().find_map(goes_to)?;
+            Some((to, by_node[id].iter().all(|volume| goes_to(volume) == Some(to))))
         });
-        Whereabouts { holders, moving, parts: own }
+        VolumeLocations { holders, moving, by_node }
     }
 
     /// Returns the other slots that have a task on each node.
-    fn neighbours(&self, name: SlotName) -> BTreeMap<NodeId, BTreeSet<SlotName>> {
+    fn other_slots_by_node(&self, name: SlotName) -> BTreeMap<NodeId, BTreeSet<SlotName>> {
         let mut neighbours: BTreeMap<NodeId, BTreeSet<SlotName>> = BTreeMap::new();
         for (other, slot) in self.slots.iter().filter(|(other, _)| **other != name) {
             for task in &slot.tasks {
@@ -248,40 +245,43 @@ impl Reconciler<'_, '_> {
     }
 
     /// Returns the message for a task that waits because its volumes are on different nodes.
-    fn tell_scattered(&self, scattered: &BTreeMap<NodeId, BTreeSet<String>>) -> String {
-        let tell = |(id, volumes): (&NodeId, &BTreeSet<String>)| {
+    fn scattered_volumes_message(&self, scattered: &BTreeMap<NodeId, BTreeSet<String>>) -> String {
+        let describe = |(id, volumes): (&NodeId, &BTreeSet<String>)| {
             let names: Vec<&str> = volumes.iter().map(String::as_str).collect();
             let node = &self.cluster.nodes[id];
             format!("{} on {}{}", names.join(", "), node.hostname, if node.ready { "" } else { ", which is down" })
         };
-        let places: Vec<String> = scattered.iter().map(tell).collect();
-        format!("its volumes are on several nodes: {}; bring them together with 'shoal volume move'", places.join("; "))
+        let locations: Vec<String> = scattered.iter().map(describe).collect();
+        format!(
+            "its volumes are on several nodes: {}; bring them together with 'shoal volume move'",
+            locations.join("; ")
+        )
     }
 
     /// Returns the destination of a copy of one of the task's volumes: another node for a move, the task's own node for
     /// a backup. The copy waits for the task to end.
-    pub(super) fn volume_copied_for(&self, task: &SlotTask) -> Option<NodeId> {
+    pub(super) fn volume_copy_target(&self, task: &SlotTask) -> Option<NodeId> {
         let id = task.node?;
         let node = self.cluster.nodes.get(&id)?;
         if !node.ready || node.volumes.values().all(Option::is_none) {
             return None;
         }
         let slot = (self.input.report)(id, task.id)?.slot;
-        self.copied_for(&template_of(task)?.container_spec.mounts, slot, id)
+        self.copy_target(&template_of(task)?.container_spec.mounts, slot, id)
     }
 
     /// Returns an error while a volume of the slot's next task is being copied for a backup: the copy would wait for
     /// that task, too. `on` is the task's node, or `None` if the scheduler may choose any.
     pub(super) fn wait_for_backup(&self, slot: SlotName, on: Option<NodeId>) -> Result<(), String> {
         let mounts = &self.desired.spec.task_template.container_spec.mounts;
-        if !mounts.iter().any(Mount::is_kept_by_node) {
+        if !mounts.iter().any(Mount::is_local_volume) {
             return Ok(());
         }
         let is_copied = |(id, node): &(&NodeId, &Node)| {
             on.is_none_or(|on| on == **id)
                 && node.ready
                 && node.volumes.values().any(|to| *to == Some(**id))
-                && self.copied_for(mounts, slot, **id) == Some(**id)
+                && self.copy_target(mounts, slot, **id) == Some(**id)
         };
         match self.cluster.nodes.iter().find(is_copied) {
             Some((_, node)) => Err(format!("waiting for the backup of its volume on node {}", node.hostname)),
@@ -290,7 +290,7 @@ impl Reconciler<'_, '_> {
     }
 
     /// Returns the destination of a copy of one of the volumes that a slot's task has on node `id`.
-    fn copied_for(&self, mounts: &[Mount], slot: SlotName, id: NodeId) -> Option<NodeId> {
+    fn copy_target(&self, mounts: &[Mount], slot: SlotName, id: NodeId) -> Option<NodeId> {
         let node = self.cluster.nodes.get(&id)?;
         let names = volume_names(mounts, &self.context(slot, id, node));
         names.iter().find_map(|name| *node.volumes.get(name)?)

@@ -15,28 +15,28 @@ const NEVER: Time = Time(u64::MAX);
 
 impl Reconciler<'_, '_> {
     /// Returns whether the node of a task is lost and no longer waited for.
-    pub(super) fn is_given_up(&self, task: &SlotTask) -> bool {
-        is_lost(task, self.cluster) && self.node_waited_for_until(task).is_none()
+    pub(super) fn is_abandoned(&self, task: &SlotTask) -> bool {
+        is_lost(task, self.cluster) && self.task_wait_deadline(task).is_none()
     }
 
     /// Returns whether a task has no container on any node that is live or waited for.
     pub(super) fn runs_nowhere(&self, task: &SlotTask) -> bool {
-        task.node.is_none() || self.is_given_up(task) || has_ended(task, &self.input)
+        task.node.is_none() || self.is_abandoned(task) || has_ended(task, &self.input)
     }
 
     /// Returns the time until which the service waits for the lost node of a task; `None` if it does not wait for it.
-    fn node_waited_for_until(&self, task: &SlotTask) -> Option<Time> {
-        if self.is_called_away(task) {
+    fn task_wait_deadline(&self, task: &SlotTask) -> Option<Time> {
+        if self.is_requested_elsewhere(task) {
             return None;
         }
-        self.waited_for_until(task.node?, self.keeps_data(task))
+        self.node_wait_deadline(task.node?, self.keeps_data(task))
     }
 
     /// Returns the time until which the service waits for a lost node; `None` if it does not wait for it. `keeps_data`
     /// tells whether a task has data there.
-    pub(super) fn waited_for_until(&self, node: NodeId, keeps_data: bool) -> Option<Time> {
+    pub(super) fn node_wait_deadline(&self, node: NodeId, keeps_data: bool) -> Option<Time> {
         let since = self.cluster.nodes.get(&node)?.failed_since?;
-        let until = self.on_node_loss.patience(keeps_data).map_or(NEVER, |patience| since + patience);
+        let until = self.on_node_loss.patience(keeps_data).map_or(NEVER, |timeout| since + timeout);
         (until > self.input.now.time).then_some(until)
     }
 
@@ -46,24 +46,24 @@ impl Reconciler<'_, '_> {
 
     /// Returns whether an update has to skip a slot, because the slot's task may return with its node.
     pub(super) fn waits_for_node(&self, slot: &Slot) -> bool {
-        slot.tasks.iter().any(|task| !has_ended(task, &self.input) && self.node_waited_for_until(task).is_some())
+        slot.tasks.iter().any(|task| !has_ended(task, &self.input) && self.task_wait_deadline(task).is_some())
     }
 
     /// Schedules another plan for the time at which the wait for a lost node ends.
-    pub(super) fn watch_lost_nodes(&mut self) {
+    pub(super) fn schedule_wait_deadline(&mut self) {
         let tasks = self.input.slots.values().flat_map(|slot| slot.tasks.iter());
-        let next = tasks.filter_map(|task| self.node_waited_for_until(task)).min().filter(|until| *until < NEVER);
+        let next = tasks.filter_map(|task| self.task_wait_deadline(task)).min().filter(|until| *until < NEVER);
         if let Some(until) = next {
             self.wake_at(until);
         }
     }
 
     /// Returns the note to show for a task whose lost node is waited for.
-    pub(super) fn waiting_for_node(&self, task: &SlotTask) -> Option<String> {
-        Some(format!("waiting for its node until {}", self.describe(self.node_waited_for_until(task)?)))
+    pub(super) fn node_wait_note(&self, task: &SlotTask) -> Option<String> {
+        Some(format!("waiting for its node until {}", self.describe_deadline(self.task_wait_deadline(task)?)))
     }
 
-    pub(super) fn describe(&self, until: Time) -> String {
+    pub(super) fn describe_deadline(&self, until: Time) -> String {
         if until == NEVER {
             return "it is back, or removed".to_owned();
         }

@@ -4,42 +4,42 @@ use shoal_protocol::record::SlotName;
 use shoal_protocol::value::{Slot, SlotTask};
 
 use super::Reconciler;
-use crate::orchestrator::slot::{Until, should_run};
+use crate::orchestrator::slot::{KeepUntil, should_run};
 use crate::orchestrator::template_of;
 use crate::scheduler::Request;
 
 impl Reconciler<'_, '_> {
     /// Returns the reason why a task has to leave its node, if there is one. A task of an older version is checked
     /// against its own template, so that an update replaces it at the update's pace.
-    pub(super) fn must_leave(&self, task: &SlotTask) -> Option<&'static str> {
+    pub(super) fn eviction_reason(&self, task: &SlotTask) -> Option<&'static str> {
         let id = task.node?;
         let node = self.cluster.nodes.get(&id)?;
         if node.is_drained() {
             return Some("its node is drained");
         }
-        if let Some(to) = self.volume_copied_for(task) {
+        if let Some(to) = self.volume_copy_target(task) {
             return Some(if to == id { "its volume is being backed up" } else { "its volume is being moved" });
         }
         let fits = if self.desired.matches(task) {
-            self.request.is_wanted_on(id, node)
+            self.request.matches_node(id, node)
         } else {
             template_of(task)
-                .is_none_or(|template| Request::new(self.input.service, &template, &[]).is_wanted_on(id, node))
+                .is_none_or(|template| Request::new(self.input.service, &template, &[]).matches_node(id, node))
         };
         (node.ready && !fits).then_some("its node does not satisfy the constraints any more")
     }
 
-    /// Ends the tasks after `position` that should run and for which `which` returns true.
-    pub(super) fn retire(
+    /// Ends the tasks after `position` that should run and for which `should_stop` returns true.
+    pub(super) fn stop_predecessors(
         &mut self,
         slot: &mut Slot,
         position: usize,
-        mut which: impl FnMut(&mut Self, &SlotTask) -> bool,
+        mut should_stop: impl FnMut(&mut Self, &SlotTask) -> bool,
     ) {
         for task in slot.tasks[position + 1..].iter_mut().filter(|task| should_run(task)) {
-            if which(self, task) {
+            if should_stop(self, task) {
                 let state = self.state(task);
-                let reason = if self.is_given_up(task) { Some("its node failed") } else { self.must_leave(task) };
+                let reason = if self.is_abandoned(task) { Some("its node failed") } else { self.eviction_reason(task) };
                 task.note.clear(); // it told why the task was still there
                 self.shut_down(task, state, reason.unwrap_or_default());
             }
@@ -48,33 +48,33 @@ impl Reconciler<'_, '_> {
 
     /// Adds a new task at the head of a slot. Running tasks continue until it runs or, in stop-first order, until it is
     /// ready. If they cannot continue, they are shut down, and a later plan adds the new task once they have ended.
-    pub(super) fn replace(&mut self, name: SlotName, slot: &mut Slot, reason: &str, until: Until) {
-        let ends_first = self.ends_first(slot);
-        if ends_first && !slot.current().any(|task| self.goes_on(task)) {
+    pub(super) fn replace(&mut self, name: SlotName, slot: &mut Slot, reason: &str, until: KeepUntil) {
+        let stops_first = self.stops_first(slot);
+        if stops_first && !slot.current().any(|task| self.keeps_running(task)) {
             for task in slot.tasks.iter_mut().filter(|task| should_run(task)) {
-                if !self.is_given_up(task) {
+                if !self.is_abandoned(task) {
                     let state = self.state(task);
-                    let leaves = self.must_leave(task);
-                    self.shut_down(task, state, leaves.unwrap_or_default());
+                    let eviction = self.eviction_reason(task);
+                    self.shut_down(task, state, eviction.unwrap_or_default());
                 }
             }
             if self.is_stopping(slot) {
                 return;
             }
         }
-        self.fill(name, slot, ends_first);
+        self.add_task(name, slot, stops_first);
         let has_node = slot.tasks.first().is_some_and(|task| task.node.is_some());
         for task in slot.tasks[1..].iter_mut().filter(|task| should_run(task)) {
-            let leaves = self.must_leave(task);
-            let may_be_adopted = !has_node && until == Until::Placed && leaves.is_none();
-            if !self.goes_on(task) && !may_be_adopted {
+            let eviction = self.eviction_reason(task);
+            let may_be_adopted = !has_node && until == KeepUntil::Placed && eviction.is_none();
+            if !self.keeps_running(task) && !may_be_adopted {
                 let state = self.state(task);
-                self.shut_down(task, state, leaves.unwrap_or(reason));
+                self.shut_down(task, state, eviction.unwrap_or(reason));
             }
         }
         let why = slot.tasks.first().filter(|task| task.node.is_none()).map(|task| task.note.clone());
         if let Some(why) = why {
-            self.explain_stay(slot, 0, &why);
+            self.note_blocked_eviction(slot, 0, &why);
         }
     }
 }

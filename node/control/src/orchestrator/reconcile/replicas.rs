@@ -7,7 +7,7 @@ use shoal_protocol::value::Slot;
 use shoal_protocol::{NodeId, TaskState};
 
 use super::Reconciler;
-use crate::orchestrator::{SLOTS_CREATED_MAX, is_lost, names_in_use, occupies, reported, slot};
+use crate::orchestrator::{SLOTS_CREATED_MAX, is_lost, names_in_use, occupies, reported_state, slot};
 
 /// Adds or removes slots until there are `replicas` live ones. Slots that belong to another service mode are removed.
 pub(super) fn scale(reconciler: &mut Reconciler<'_, '_>, replicas: u64) {
@@ -37,7 +37,7 @@ pub(super) fn scale(reconciler: &mut Reconciler<'_, '_>, replicas: u64) {
 /// Tells all tasks of a slot to end, so that the slot can be removed.
 pub(super) fn discard(reconciler: &mut Reconciler<'_, '_>, name: SlotName) {
     let Some(mut slot) = reconciler.slots.remove(&name) else { return };
-    slot.tasks.iter().for_each(|task| reconciler.free(task));
+    slot.tasks.iter().for_each(|task| reconciler.release_resources(task));
     slot::discard(&mut slot, |task| reconciler.runs_nowhere(task));
     reconciler.slots.insert(name, slot);
 }
@@ -54,7 +54,7 @@ pub(super) fn staying_and_leaving(
     let others = reconciler.slots.values().map(|slot| (slot, slot::head(slot)));
     for (slot, head) in others.chain([(filled, None)]) {
         // A held-back task and its predecessor on the same node count as one.
-        let held = head.map(|position| &slot.tasks[position]).filter(|task| slot::is_held(task));
+        let held = head.map(|position| &slot.tasks[position]).filter(|task| slot::is_held_back(task));
         for (position, task) in slot.tasks.iter().enumerate() {
             let report = task.node.map(|node| (node, (reconciler.input.report)(node, task.id)));
             let Some((node, _)) = report.filter(|(_, report)| occupies(task, *report)) else { continue };
@@ -62,8 +62,8 @@ pub(super) fn staying_and_leaving(
                 continue;
             }
             let stays = head == Some(position)
-                && !reconciler.is_given_up(task)
-                && reconciler.must_leave(task).is_none()
+                && !reconciler.is_abandoned(task)
+                && reconciler.eviction_reason(task).is_none()
                 && reconciler.desired.matches(task);
             *(if stays { &mut staying } else { &mut leaving }).entry(node).or_default() += 1;
         }
@@ -80,7 +80,7 @@ fn surplus(reconciler: &Reconciler<'_, '_>, names: &[SlotName], count: usize) ->
         let task = reconciler.slots.get(&name).and_then(|slot| {
             slot.tasks.iter().find(|task| {
                 slot::should_run(task)
-                    && reported(task, &reconciler.input) == Some(TaskState::Running)
+                    && reported_state(task, &reconciler.input) == Some(TaskState::Running)
                     && !is_lost(task, reconciler.cluster)
             })
         });
@@ -89,9 +89,9 @@ fn surplus(reconciler: &Reconciler<'_, '_>, names: &[SlotName], count: usize) ->
             None => idle.push(name),
         }
     }
-    level(&mut running, |(_, groups, node)| (groups.clone(), *node));
+    interleave(&mut running, |(_, groups, node)| (groups.clone(), *node));
     for depth in (1..=reconciler.request.spread.len()).rev() {
-        level(&mut running, |(_, groups, _)| groups[..depth].to_vec());
+        interleave(&mut running, |(_, groups, _)| groups[..depth].to_vec());
     }
     let running = running.into_iter().rev().map(|(name, _, _)| name);
     idle.into_iter().rev().chain(running).take(count).collect()
@@ -99,7 +99,7 @@ fn surplus(reconciler: &Reconciler<'_, '_>, names: &[SlotName], count: usize) ->
 
 /// Orders tasks by their position within their group: the first task of each group, then the second of each, and so on.
 /// Within a group they keep their order. Removing tasks from the end then leaves the groups even.
-fn level<'a, K: Ord>(
+fn interleave<'a, K: Ord>(
     tasks: &mut Vec<(SlotName, Vec<&'a str>, NodeId)>,
     group: impl Fn(&(SlotName, Vec<&'a str>, NodeId)) -> K,
 ) {

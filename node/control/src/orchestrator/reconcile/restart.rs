@@ -9,7 +9,7 @@ use shoal_protocol::value::{Slot, SlotTask};
 
 use super::Reconciler;
 use crate::backoff;
-use crate::orchestrator::slot::{Until, is_held, should_run};
+use crate::orchestrator::slot::{KeepUntil, is_held_back, should_run};
 
 /// Time for which a slot waits after a node rejected its task. It doubles with each rejection in a row, up to
 /// [`REJECTED_DELAY_MAX`].
@@ -20,18 +20,18 @@ impl Reconciler<'_, '_> {
     /// Restarts the ended task at `position` once its delay is over, or keeps it as history if the policy forbids that.
     pub(super) fn reconcile_ended(&mut self, name: SlotName, slot: &mut Slot, position: usize, state: TaskState) {
         let now = self.input.now.time;
-        let ended = self.memory.ended.get(&slot.tasks[position].id).copied().unwrap_or(now);
+        let ended = self.observations.ended.get(&slot.tasks[position].id).copied().unwrap_or(now);
         // The restart policy applies only to tasks that were started.
-        let is_rejected = state == TaskState::Rejected || is_held(&slot.tasks[position]);
+        let is_rejected = state == TaskState::Rejected || is_held_back(&slot.tasks[position]);
         let note = self.error_of(&slot.tasks[position]);
-        self.explain_stay(slot, position, &note);
+        self.note_blocked_eviction(slot, position, &note);
         let delay = if is_rejected {
-            let rounds = self.memory.rejections.get(&name).copied().unwrap_or(0);
+            let rounds = self.observations.rejections.get(&name).copied().unwrap_or(0);
             backoff::exponential(REJECTED_DELAY, REJECTED_DELAY_MAX, rounds)
         } else {
             Duration::from_nanos(self.restart_policy().delay.unwrap_or(RESTART_DELAY_NANOS_DEFAULT))
         };
-        let has_older_task = slot.tasks[position + 1..].iter().any(|task| should_run(task) && !self.is_given_up(task));
+        let has_older_task = slot.tasks[position + 1..].iter().any(|task| should_run(task) && !self.is_abandoned(task));
         if !is_rejected && !self.may_restart(name, slot, position, state) {
             if !has_older_task {
                 self.shut_down(&mut slot.tasks[position], Some(state), &note);
@@ -41,8 +41,8 @@ impl Reconciler<'_, '_> {
         }
         // A failing node may report its tasks as ended just before it disappears. The tasks are not to blame, so the
         // restart delay does not apply to them.
-        let fell_with_node = !is_rejected && self.is_given_up(&slot.tasks[position]);
-        if now < ended + delay && !fell_with_node {
+        let ended_with_node = !is_rejected && self.is_abandoned(&slot.tasks[position]);
+        if now < ended + delay && !ended_with_node {
             self.wake_at(ended + delay);
             return;
         }
@@ -50,14 +50,15 @@ impl Reconciler<'_, '_> {
             return; // if it were ended without a successor, the slot would look finished
         }
         if is_rejected {
-            *self.memory.rejections.entry(name).or_default() += 1;
+            *self.observations.rejections.entry(name).or_default() += 1;
         } else {
-            self.memory.note_restart(name, slot.tasks[position].index, now);
+            self.observations.note_restart(name, slot.tasks[position].index, now);
         }
         self.shut_down(&mut slot.tasks[position], Some(state), &note);
-        let may_stay = |task: &SlotTask| should_run(task) && !self.is_given_up(task) && self.must_leave(task).is_none();
+        let may_stay =
+            |task: &SlotTask| should_run(task) && !self.is_abandoned(task) && self.eviction_reason(task).is_none();
         if !slot.tasks.iter().any(may_stay) {
-            self.replace(name, slot, "", Until::Now);
+            self.replace(name, slot, "", KeepUntil::Now);
         }
     }
 
@@ -73,7 +74,7 @@ impl Reconciler<'_, '_> {
             max => usize::try_from(max).unwrap_or(usize::MAX),
         };
         let index = slot.tasks[position].index;
-        let seen = self.memory.restarts(name, index);
+        let seen = self.observations.restarts(name, index);
         let attempts = match policy.window.unwrap_or(0) {
             // Without a window, the slot's history also counts, so that a new holder knows of restarts that it has not
             // seen.

@@ -16,18 +16,18 @@ use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{NodeId, TaskState};
 
 use super::{Reconciler, replicas};
-use crate::orchestrator::slot::{is_held, should_run};
+use crate::orchestrator::slot::{is_held_back, should_run};
 use crate::orchestrator::{is_lost, occupies, template_of};
 use crate::scheduler::{self, Placed, Placer, TaskResources};
 
 /// A task whose resources pass to its held-back successor.
-struct Leaver {
+struct Predecessor {
     node: NodeId,
     reservations: Reservations,
     task: SlotTask,
 }
 
-impl Leaver {
+impl Predecessor {
     fn new(task: &SlotTask) -> Option<Self> {
         let reservations = Reservations::clone(&template_of(task)?.resources.reservations);
         Some(Self { node: task.node?, reservations, task: task.clone() })
@@ -41,11 +41,11 @@ impl Leaver {
 impl Reconciler<'_, '_> {
     /// Returns whether a task that will be replaced keeps running for now: until its successor runs or, in stop-first
     /// order, until the successor is ready.
-    pub(super) fn goes_on(&self, task: &SlotTask) -> bool {
-        if self.state(task) != Some(TaskState::Running) || self.is_given_up(task) {
+    pub(super) fn keeps_running(&self, task: &SlotTask) -> bool {
+        if self.state(task) != Some(TaskState::Running) || self.is_abandoned(task) {
             return false;
         }
-        match self.volume_copied_for(task) {
+        match self.volume_copy_target(task) {
             Some(to) if task.node == Some(to) => false, // its successor has to wait for the backup
             Some(_) => self.prepares,
             None => self.starts_first || self.prepares,
@@ -53,19 +53,19 @@ impl Reconciler<'_, '_> {
     }
 
     /// Returns whether a running task has to end before its successor starts.
-    pub(super) fn ends_first(&self, slot: &Slot) -> bool {
-        let is_moved = |task: &SlotTask| self.goes_on(task) && self.volume_copied_for(task).is_some();
+    pub(super) fn stops_first(&self, slot: &Slot) -> bool {
+        let is_moved = |task: &SlotTask| self.keeps_running(task) && self.volume_copy_target(task).is_some();
         !self.starts_first || slot.current().any(is_moved)
     }
 
     /// Returns whether a task of a slot, other than the one at `position`, may run on a live node.
-    pub(super) fn is_accompanied(&self, slot: &Slot, position: usize) -> bool {
+    pub(super) fn has_other_live_task(&self, slot: &Slot, position: usize) -> bool {
         slot.tasks.iter().enumerate().any(|(at, task)| at != position && !self.runs_nowhere(task))
     }
 
     /// Returns the desired state for the task at `position` when it is created or assigned to a node.
-    pub(super) fn first_desired(&self, slot: &Slot, position: usize, ends_first: bool) -> TaskState {
-        if self.prepares && ends_first && self.is_accompanied(slot, position) {
+    pub(super) fn initial_desired_state(&self, slot: &Slot, position: usize, stops_first: bool) -> TaskState {
+        if self.prepares && stops_first && self.has_other_live_task(slot, position) {
             TaskState::Ready
         } else {
             TaskState::Running
@@ -73,36 +73,36 @@ impl Reconciler<'_, '_> {
     }
 
     /// Returns the other task of a held-back task's slot on the same node. The two share their resources.
-    pub(super) fn neighbour(&self, held: &SlotTask) -> Option<&SlotTask> {
+    pub(super) fn colocated_task(&self, held: &SlotTask) -> Option<&SlotTask> {
         let slot = self.input.slots.values().find(|slot| slot.tasks.iter().any(|task| task.id == held.id))?;
         let report = |task: &SlotTask| (self.input.report)(task.node?, task.id);
         slot.tasks.iter().find(|task| task.id != held.id && task.node == held.node && occupies(task, report(task)))
     }
 
     /// Stops the predecessors of a held-back task once it is ready, and starts it once they have ended.
-    pub(super) fn reconcile_held(&mut self, slot: &mut Slot, position: usize) {
+    pub(super) fn reconcile_held_back(&mut self, slot: &mut Slot, position: usize) {
         let task = &slot.tasks[position];
         let state = self.state(task);
-        let is_needless =
+        let is_redundant =
             slot.tasks[position + 1..].iter().any(|other| self.serves(other) && self.desired.matches(other));
-        let leaves = if is_lost(task, self.cluster) { Some("its node failed") } else { self.must_leave(task) };
-        if is_needless || leaves.is_some() {
-            self.shut_down(&mut slot.tasks[position], state, leaves.unwrap_or_default());
+        let eviction = if is_lost(task, self.cluster) { Some("its node failed") } else { self.eviction_reason(task) };
+        if is_redundant || eviction.is_some() {
+            self.shut_down(&mut slot.tasks[position], state, eviction.unwrap_or_default());
             self.needs_another_round = true;
             return;
         }
         if state >= Some(TaskState::Ready) {
-            self.retire(slot, position, |_, _| true);
+            self.stop_predecessors(slot, position, |_, _| true);
         }
-        if !self.is_accompanied(slot, position) {
+        if !self.has_other_live_task(slot, position) {
             slot.tasks[position].desired = TaskState::Running;
         }
     }
 
     /// Sets a note on the tasks that should leave their node but keep running because their successor cannot start.
-    pub(super) fn explain_stay(&self, slot: &mut Slot, position: usize, why: &str) {
+    pub(super) fn note_blocked_eviction(&self, slot: &mut Slot, position: usize, why: &str) {
         for task in slot.tasks[position + 1..].iter_mut().filter(|task| should_run(task)) {
-            if let Some(reason) = self.must_leave(task).filter(|_| self.goes_on(task)) {
+            if let Some(reason) = self.eviction_reason(task).filter(|_| self.keeps_running(task)) {
                 let note = format!("{reason}, but its successor cannot start: {why}");
                 if task.note != note {
                     task.note = note;
@@ -113,34 +113,34 @@ impl Reconciler<'_, '_> {
 
     /// Chooses the node for the next task of a slot, or returns the reason why the task has to wait. In stop-first
     /// order the next task may reuse the resources of the running one.
-    pub(super) fn place(&mut self, name: SlotName, slot: &Slot, ends_first: bool) -> Result<Placed, String> {
-        let placed = self.choose(name, slot, ends_first)?;
+    pub(super) fn place(&mut self, name: SlotName, slot: &Slot, stops_first: bool) -> Result<Placed, String> {
+        let placed = self.choose(name, slot, stops_first)?;
         // The next task is held back until this one has ended. The two count as one, as they will in the next plan.
-        if let Some(ending) = self.ending_on(placed.node, slot).filter(|_| ends_first && self.prepares) {
+        if let Some(ending) = self.stopping_on(placed.node, slot).filter(|_| stops_first && self.prepares) {
             let reservations = &self.request.reservations;
             let ports = self.request.ports;
             let next = TaskResources { reservations, ports, generic: &placed.generic };
             self.cluster.vacate(placed.node, self.input.service, ending.resources());
-            self.cluster.occupy_beyond(placed.node, ending.resources(), next);
+            self.cluster.occupy_extra(placed.node, ending.resources(), next);
             self.placer = None;
         }
         Ok(placed)
     }
 
-    fn choose(&mut self, name: SlotName, slot: &Slot, ends_first: bool) -> Result<Placed, String> {
-        let leaver = if ends_first { self.leaver(slot) } else { None };
-        if let Some(leaver) = &leaver {
-            self.cluster.vacate(leaver.node, self.input.service, leaver.resources());
+    fn choose(&mut self, name: SlotName, slot: &Slot, stops_first: bool) -> Result<Placed, String> {
+        let predecessor = if stops_first { self.predecessor(slot) } else { None };
+        if let Some(predecessor) = &predecessor {
+            self.cluster.vacate(predecessor.node, self.input.service, predecessor.resources());
         }
-        let chosen = self.chosen_node(name, slot);
-        let takes = |node: &NodeId| self.request.refusal(*node, self.cluster).is_none();
-        let same = leaver.as_ref().map(|leaver| leaver.node).filter(takes);
-        if let Some(leaver) = &leaver {
-            self.cluster.occupy(leaver.node, self.input.service, leaver.resources());
+        let chosen = self.required_node(name, slot);
+        let accepts = |node: &NodeId| self.request.refusal(*node, self.cluster).is_none();
+        let same = predecessor.as_ref().map(|predecessor| predecessor.node).filter(accepts);
+        if let Some(predecessor) = &predecessor {
+            self.cluster.occupy(predecessor.node, self.input.service, predecessor.resources());
         }
         if let Some(node) = chosen? {
             self.placer = None; // its counts do not include this task
-            return Ok(self.assign(node, leaver));
+            return Ok(self.assign(node, predecessor));
         }
         if self.placer.is_none() {
             (self.request.staying, self.request.leaving) = replicas::staying_and_leaving(self, slot);
@@ -150,46 +150,46 @@ impl Reconciler<'_, '_> {
         let placer = self.placer.get_or_insert_with(|| Placer::new(request, cluster));
         match same {
             // The predecessor's node has the image, or at least some of its layers.
-            Some(node) if placer.is_even_on(request, node, cluster) => Ok(self.assign(node, leaver)),
+            Some(node) if placer.is_even_on(request, node, cluster) => Ok(self.assign(node, predecessor)),
             same => match (placer.place(request, cluster), same) {
                 (Ok(placed), _) => Ok(placed),
-                (Err(_), Some(node)) => Ok(self.assign(node, leaver)),
+                (Err(_), Some(node)) => Ok(self.assign(node, predecessor)),
                 (Err(refusals), None) => Err(refusals.to_string()),
             },
         }
     }
 
-    fn leaver(&self, slot: &Slot) -> Option<Leaver> {
-        Leaver::new(slot.current().find(|task| !is_held(task) && self.goes_on(task))?)
+    fn predecessor(&self, slot: &Slot) -> Option<Predecessor> {
+        Predecessor::new(slot.current().find(|task| !is_held_back(task) && self.keeps_running(task))?)
     }
 
     /// Returns the newest task of a slot that takes resources on a node; `None` if a task of the slot keeps running
     /// there.
-    fn ending_on(&self, node: NodeId, slot: &Slot) -> Option<Leaver> {
+    fn stopping_on(&self, node: NodeId, slot: &Slot) -> Option<Predecessor> {
         let is_there = |task: &&SlotTask| task.node == Some(node) && occupies(task, (self.input.report)(node, task.id));
-        if slot.current().filter(is_there).any(|task| self.goes_on(task)) {
+        if slot.current().filter(is_there).any(|task| self.keeps_running(task)) {
             return None;
         }
-        Leaver::new(slot.tasks.iter().find(is_there)?)
+        Predecessor::new(slot.tasks.iter().find(is_there)?)
     }
 
     /// Assigns the next task to a node. If the predecessor runs there, the task takes over its resources.
-    fn assign(&mut self, node: NodeId, leaver: Option<Leaver>) -> Placed {
-        let Some(leaver) = leaver.filter(|leaver| leaver.node == node) else {
+    fn assign(&mut self, node: NodeId, predecessor: Option<Predecessor>) -> Placed {
+        let Some(predecessor) = predecessor.filter(|predecessor| predecessor.node == node) else {
             return scheduler::assign(&self.request, node, self.cluster);
         };
-        self.cluster.vacate(node, self.input.service, leaver.resources());
+        self.cluster.vacate(node, self.input.service, predecessor.resources());
         let placed = scheduler::assign(&self.request, node, self.cluster);
         let reservations = &self.request.reservations;
         let ports = self.request.ports;
         let next = TaskResources { reservations, ports, generic: &placed.generic };
-        self.cluster.occupy_beyond(node, leaver.resources(), next);
+        self.cluster.occupy_extra(node, predecessor.resources(), next);
         // The two count as one task, which stays.
         if let Some(leaving) = self.request.leaving.get_mut(&node) {
             *leaving = leaving.saturating_sub(1);
         }
         if let Some(placer) = &mut self.placer {
-            placer.recount(&self.request, node, self.cluster);
+            placer.rerank(&self.request, node, self.cluster);
         }
         placed
     }

@@ -24,10 +24,10 @@ impl Reconciler<'_, '_> {
             .map(|(&name, slot)| (name, self.phase(name, slot)))
             .collect();
         if phases.iter().any(|(_, phase)| *phase == Phase::Unplaced) {
-            self.keep_what_has_no_place(&mut phases);
+            self.mark_irreplaceable_tasks(&mut phases);
         }
         let refusal = self.refusal(&phases);
-        let (failures, failed) = self.memory.update_failures(self.desired.update);
+        let (failures, failed) = self.observations.update_failures(self.desired.update);
         let failed = failed.map(|id| (id, self.error_of_task(id)));
         let step = updater::step(&updater::Input {
             policy: &self.policy,
@@ -69,7 +69,7 @@ impl Reconciler<'_, '_> {
             return Phase::Settled; // it is updated once its node is back or given up
         }
         let Some(position) = head(slot) else {
-            return if self.is_finished(slot) || !self.is_stopping(slot) { Phase::Settled } else { Phase::Moving };
+            return if self.is_finished(slot) || !self.is_stopping(slot) { Phase::Settled } else { Phase::Replacing };
         };
         let task = &slot.tasks[position];
         let state = self.state(task);
@@ -78,21 +78,21 @@ impl Reconciler<'_, '_> {
         }
         if !self.desired.matches(task) {
             let running = state == Some(TaskState::Running);
-            let was_refused = self.refused(slot).is_some();
-            return Phase::Dirty { running, has_place: true, was_refused };
+            let was_refused = self.rejected_task(slot).is_some();
+            return Phase::Dirty { running, successor_fits: true, was_refused };
         }
         let is_first = slot.tasks.iter().filter(|task| task.desired != TaskState::Remove).count() == 1;
         match state {
             // The task could not be prepared, and its predecessor keeps running.
-            Some(state) if state.is_terminal() && slot::is_held(task) => Phase::Unplaced,
+            Some(state) if state.is_terminal() && slot::is_held_back(task) => Phase::Unplaced,
             Some(state) if state.is_terminal() => Phase::Settled,
             Some(TaskState::Running) => {
-                let since = self.memory.running.get(&task.id).copied().unwrap_or(self.input.now.time);
+                let since = self.observations.running.get(&task.id).copied().unwrap_or(self.input.now.time);
                 Phase::Running { since, updated: self.desired.is_updated(task) }
             }
             // The first task of a slot replaces nothing, so the update need not wait for it.
             Some(_) | None if is_first => Phase::Settled,
-            Some(_) | None if task.node.is_some() => Phase::Moving,
+            Some(_) | None if task.node.is_some() => Phase::Replacing,
             Some(_) | None if self.replaces_old_version(slot, position) => Phase::Unplaced,
             // The task was without a node before the update too, so the update need not wait for it.
             Some(_) | None => Phase::Settled,
@@ -107,13 +107,13 @@ impl Reconciler<'_, '_> {
             let task = &slot.tasks[head(slot)?];
             return Some(if task.node.is_some() { self.error_of(task) } else { task.note.clone() });
         }
-        let waits = |phase: &Phase| matches!(phase, Phase::Dirty { .. } | Phase::Moving);
+        let waits = |phase: &Phase| matches!(phase, Phase::Dirty { .. } | Phase::Replacing);
         let slots = phases.iter().filter(|(_, phase)| waits(phase)).filter_map(|(name, _)| self.slots.get(name));
-        slots.filter_map(|slot| self.refused(slot)).map(|task| task.note.clone()).next()
+        slots.filter_map(|slot| self.rejected_task(slot)).map(|task| task.note.clone()).next()
     }
 
     /// Returns a past task of a slot that belongs to the update and could not be prepared.
-    fn refused<'s>(&self, slot: &'s Slot) -> Option<&'s SlotTask> {
+    fn rejected_task<'s>(&self, slot: &'s Slot) -> Option<&'s SlotTask> {
         let is_refused = |task: &&SlotTask| !should_run(task) && task.last_seen == Some(TaskState::Rejected);
         slot.tasks.iter().filter(is_refused).find(|task| self.desired.is_updated(task))
     }
@@ -121,22 +121,22 @@ impl Reconciler<'_, '_> {
     /// Marks the running tasks whose successor would not fit, so that the update keeps them. Called while a slot is
     /// unplaced: the update continues, but stops no task that it cannot replace. So a version that fits nowhere costs
     /// one batch.
-    fn keep_what_has_no_place(&mut self, phases: &mut [(SlotName, Phase)]) {
+    fn mark_irreplaceable_tasks(&mut self, phases: &mut [(SlotName, Phase)]) {
         let is_ending = |task: &&SlotTask| !should_run(task) && !self.runs_nowhere(task);
         let ending = self.slots.values().flat_map(|slot| &slot.tasks).filter(is_ending);
         // The resources of a stopping task are reserved for its own successor.
-        let mut promised: BTreeSet<NodeId> = ending.filter_map(|task| task.node).collect();
+        let mut reserved: BTreeSet<NodeId> = ending.filter_map(|task| task.node).collect();
         for (name, phase) in phases {
-            if let Phase::Dirty { running: true, has_place, .. } = phase {
+            if let Phase::Dirty { running: true, successor_fits, .. } = phase {
                 let task = self.slots.get(name).and_then(|slot| Some(slot.tasks[head(slot)?].clone()));
-                let node = task.filter(|task| self.leaves_place(task)).and_then(|task| task.node);
-                *has_place = node.is_some_and(|node| promised.insert(node));
+                let node = task.filter(|task| self.successor_fits(task)).and_then(|task| task.node);
+                *successor_fits = node.is_some_and(|node| reserved.insert(node));
             }
         }
     }
 
     /// Returns whether the node of a running task would take the task's successor.
-    fn leaves_place(&mut self, task: &SlotTask) -> bool {
+    fn successor_fits(&mut self, task: &SlotTask) -> bool {
         let (Some(node), Some(template)) = (task.node, template_of(task)) else { return false };
         let reservations = &template.resources.reservations;
         let resources = TaskResources { reservations, ports: &task.ports, generic: &task.generic };
@@ -144,9 +144,9 @@ impl Reconciler<'_, '_> {
             return self.request.refusal(node, self.cluster).is_none();
         }
         self.cluster.vacate(node, self.input.service, resources);
-        let has_place = self.request.refusal(node, self.cluster).is_none();
+        let successor_fits = self.request.refusal(node, self.cluster).is_none();
         self.cluster.occupy(node, self.input.service, resources);
-        has_place
+        successor_fits
     }
 
     /// Returns whether a task replaces one that an update ended or is about to end, rather than one that failed or lost
@@ -155,50 +155,51 @@ impl Reconciler<'_, '_> {
         slot.tasks.get(position + 1).is_some_and(|predecessor| {
             predecessor.note.is_empty()
                 && !predecessor.last_seen.is_some_and(TaskState::is_terminal)
-                && !self.is_given_up(predecessor)
+                && !self.is_abandoned(predecessor)
         })
     }
 
     fn start_update(&mut self, name: SlotName, slot: &mut Slot) {
-        if self.keep_wanted(slot) {
+        if self.keep_up_to_date_task(slot) {
             return;
         }
-        let ends_first = self.policy.order != UpdateOrder::StartFirst || self.ends_first(slot);
-        if !ends_first || (self.prepares && slot.current().any(|task| self.goes_on(task))) {
+        let stops_first = self.policy.order != UpdateOrder::StartFirst || self.stops_first(slot);
+        if !stops_first || (self.prepares && slot.current().any(|task| self.keeps_running(task))) {
             self.keep_one(slot);
-            self.fill(name, slot, ends_first);
+            self.add_task(name, slot, stops_first);
             return;
         }
         for task in slot.tasks.iter_mut().filter(|task| should_run(task)) {
             self.shut_down(task, None, "");
         }
         if !self.is_stopping(slot) {
-            self.fill(name, slot, ends_first);
+            self.add_task(name, slot, stops_first);
         }
     }
 
     /// If a serving task already runs the desired version, keeps it and ends all others. This happens when an update is
     /// rolled back before it replaced the task. Returns whether there was such a task.
-    fn keep_wanted(&mut self, slot: &mut Slot) -> bool {
+    fn keep_up_to_date_task(&mut self, slot: &mut Slot) -> bool {
         let is_wanted = |task: &SlotTask| self.serves(task) && self.desired.matches(task);
         let Some(kept) = slot.tasks.iter().position(is_wanted) else { return false };
-        self.end_others(slot, Some(kept));
+        self.stop_others(slot, Some(kept));
         true
     }
 
     pub(super) fn serves(&self, task: &SlotTask) -> bool {
-        let runs = self.state(task) == Some(TaskState::Running) && !self.is_given_up(task);
-        should_run(task) && runs && self.must_leave(task).is_none()
+        let runs = self.state(task) == Some(TaskState::Running) && !self.is_abandoned(task);
+        should_run(task) && runs && self.eviction_reason(task).is_none()
     }
 
     /// Stops all tasks except one running task, which continues until the next one runs or is ready. Overlapping
     /// updates would otherwise accumulate tasks.
     fn keep_one(&mut self, slot: &mut Slot) {
-        let kept = slot.tasks.iter().position(|task| should_run(task) && (self.serves(task) || self.goes_on(task)));
-        self.end_others(slot, kept);
+        let kept =
+            slot.tasks.iter().position(|task| should_run(task) && (self.serves(task) || self.keeps_running(task)));
+        self.stop_others(slot, kept);
     }
 
-    fn end_others(&mut self, slot: &mut Slot, kept: Option<usize>) {
+    fn stop_others(&mut self, slot: &mut Slot, kept: Option<usize>) {
         for (position, task) in slot.tasks.iter_mut().enumerate() {
             if Some(position) != kept && should_run(task) {
                 let state = self.state(task);

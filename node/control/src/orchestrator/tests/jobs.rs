@@ -46,7 +46,7 @@ fn a_job_works_through_its_slots_a_few_at_a_time() {
 }
 
 #[test]
-fn a_task_that_fails_is_tried_again_in_its_own_slot_and_keeps_its_place() {
+fn a_failed_task_is_retried_in_its_slot_and_counts_as_concurrent() {
     let mut world = World::new(2, &job(3, 1, r#","RestartPolicy":{"Delay":1000000000}"#));
     world.settle();
     world.end(0, TaskState::Failed, "exit 1");
@@ -58,7 +58,7 @@ fn a_task_that_fails_is_tried_again_in_its_own_slot_and_keeps_its_place() {
 }
 
 #[test]
-fn a_task_that_may_not_be_tried_again_gives_its_place_up() {
+fn a_task_without_retries_left_lets_the_next_slot_start() {
     for policy in [r#""Condition":"none""#, r#""Condition":"on-failure","MaxAttempts":1,"Delay":1"#] {
         let mut world = World::new(2, &job(2, 1, &format!(r#","RestartPolicy":{{{policy}}}"#)));
         for _ in 0..2 {

@@ -21,7 +21,7 @@ impl World {
 }
 
 #[test]
-fn a_task_begins_where_its_volume_is() {
+fn a_task_starts_on_the_node_of_its_volume() {
     let of_slot = "db-{{.Task.Slot}}";
     let log_of_slot = "log-{{.Task.Slot}}";
     for (name, sources, volumes, want) in [
@@ -42,7 +42,7 @@ fn a_task_begins_where_its_volume_is() {
 }
 
 #[test]
-fn a_volume_is_of_one_replica_on_each_node() {
+fn a_volume_belongs_to_one_replica_on_each_node() {
     let mut world = World::new(3, &with_volume(1, "a", "db", ""));
     world.set_volumes(3, &["db"]);
     world.settle();
@@ -86,7 +86,7 @@ fn a_task_follows_its_volume() {
 }
 
 #[test]
-fn a_task_ends_for_its_volume_to_be_moved_and_goes_on_there() {
+fn a_task_stops_for_a_volume_move_and_restarts_at_the_destination() {
     for order in ["stop-first", "start-first"] {
         let spec = with_volume(2, "a", "db-{{.Task.Slot}}", "").replacen(
             '{',
@@ -119,7 +119,7 @@ fn a_task_ends_for_its_volume_to_be_moved_and_goes_on_there() {
 }
 
 #[test]
-fn a_task_ends_for_the_backup_of_its_volume_and_begins_again_there() {
+fn a_task_stops_for_a_volume_backup_and_restarts_on_the_same_node() {
     let replicated = with_volume(2, "a", "db", "");
     let start_first = replicated.replacen('{', r#"{"UpdateConfig":{"Order":"start-first"},"#, 1);
     let global = replicated.replace(r#""Replicated":{"Replicas":2}"#, r#""Global":{}"#);
@@ -146,7 +146,7 @@ fn a_task_ends_for_the_backup_of_its_volume_and_begins_again_there() {
 }
 
 #[test]
-fn a_task_does_not_begin_without_its_volume_where_that_has_no_room() {
+fn a_task_waits_if_the_node_of_its_volume_is_full() {
     let mut world = World::new(3, &with_volume(1, "a", "db", ""));
     world.settle();
     world.cluster.nodes.get_mut(&NodeId(1)).unwrap().volumes.insert("db".to_owned(), Some(NodeId(3)));
@@ -157,7 +157,7 @@ fn a_task_does_not_begin_without_its_volume_where_that_has_no_room() {
 }
 
 #[test]
-fn a_service_is_sent_to_a_node_once() {
+fn the_requested_node_applies_to_the_first_task_only() {
     let mut world = World::new(3, &with_volume(1, "a", "db", ""));
     world.keeps_data = true;
     world.settle();
@@ -183,7 +183,7 @@ fn a_service_is_sent_to_a_node_once() {
 }
 
 #[test]
-fn a_service_that_is_sent_away_does_not_wait_for_its_lost_node() {
+fn a_moved_service_does_not_wait_for_its_lost_node() {
     let mut world = World::new(3, &node_loss::with_label(1, "a", "shoal.on-node-loss", "wait"));
     world.settle();
     world.set_failed(1, true);
@@ -221,7 +221,7 @@ fn data_on_a_live_node_is_not_left_behind() {
 }
 
 #[test]
-fn a_task_does_not_slip_to_an_older_volume_of_its_name() {
+fn a_task_does_not_switch_to_a_stale_volume_of_the_same_name() {
     let plain = with_volume(1, "a", "db", "");
     let waits = plain.replace(r#""Labels":{"#, r#""Labels":{"shoal.on-node-loss":"wait","#);
     let reads = plain.replace(r#""Type":"volume""#, r#""Type":"volume","ReadOnly":true"#);
@@ -280,7 +280,7 @@ fn a_database_starts_on_one_of_two_volumes_only_when_its_user_has_chosen() {
 }
 
 #[test]
-fn a_task_does_not_begin_beside_a_part_of_its_data() {
+fn a_task_does_not_start_with_only_some_of_its_volumes() {
     let mut world = World::new(3, &with_volumes(1, "a", &["db", "wal"], "n1"));
     world.set_volumes(2, &["db"]);
     world.set_volumes(3, &["wal"]);
@@ -368,7 +368,7 @@ impl World {
             world.cluster.nodes.get_mut(&node).unwrap().volumes.insert(volume.to_owned(), goes);
         };
         leaving.iter().for_each(|(from, volume)| set(self, *from, volume, Some(to)));
-        self.begin_with_all_data(&leaving.iter().map(|(_, volume)| *volume).collect::<Vec<_>>(), to);
+        self.settle_and_check_volumes(&leaving.iter().map(|(_, volume)| *volume).collect::<Vec<_>>(), to);
         // A volume moves only once the task has ended, and the task keeps running while its successor is unplaced.
         let goes_on = self.current().iter().any(|(_, task)| leaving.iter().any(|(from, _)| task.node == Some(*from)));
         let arrive = if goes_on { 0 } else { arrive };
@@ -390,7 +390,7 @@ impl World {
 
     /// Lets the service settle. Asserts that a task runs only on a node with all existing volumes of its version,
     /// counting those in `coming`, which are being moved to the node `to`.
-    fn begin_with_all_data(&mut self, coming: &[&str], to: NodeId) {
+    fn settle_and_check_volumes(&mut self, coming: &[&str], to: NodeId) {
         for _ in 0..4 {
             self.settle();
             let Some(wake) = self.wake else { break };
@@ -407,7 +407,7 @@ impl World {
     }
 
     /// Creates the missing volumes on the node of the running task.
-    fn make_volumes(&mut self) {
+    fn create_volumes(&mut self) {
         let mounts = self.desired.as_ref().unwrap().spec.task_template.container_spec.mounts.clone();
         let [node] = self.nodes_used()[..] else { return };
         let volumes = &mut self.cluster.nodes.get_mut(&NodeId(node)).unwrap().volumes;
@@ -419,14 +419,14 @@ impl World {
 
 proptest! {
     #[test]
-    fn a_task_has_all_of_its_data_wherever_that_went(incidents in prop::collection::vec(incident(), 1..12)) {
+    fn a_task_has_all_of_its_volumes_after_any_move(incidents in prop::collection::vec(incident(), 1..12)) {
         let version = |replicas, image: usize, volumes| with_volumes(replicas, &image.to_string(), &VOLUMES[..volumes], "");
         let mut volumes = 2;
         let mut world = World::new(4, &version(1, 0, volumes));
         world.keeps_data = true;
         for (image, incident) in incidents.into_iter().enumerate() {
-            world.begin_with_all_data(&[], NodeId(0));
-            world.make_volumes();
+            world.settle_and_check_volumes(&[], NodeId(0));
+            world.create_volumes();
             match incident {
                 Incident::Move { volume, to } => world.move_volumes(&VOLUMES[volume..=volume], to, 1),
                 Incident::MoveHalf { arrive, to } => world.move_volumes(&VOLUMES, to, arrive),
@@ -446,6 +446,6 @@ proptest! {
                 }
             }
         }
-        world.begin_with_all_data(&[], NodeId(0));
+        world.settle_and_check_volumes(&[], NodeId(0));
     }
 }

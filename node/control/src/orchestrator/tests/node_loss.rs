@@ -44,7 +44,7 @@ fn a_task_waits_for_the_node_with_its_data() {
 }
 
 #[test]
-fn a_service_says_how_long_it_waits_for_its_nodes() {
+fn a_service_sets_its_node_loss_timeout() {
     for (keeps_data, label, value, want) in [
         (false, "a", "b", Some(0)),
         (true, "a", "b", Some(30)),
@@ -68,7 +68,7 @@ fn a_service_says_how_long_it_waits_for_its_nodes() {
 }
 
 #[test]
-fn an_update_does_not_wait_for_a_lost_node_nor_go_around_it() {
+fn an_update_skips_the_slot_of_an_awaited_node() {
     let mut world = World::new(3, &with_label(3, "a", "shoal.on-node-loss", "wait"));
     world.settle();
     world.set_failed(1, true);
@@ -82,7 +82,7 @@ fn an_update_does_not_wait_for_a_lost_node_nor_go_around_it() {
 }
 
 #[test]
-fn a_task_begins_again_where_its_data_is() {
+fn a_task_restarts_on_the_node_with_its_data() {
     for (name, is_back) in [("a program that fails", true), ("a machine without power", false)] {
         let (mut world, here, _) = with_data(&spec(1, "a", ""));
         for _ in 0..3 {

@@ -53,7 +53,7 @@ fn a_removed_node_and_a_drained_one_lose_their_tasks_a_paused_one_keeps_them() {
 const START_FIRST: &str = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"a"}},"Mode":{"Replicated":{"Replicas":1}},"UpdateConfig":{"Order":"start-first"}}"#;
 
 #[test]
-fn starting_first_a_task_on_a_drained_node_goes_on_until_its_replacement_runs() {
+fn with_start_first_a_drained_task_runs_until_its_replacement_does() {
     let states = |world: &World| -> Vec<(u128, TaskState)> {
         world.current().iter().map(|(_, task)| (task.node.unwrap().0, task.desired)).collect()
     };
@@ -107,7 +107,7 @@ pub(super) fn at_once(world: &World) -> usize {
 }
 
 #[test]
-fn stopping_first_a_task_that_moves_has_ended_before_the_next_starts() {
+fn with_stop_first_a_moved_task_ends_before_the_next_starts() {
     type Change = fn(&mut World, u128);
     let moves: [(&str, Change); 6] = [
         ("a drain", |world, here| world.set_availability(here, Availability::Drain)),

@@ -72,7 +72,7 @@ fn restarts_obey_the_policy() {
 }
 
 #[test]
-fn a_new_version_has_all_its_attempts() {
+fn a_new_version_resets_the_restart_attempts() {
     let policy = r#","RestartPolicy":{"Condition":"any","MaxAttempts":2}"#;
     let mut world = World::new(1, &spec(1, "a", policy));
     for image in ["a", "b"] {
@@ -115,7 +115,7 @@ fn a_rejected_task_is_tried_elsewhere_with_backoff() {
 }
 
 #[test]
-fn other_replicas_learn_from_a_rejection() {
+fn other_replicas_avoid_a_node_that_rejected_a_task() {
     let mut world = World::new(2, &spec(1, "a", ""));
     world.settle();
     world.end(1, TaskState::Rejected, "No such image: a on n1");
@@ -126,7 +126,7 @@ fn other_replicas_learn_from_a_rejection() {
 }
 
 #[test]
-fn as_many_past_tasks_are_remembered_as_users_want() {
+fn task_history_follows_the_configured_limit() {
     for (history, want) in [(0, 1), (1, 1), (3, 3), (TASK_HISTORY_MAX, 12), (u64::MAX, 12)] {
         let mut world = World::new(2, &spec(1, "a", ""));
         world.history = history;

@@ -32,7 +32,7 @@ fn running(world: &World) -> Vec<TaskId> {
 }
 
 #[test]
-fn a_task_goes_on_while_its_successor_cannot_be_prepared() {
+fn a_task_keeps_running_while_its_successor_cannot_be_prepared() {
     for (name, change) in PLANNED {
         let mut world = on_node_1();
         let before = running(&world);
@@ -57,7 +57,7 @@ fn a_task_goes_on_while_its_successor_cannot_be_prepared() {
 
 /// The update goes on whatever fails. Node 2 cannot get the new image for a while.
 #[test]
-fn an_update_that_continues_ends_once_although_one_node_cannot_prepare_it() {
+fn failure_action_continue_completes_once_despite_a_rejecting_node() {
     for replicas in [1, 2] {
         let global = |image: &str| {
             let text = spec(1, image, "").replace(r#""Replicated":{"Replicas":1}"#, r#""Global":{}"#);
@@ -181,7 +181,7 @@ fn a_successor_that_is_not_needed_any_more_is_dropped() {
 }
 
 #[test]
-fn beside_nodes_of_the_former_version_the_running_task_ends_first() {
+fn at_an_older_level_the_running_task_stops_first() {
     for (name, change) in PLANNED {
         let mut world = on_node_1();
         world.prepares = false;

@@ -37,7 +37,7 @@ fn an_update_goes_one_by_one_and_completes() {
 }
 
 #[test]
-fn starting_first_never_has_fewer() {
+fn start_first_never_drops_below_the_replica_count() {
     let mut world = World::new(3, &with_policy(2, "a", r#""Order":"start-first","Parallelism":1"#));
     world.settle();
     world.set(&with_policy(2, "b", r#""Order":"start-first","Parallelism":1"#));
@@ -56,7 +56,7 @@ fn starting_first_never_has_fewer() {
 }
 
 #[test]
-fn the_end_of_a_program_that_runs_once_is_no_failure_of_its_update() {
+fn a_completed_one_off_task_does_not_fail_its_update() {
     for (condition, end, want) in [
         ("none", TaskState::Complete, UpdateState::Completed),
         ("none", TaskState::Failed, UpdateState::Paused),
@@ -190,7 +190,7 @@ fn a_version_that_has_proved_itself_is_rolled_out_without_pauses() {
 }
 
 #[test]
-fn a_rollback_keeps_what_is_well_and_of_the_old_version() {
+fn a_rollback_keeps_healthy_tasks_of_the_old_version() {
     let policy = r#""Order":"start-first""#;
     let mut world = World::new(2, &with_policy(1, "a", policy));
     world.settle();
@@ -206,7 +206,7 @@ fn a_rollback_keeps_what_is_well_and_of_the_old_version() {
 }
 
 #[test]
-fn a_replica_without_a_place_holds_no_update_up() {
+fn an_unplaced_replica_does_not_block_an_update() {
     let placement = r#","Placement":{"MaxReplicas":2}"#;
     let mut world = World::new(3, &spec(6, "a", placement));
     world.set_availability(1, Availability::Drain);
@@ -220,7 +220,7 @@ fn a_replica_without_a_place_holds_no_update_up() {
 }
 
 #[test]
-fn a_version_that_fits_nowhere_costs_nothing_and_waits_for_a_place() {
+fn a_version_that_fits_nowhere_stops_no_task_and_waits() {
     for (parallelism, want) in [(1, &["b", "a", "a", "a"][..]), (2, &["b", "a", "b", "a", "a"])] {
         let policy = format!(r#""UpdateConfig":{{"Parallelism":{parallelism}}},"Mode""#);
         let spec = |image, more| spec(3, image, more).replace(r#""Mode""#, &policy);
@@ -241,7 +241,7 @@ fn a_version_that_fits_nowhere_costs_nothing_and_waits_for_a_place() {
 }
 
 #[test]
-fn a_replica_that_loses_its_place_holds_no_update_up() {
+fn a_replica_that_no_longer_fits_does_not_block_an_update() {
     let memory = |megabytes: u64| format!(r#","Resources":{{"Reservations":{{"MemoryBytes":{megabytes}000000}}}}"#);
     let mut world = World::new(4, &spec(4, "a", &memory(500)));
     world.cluster.nodes.get_mut(&NodeId(1)).unwrap().memory_bytes = 500_000_000;
@@ -259,7 +259,7 @@ fn a_replica_that_loses_its_place_holds_no_update_up() {
 }
 
 #[test]
-fn a_version_for_which_few_nodes_have_room_keeps_the_others_of_the_old_one() {
+fn old_tasks_are_kept_where_the_new_version_does_not_fit() {
     let memory = |megabytes: u64| format!(r#","Resources":{{"Reservations":{{"MemoryBytes":{megabytes}000000}}}}"#);
     let mut world = World::new(3, &spec(6, "a", &memory(450)));
     world.settle();
@@ -271,7 +271,7 @@ fn a_version_for_which_few_nodes_have_room_keeps_the_others_of_the_old_one() {
 }
 
 #[test]
-fn a_change_that_leaves_the_tasks_alone_does_not_end_the_watch() {
+fn a_change_without_new_tasks_does_not_end_the_monitor_period() {
     let mut world = World::new(3, &spec(3, "a", ""));
     world.settle();
     world.set(&spec(3, "b", ""));
@@ -308,7 +308,7 @@ fn an_update_leaves_nodes_even() {
 }
 
 #[test]
-fn other_words_for_the_same_template_restart_nothing() {
+fn an_equivalent_template_restarts_nothing() {
     let mut world = World::new(2, &spec(2, "a", ""));
     world.settle();
     world.set(&spec(2, "a", r#","ForceUpdate":0,"Resources":{"Limits":{},"Reservations":{}},"Runtime":"container""#));

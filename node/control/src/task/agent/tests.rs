@@ -124,7 +124,7 @@ fn plan_of(call: &DriverCall) -> &ContainerPlan {
 }
 
 /// Answers all calls as an engine in which everything works, until there are no more.
-fn oblige(agent: &mut Agent, now: Now) -> Vec<AgentAction> {
+fn answer_all_calls(agent: &mut Agent, now: Now) -> Vec<AgentAction> {
     let mut all = Vec::new();
     while let Some(action) = agent.poll_action() {
         if let AgentAction::Call(task, call) = &action {
@@ -150,11 +150,11 @@ fn oblige(agent: &mut Agent, now: Now) -> Vec<AgentAction> {
 fn a_task_runs_and_is_removed() {
     let mut agent = listed_agent();
     set(&mut agent, &[(1, wanted(TaskState::Running))], at(1));
-    let actions = oblige(&mut agent, at(1));
+    let actions = answer_all_calls(&mut agent, at(1));
     assert_eq!(states(&actions), [(1, TaskState::Preparing), (1, TaskState::Starting), (1, TaskState::Running)]);
 
     set(&mut agent, &[(1, wanted(TaskState::Shutdown))], at(2));
-    let actions = oblige(&mut agent, at(2));
+    let actions = answer_all_calls(&mut agent, at(2));
     assert_eq!(states(&actions), [(1, TaskState::Shutdown)]);
     assert_eq!(
         calls(&actions),
@@ -162,18 +162,18 @@ fn a_task_runs_and_is_removed() {
     );
 
     set(&mut agent, &[], at(3));
-    let actions = oblige(&mut agent, at(3));
+    let actions = answer_all_calls(&mut agent, at(3));
     assert_eq!(actions, [AgentAction::Forget(TaskId(1)), AgentAction::Call(TaskId(1), DriverCall::Remove(TaskId(1)))]);
     assert!(agent.is_empty());
 }
 
 #[test]
-fn a_task_to_be_removed_says_when_nothing_is_left() {
+fn a_task_reports_when_its_removal_is_complete() {
     let mut agent = listed_agent();
     set(&mut agent, &[(1, wanted(TaskState::Running))], at(1));
-    oblige(&mut agent, at(1));
+    answer_all_calls(&mut agent, at(1));
     set(&mut agent, &[(1, wanted(TaskState::Remove))], at(2));
-    let actions = oblige(&mut agent, at(2));
+    let actions = answer_all_calls(&mut agent, at(2));
     assert_eq!(states(&actions), [(1, TaskState::Shutdown), (1, TaskState::Remove)]);
 }
 
@@ -199,16 +199,16 @@ fn a_published_task_waits_for_its_connections_within_its_grace() {
         let template = Ok(Arc::new(template));
         let published = |desired| Wanted { ports: ports.clone(), template: template.clone(), ..wanted(desired) };
         set(&mut agent, &[(1, published(TaskState::Running))], at(1));
-        oblige(&mut agent, at(1));
+        answer_all_calls(&mut agent, at(1));
         set(&mut agent, &[(1, published(TaskState::Shutdown))], at(2));
-        let actions = oblige(&mut agent, at(2));
+        let actions = answer_all_calls(&mut agent, at(2));
         let [DriverCall::Stop { farewell, .. }] = calls(&actions)[..] else { panic!("{actions:?}") };
         assert_eq!(farewell.drain, Duration::from_secs(want), "{ports:?}");
     }
 }
 
 #[test]
-fn the_plan_says_who_the_task_is() {
+fn the_plan_carries_the_identity_of_the_task() {
     let mut agent = listed_agent();
     let host =
         PortConfig { target_port: 80, published_port: 81, publish_mode: PublishMode::Host, ..Default::default() };
@@ -268,7 +268,7 @@ fn templates_are_filled_in_for_the_node_or_reject_the_task() {
 }
 
 #[test]
-fn a_failed_removal_is_due_again() {
+fn a_failed_removal_is_retried() {
     let mut agent = agent();
     agent.found(vec![found(1, FoundState::exited(0))], at(1));
     agent.sync_complete(at(1));
@@ -277,7 +277,7 @@ fn a_failed_removal_is_due_again() {
     assert_eq!(agent.poll_timeout(), Some(at(3).time));
     assert_eq!(drain(&mut agent), []);
     agent.handle_timeout(at(3));
-    assert_eq!(calls(&oblige(&mut agent, at(3))), [&DriverCall::Remove(TaskId(1))]);
+    assert_eq!(calls(&answer_all_calls(&mut agent, at(3))), [&DriverCall::Remove(TaskId(1))]);
     assert!(agent.is_empty());
 }
 
@@ -285,10 +285,10 @@ fn a_failed_removal_is_due_again() {
 fn a_forgotten_task_that_is_wanted_again_is_reported_again() {
     let mut agent = listed_agent();
     set(&mut agent, &[(1, wanted(TaskState::Running))], at(1));
-    oblige(&mut agent, at(1));
+    answer_all_calls(&mut agent, at(1));
     set(&mut agent, &[], at(2));
     set(&mut agent, &[(1, wanted(TaskState::Running))], at(2));
-    let actions = oblige(&mut agent, at(2));
+    let actions = answer_all_calls(&mut agent, at(2));
     assert!(!actions.contains(&AgentAction::Forget(TaskId(1))));
     assert!(!states(&actions).is_empty());
 }

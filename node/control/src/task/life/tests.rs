@@ -59,7 +59,7 @@ type Outcome = (TaskState, Container, Option<Call>);
 
 #[expect(clippy::too_many_lines, reason = "one table of transitions")]
 #[test]
-fn life_steps() {
+fn lifecycle_transitions() {
     use Container::*;
     use DriverReport::*;
     use Goal::{Discard, Keep, Run, Stop};
@@ -344,7 +344,7 @@ fn the_status_tells_how_it_ended() {
 }
 
 #[test]
-fn failed_stops_back_off_and_end_in_force() {
+fn failed_stops_back_off_and_end_in_a_forced_removal() {
     let mut task = life(TaskState::Running, Container::Running, Some(Call::Stop));
     let mut now = NOW;
     let mut waits = Vec::new();
@@ -370,7 +370,7 @@ fn failed_stops_back_off_and_end_in_force() {
 }
 
 #[test]
-fn found_containers_are_taken_for_what_they_are() {
+fn adopted_containers_keep_their_state() {
     let found = |state| Found {
         task: TaskId(1),
         service: ServiceId(1),
@@ -453,7 +453,7 @@ fn begun(health: HealthStatus) -> Life {
 }
 
 #[test]
-fn a_task_that_is_checked_runs_when_it_is_well() {
+fn a_task_with_a_health_check_is_running_once_healthy() {
     let task = begun(HealthStatus::Starting);
     assert_eq!((task.status.state, task.status.pid), (TaskState::Starting, 42), "it runs, but is not well yet");
     let (task, call) = step(task, Goal::Run, health(HealthStatus::Starting, ""), NOW);
@@ -465,7 +465,7 @@ fn a_task_that_is_checked_runs_when_it_is_well() {
 }
 
 #[test]
-fn a_task_that_is_not_well_is_stopped_and_fails() {
+fn an_unhealthy_task_is_stopped_and_fails() {
     let error = "task: non-zero exit (143): dockerexec: unhealthy container: no answer";
     for (name, task, goal, code, want) in [
         ("never was well", begun(HealthStatus::Starting), Goal::Run, 143, error),
@@ -492,7 +492,7 @@ fn a_task_that_is_not_well_is_stopped_and_fails() {
 }
 
 #[test]
-fn a_container_found_unwell_is_stopped() {
+fn an_adopted_unhealthy_container_is_stopped() {
     let state = FoundState::Running(Running { health: Some(HealthStatus::Unhealthy), ..running() });
     let found =
         Found { task: TaskId(1), service: ServiceId(1), slot: SlotName::Replica(1), state, networks: BTreeMap::new() };

@@ -11,12 +11,12 @@ fn spoke() -> View {
     view
 }
 
-fn tell(view: &mut View, absent: &[(u128, Absence)]) {
+fn report(view: &mut View, absent: &[(u128, Absence)]) {
     view.handle_event(Event::Reported(absent.iter().map(|(node, absence)| (id(*node), *absence)).collect()), Time(10));
 }
 
 #[test]
-fn a_far_node_is_what_the_manager_says() {
+fn an_unlinked_node_has_the_health_that_the_manager_reports() {
     let mut view = spoke();
     assert_eq!(view.health(id(20)), Health::Unknown);
     for (absent, want) in [
@@ -25,7 +25,7 @@ fn a_far_node_is_what_the_manager_says() {
         (&[(20, Absence::Unknown)], Health::Failed), // a manager that has just started
         (&[], Health::Alive),
     ] {
-        tell(&mut view, absent);
+        report(&mut view, absent);
         assert_eq!(view.health(id(20)), want, "{absent:?}");
     }
     view.handle_event(Event::Connected { node: id(20) }, Time(20));
@@ -36,14 +36,14 @@ fn a_far_node_is_what_the_manager_says() {
 #[test]
 fn a_spoke_reports_a_neighbour_and_leaves_the_verdict_to_the_manager() {
     let mut view = spoke();
-    tell(&mut view, &[]);
+    report(&mut view, &[]);
     while view.poll_action().is_some() {}
     view.handle_event(Event::Disconnected { node: id(11) }, Time(10));
     let actions: Vec<Action> = std::iter::from_fn(|| view.poll_action()).collect();
     let suspected = Action::Health { node: id(11), health: Health::Suspect };
     assert_eq!(actions, [suspected, Action::TellManagers { node: id(11) }]);
-    tell(&mut view, &[(11, Absence::Failed)]);
+    report(&mut view, &[(11, Absence::Failed)]);
     assert_eq!(view.health(id(11)), Health::Failed);
-    tell(&mut view, &[]);
+    report(&mut view, &[]);
     assert_eq!(view.health(id(11)), Health::Suspect, "the manager reaches it, this node does not yet");
 }

@@ -218,14 +218,14 @@ proptest! {
     }
 
     #[test]
-    fn with_an_obliging_driver_all_that_is_wanted_runs(count in 1..40u128) {
+    fn all_wanted_tasks_run_if_the_driver_never_fails(count in 1..40u128) {
         let mut agent = listed_agent();
         let tasks: Vec<_> = (0..count).map(|id| (id, wanted(TaskState::Running))).collect();
         set(&mut agent, &tasks, at(1));
-        oblige(&mut agent, at(1));
+        answer_all_calls(&mut agent, at(1));
         prop_assert!(agent.statuses().all(|(_, status)| status.state == TaskState::Running));
         set(&mut agent, &[], at(2));
-        oblige(&mut agent, at(2));
+        answer_all_calls(&mut agent, at(2));
         prop_assert!(agent.is_empty());
     }
 }

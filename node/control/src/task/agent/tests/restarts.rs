@@ -77,10 +77,10 @@ fn an_unwanted_container_is_removed_only_after_a_manager_was_heard() {
     let mut agent = agent();
     agent.found(vec![found(1, FoundState::Running(running(1))), found(2, FoundState::Created)], at(1));
     set(&mut agent, &[], at(1));
-    assert_eq!(oblige(&mut agent, at(1)), [AgentAction::Adopt(TaskId(1))], "watched, not touched");
+    assert_eq!(answer_all_calls(&mut agent, at(1)), [AgentAction::Adopt(TaskId(1))], "watched, not touched");
 
     agent.sync_complete(at(2));
-    let actions = oblige(&mut agent, at(2));
+    let actions = answer_all_calls(&mut agent, at(2));
     assert_eq!(
         calls(&actions),
         [
@@ -97,22 +97,22 @@ fn a_prepared_container_is_found_and_used() {
     let mut agent = agent();
     agent.found(vec![found(1, FoundState::Created)], at(1));
     set(&mut agent, &[(1, wanted(TaskState::Running))], at(1));
-    assert_eq!(states(&oblige(&mut agent, at(1))).last(), Some(&(1, TaskState::Running)));
+    assert_eq!(states(&answer_all_calls(&mut agent, at(1))).last(), Some(&(1, TaskState::Running)));
 }
 
 #[test]
-fn an_old_word_starts_nothing_and_stops_nothing_that_runs() {
+fn a_fenced_slot_starts_nothing_and_keeps_running_tasks() {
     let mut agent = listed_agent();
     let fenced = |desired| Wanted { fenced: true, ..wanted(desired) };
     set(&mut agent, &[(1, fenced(TaskState::Running)), (2, wanted(TaskState::Running))], at(1));
-    oblige(&mut agent, at(1));
+    answer_all_calls(&mut agent, at(1));
     set(&mut agent, &[(1, fenced(TaskState::Running)), (2, fenced(TaskState::Running))], at(2));
-    assert!(calls(&oblige(&mut agent, at(2))).is_empty());
+    assert!(calls(&answer_all_calls(&mut agent, at(2))).is_empty());
     let got: Vec<_> = agent.statuses().map(|(task, status)| (task.0, status.state)).collect();
     assert_eq!(got, [(1, TaskState::Assigned), (2, TaskState::Running)]);
 
     set(&mut agent, &[(1, wanted(TaskState::Running)), (2, fenced(TaskState::Shutdown))], at(3));
-    oblige(&mut agent, at(3));
+    answer_all_calls(&mut agent, at(3));
     let got: Vec<_> = agent.statuses().map(|(task, status)| (task.0, status.state)).collect();
     assert_eq!(got, [(1, TaskState::Running), (2, TaskState::Shutdown)]);
 }

@@ -10,7 +10,7 @@ use shoal_protocol::token::RoleGrant;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{ClusterId, NodeId};
 
-use super::replica::lineage::LeftBehind;
+use super::replication::replica::lineage::LeftBehind;
 use crate::lease;
 
 /// What [`super::Control::new`] needs.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use shoal_protocol::Key;
 
 use super::Control;
-use super::news::Notice;
+use super::telemetry::Notice;
 use crate::store::Store;
 
 /// Upper bound on the refused values that are kept. Further ones are only logged.

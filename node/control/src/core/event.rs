@@ -13,7 +13,7 @@ use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{Key, Level, NodeId, ObjectId, ServiceId, TaskId};
 
-use super::replica::lineage::LeftBehind;
+use super::replication::replica::lineage::LeftBehind;
 use crate::lease;
 use crate::overlay::Attachment;
 use crate::overlay::standalone::Standalone;

@@ -12,8 +12,8 @@ use shoal_protocol::write::Write;
 use shoal_protocol::{NodeId, Stamp, Time};
 
 use super::Boot;
-use super::nodes::Nodes;
-use super::roles::Roles;
+use super::membership::nodes::Nodes;
+use super::membership::roles::Roles;
 use crate::lease::{self, Leases, Renewals};
 use crate::store::Store;
 use crate::view::Health;

@@ -13,7 +13,7 @@ use shoal_protocol::{Key, NodeId, Stamp, Time};
 
 use super::diagnostics::DiskErrors;
 use super::event::{Action, PersistBatch, Room};
-use super::news::{News, Notice};
+use super::telemetry::{News, Notice};
 
 /// Upper bound on the bytes of record bodies in one message. Further records go into further messages.
 const DELTA_BYTES_MAX: usize = 256 * 1024;

@@ -18,8 +18,8 @@ use shoal_protocol::value::Value;
 use shoal_protocol::{Key, Now, Time};
 
 use super::event::PersistBatch;
-use super::news::Notice;
 use super::outbox::Promise;
+use super::telemetry::Notice;
 use super::{Boot, Control};
 use crate::lease::{self, Recollection};
 

@@ -18,7 +18,7 @@ use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, NodeId, Now, Stamp, WallTime};
 
 use super::bootstrap::voters_stamp;
-use super::replica::lineage::describe;
+use super::replication::replica::lineage::describe;
 use super::{Control, is_of_lineage, lease_of};
 use crate::lease::{Durable, Granted, Holder};
 use crate::view::Health;

@@ -4,7 +4,7 @@ use shoal_protocol::value::{NodeObject, NodeStatus, Value};
 use shoal_protocol::{Key, WallTime};
 
 use super::*;
-use crate::core::replica::Replica;
+use crate::core::replication::replica::Replica;
 use crate::core::testing::{ME, boot};
 
 const OTHER: NodeId = NodeId(2);

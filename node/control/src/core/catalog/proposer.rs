@@ -1,0 +1,402 @@
+//! Orders users' writes while this node holds the catalog lease: has the voters decide one proposal after the other.
+//!
+//! This is the proposer of Paxos. Its term has two parts:
+//!
+//! 1. A new holder reads the histories of a majority of the voters. It finishes the proposal that its predecessor may
+//!    have had decided, then has a claim of the lease decided, as a new leader in Raft begins with an empty entry.
+//! 2. Then it takes writes from its queue. Each proposal follows the last decided write, so the next write is only
+//!    looked at once the one before it is decided.
+//!
+//! [`write_rules`] decides what a write changes, [`crate::catalog`] which proposals a voter stores and what a new
+//! holder has to finish.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use shoal_protocol::catalog::{Ballot, Position, Proposal, Report};
+use shoal_protocol::lease::{LeaseId, VoterSet};
+use shoal_protocol::message::{Append, Appended};
+use shoal_protocol::record::Record;
+use shoal_protocol::value::{Claim, RequestLog, Value};
+use shoal_protocol::write::{Write, WriteError, Written};
+use shoal_protocol::{Key, NodeId, Stamp, Time, WallTime};
+use tracing::debug;
+
+use super::address_shares;
+use super::address_shares::Changes;
+use super::quorum_read::QuorumRead;
+use super::requests::Origin;
+use crate::catalog::Next;
+use crate::core::outbox::Outbox;
+use crate::core::replication::replica::Replica;
+use crate::core::replication::sync_sessions::Repair;
+use crate::core::write_rules;
+use crate::core::write_rules::{Moment, PlannedWrite};
+use crate::store::{PutError, Store};
+use denied::Denied;
+use in_flight::{InFlight, Outcome, Purpose};
+
+mod denied;
+mod in_flight;
+#[cfg(test)]
+mod tests;
+
+/// Upper bound on the writes that wait for this holder. Further ones are returned to the manager that sent them.
+const QUEUE_MAX: usize = 1024;
+
+/// Upper bound on the bytes of the writes that wait for this holder. Further ones are returned likewise.
+const QUEUE_BYTES_MAX: usize = 32 << 20;
+
+/// Upper bound on the tombstones that one write marks as collected.
+const COLLECTED_MAX: usize = 1024;
+
+/// The result of a request, as its manager gets it.
+pub(crate) type Answer = Result<Written, WriteError>;
+
+/// What became of a write that was taken from the queue.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Taken {
+    /// It was proposed. Its answer comes with [`Proposer::take_decided`].
+    Proposed,
+    /// Nothing has to be decided for this answer.
+    Answered(Origin, Answer),
+    /// The manager that sent it does not wait for an answer any more.
+    Dropped,
+}
+
+/// A decided proposal, which has to enter the replicated state of every node.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Decided {
+    pub(crate) proposal: Proposal,
+    /// The answer to the request that led to it, if there is one.
+    pub(crate) answer: Option<(Origin, Answer)>,
+    /// True if this holder may take requests from now on.
+    pub(crate) is_claim: bool,
+}
+
+/// The part of a node that writes to the catalog while it holds the catalog lease.
+#[derive(Debug)]
+pub(crate) struct Proposer {
+    me: NodeId,
+    /// The voters that decide proposals.
+    voters: VoterSet,
+    /// The ballot of the last proposal in this term.
+    ballot: Ballot,
+    /// What a new holder has to know before it proposes anything; `None` unless this node holds the lease.
+    read: Option<QuorumRead>,
+    /// The number of the last quorum read of this node.
+    last_read: u64,
+    /// The writes that wait, of all managers.
+    queue: VecDeque<(Origin, Write)>,
+    /// The proposal that the voters are storing.
+    in_flight: Option<InFlight>,
+    denied: Denied,
+    /// Tombstones of the catalog that every node has on disk.
+    collectable: BTreeSet<Key>,
+    /// True if nodes or services may need other shares of the networks' addresses.
+    are_shares_stale: bool,
+    /// True if a node waits for addresses until more of its tasks are known here.
+    are_tasks_awaited: bool,
+}
+
+impl Proposer {
+    pub(crate) fn new(me: NodeId) -> Self {
+        Self {
+            me,
+            voters: VoterSet::default(),
+            ballot: Ballot::default(),
+            read: None,
+            last_read: 0,
+            queue: VecDeque::new(),
+            in_flight: None,
+            denied: Denied::default(),
+            collectable: BTreeSet::new(),
+            are_shares_stale: false,
+            are_tasks_awaited: false,
+        }
+    }
+
+    /// Begins a term, because this node has acquired the lease.
+    pub(crate) fn begin_term(&mut self, epoch: u64) {
+        self.ballot = Ballot { epoch, seq: 0 };
+        self.read = Some(self.new_read());
+    }
+
+    /// Ends the term, because the lease is lost. The next holder finishes the proposal in flight. Returns the request
+    /// that may still be carried out, and the requests that were not begun.
+    pub(crate) fn end_term(&mut self) -> (Option<Origin>, Vec<Origin>) {
+        self.read = None;
+        self.denied = Denied::default();
+        self.collectable.clear();
+        let begun = self.in_flight.take().and_then(|in_flight| in_flight.purpose.origin());
+        (begun, self.queue.drain(..).map(|(origin, _)| origin).collect())
+    }
+
+    /// Returns a new quorum read, which may also be for something else than a new term.
+    pub(crate) fn new_read(&mut self) -> QuorumRead {
+        self.last_read += 1;
+        QuorumRead::new(self.me, self.last_read)
+    }
+
+    /// Reads again, because the voters have changed. What the previous voters reported does not tell what the current
+    /// ones have stored.
+    pub(crate) fn read_again(&mut self) {
+        if self.read.is_some() {
+            self.read = Some(self.new_read());
+        }
+    }
+
+    /// Adds a voter's report if it belongs to the quorum read of this term.
+    pub(crate) fn reported(&mut self, from: NodeId, number: u64, report: &Report) {
+        self.read.iter_mut().for_each(|read| read.reported(from, number, report));
+    }
+
+    /// Has these voters decide from now on. They take over the proposal in flight from the previous ones.
+    pub(crate) fn set_voters(&mut self, voters: &VoterSet) {
+        if self.voters.version != voters.version {
+            self.voters.clone_from(voters);
+            self.in_flight.iter_mut().for_each(InFlight::restart);
+        }
+    }
+
+    /// Has the shares of the networks' addresses checked, because records have changed.
+    pub(crate) fn mark_shares(&mut self) {
+        self.are_shares_stale = true;
+    }
+
+    /// Has the shares checked if a node waits for that, because one of its tasks may have arrived.
+    pub(crate) fn mark_tasks(&mut self) {
+        self.are_shares_stale |= self.are_tasks_awaited;
+    }
+
+    /// Has a tombstone marked as collected that every node has on disk.
+    pub(crate) fn collect(&mut self, key: Key) {
+        self.collectable.insert(key);
+    }
+
+    /// Adds a write to the queue. Returns false if the queue is full.
+    pub(crate) fn enqueue(&mut self, origin: Origin, write: Write) -> bool {
+        let in_flight = self.in_flight.as_ref().and_then(|in_flight| in_flight.purpose.origin());
+        // The request was sent again while its first copy is still here; one copy is enough.
+        if self.queue.iter().map(|(other, _)| *other).chain(in_flight).any(|other| other.is_same(&origin)) {
+            return true;
+        }
+        let waiting: usize = self.queue.iter().map(|(_, write)| write.bytes()).sum();
+        let has_room = self.queue.len() < QUEUE_MAX && waiting + write.bytes() <= QUEUE_BYTES_MAX;
+        if has_room {
+            self.queue.push_back((origin, write));
+        }
+        has_room
+    }
+
+    /// Returns whether a proposal is in flight, so that nothing else can be proposed.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.in_flight.is_some()
+    }
+
+    /// Proposes what has to be decided before this holder takes requests, as soon as it knows that from `granters`, the
+    /// voters that granted the lease. Returns whether it proposed anything.
+    pub(crate) fn take_over(
+        &mut self,
+        granters: &[NodeId],
+        replica: &Replica,
+        repair: &mut Repair,
+        outbox: &mut Outbox,
+        now: Time,
+    ) -> bool {
+        let majority = self.voters.majority();
+        let Some(read) = &mut self.read else { return false };
+        match read.advance((granters, majority), replica, repair, outbox, now) {
+            Next::Ask | Next::CatchUp(_) => return false,
+            Next::Finish(Some(found)) => {
+                let ballot = self.next_ballot();
+                debug!(epoch = ballot.epoch, index = found.at.index, "finishing the write of an earlier holder");
+                self.propose(Purpose::Inherited, Proposal { ballot, ..found });
+            }
+            Next::Finish(None) => {
+                let empty = self.next_proposal(replica);
+                let claim = Value::Claim(Claim { lease: LeaseId::CATALOG, holder: self.me });
+                let record = draft(Key::Claim(LeaseId::CATALOG), empty.at.stamp, self.me, Some(&claim));
+                let Ok(record) = record else { return false };
+                self.propose(Purpose::Claim, Proposal { records: vec![record], ..empty });
+            }
+        }
+        true
+    }
+
+    /// Takes the next write from the queue and proposes what it changes. Returns `None` if a proposal is in flight, or
+    /// if no write can be carried out now. Those that are `delayed` stay in the queue.
+    pub(crate) fn propose_write(
+        &mut self,
+        replica: &Replica,
+        delayed: impl Fn(&Write) -> bool,
+        is_down: impl Fn(NodeId) -> bool,
+        wall: WallTime,
+    ) -> Option<Taken> {
+        if self.is_busy() {
+            return None;
+        }
+        let next = self.queue.iter().position(|(_, write)| !delayed(write))?;
+        let (origin, write) = self.queue.remove(next)?;
+        if let Some(known) = self.known(origin, replica.store()) {
+            return Some(known);
+        }
+        let empty = self.next_proposal(replica);
+        match self.plan(&write, empty.at, replica.store(), is_down, wall) {
+            Err(error) => {
+                debug!(from = %origin.node, %error, "write denied");
+                self.denied.remember(origin, error.clone());
+                return Some(Taken::Answered(origin, Err(error)));
+            }
+            Ok((planned, records)) if records.is_empty() => return Some(Taken::Answered(origin, Ok(planned.written))),
+            Ok((planned, records)) if planned.is_first_step => {
+                self.propose(Purpose::FirstStep(origin, write), Proposal { records, ..empty });
+            }
+            Ok((PlannedWrite { written, .. }, mut records)) => {
+                let log = RequestLog::next(replica.store().request_log(origin.node), origin.request, &written);
+                let log = draft(Key::Requests(origin.node), empty.at.stamp, self.me, Some(&Value::Requests(log)));
+                records.extend(log.ok());
+                self.propose(Purpose::Request(origin, written), Proposal { records, ..empty });
+            }
+        }
+        Some(Taken::Proposed)
+    }
+
+    /// Returns what becomes of a request that this holder or an earlier one has handled before.
+    fn known(&self, origin: Origin, store: &Store) -> Option<Taken> {
+        let log = store.request_log(origin.node);
+        if let Some(written) = log.and_then(|log| log.answer(&origin.request)) {
+            return Some(Taken::Answered(origin, Ok(written.clone())));
+        }
+        if log.is_some_and(|log| log.is_over(&origin.request)) || self.denied.is_no_longer_awaited(&origin) {
+            return Some(Taken::Dropped);
+        }
+        self.denied.get(&origin).map(|error| Taken::Answered(origin, Err(error.clone())))
+    }
+
+    /// Returns what a write changes at this position, with the records for it.
+    fn plan(
+        &self,
+        write: &Write,
+        at: Position,
+        store: &Store,
+        is_down: impl Fn(NodeId) -> bool,
+        wall: WallTime,
+    ) -> Result<(PlannedWrite, Vec<Record>), WriteError> {
+        let planned = write_rules::plan_write(write, store, is_down, Moment { index: at.index, wall })?;
+        let records = planned.changes.iter().map(|(key, value)| draft(*key, at.stamp, self.me, value.as_ref()));
+        let records = records.collect::<Result<Vec<Record>, PutError>>();
+        Ok((planned, records.map_err(|error| WriteError::Invalid(error.to_string()))?))
+    }
+
+    /// Proposes a change that the holder makes by itself: other address shares, or else tombstones that need not be
+    /// kept any more. Returns whether there is one.
+    pub(crate) fn propose_upkeep(&mut self, replica: &Replica) -> bool {
+        if self.is_busy() {
+            return false;
+        }
+        let mut changes = Vec::new();
+        if std::mem::take(&mut self.are_shares_stale) {
+            let Changes { records, are_tasks_awaited } = address_shares::changes(replica.store());
+            (changes, self.are_tasks_awaited) = (records, are_tasks_awaited);
+        }
+        if !changes.is_empty() {
+            let empty = self.next_proposal(replica);
+            let records = changes.iter().map(|(key, shares)| draft(*key, empty.at.stamp, self.me, shares.as_ref()));
+            match records.collect::<Result<Vec<Record>, PutError>>() {
+                Ok(records) => {
+                    self.propose(Purpose::Upkeep, Proposal { records, ..empty });
+                    return true;
+                }
+                Err(error) => tracing::error!(%error, "failed to encode the address shares of the networks"),
+            }
+        }
+        if self.collectable.is_empty() {
+            return false;
+        }
+        let empty = self.next_proposal(replica);
+        let keys = std::iter::from_fn(|| self.collectable.pop_first()).take(COLLECTED_MAX);
+        let records = keys.map(|key| Store::collected(key, empty.at.stamp, self.me)).collect();
+        self.propose(Purpose::Upkeep, Proposal { records, ..empty });
+        true
+    }
+
+    fn next_ballot(&mut self) -> Ballot {
+        self.ballot.seq += 1;
+        self.ballot
+    }
+
+    /// Returns an empty proposal that follows the last decided write.
+    fn next_proposal(&mut self, replica: &Replica) -> Proposal {
+        let ballot = self.next_ballot();
+        let after = replica.applied();
+        // Before the first decided write, the state has only the objects with which the cluster was created.
+        let last = if after == Position::default() { replica.store().last_index() } else { after.index };
+        let stamp = Stamp { lineage: replica.store().lineage_id(), epoch: ballot.epoch, seq: ballot.seq };
+        Proposal { ballot, after, at: Position { stamp, index: last + 1 }, records: Vec::new() }
+    }
+
+    /// Sends a proposal on its way. [`Proposer::due`] returns the voters to ask.
+    fn propose(&mut self, purpose: Purpose, proposal: Proposal) {
+        self.in_flight = Some(InFlight::new(purpose, proposal));
+    }
+
+    /// Returns the voters that the proposal in flight has to be sent to now, and the message for them.
+    pub(crate) fn due(&mut self, now: Time) -> Option<(Vec<NodeId>, Append)> {
+        let in_flight = self.in_flight.as_mut()?;
+        let voters = in_flight.due(&self.voters, now);
+        let append = || Append { voters: self.voters.version, proposal: in_flight.proposal.clone() };
+        (!voters.is_empty()).then(|| (voters, append()))
+    }
+
+    /// Handles a voter's answer.
+    pub(crate) fn answered(&mut self, from: NodeId, answer: Appended) {
+        let is_voter = self.voters.version == answer.voters && self.voters.contains(from);
+        let in_flight = self.in_flight.as_mut().filter(|in_flight| in_flight.proposal.ballot == answer.ballot);
+        if let Some(in_flight) = in_flight.filter(|_| is_voter) {
+            in_flight.answered(from, answer);
+        }
+    }
+
+    /// Removes and returns the proposal in flight if it is decided.
+    pub(crate) fn take_decided(&mut self) -> Option<Decided> {
+        let is_decided = |in_flight: &mut InFlight| in_flight.outcome(&self.voters) == Outcome::Decided;
+        let InFlight { purpose, proposal, .. } = self.in_flight.take_if(is_decided)?;
+        let mut decided = Decided { proposal, answer: None, is_claim: false };
+        match purpose {
+            Purpose::Request(origin, written) => decided.answer = Some((origin, Ok(written))),
+            Purpose::FirstStep(origin, write) => self.queue.push_front((origin, write)),
+            Purpose::Refusal(origin, error) => {
+                // Another copy of the request may arrive when there is room again. It has to get the same answer.
+                let error = WriteError::Storage(error);
+                self.denied.remember(origin, error.clone());
+                decided.answer = Some((origin, Err(error)));
+            }
+            Purpose::Claim => {
+                decided.is_claim = true;
+                self.mark_shares();
+            }
+            Purpose::Inherited | Purpose::Upkeep => {}
+        }
+        Some(decided)
+    }
+
+    /// Replaces a request that too few voters have room for by an empty proposal. Answers to the first proposal do not
+    /// count any more. Returns whether there was such a request.
+    pub(crate) fn refuse_without_room(&mut self, replica: &Replica) -> bool {
+        let Some(in_flight) = &self.in_flight else { return false };
+        let Outcome::NoRoom(error) = in_flight.outcome(&self.voters) else { return false };
+        let Some(origin) = in_flight.purpose.origin() else { return false };
+        let after = in_flight.proposal.after;
+        let empty = self.next_proposal(replica);
+        self.propose(Purpose::Refusal(origin, error), Proposal { after, ..empty });
+        true
+    }
+}
+
+/// Builds a record for a proposal.
+fn draft(key: Key, stamp: Stamp, me: NodeId, value: Option<&Value>) -> Result<Record, PutError> {
+    let record = Store::seal(key, stamp, me, value)?;
+    // A write that no node could read must not be acknowledged.
+    Store::check_readable(&record)?;
+    Ok(record)
+}

@@ -1,0 +1,116 @@
+//! The proposal that the voters are storing, and their answers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use shoal_protocol::catalog::Proposal;
+use shoal_protocol::lease::VoterSet;
+use shoal_protocol::message::{AppendError, Appended};
+use shoal_protocol::write::{Write, Written};
+use shoal_protocol::{NodeId, Time};
+
+use crate::core::catalog::requests::Origin;
+
+/// Time after which a voter that did not answer is asked again.
+const RESEND_AFTER: Duration = Duration::from_millis(500);
+
+/// The reason for a proposal.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// A request, with the answer for its user once it is decided.
+    Request(Origin, Written),
+    /// A change that has to be decided before a write, such as the demotion of a manager before its removal.
+    FirstStep(Origin, Write),
+    /// Refuses a request because too few voters have room for it. An empty proposal replaces the request. Once that is
+    /// decided, the request can never be carried out.
+    Refusal(Origin, String),
+    /// A proposal of an earlier holder, which may have been decided.
+    Inherited,
+    /// The first write of this holder, which claims the lease. It takes requests only after this is decided.
+    Claim,
+    /// A change that the holder makes by itself, such as new address shares.
+    Upkeep,
+}
+
+impl Purpose {
+    pub(super) fn origin(&self) -> Option<Origin> {
+        match *self {
+            Self::Request(origin, _) | Self::FirstStep(origin, _) | Self::Refusal(origin, _) => Some(origin),
+            Self::Inherited | Self::Claim | Self::Upkeep => None,
+        }
+    }
+}
+
+/// A proposal that the voters are storing.
+#[derive(Debug)]
+pub(super) struct InFlight {
+    pub(super) purpose: Purpose,
+    pub(super) proposal: Proposal,
+    /// The voters that have it on disk.
+    stored: BTreeSet<NodeId>,
+    /// The voters whose disks refused it, with their errors.
+    refused: BTreeMap<NodeId, String>,
+    asked: Option<Time>,
+}
+
+/// The state of a proposal.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// The proposal is not decided yet.
+    Waiting,
+    /// A majority of the voters has it on disk.
+    Decided,
+    /// So many voters have no room that there is no majority at present. The text is the error of one of them.
+    NoRoom(String),
+}
+
+impl InFlight {
+    pub(super) fn new(purpose: Purpose, proposal: Proposal) -> Self {
+        Self { purpose, proposal, stored: BTreeSet::new(), refused: BTreeMap::new(), asked: None }
+    }
+
+    /// Forgets all answers, because other voters decide now.
+    pub(super) fn restart(&mut self) {
+        self.stored.clear();
+        self.refused.clear();
+        self.asked = None;
+    }
+
+    /// Notes a voter's answer.
+    pub(super) fn answered(&mut self, from: NodeId, answer: Appended) {
+        match answer.result {
+            Ok(()) => {
+                self.stored.insert(from);
+                self.refused.remove(&from);
+            }
+            Err(AppendError::Storage(error)) => {
+                self.refused.insert(from, error);
+            }
+            // The voter is catching up, or this node is about to lose the lease. It is asked again in either case.
+            Err(AppendError::Behind | AppendError::Fenced) => {}
+        }
+    }
+
+    /// Returns the state of the proposal among these voters.
+    pub(super) fn outcome(&self, voters: &VoterSet) -> Outcome {
+        if self.stored.len() >= voters.majority() {
+            return Outcome::Decided;
+        }
+        let possible = voters.members.len() - self.refused.len();
+        // An inherited proposal is never replaced, because a user may have been told that it is done.
+        let is_replaceable = matches!(self.purpose, Purpose::Request(..) | Purpose::FirstStep(..));
+        match self.refused.values().next() {
+            Some(error) if possible < voters.majority() && is_replaceable => Outcome::NoRoom(error.clone()),
+            Some(_) | None => Outcome::Waiting,
+        }
+    }
+
+    /// Returns the voters to ask now: those that have not stored the proposal, if it is time to ask them.
+    pub(super) fn due(&mut self, voters: &VoterSet, now: Time) -> Vec<NodeId> {
+        if self.asked.is_some_and(|asked| now.since(asked) < RESEND_AFTER) {
+            return Vec::new();
+        }
+        self.asked = Some(now);
+        voters.members.iter().filter(|voter| !self.stored.contains(voter)).copied().collect()
+    }
+}

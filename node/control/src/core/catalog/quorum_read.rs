@@ -1,0 +1,70 @@
+//! Reads from a majority of the voters how far their histories of the catalog reach, and which proposal each of them
+//! stores.
+//!
+//! This is the first phase of Paxos, in which the voters' grants of the lease are the promises. A new holder of the
+//! catalog lease needs the answers before it proposes anything, and a new voter before it stores any proposal.
+
+use std::time::Duration;
+
+use shoal_protocol::catalog::Report;
+use shoal_protocol::message::PeerMessage;
+use shoal_protocol::{NodeId, Time};
+
+use crate::catalog::{Next, Takeover};
+use crate::core::outbox::Outbox;
+use crate::core::replication::replica::Replica;
+use crate::core::replication::sync_sessions::Repair;
+
+/// Time after which a node that did not report is asked again.
+const ASK_AGAIN_AFTER: Duration = Duration::from_millis(500);
+
+/// One such read.
+#[derive(Debug)]
+pub(crate) struct QuorumRead {
+    me: NodeId,
+    /// Tells the reports of this read from those of earlier ones.
+    number: u64,
+    reports: Takeover,
+    asked: Option<Time>,
+}
+
+impl QuorumRead {
+    /// Begins a read. Each read of a node has another number.
+    pub(crate) fn new(me: NodeId, number: u64) -> Self {
+        Self { me, number, reports: Takeover::default(), asked: None }
+    }
+
+    /// Adds a report if it belongs to the read with this number.
+    pub(crate) fn reported(&mut self, from: NodeId, number: u64, report: &Report) {
+        if number == self.number {
+            self.reports.reported(from, report.clone());
+        }
+    }
+
+    /// Asks those of the nodes `from` that have not reported, and returns the step that follows from the reports of
+    /// `need` nodes.
+    pub(crate) fn advance(
+        &mut self,
+        (from, need): (&[NodeId], usize),
+        replica: &Replica,
+        repair: &mut Repair,
+        outbox: &mut Outbox,
+        now: Time,
+    ) -> Next {
+        if from.contains(&self.me) {
+            self.reports.reported(self.me, replica.report().clone());
+        }
+        let next = self.reports.next(need, replica.applied());
+        match next {
+            Next::Ask if self.asked.is_none_or(|asked| now.since(asked) >= ASK_AGAIN_AFTER) => {
+                self.asked = Some(now);
+                for &node in from.iter().filter(|node| !self.reports.has(**node)) {
+                    outbox.send(node, PeerMessage::ReportWanted { round: self.number });
+                }
+            }
+            Next::CatchUp(node) => repair.want(node),
+            Next::Ask | Next::Finish(_) => {}
+        }
+        next
+    }
+}

@@ -1,0 +1,8 @@
+//! Routes messages, changed records, actions and queries between the parts of [`super::Control`].
+//!
+//! Only `core.rs` and these modules use the fields of `Control`. They fix the order in which the parts run.
+
+mod changes;
+mod messages;
+mod queries;
+mod settle;

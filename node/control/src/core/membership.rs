@@ -1,0 +1,4 @@
+//! Cluster membership as this node sees it: connections, health, roles and the topology of links.
+
+pub(super) mod nodes;
+pub(super) mod roles;

@@ -1,0 +1,338 @@
+//! The nodes as this node sees them: their connections, certificates, addresses and health.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use shoal_protocol::lease::VoterSet;
+use shoal_protocol::message::Absence;
+use shoal_protocol::token::{Role, RoleGrant};
+use shoal_protocol::{Level, NodeId, Now, Time};
+
+use super::roles::Roles;
+use crate::core::event::{Action, Trust};
+use crate::core::outbox::Outbox;
+use crate::store::Store;
+use crate::view::{self, Health, View};
+use crate::wiring::Wiring;
+
+/// Upper bound on simultaneous probes for other nodes. Further requests are ignored, which counts as no information.
+const PROBES_MAX: usize = 64;
+
+/// What this node knows of the others without the replicated state. Includes its own certificate.
+#[derive(Debug)]
+pub struct Nodes {
+    me: NodeId,
+    view: View,
+    own_certificate: RoleGrant,
+    /// The connected nodes, with the certificates that they showed.
+    connected: BTreeMap<NodeId, RoleGrant>,
+    /// Those of them whose certificates are those of managers.
+    managers: BTreeSet<NodeId>,
+    mesh_limit: usize,
+    /// The addresses at which nodes were last reached. Includes this node's own address.
+    addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
+    alive_since: BTreeMap<NodeId, Time>,
+    failed_since: BTreeMap<NodeId, Time>,
+    /// Probes made for other nodes, by their number here: the node that asked, and the number that it gave the probe.
+    probes: BTreeMap<u64, (NodeId, u64)>,
+    last_probe: u64,
+    /// The last [`Trust`] that the shells got.
+    trust: Trust,
+    /// True if the view may have to learn of other members.
+    are_members_stale: bool,
+    /// True if the shells may have to connect to other nodes, or admit others.
+    are_links_stale: bool,
+}
+
+impl Nodes {
+    /// Starts without connections. `own_certificate` is what this node's certificate proves.
+    pub(crate) fn new(
+        me: NodeId,
+        own_certificate: RoleGrant,
+        addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
+        mesh_limit: usize,
+        now: Time,
+    ) -> Self {
+        Self {
+            me,
+            view: View::new(me, now),
+            own_certificate,
+            connected: BTreeMap::new(),
+            managers: BTreeSet::new(),
+            mesh_limit,
+            addresses,
+            alive_since: BTreeMap::from([(me, now)]),
+            failed_since: BTreeMap::new(),
+            probes: BTreeMap::new(),
+            last_probe: 0,
+            trust: Trust::default(),
+            are_members_stale: true,
+            are_links_stale: true,
+        }
+    }
+
+    /// Returns the ID of this node.
+    pub(crate) fn me(&self) -> NodeId {
+        self.me
+    }
+
+    /// Returns the role and key generation in this node's certificate.
+    pub(crate) fn own_certificate(&self) -> RoleGrant {
+        self.own_certificate
+    }
+
+    /// Adopts a new certificate of this node.
+    pub(crate) fn set_own_certificate(&mut self, granted: RoleGrant) {
+        self.own_certificate = granted;
+        self.are_members_stale = true;
+    }
+
+    /// Returns the role and key generation in a node's certificate; `None` unless it is connected or this node itself.
+    pub(crate) fn certificate(&self, node: NodeId) -> Option<RoleGrant> {
+        if node == self.me { Some(self.own_certificate) } else { self.connected.get(&node).copied() }
+    }
+
+    /// Returns the connected nodes, with the role and key generation in their certificates.
+    pub fn connected(&self) -> &BTreeMap<NodeId, RoleGrant> {
+        &self.connected
+    }
+
+    /// Returns the connected nodes whose certificates are those of managers.
+    pub fn managers(&self) -> impl Iterator<Item = NodeId> {
+        self.managers.iter().copied()
+    }
+
+    /// Returns the members and their links.
+    pub fn wiring(&self) -> &Wiring {
+        self.view.wiring()
+    }
+
+    /// Returns whether this node is a spoke of a star.
+    pub fn is_spoke(&self) -> bool {
+        self.view.is_spoke()
+    }
+
+    /// Returns the members that are not alive.
+    pub(crate) fn absent(&self) -> BTreeMap<NodeId, Absence> {
+        self.view.absent()
+    }
+
+    pub(crate) fn is_connected(&self, node: NodeId) -> bool {
+        self.connected.contains_key(&node)
+    }
+
+    /// Returns the health of a node. This node itself is always alive.
+    pub fn health(&self, node: NodeId) -> Health {
+        self.view.health(node)
+    }
+
+    pub(crate) fn is_alive(&self, node: NodeId) -> bool {
+        matches!(self.health(node), Health::Alive | Health::Suspect)
+    }
+
+    /// Returns the time since which a node has been alive without a failure. For this node, that is its start.
+    pub(crate) fn alive_since(&self, node: NodeId) -> Option<Time> {
+        self.alive_since.get(&node).copied()
+    }
+
+    /// Returns the time since which a node has failed or left.
+    pub(crate) fn gone_since(&self, node: NodeId) -> Option<Time> {
+        self.failed_since.get(&node).copied()
+    }
+
+    /// Returns whether this node hears a majority of the voters. Only then may it declare other nodes failed.
+    pub fn hears_majority(&self) -> bool {
+        self.view.hears_majority()
+    }
+
+    /// Returns the nodes that other nodes reach and this one does not.
+    pub(crate) fn reached_by_others(&self) -> impl Iterator<Item = NodeId> {
+        self.view.reached_by_others()
+    }
+
+    /// Returns the number of suspected nodes that turned out to be alive, since the last call.
+    pub(crate) fn take_refuted(&mut self) -> u64 {
+        self.view.take_refuted()
+    }
+
+    pub(crate) fn connect(&mut self, node: NodeId, granted: RoleGrant, now: Time) {
+        self.connected.insert(node, granted);
+        match granted.role {
+            Role::Manager => self.managers.insert(node),
+            Role::Worker => self.managers.remove(&node),
+        };
+        self.view.handle_event(view::Event::Connected { node }, now);
+    }
+
+    pub(crate) fn disconnect(&mut self, node: NodeId, now: Time) {
+        self.connected.remove(&node);
+        self.managers.remove(&node);
+        self.view.handle_event(view::Event::Disconnected { node }, now);
+    }
+
+    /// Passes an event to the view, which judges the health of the nodes.
+    pub(crate) fn tell_view(&mut self, event: view::Event, now: Time) {
+        self.view.handle_event(event, now);
+    }
+
+    /// Lets the view do what is overdue. That comes before any other event, because the delay tells the view how far to
+    /// trust the silence of other nodes.
+    pub(crate) fn run_overdue(&mut self, now: Time) {
+        if self.view.poll_timeout().is_some_and(|due| due <= now) {
+            self.view.handle_event(view::Event::Tick, now);
+        }
+    }
+
+    /// Returns the time at which [`Nodes::run_overdue`] is due.
+    pub(crate) fn poll_timeout(&self) -> Option<Time> {
+        self.view.poll_timeout()
+    }
+
+    /// Returns the present time between two ticks, which is longer while nothing happens.
+    pub(crate) fn tick_period(&self, now: Time) -> Duration {
+        self.view.tick_period(now)
+    }
+
+    /// Returns the next action of the view.
+    pub(crate) fn poll_action(&mut self, now: Now) -> Option<view::Action> {
+        let action = self.view.poll_action()?;
+        if let view::Action::Health { node, health } = action {
+            match health {
+                Health::Alive => {
+                    self.alive_since.entry(node).or_insert(now.time);
+                    self.failed_since.remove(&node);
+                }
+                Health::Failed | Health::Left => {
+                    self.alive_since.remove(&node);
+                    self.failed_since.entry(node).or_insert(now.time);
+                }
+                Health::Unknown | Health::Suspect | Health::Restarting { .. } | Health::Incompatible => {}
+            }
+        }
+        Some(action)
+    }
+
+    /// Notes the address at which another node was just reached.
+    pub(crate) fn learn_address(&mut self, node: NodeId, address: SocketAddr) {
+        // The latest address replaces earlier ones, so that a node that moved is not looked for at its old address.
+        let latest = BTreeSet::from([address]);
+        self.are_links_stale |= self.addresses.insert(node, latest.clone()) != Some(latest);
+    }
+
+    /// Notes the address of this node.
+    pub(crate) fn set_own_address(&mut self, address: SocketAddr) {
+        self.addresses.insert(self.me, BTreeSet::from([address]));
+    }
+
+    /// Returns the last known addresses of a node.
+    pub fn addresses_of(&self, node: NodeId) -> BTreeSet<SocketAddr> {
+        self.addresses.get(&node).cloned().unwrap_or_default()
+    }
+
+    /// Returns the address that a node reports of itself, or else one at which it was reached.
+    pub(crate) fn address_of(&self, node: NodeId, store: &Store) -> Option<SocketAddr> {
+        let said = store.node_status(node).and_then(|status| status.address);
+        said.or_else(|| self.addresses.get(&node)?.first().copied())
+    }
+
+    /// Probes a node for another one that cannot reach it. A node that is late itself says nothing, as its answer would
+    /// be worth nothing.
+    pub(crate) fn probe_for(
+        &mut self,
+        asker: NodeId,
+        request: u64,
+        node: NodeId,
+        store: &Store,
+        now: Time,
+    ) -> Option<Action> {
+        if self.probes.len() >= PROBES_MAX || store.node(node).is_none() || !self.view.judges(now) {
+            return None;
+        }
+        // Own numbers have the highest bit set, so they never equal numbers of the view.
+        self.last_probe += 1;
+        let own = self.last_probe | 1 << 63;
+        self.probes.insert(own, (asker, request));
+        Some(Action::Probe { node, address: self.address_of(node, store), request: own })
+    }
+
+    /// Handles the result of a probe. If it was made for another node, returns that node and its number of the probe.
+    pub(crate) fn probed(&mut self, node: NodeId, request: u64, alive: bool, now: Time) -> Option<(NodeId, u64)> {
+        let asked = self.probes.remove(&request);
+        if asked.is_none() {
+            self.view.handle_event(view::Event::Probe { node, request, alive }, now);
+        }
+        asked
+    }
+
+    /// Has the view told of the members, because their records have changed.
+    pub(crate) fn mark_members(&mut self) {
+        self.are_members_stale = true;
+    }
+
+    /// Has the links checked, because records or voters have changed.
+    pub(crate) fn mark_links(&mut self) {
+        self.are_links_stale = true;
+    }
+
+    /// Returns whether [`Nodes::update_links`] has something to do.
+    pub(crate) fn are_links_stale(&self) -> bool {
+        self.are_links_stale
+    }
+
+    /// Tells the view which nodes are members and how they are linked, if that may have changed. Returns whether it may
+    /// have.
+    pub(crate) fn update_members(&mut self, store: &Store, voters: &VoterSet, now: Time) -> bool {
+        if !std::mem::take(&mut self.are_members_stale) {
+            return false;
+        }
+        let roles = Roles::new(store, self, voters);
+        let level = store.level();
+        let is_manager = |node| {
+            let is_named = store.node_spec(node).is_some_and(|spec| spec.role == Role::Manager);
+            is_named || roles.is_voter(node) || node == self.me && roles.is_manager(node)
+        };
+        let reads =
+            |node| store.node_status(node).and_then(|status| Level::from_version(&status.version)).unwrap_or(level);
+        let is_older = |node| level < Level::STAR && reads(node) < Level::STAR;
+        let wiring = Wiring::new(store.listed().chain([self.me]).collect(), self.mesh_limit, is_manager, is_older);
+        if wiring != *self.wiring() {
+            self.are_links_stale = true;
+            self.view.handle_event(view::Event::Members(wiring), now);
+        }
+        true
+    }
+
+    /// Tells the shells which nodes to connect to and which ones to admit, if that may have changed.
+    pub(crate) fn update_links(&mut self, store: &Store, voters: &VoterSet, outbox: &mut Outbox) {
+        if !std::mem::take(&mut self.are_links_stale) {
+            return;
+        }
+        outbox.push(self.to_connect(store));
+        let trust = Roles::new(store, self, voters).trust();
+        if trust != self.trust {
+            self.trust.clone_from(&trust);
+            outbox.push(Action::Trust(trust));
+        }
+    }
+
+    /// Returns the nodes to connect to and those to refuse, according to the replicated state.
+    fn to_connect(&self, store: &Store) -> Action {
+        let mut listed: BTreeSet<NodeId> = store.listed().collect();
+        if listed.is_empty() {
+            // No record of a manager has arrived yet, so this node uses the addresses that it got when it joined.
+            listed = self.addresses.keys().copied().collect();
+        }
+        listed.remove(&self.me);
+        let wiring = self.wiring();
+        let far: BTreeSet<NodeId> = listed.iter().copied().filter(|node| !wiring.are_near(self.me, *node)).collect();
+        let known = listed.into_iter().map(|node| {
+            let said = store.node_status(node).and_then(|status| status.address);
+            // A far node is dialled only once, while a client waits, so an earlier address must not be in the way.
+            let reached = self.addresses.get(&node).filter(|_| said.is_none() || !far.contains(&node));
+            (node, reached.into_iter().flatten().copied().chain(said).collect())
+        });
+        let known = known.collect();
+        Action::Peers { known, far, is_star: wiring.is_star(), banned: store.banned().collect() }
+    }
+}

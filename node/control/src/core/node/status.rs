@@ -1,0 +1,80 @@
+//! The status that this node reports of itself, and the stamps of its own records.
+
+use shoal_protocol::Stamp;
+use shoal_protocol::lease::SetVersion;
+use shoal_protocol::token::RoleGrant;
+use shoal_protocol::value::NodeStatus;
+
+/// This node's own status.
+#[derive(Debug)]
+pub(crate) struct OwnStatus {
+    status: NodeStatus,
+    /// The voter set under which this node last reported that it is ready to vote; 0 if it is not.
+    votes: SetVersion,
+    incarnation: u64,
+    seq: u64,
+    /// The stamp of the last status that was written.
+    written: Stamp,
+}
+
+impl OwnStatus {
+    /// `incarnation` is the number of this start of the daemon.
+    pub(crate) fn new(status: NodeStatus, incarnation: u64) -> Self {
+        Self { status, votes: 0, incarnation, seq: 0, written: Stamp::default() }
+    }
+
+    pub(crate) fn get(&self) -> &NodeStatus {
+        &self.status
+    }
+
+    /// Replaces the status. Returns whether it differs from the last one.
+    pub(crate) fn set(&mut self, status: NodeStatus) -> bool {
+        let is_new = self.status != status;
+        self.status = status;
+        is_new
+    }
+
+    /// Returns the voter set that the last report named.
+    pub(crate) fn votes(&self) -> SetVersion {
+        self.votes
+    }
+
+    /// Returns the status to report, with the voter set under which this node is ready to vote, with what its
+    /// certificate proves.
+    pub(crate) fn report(&mut self, votes: SetVersion, granted: RoleGrant) -> NodeStatus {
+        self.votes = votes;
+        NodeStatus { votes, granted, ..self.status.clone() }
+    }
+
+    /// Returns the stamp for the next status. Until this node `is_unproven` no more, it writes its status only once,
+    /// with the lowest stamp of this start.
+    pub(crate) fn status_stamp(&mut self, is_unproven: bool) -> Option<Stamp> {
+        let lowest = Stamp { lineage: 0, epoch: self.incarnation, seq: 0 };
+        if is_unproven && self.written == lowest {
+            return None;
+        }
+        self.written = if is_unproven { lowest } else { self.next_stamp() };
+        Some(self.written)
+    }
+
+    /// Returns the stamp of the last status that was written.
+    pub(crate) fn written(&self) -> Stamp {
+        self.written
+    }
+
+    /// Returns the number in the stamps of this node's records.
+    pub(crate) fn incarnation(&self) -> u64 {
+        self.incarnation
+    }
+
+    /// Writes further records with a higher number.
+    pub(crate) fn renumber(&mut self, incarnation: u64) {
+        self.incarnation = incarnation;
+    }
+
+    /// Returns the stamp for the next record that only this node writes.
+    pub(crate) fn next_stamp(&mut self) -> Stamp {
+        self.seq += 1;
+        Stamp { lineage: 0, epoch: self.incarnation, seq: self.seq }
+    }
+}

@@ -1,0 +1,226 @@
+//! The tasks that run on this node: tells the agent which ones to run, with which addresses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use shoal_protocol::address::Demand;
+use shoal_protocol::spec::TaskTemplate;
+use shoal_protocol::{Key, NodeId, Now, ObjectId, ServiceId, TaskId, TaskState, Time};
+
+use super::attachments::Attachments;
+use crate::core::{Boot, lease_of};
+use crate::overlay::standalone::Standalone;
+use crate::overlay::{self, Attachment};
+use crate::store::Store;
+use crate::task::admission::Capacity;
+use crate::task::{
+    Agent, AgentAction, DriverCall, DriverReport, Farewell, Found, FoundState, NodeIdentity, ServiceAnnotations,
+    Wanted, plan,
+};
+use crate::view::Health;
+
+/// The tasks of this node, and its standalone containers as far as they need addresses.
+#[derive(Debug)]
+pub(crate) struct Tasks {
+    me: NodeId,
+    agent: Agent,
+    attachments: Attachments,
+    /// The templates of the tasks that slots assign to this node.
+    templates: overlay::plan::Templates,
+    /// True if other tasks may have to run than the agent knows.
+    is_stale: bool,
+    is_synced: bool,
+    /// Starts tasks even if their records may be out of date: see [`crate::core::Faults`].
+    has_no_fencing: bool,
+}
+
+/// The changes that result from giving tasks their addresses.
+#[derive(Debug, Default)]
+pub(crate) struct Attached {
+    /// True if a container has other addresses than before.
+    pub(crate) is_changed: bool,
+    /// The addresses that this node needs, if it has not reported them yet.
+    pub(crate) demand: Option<Demand>,
+}
+
+impl Tasks {
+    /// Starts with the tasks that had ended before the daemon was started.
+    pub(crate) fn new(boot: &Boot, store: &Store) -> Self {
+        let mut agent = Agent::new(NodeIdentity::new(boot.me, boot.cluster, &boot.status));
+        let ended = store.reports_of(boot.me).filter(|(_, report)| report.state.is_terminal());
+        agent.recall(ended.map(|(task, report)| (task, report.clone())).collect());
+        Self {
+            me: boot.me,
+            agent,
+            attachments: Attachments::new(boot.me),
+            templates: BTreeMap::new(),
+            is_stale: true,
+            is_synced: false,
+            has_no_fencing: boot.faults.no_fencing,
+        }
+    }
+
+    /// Notes that records have changed on which the wanted tasks depend.
+    pub(crate) fn mark(&mut self) {
+        self.is_stale = true;
+    }
+
+    /// Takes the containers that the driver found when the daemon started.
+    pub(crate) fn found(&mut self, found: Vec<Found>, now: Now) {
+        // Addresses of ended containers may belong to others by now, so ended containers are left out. Running
+        // containers come last: their addresses count, not those of containers that never started.
+        let created = found.iter().filter(|found| matches!(found.state, FoundState::Created));
+        let running = found.iter().filter(|found| matches!(found.state, FoundState::Running(_)));
+        created.chain(running).for_each(|found| self.attachments.adopt(found.task, &found.networks));
+        self.agent.found(found, now);
+        self.mark();
+    }
+
+    /// Takes the standalone containers that the engine has. Returns the networks to prepare for those that run, because
+    /// they may have been started before this daemon.
+    pub(crate) fn found_standalone(&mut self, found: BTreeMap<TaskId, Standalone>, store: &Store) -> Vec<Attachment> {
+        self.mark();
+        self.attachments.found_standalone(found, store)
+    }
+
+    /// Reserves an address in each of `networks` for a standalone container.
+    pub(crate) fn reserve(&mut self, id: TaskId, networks: BTreeSet<ObjectId>, now: Time) {
+        self.attachments.reserve(id, networks, now);
+        self.mark();
+    }
+
+    /// Returns the addresses that are reserved for a standalone container, or the reason why it has to wait.
+    pub(crate) fn reserved(&self, id: TaskId) -> Option<&Result<Vec<Attachment>, String>> {
+        self.attachments.reserved(id)
+    }
+
+    pub(crate) fn set_capacity(&mut self, capacity: Capacity) {
+        self.agent.set_capacity(capacity);
+    }
+
+    pub(crate) fn handle_report(&mut self, task: TaskId, report: DriverReport, now: Now) {
+        self.agent.handle_report(task, report, now);
+    }
+
+    pub(crate) fn handle_timeout(&mut self, now: Now) {
+        self.agent.handle_timeout(now);
+        self.is_stale |= self.attachments.expire(now.time);
+    }
+
+    pub(crate) fn poll_timeout(&self) -> Option<Time> {
+        self.agent.poll_timeout()
+    }
+
+    /// Returns whether the driver has listed the existing containers.
+    pub(crate) fn are_listed(&self) -> bool {
+        self.agent.is_listed()
+    }
+
+    /// Returns the plan for this node's part of the overlay networks.
+    pub(crate) fn plan_networks(&self, store: &Store, health: impl Fn(NodeId) -> Health) -> overlay::Plan {
+        self.attachments.plan(store, &self.templates, health)
+    }
+
+    /// Tells the agent which tasks to run, if that may have changed. `is_synced` tells whether this node has heard
+    /// enough of the managers since it started: before that, no task is started or removed.
+    pub(crate) fn update(&mut self, store: &Store, is_synced: bool, now: Now) -> Attached {
+        if is_synced && !self.is_synced {
+            self.is_synced = true;
+            self.is_stale = true;
+            self.agent.sync_complete(now);
+        }
+        // The addresses of ended tasks are free, even if the end does not change the report of a task.
+        self.is_stale |= self.attachments.have_ended(&self.agent);
+        if !std::mem::take(&mut self.is_stale) {
+            return Attached::default();
+        }
+        let mut wanted = self.wanted(store);
+        let attached = self.attachments.attach(&mut wanted, &self.agent, store, now.time);
+        self.agent.set_wanted(wanted, now);
+        attached
+    }
+
+    /// Has all tasks reported again, because reports of this node were not accepted.
+    pub(crate) fn report_again(&mut self) {
+        self.agent.report_again();
+    }
+
+    /// Returns the next action of the agent.
+    pub(crate) fn poll_action(&mut self) -> Option<AgentAction> {
+        let action = self.agent.poll_action()?;
+        // The report of a task without a slot is not stored, but the addresses of the task may be free now.
+        self.is_stale |= matches!(action, AgentAction::Forget(_));
+        Some(action)
+    }
+
+    /// Returns every task that a slot assigns to this node.
+    fn wanted(&mut self, store: &Store) -> BTreeMap<TaskId, Wanted> {
+        let mut templates = BTreeMap::new();
+        let mut wanted = BTreeMap::new();
+        for (service, slot, task) in store.slots_on(self.me) {
+            let read = || store.template(service, task).map(|json| plan::read(json).map(Arc::new));
+            let template: Option<Result<Arc<TaskTemplate>, String>> = self.templates.remove(&task.id).or_else(read);
+            templates.extend(template.clone().map(|template| (task.id, template)));
+            let key = Key::Slot(service, slot);
+            let claim = lease_of(&key).and_then(|lease| store.claim(lease));
+            let fenced = match (claim, store.stamp(&key)) {
+                (Some((claim, _)), Some(stamp)) => (stamp.lineage, stamp.epoch) < (claim.lineage, claim.epoch),
+                (None, _) | (_, None) => false,
+            };
+            // After a reboot, the disk may have old tasks that were replaced or are complete by now. So the node starts
+            // no task before it has heard from the managers. Containers that still run keep running.
+            let fenced = (fenced || !self.is_synced) && !self.has_no_fencing || template.is_none();
+            let template = template.unwrap_or_else(|| Err("the task's template has not arrived yet".to_owned()));
+            let ports = task.ports.clone();
+            let generic = task.generic.clone();
+            let desired = task.desired;
+            let annotations = annotations(store, service, task.index);
+            let attachments = Ok(Vec::new());
+            let place = Wanted { service, slot, desired, template, annotations, attachments, ports, generic, fenced };
+            wanted.insert(task.id, place);
+        }
+        self.templates = templates;
+        wanted
+    }
+}
+
+/// Returns the name and labels that a task takes from its service. The service's record must not be older than `index`,
+/// as the labels may have been different.
+fn annotations(store: &Store, service: ServiceId, index: u64) -> Result<ServiceAnnotations, String> {
+    match (store.service(service), store.service_spec(service)) {
+        (Some(object), Some(spec)) if object.index >= index => {
+            Ok(ServiceAnnotations { name: spec.name.clone(), labels: spec.labels.clone() })
+        }
+        _ => Err(match store.unreadable(&Key::Service(service)) {
+            Some(error) => format!("this node cannot read the record of the task's service: {error}"),
+            None => "the record of the task's service has not arrived yet".to_owned(),
+        }),
+    }
+}
+
+/// Removes the delays before a task of the node `me` stops if no other task of its service is there to get connections.
+/// Waiting would only lengthen the outage.
+///
+/// A task that runs may not have been heard of yet: the manager that ends this one can know before this node does. So
+/// another one counts unless it is known to have ended.
+pub(crate) fn hurry_if_alone(
+    call: DriverCall,
+    me: NodeId,
+    store: &Store,
+    health: impl Fn(NodeId) -> Health,
+) -> DriverCall {
+    let DriverCall::Stop { task, grace, farewell } = call else { return call };
+    let service = store.report(me, task).map(|report| report.service);
+    let slots = service.into_iter().flat_map(|service| store.slots(service)).flat_map(|(_, slot)| &slot.tasks);
+    let mut others = slots.filter(|other| other.id != task && other.desired == TaskState::Running);
+    let has_others = others.any(|other| {
+        other.node.is_some_and(|node| {
+            let is_lost = matches!(health(node), Health::Failed | Health::Left);
+            !is_lost && store.report(node, other.id).is_none_or(|report| report.state <= TaskState::Running)
+        })
+    });
+    DriverCall::Stop { task, grace, farewell: if has_others { farewell } else { Farewell::default() } }
+}
+
+#[cfg(test)]
+mod tests;

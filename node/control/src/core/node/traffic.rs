@@ -1,0 +1,163 @@
+//! Decides where this node's traffic goes: the routes of published ports and the node's part of the overlay networks.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use shoal_protocol::spec::{PublishMode, PublishedPort};
+use shoal_protocol::{NodeId, Now, TaskState, Time};
+
+use super::tasks::Tasks;
+use crate::core::event::Action;
+use crate::core::membership::nodes::Nodes;
+use crate::overlay;
+use crate::routes::{self, RouteTable};
+use crate::store::Store;
+
+/// Time for which a node that was just started waits for the task reports of other nodes.
+const REPORTS_WAIT: Duration = Duration::from_secs(2);
+
+/// The tables that the shells have, and whether they may be out of date.
+#[derive(Debug)]
+pub(crate) struct Traffic {
+    me: NodeId,
+    started: Time,
+    serves_host_ports: bool,
+    ingress: RouteTable,
+    host: BTreeMap<PublishedPort, SocketAddr>,
+    overlay: Option<overlay::Plan>,
+    are_routes_stale: bool,
+    /// Like `are_routes_stale`, but the update of the overlay networks may have to wait.
+    is_overlay_stale: bool,
+}
+
+impl Traffic {
+    /// Starts without routes. `serves_host_ports` tells whether shoal forwards the ports that tasks publish on this
+    /// node only.
+    pub(crate) fn new(me: NodeId, serves_host_ports: bool, now: Time) -> Self {
+        Self {
+            me,
+            started: now,
+            serves_host_ports,
+            ingress: RouteTable::new(),
+            host: BTreeMap::new(),
+            overlay: None,
+            are_routes_stale: true,
+            is_overlay_stale: true,
+        }
+    }
+
+    /// Notes that records, the health of a node or the addresses of containers have changed.
+    pub(crate) fn mark(&mut self) {
+        (self.are_routes_stale, self.is_overlay_stale) = (true, true);
+    }
+
+    /// Returns whether a table may be out of date.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.are_routes_stale || self.is_overlay_stale
+    }
+
+    /// Updates the plan for this node's part of the overlay networks. Returns it if it changed.
+    pub(crate) fn update_overlay(&mut self, store: &Store, nodes: &Nodes, tasks: &Tasks, now: Now) -> Option<Action> {
+        if !self.is_overlay_stale || self.waits_for_reports(store, nodes, tasks, now) {
+            return None;
+        }
+        self.is_overlay_stale = false;
+        let plan = tasks.plan_networks(store, |node| nodes.health(node));
+        if self.overlay.as_ref() == Some(&plan) {
+            return None;
+        }
+        self.overlay = Some(plan.clone());
+        Some(Action::Overlay(Box::new(plan)))
+    }
+
+    /// Returns whether this node was just started and has not received the reports of all running tasks yet. Until then
+    /// its networks stay as they are, because they have worked while no daemon ran.
+    fn waits_for_reports(&self, store: &Store, nodes: &Nodes, tasks: &Tasks, now: Now) -> bool {
+        // A node counts as alive shortly before its task reports arrive.
+        let is_awaited = |node: NodeId| {
+            let mut tasks = store.slots_on(node).filter(|(_, _, task)| task.desired == TaskState::Running);
+            !nodes.health(node).is_gone() && tasks.any(|(_, _, task)| store.report(node, task.id).is_none())
+        };
+        !tasks.are_listed() || now.time.since(self.started) < REPORTS_WAIT && store.listed().any(is_awaited)
+    }
+
+    /// Updates the routes of published ports. Returns them if they changed.
+    pub(crate) fn update_routes(&mut self, store: &Store, nodes: &Nodes) -> Option<Action> {
+        if !std::mem::take(&mut self.are_routes_stale) {
+            return None;
+        }
+        let ingress = routes::route_table(store, |node| nodes.health(node));
+        let host = self.host_routes(store);
+        if ingress == self.ingress && host == self.host {
+            return None;
+        }
+        self.ingress.clone_from(&ingress);
+        self.host.clone_from(&host);
+        Some(Action::Routes { ingress, host })
+    }
+
+    /// Returns the ports that tasks publish on this node only, if shoal forwards them instead of the engine.
+    fn host_routes(&self, store: &Store) -> BTreeMap<PublishedPort, SocketAddr> {
+        if !self.serves_host_ports {
+            return BTreeMap::new();
+        }
+        let mut ports = BTreeMap::new();
+        for (_, _, task) in store.slots_on(self.me) {
+            let report = store.report(self.me, task.id).filter(|report| report.state == TaskState::Running);
+            let Some(address) = report.and_then(|report| report.address) else { continue };
+            for port in task.ports.iter().filter(|port| port.publish_mode == PublishMode::Host) {
+                if task.desired <= TaskState::Running && port.published_port != 0 {
+                    ports.insert(port.published(), SocketAddr::new(address, port.target_port));
+                }
+            }
+        }
+        ports
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_protocol::record::SlotName;
+    use shoal_protocol::value::{NodeObject, NodeStatus, Slot, SlotTask, Value};
+    use shoal_protocol::{Key, ServiceId, Stamp, TaskId, WallTime};
+
+    use super::*;
+    use crate::core::testing::{Disk, ME, alone, at, watch};
+    use crate::core::{Control, Event};
+    use crate::task::life::Life;
+    use crate::view;
+
+    const OTHER: NodeId = NodeId(2);
+
+    fn waits(control: &Control, ms: u64) -> bool {
+        control.traffic.waits_for_reports(control.store(), &control.nodes, &control.tasks, at(ms))
+    }
+
+    #[test]
+    fn a_node_that_starts_leaves_its_networks_until_it_has_heard_of_all_tasks() {
+        let mut control = alone(NodeStatus::default());
+        assert!(waits(&control, 1), "its own containers are not known yet");
+        control.handle_event(Event::Found(Vec::new()), at(1));
+        assert!(!waits(&control, 1), "there is nobody else");
+        let spec = r#"{"Role":"worker","Availability":"active"}"#.to_owned();
+        let node = Value::Node(NodeObject { index: 1, created: WallTime(0), updated: WallTime(0), spec });
+        let id = TaskId(1);
+        let desired = TaskState::Running;
+        let task = SlotTask { id, node: Some(OTHER), desired, index: 1, ..SlotTask::default() };
+        let slot = Value::Slot(Slot { tasks: vec![task] });
+        let stamp = Stamp { lineage: 0, epoch: 1, seq: 9 };
+        control.replica.store_mut().put(Key::Node(OTHER), stamp, ME, Some(&node)).unwrap();
+        assert!(!waits(&control, 1), "the other node has no task");
+        control.replica.store_mut().put(Key::Slot(ServiceId(1), SlotName::Replica(1)), stamp, ME, Some(&slot)).unwrap();
+        assert!(waits(&control, 1));
+        assert!(!waits(&control, 2_000), "it does not wait for ever");
+        watch(&mut control, &mut Disk::default(), 2, 100);
+        control.nodes.tell_view(view::Event::Heard { node: OTHER }, Time(102));
+        assert!(waits(&control, 102), "it has not said yet how its task is");
+        let life = Life::assigned(ServiceId(1), SlotName::Replica(1), at(102));
+        let report = Value::TaskReport(life.status);
+        control.replica.store_mut().put(Key::TaskStatus(OTHER, TaskId(1)), stamp, OTHER, Some(&report)).unwrap();
+        assert!(!waits(&control, 102));
+    }
+}

@@ -1,0 +1,164 @@
+//! The states that this node has to merge before it may act: after a start that of a majority of the voters, and before
+//! it votes under a new voter set that of the previous voters.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_protocol::catalog::Report;
+use shoal_protocol::lease::{SetVersion, VoterSet};
+use shoal_protocol::{NodeId, Now};
+
+use crate::catalog::Next;
+use crate::core::Control;
+use crate::core::catalog::quorum_read::QuorumRead;
+use crate::core::event::Room;
+use crate::core::outbox::Promise;
+
+/// The node's progress in merging the states that it needs.
+#[derive(Debug)]
+pub(crate) struct CatchUp {
+    me: NodeId,
+    /// Managers whose records this node has all received since its start. Only used until `is_synced`.
+    compared: BTreeSet<NodeId>,
+    is_synced: bool,
+    joining: BTreeMap<SetVersion, Joining>,
+}
+
+/// A voter set that this node joins once it has merged the state of enough members of the previous set.
+#[derive(Debug)]
+pub(crate) struct Joining {
+    /// Rounds of anti-entropy with this number or a higher one count.
+    serial: u64,
+    pub(crate) from: BTreeSet<NodeId>,
+    pub(crate) need: usize,
+    done: BTreeSet<NodeId>,
+    /// What the other nodes tell about their histories of the catalog.
+    pub(crate) read: QuorumRead,
+}
+
+impl Joining {
+    /// Returns whether this node has merged the state of enough nodes.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.from.intersection(&self.done).count() >= self.need
+    }
+}
+
+impl CatchUp {
+    pub(crate) fn new(me: NodeId) -> Self {
+        Self { me, compared: BTreeSet::new(), is_synced: false, joining: BTreeMap::new() }
+    }
+
+    /// Returns whether this node has all that a majority of the voters had when it started. Before that, it cannot know
+    /// which tasks on its disk were replaced, or whether anything is not wanted any more.
+    pub(crate) fn is_synced(&self) -> bool {
+        self.is_synced
+    }
+
+    /// Notes that this node has the state of a majority, as it may use a lease.
+    pub(crate) fn set_synced(&mut self) {
+        self.is_synced = true;
+    }
+
+    /// Returns whether nothing is left to merge.
+    pub(crate) fn is_over(&self) -> bool {
+        self.is_synced && self.joining.is_empty()
+    }
+
+    /// Returns whether this node still has to compare its records with those of a manager.
+    pub(crate) fn lacks(&self, manager: NodeId) -> bool {
+        !self.is_synced && !self.compared.contains(&manager)
+    }
+
+    /// Checks again whether this node has compared its records with a majority of the voters, as the voters may have
+    /// changed.
+    ///
+    /// One manager is not enough: after a power failure of all machines, its disk may be as far behind as this one.
+    /// Slots go to the disks in the background, so even a majority may lack those of the last moments.
+    pub(crate) fn check(&mut self, voters: Option<&VoterSet>) {
+        if self.is_synced || self.compared.is_empty() {
+            return;
+        }
+        self.is_synced = voters.is_none_or(|voters| {
+            let compared = voters.members.iter().filter(|voter| **voter == self.me || self.compared.contains(voter));
+            compared.count() >= voters.majority()
+        });
+    }
+
+    /// Notes that this node has everything that another node had when the round of anti-entropy with this number began.
+    pub(crate) fn merged(&mut self, node: NodeId, serial: u64, is_manager: bool, voters: Option<&VoterSet>) {
+        if !self.is_synced && is_manager {
+            self.compared.insert(node);
+            self.check(voters);
+        }
+        for joining in self.joining.values_mut().filter(|joining| joining.serial <= serial) {
+            joining.done.insert(node);
+        }
+    }
+
+    /// Begins to merge the state of `need` of the nodes `from`, before this node votes under the set `version`.
+    pub(crate) fn join(
+        &mut self,
+        version: SetVersion,
+        from: BTreeSet<NodeId>,
+        need: usize,
+        serial: u64,
+        read: QuorumRead,
+    ) {
+        match self.joining.get_mut(&version) {
+            // Earlier comparisons count only for the same `need` and while all nodes asked before are still in the
+            // list. A single voter that is enough alone may have learned of more since.
+            Some(joining) if joining.need == need && joining.from.is_subset(&from) => joining.from = from,
+            Some(_) | None => {
+                let done = BTreeSet::from([self.me]);
+                self.joining.insert(version, Joining { serial, from, need, done, read });
+            }
+        }
+    }
+
+    /// Adds a node's report if it belongs to one of the quorum reads.
+    pub(crate) fn reported(&mut self, from: NodeId, number: u64, report: &Report) {
+        self.joining.values_mut().for_each(|joining| joining.read.reported(from, number, report));
+    }
+
+    /// Removes and returns the voter sets to join. Those older than `present` are dropped.
+    pub(crate) fn take(&mut self, present: SetVersion) -> BTreeMap<SetVersion, Joining> {
+        let mut joining = std::mem::take(&mut self.joining);
+        joining.retain(|&version, _| version >= present);
+        joining
+    }
+
+    /// Puts a voter set back that this node cannot join yet.
+    pub(crate) fn put_back(&mut self, version: SetVersion, joining: Joining) {
+        self.joining.insert(version, joining);
+    }
+}
+
+impl Control {
+    /// Begins to merge the state of `need` of these nodes before this node votes under the set `version`. They are
+    /// members of the previous voter set, or a single voter that has merged their state already.
+    pub(crate) fn join_voters(&mut self, version: SetVersion, from: Vec<NodeId>, need: usize) {
+        let serial = self.repair.next_serial();
+        for &node in from.iter().filter(|node| **node != self.me) {
+            self.repair.want(node);
+        }
+        let read = self.proposer.new_read();
+        self.catch_up.join(version, BTreeSet::from_iter(from), need, serial, read);
+    }
+
+    /// Makes this node a voter of a new set once it has everything that the previous voters had, and that is on its
+    /// disk.
+    pub(crate) fn become_voter(&mut self, now: Now) {
+        let present = self.leadership.voters().version;
+        for (version, mut joining) in self.catch_up.take(present) {
+            // This node's own report counts in addition to the `need` others, because it may have been a voter before.
+            let from: Vec<NodeId> = joining.from.iter().copied().chain([self.me]).collect();
+            let asked = (&from[..], joining.need + 1);
+            let next = joining.read.advance(asked, &self.replica, &mut self.repair, &mut self.outbox, now.time);
+            if let (true, Next::Finish(candidate)) = (joining.is_complete(), next) {
+                self.replica.inherit(candidate, &mut self.outbox);
+                self.outbox.persist_now(Promise::Vote { version }, Room::ForRecords);
+            } else {
+                self.catch_up.put_back(version, joining);
+            }
+        }
+    }
+}

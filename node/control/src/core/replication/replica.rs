@@ -1,0 +1,285 @@
+//! This node's copy of the replicated state. Every change goes to the disk as well, and what this node writes also to
+//! the other nodes.
+
+use std::collections::BTreeSet;
+
+use shoal_protocol::catalog::{Position, Proposal, Report};
+use shoal_protocol::message::{AppendError, Summary, SyncMessage};
+use shoal_protocol::record::Record;
+use shoal_protocol::token::Role;
+use shoal_protocol::value::Value;
+use shoal_protocol::{Key, NodeId, Now, Stamp};
+
+use crate::catalog::History;
+use crate::core::catalog::disk_full;
+use crate::core::diagnostics::RefusedValues;
+use crate::core::event::{PersistBatch, Room};
+use crate::core::outbox::{Outbox, Promise};
+use crate::core::{Boot, is_catalog, lease_of};
+use crate::store::{Merged, PutError, Store, authority};
+use lineage::LeftBehind;
+use stale_records::StaleRecords;
+
+mod collected;
+pub(crate) mod lineage;
+mod stale_records;
+
+/// The replicated state, with this node's place in the history of the catalog.
+#[derive(Debug)]
+pub(crate) struct Replica {
+    me: NodeId,
+    store: Store,
+    history: History,
+    /// Changes of a former lineage that the current one lacks.
+    left_behind: Option<LeftBehind>,
+    stale: StaleRecords,
+    refused: RefusedValues,
+    /// Accepts records of replaced lease holders: see [`crate::core::Faults`].
+    has_no_fencing: bool,
+}
+
+impl Replica {
+    /// Builds the state from what was on disk.
+    pub(crate) fn new(boot: &Boot) -> Self {
+        let mut store = Store::new();
+        for record in &boot.records {
+            // Records were checked before they were written. Those of a newer version are kept, even if this version
+            // cannot read them.
+            store.merge(record);
+        }
+        store.take_dirty();
+        Self {
+            me: boot.me,
+            store,
+            history: History::new(boot.catalog.clone().unwrap_or_default()),
+            left_behind: boot.left_behind.clone(),
+            stale: StaleRecords::default(),
+            refused: RefusedValues::default(),
+            has_no_fencing: boot.faults.no_fencing,
+        }
+    }
+
+    pub(crate) fn store(&self) -> &Store {
+        &self.store
+    }
+
+    #[cfg(test)]
+    pub(crate) fn store_mut(&mut self) -> &mut Store {
+        &mut self.store
+    }
+
+    /// Returns this node's place in the history of the catalog.
+    pub(crate) fn report(&self) -> &Report {
+        self.history.report()
+    }
+
+    /// Returns the position up to which this node has every write of the catalog.
+    pub(crate) fn applied(&self) -> Position {
+        self.history.applied()
+    }
+
+    /// Returns the keys of records that have changed since the last call.
+    pub(crate) fn take_changes(&mut self) -> BTreeSet<Key> {
+        self.store.take_dirty()
+    }
+
+    /// Writes a value of this node, and queues the record for other nodes and the disk.
+    pub(crate) fn write(&mut self, key: Key, stamp: Stamp, value: Option<&Value>, outbox: &mut Outbox) {
+        match self.store.put(key, stamp, self.me, value) {
+            Ok(record) => {
+                self.refused.written(&key);
+                outbox.save(record.clone());
+                outbox.spread(record);
+            }
+            // Another node has written a newer value than this node knew of. That value stays.
+            Err(PutError::Superseded { .. }) => {}
+            // The old value stays. Usually the new one is too large for a record.
+            Err(error @ (PutError::Value(_) | PutError::Codec(_) | PutError::Record(_))) => {
+                outbox.news.notices.extend(self.refused.record_refusal(key, error.to_string(), &self.store));
+            }
+        }
+    }
+
+    /// Returns descriptions for operators of the values that could not be written.
+    pub(crate) fn refused_values(&self) -> impl Iterator<Item = String> {
+        self.refused.describe(&self.store)
+    }
+
+    /// Adds a value that all nodes write alike, with the same `author`. Returns the record if it is new.
+    pub(crate) fn add_common(
+        &mut self,
+        key: Key,
+        stamp: Stamp,
+        author: NodeId,
+        value: &Value,
+        outbox: &mut Outbox,
+    ) -> Option<Record> {
+        let record = self.store.put(key, stamp, author, Some(value)).ok()?;
+        outbox.save(record.clone());
+        Some(record)
+    }
+
+    /// Returns whether a record was written by a lease holder that was replaced, as far as this node knows.
+    pub(crate) fn is_fenced(&self, record: &Record) -> bool {
+        if self.has_no_fencing {
+            return false;
+        }
+        let Some(lease) = lease_of(&record.key) else { return false };
+        let lineage = record.stamp.lineage;
+        let epoch = record.stamp.epoch;
+        self.store.claim(lease).is_some_and(|(stamp, _)| (lineage, epoch) < (stamp.lineage, stamp.epoch))
+    }
+
+    /// Merges a record of another node, which has this role, if that node may send it. Returns whether the state
+    /// changed.
+    pub(crate) fn receive(&mut self, record: &Record, from: NodeId, role: Role, outbox: &mut Outbox) -> bool {
+        let key = record.key;
+        if authority(record, from, role).is_err()
+            || !self.is_of_present_lineage(record, outbox)
+            || self.is_collected(&key, record.stamp)
+        {
+            return false;
+        }
+        let is_replaced = role == Role::Manager && self.stale.given_up.remove(&key);
+        let merged = if is_replaced { self.store.replace(record) } else { self.store.merge(record) };
+        match merged {
+            Merged::New { .. } => {
+                if let Some(record) = self.store.record(&key).filter(|_| key.is_durable()) {
+                    outbox.save(record);
+                }
+                true
+            }
+            Merged::Known | Merged::Stale | Merged::Refused(_) => false,
+        }
+    }
+
+    /// Adds the records of a decided write of the catalog.
+    pub(crate) fn apply(&mut self, after: Position, at: Position, records: Vec<Record>, outbox: &mut Outbox) {
+        for record in records {
+            self.apply_record(record, outbox);
+        }
+        if self.history.decided(after, at) {
+            outbox.save_report(self.history.report());
+        }
+    }
+
+    fn apply_record(&mut self, record: Record, outbox: &mut Outbox) {
+        if matches!(self.store.merge(&record), Merged::New { .. }) {
+            outbox.save(record);
+        }
+    }
+
+    /// Takes a proposal that this node stores as a voter. Returns the room that its records need on disk.
+    pub(crate) fn append(&mut self, proposal: Proposal, outbox: &mut Outbox) -> Result<Room, AppendError> {
+        let is_growth = proposal.records.iter().any(|record| disk_full::is_taken_by(record, &self.store));
+        let (decided, result) = self.history.append(proposal);
+        for record in decided {
+            self.apply_record(record, outbox);
+        }
+        outbox.save_report(self.history.report());
+        result.map(|()| if is_growth { Room::ForMore } else { Room::Reserve })
+    }
+
+    /// Takes over what the previous voters may have decided, before this node votes under a new set.
+    pub(crate) fn inherit(&mut self, candidate: Option<Proposal>, outbox: &mut Outbox) {
+        self.history.inherit(candidate);
+        outbox.save_report(self.history.report());
+    }
+
+    /// Notes that this node has every write of the catalog up to `applied`.
+    pub(crate) fn caught_up(&mut self, applied: Position, outbox: &mut Outbox) {
+        if self.history.caught_up(applied) {
+            outbox.save_report(self.history.report());
+        }
+    }
+
+    /// Queues records for the disk again that it failed to store, as they will not arrive again.
+    pub(crate) fn save_again(&self, keys: BTreeSet<Key>, outbox: &mut Outbox) {
+        outbox.save_report(self.history.report());
+        keys.iter().filter_map(|key| self.store.record(key)).for_each(|record| outbox.save(record));
+    }
+
+    /// Returns the answer to the digests of another node.
+    pub(crate) fn answer_digest(&mut self, buckets: &[u64]) -> SyncMessage {
+        let applied = self.history.applied();
+        let nothing = SyncMessage::Summary { buckets: Vec::new(), records: Vec::new(), more: false, applied };
+        self.store.answer_digest(buckets, applied).unwrap_or(nothing)
+    }
+
+    /// Returns the answer to the list of another node's records, or `None` if the two states agree.
+    pub(crate) fn answer_summary(
+        &mut self,
+        buckets: &[u16],
+        records: &[Summary],
+        from: (NodeId, Role),
+    ) -> Option<SyncMessage> {
+        self.store.answer_summary(buckets, records, from, &self.stale.given_up)
+    }
+
+    /// Returns the records that another node wants, or `None` if there are none.
+    pub(crate) fn answer_exchange(&mut self, wanted: &[Key]) -> Option<SyncMessage> {
+        self.store.answer_exchange(wanted)
+    }
+
+    /// Gives up records that a manager has refused for long: see `stale_records.rs`.
+    pub(crate) fn give_up_refused(
+        &mut self,
+        buckets: &[u16],
+        records: &[Summary],
+        is_gone: impl Fn(NodeId) -> bool,
+        now: Now,
+        outbox: &mut Outbox,
+    ) {
+        let mut excess = self.store.excess(buckets, records, is_gone);
+        // What was decided is not refused. A manager that lacks it is behind.
+        excess.retain(|key, _| !is_catalog(key));
+        let removed = self.stale.track(buckets, &excess, now.time);
+        removed.iter().for_each(|key| self.store.forget(key));
+        remove(removed, outbox);
+    }
+
+    /// Keeps all records, because this node is a manager now.
+    pub(crate) fn keep_refused(&mut self) {
+        self.stale.clear();
+    }
+
+    /// Removes tombstones that every node has on disk, and reports of tasks without a slot.
+    pub(crate) fn prune(&mut self, outbox: &mut Outbox) {
+        let reports = self.store.prune_reports(self.me);
+        let is_saved = |key: &Key| key.is_durable() || key.status_of() == Some(self.me);
+        remove(self.store.collect().into_iter().chain(reports).filter(is_saved).collect(), outbox);
+    }
+
+    /// Marks a tombstone as collected that every node has on disk.
+    pub(crate) fn collect(&mut self, key: Key, stamp: Stamp, outbox: &mut Outbox) {
+        if let Ok(record) = self.store.put_collected(key, stamp, self.me) {
+            outbox.save(record.clone());
+            outbox.spread(record);
+        }
+    }
+
+    /// Confirms the tombstones that a holder asks about, once they are on this node's disk.
+    pub(crate) fn confirm_tombstones(&self, to: NodeId, asked: &[(Key, Stamp)], outbox: &mut Outbox) {
+        let held = self.store.confirm(asked);
+        if !held.is_empty() {
+            // The records are written again even if they were written before, because the answer promises that they are
+            // on disk.
+            let records = held.iter().filter_map(|(key, _)| self.store.record(key)).collect();
+            outbox.persist(PersistBatch { records, ..PersistBatch::default() }, Promise::Tombstones { to, held });
+        }
+    }
+
+    /// Sends a node that just connected all records that only this node can write.
+    pub(crate) fn say_own_to(&self, node: NodeId, outbox: &mut Outbox) {
+        let own = self.store.reports_of(self.me).map(|(task, _)| Key::TaskStatus(self.me, task));
+        let keys = [Key::NodeStatus(self.me), Key::Demand(self.me)].into_iter().chain(own);
+        outbox.say(node, keys.filter_map(|key| self.store.record(&key)).collect());
+    }
+}
+
+/// Removes records from the disk.
+fn remove(removed: Vec<Key>, outbox: &mut Outbox) {
+    if !removed.is_empty() {
+        outbox.persist(PersistBatch { removed, ..PersistBatch::default() }, Promise::Background);
+    }
+}

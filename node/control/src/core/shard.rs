@@ -1,0 +1,5 @@
+//! The work of a shard's lease holder: it takes the shard over, plans its services and writes their slots.
+
+pub(super) mod lease_handover;
+pub(super) mod planner;
+pub(super) mod shared_templates;

@@ -1,0 +1,74 @@
+//! Begins the term of a shard's new holder.
+//!
+//! The records of a shard have to carry the epoch of its present holder. Writing them again would send all
+//! tasks to all nodes, as version 0.1 does with its first plans. So the holder sends the digest of the records,
+//! and each node that has the same ones gives them the new stamp itself. Equal digests mean equal bodies, so there are
+//! never two different records under one stamp. A node with another digest compares its state with the holder's.
+
+use shoal_protocol::lease::LeaseId;
+use shoal_protocol::message::PeerMessage;
+use shoal_protocol::record::Record;
+use shoal_protocol::token::Role;
+use shoal_protocol::value::{Claim, TemplateRef, Value};
+use shoal_protocol::{Key, Level, NodeId, Stamp};
+
+use crate::core::{Control, lease_of};
+use crate::store::Store;
+
+impl Control {
+    /// Tells all nodes that this one holds the lease of a shard from now on.
+    pub(crate) fn claim_shard(&mut self, lease: LeaseId, epoch: u64) {
+        let store = self.replica.store();
+        let stamp = Stamp { lineage: store.lineage_id(), epoch, seq: 0 };
+        if store.level() < Level::STAR {
+            let claim = Value::Claim(Claim { lease, holder: self.me });
+            return self.replica.write(Key::Claim(lease), stamp, Some(&claim), &mut self.outbox);
+        }
+        let (keys, digest) = heritage(store, lease, stamp);
+        self.inherit(self.me, lease, stamp, &keys);
+        self.outbox.send_all(self.nodes.connected().keys().copied(), PeerMessage::Inherited { lease, stamp, digest });
+    }
+
+    /// Handles the claim of another manager.
+    pub(crate) fn handle_inherited(&mut self, holder: NodeId, lease: LeaseId, stamp: Stamp, digest: u128) {
+        let store = self.replica.store();
+        let is_outdated = store.claim(lease).is_some_and(|(known, _)| known > stamp);
+        if lease == LeaseId::CATALOG || stamp.lineage != store.lineage_id() || is_outdated {
+            return;
+        }
+        let (mut keys, own) = heritage(store, lease, stamp);
+        if own != digest {
+            keys.clear();
+            self.repair.want(holder);
+        }
+        self.inherit(holder, lease, stamp, &keys);
+    }
+
+    /// Writes the claim of a holder, and gives its stamp to the records of these keys.
+    fn inherit(&mut self, holder: NodeId, lease: LeaseId, stamp: Stamp, keys: &[Key]) {
+        let claim = Store::seal(Key::Claim(lease), stamp, holder, Some(&Value::Claim(Claim { lease, holder })));
+        let records = keys.iter().filter_map(|key| self.replica.store().record(key));
+        let records = records.map(|record| Record { stamp, author: holder, ..record });
+        for record in claim.into_iter().chain(records).collect::<Vec<_>>() {
+            self.replica.receive(&record, holder, Role::Manager, &mut self.outbox);
+        }
+    }
+}
+
+/// Returns the keys of a shard's values that were written before `stamp`, and the digest of their records.
+fn heritage(store: &Store, lease: LeaseId, stamp: Stamp) -> (Vec<Key>, u128) {
+    let is_earlier = |written: Stamp| written.lineage == stamp.lineage && written.epoch < stamp.epoch;
+    let keys = store.keys().filter(|key| lease_of(key) == Some(lease) && !store.is_removed(key));
+    let keys = keys.filter(|key| is_complete(store, key));
+    let keys: Vec<Key> = keys.filter(|key| store.stamp(key).is_some_and(is_earlier)).copied().collect();
+    let digest = keys.iter().fold(0u128, |sum, key| sum.wrapping_add(store.hash(key)));
+    (keys, digest)
+}
+
+/// Returns false for a slot that the holder has to write itself: one of its templates is not shared yet, or was lost.
+fn is_complete(store: &Store, key: &Key) -> bool {
+    let Key::Slot(service, name) = *key else { return true };
+    let mut tasks = store.slot(service, name).into_iter().flat_map(|slot| &slot.tasks);
+    tasks
+        .all(|task| matches!(task.template, TemplateRef::Named(hash) if store.shared_template(service, hash).is_some()))
+}

@@ -1,0 +1,335 @@
+//! Schedules the services of the shards whose leases this node holds: decides when to plan a service, and writes the
+//! result.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rand::RngExt;
+use rand::rngs::StdRng;
+use shoal_protocol::lease::LeaseId;
+use shoal_protocol::record::SlotName;
+use shoal_protocol::settings::TASK_HISTORY_MAX;
+use shoal_protocol::spec::{Reservations, validate};
+use shoal_protocol::value::{Slot, TemplateRef, Value};
+use shoal_protocol::write::{CredentialsChange, Write};
+use shoal_protocol::{Key, Level, NodeId, Now, ServiceId, TaskId, Time};
+use tracing::debug;
+
+use crate::core::membership::nodes::Nodes;
+use crate::core::throttle::Pace;
+use crate::core::{Control, Notice};
+use crate::orchestrator::{self, Desired, Input, Plan, Sharers};
+use crate::scheduler::{Cluster, Node};
+use crate::store::Store;
+use crate::updater;
+use crate::view::Health;
+
+/// Interval at which a rollback is requested until it is carried out.
+const TAKE_BACK_EVERY: Duration = Duration::from_secs(1);
+
+/// The services to plan, and what is remembered about them between two plans.
+#[derive(Debug)]
+pub(crate) struct Planner {
+    marked: BTreeSet<ServiceId>,
+    is_all_marked: bool,
+    /// The times at which services have to be planned even if no record changes.
+    wakes: BTreeMap<ServiceId, Time>,
+    memory: BTreeMap<ServiceId, orchestrator::Memory>,
+    pace: Pace,
+    /// The cluster's rule for tasks with data, which is parsed once for all services that are due.
+    waits_for_data: bool,
+}
+
+impl Planner {
+    /// Starts with all services marked.
+    pub(crate) fn new() -> Self {
+        Self {
+            marked: BTreeSet::new(),
+            is_all_marked: true,
+            wakes: BTreeMap::new(),
+            memory: BTreeMap::new(),
+            pace: Pace::default(),
+            waits_for_data: true,
+        }
+    }
+
+    /// Notes that the plan of a service may be out of date.
+    pub(crate) fn mark(&mut self, service: ServiceId) {
+        self.marked.insert(service);
+    }
+
+    /// Notes that the plans of all services may be out of date.
+    pub(crate) fn mark_all(&mut self) {
+        self.is_all_marked = true;
+    }
+
+    /// Has a service planned again at `at`.
+    fn wake_at(&mut self, service: ServiceId, at: Time) {
+        self.wakes.insert(service, at);
+    }
+
+    /// Returns the time at which the next service is due.
+    pub(crate) fn poll_timeout(&self) -> Option<Time> {
+        let is_marked = self.is_all_marked || !self.marked.is_empty();
+        let due = if is_marked { Some(Time(0)) } else { self.wakes.values().min().copied() };
+        due.map(|due| due.max(self.pace.until()))
+    }
+
+    /// Forgets a service that is gone with all of its tasks.
+    fn forget(&mut self, service: ServiceId) {
+        self.memory.remove(&service);
+        self.wakes.remove(&service);
+    }
+
+    /// Returns the services that are marked or due, with the epoch of the lease under which they are planned. Removes
+    /// all marks. `held` are the leases that this node uses; other nodes plan the services of other shards.
+    fn take_due(&mut self, store: &Store, held: &BTreeMap<LeaseId, u64>, now: Time) -> Vec<(ServiceId, u64)> {
+        let mut services = std::mem::take(&mut self.marked);
+        services.extend(self.wakes.extract_if(.., |_, at| *at <= now).map(|(service, _)| service));
+        if std::mem::take(&mut self.is_all_marked) && !held.is_empty() {
+            services.extend(store.services().map(|(service, _, _)| service));
+            // Removed services are planned until their last task is gone.
+            services.extend(store.all_slots().map(|(service, _, _)| service));
+        }
+        self.memory.retain(|service, _| held.contains_key(&LeaseId::of_service(*service)));
+        self.wakes.retain(|service, _| held.contains_key(&LeaseId::of_service(*service)));
+        let mine = |service: ServiceId| Some((service, *held.get(&LeaseId::of_service(service))?));
+        services.into_iter().filter_map(mine).collect()
+    }
+
+    /// Decides what has to change for a service, which may be gone with some tasks left. `random` gives the IDs of new
+    /// tasks.
+    fn plan(
+        &mut self,
+        service: ServiceId,
+        is_gone: bool,
+        store: &Store,
+        cluster: &mut Cluster,
+        random: &mut StdRng,
+        now: Now,
+    ) -> Plan {
+        let progress = store.progress(service);
+        let desired = match store.service(service).map(|object| Desired::now(object, progress)) {
+            Some(Ok(desired)) => Some(desired),
+            // The spec of this service cannot be read, so its tasks stay as they are. Other services are not affected.
+            Some(Err(_)) => return Plan::default(),
+            None if is_gone => None,
+            // The service's record has not arrived yet, or was written by another version.
+            None => return Plan::default(),
+        };
+        // Templates are compared by their content, so each task has its own here.
+        let whole =
+            |slot: &Slot| Slot { tasks: slot.tasks.iter().map(|task| store.with_template(service, task)).collect() };
+        let slots: BTreeMap<SlotName, Slot> = store.slots(service).map(|(name, slot)| (name, whole(slot))).collect();
+        let report = |node, task| store.report(node, task);
+        // Without the cluster's settings, the history keeps as many tasks as any setting allows.
+        let history = store.cluster().map_or(TASK_HISTORY_MAX, |cluster| cluster.settings.task_history);
+        let desired = desired.as_ref();
+        let prepares = store.level() >= Level::PREPARES;
+        let slots = &slots;
+        let report = &report;
+        let waits_for_data = self.waits_for_data;
+        let sharers = &Sharers::find(service, store, cluster);
+        let input =
+            Input { service, desired, slots, report, progress, history, prepares, waits_for_data, sharers, now };
+        let memory = self.memory.entry(service).or_default();
+        let plan = orchestrator::reconcile(input, cluster, memory, &mut || TaskId(random.random()));
+        self.wakes.extend(plan.wake.map(|wake| (service, wake)));
+        plan
+    }
+}
+
+/// Returns the nodes as the scheduler sees them, with the resources that tasks use.
+fn cluster(store: &Store, nodes: &Nodes) -> Cluster {
+    let known = store.nodes().map(|(id, object, spec)| {
+        let status = store.node_status(id);
+        let health = nodes.health(id);
+        let node = Node {
+            ready: status.is_some() && nodes.is_alive(id),
+            suspect: matches!(health, Health::Suspect),
+            failed: health.is_gone(),
+            failed_since: found_dead(nodes, id),
+            joined: object.created,
+            ..Node::new(spec, status)
+        };
+        (id, node)
+    });
+    // Nothing is known about a node whose record cannot be read. It keeps its tasks and gets no new ones.
+    let unreadable = store.listed().filter(|id| store.node(*id).is_none()).map(|id| {
+        let failed = nodes.health(id).is_gone();
+        (id, Node { ready: false, failed, failed_since: found_dead(nodes, id), ..Node::default() })
+    });
+    let mut cluster = Cluster::new(known.chain(unreadable).collect());
+    let mut templates: BTreeMap<(ServiceId, &TemplateRef), Reservations> = BTreeMap::new();
+    for (service, _, slot) in store.all_slots() {
+        orchestrator::occupy(
+            &mut cluster,
+            service,
+            slot,
+            |node, task| store.report(node, task),
+            |task| {
+                let read = || {
+                    let template = store.template(service, task).and_then(|json| validate::read_template(json).ok());
+                    template.map(|template| Reservations::clone(&template.resources.reservations)).unwrap_or_default()
+                };
+                templates.entry((service, &task.template)).or_insert_with(read).clone()
+            },
+        );
+    }
+    cluster
+}
+
+/// Returns the time since which a node has been failed. `None` if it has not failed, or has left.
+fn found_dead(nodes: &Nodes, node: NodeId) -> Option<Time> {
+    nodes.gone_since(node).filter(|_| nodes.health(node) == Health::Failed)
+}
+
+/// Returns the slots and the update progress of a service that earlier holders wrote.
+fn inherited(store: &Store, service: ServiceId, epoch: u64) -> Vec<(Key, Value)> {
+    let is_older = |key: &Key| store.stamp(key).is_some_and(|stamp| stamp.epoch < epoch);
+    let slots = store.slots(service).map(|(name, slot)| (Key::Slot(service, name), slot));
+    let slots = slots.filter(|(key, _)| is_older(key)).map(|(key, slot)| (key, Value::Slot(slot.clone())));
+    let progress = store.progress(service).map(|progress| (Key::Progress(service), progress));
+    let progress = progress.filter(|(key, _)| is_older(key));
+    slots.chain(progress.map(|(key, progress)| (key, Value::Progress(progress.clone())))).collect()
+}
+
+impl Control {
+    /// Plans the services of this node's shards that were marked or are due. Returns whether any record was written.
+    pub(crate) fn reconcile(&mut self, now: Now) -> bool {
+        // Without a majority, this node may be cut off, and would treat nodes as dead that it merely cannot reach. The
+        // services stay marked.
+        if !self.nodes.hears_majority() || now.time < self.planner.pace.until() {
+            return false;
+        }
+        let held = LeaseId::all().filter_map(|lease| Some((lease, self.uses(lease, now.time)?))).collect();
+        let services = self.planner.take_due(self.replica.store(), &held, now.time);
+        if services.is_empty() {
+            return false;
+        }
+        self.planner.pace.rest(self.replica.store().len(), now.time);
+        self.planner.waits_for_data = self.replica.store().waits_for_data();
+        let mut cluster = cluster(self.replica.store(), &self.nodes);
+        let mut moved = false;
+        for (service, epoch) in services {
+            let is_gone = self.replica.is_service_gone(service);
+            let plan = self.planner.plan(service, is_gone, self.replica.store(), &mut cluster, &mut self.random, now);
+            self.outbox.news.counts.services_planned += 1;
+            let writes = self.write_plan(service, epoch, plan);
+            if writes > 0 {
+                moved = true;
+                self.outbox.news.counts.plan_writes += writes as u64;
+                self.outbox.news.notices.push(Notice::Planned { service, epoch, writes });
+            }
+            self.take_back(service, now);
+        }
+        moved
+    }
+
+    /// Writes the changes of a plan. Returns the number of records written.
+    fn write_plan(&mut self, service: ServiceId, epoch: u64, plan: Plan) -> usize {
+        let lease = LeaseId::of_service(service);
+        let mut writes = plan.slots.len() + usize::from(plan.progress.is_some());
+        // The progress comes first: the holder of the catalog lease must not see an update's tasks and no update.
+        if let Some(progress) = plan.progress {
+            self.write(lease, epoch, Key::Progress(service), progress.map(Value::Progress));
+        }
+        for (name, slot) in plan.slots {
+            for task in slot.iter().flat_map(|slot| &slot.tasks) {
+                let node = task.node.map(|node| node.to_string());
+                debug!(service = %service.short(), slot = %name, task = %task.id.short(), node, desired = ?task.desired, note = task.note, "planned");
+            }
+            self.write(lease, epoch, Key::Slot(service, name), slot.map(Value::Slot));
+        }
+        // Records of earlier holders are written again under this epoch. An earlier holder may have written more while
+        // it was cut off, with higher sequence numbers than the records that reached other nodes.
+        for (key, value) in inherited(self.replica.store(), service, epoch) {
+            self.write(lease, epoch, key, Some(value));
+            writes += 1;
+        }
+        if self.replica.store().slots(service).next().is_none() && self.replica.store().service(service).is_none() {
+            self.planner.forget(service);
+        }
+        writes
+    }
+
+    /// Requests the previous spec of a service whose update failed. Only the holder of the catalog lease can write
+    /// services.
+    fn take_back(&mut self, service: ServiceId, now: Now) {
+        let (Some(object), Some(progress)) =
+            (self.replica.store().service(service), self.replica.store().progress(service))
+        else {
+            return;
+        };
+        if updater::wants_rollback(progress, object.update_index(), object.rolled_back) {
+            let write = Write::UpdateService {
+                id: service,
+                version: object.index,
+                spec: String::new(),
+                rollback: true,
+                credentials: CredentialsChange::Keep,
+            };
+            self.requests.add_own(write, now.time);
+            self.planner.wake_at(service, now.time + TAKE_BACK_EVERY);
+        }
+    }
+
+    pub(crate) fn write(&mut self, lease: LeaseId, epoch: u64, key: Key, value: Option<Value>) {
+        let stamp = self.leadership.next_stamp(lease, epoch, self.replica.store());
+        let value = match (key, value) {
+            (Key::Slot(service, _), Some(Value::Slot(slot))) => {
+                Some(Value::Slot(self.share_templates(lease, service, key, stamp, slot)))
+            }
+            (_, value) => value,
+        };
+        self.replica.write(key, stamp, value.as_ref(), &mut self.outbox);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_protocol::TaskState;
+    use shoal_protocol::value::{NodeStatus, SCHEMA};
+    use shoal_protocol::write::WriteError;
+
+    use super::*;
+    use crate::core::Event;
+    use crate::core::testing::{Answers, Disk, alone, at, run};
+
+    const ID: ServiceId = ServiceId(7);
+
+    fn write(control: &mut Control, disk: &mut Disk, write: Write, ms: u64) -> Answers {
+        control.handle_event(Event::Request { request: ms, write }, at(ms));
+        run(control, disk, ms, 1_000)
+    }
+
+    fn desired(control: &Control) -> Vec<TaskState> {
+        control.store().slots(ID).flat_map(|(_, slot)| &slot.tasks).map(|task| task.desired).collect()
+    }
+
+    #[test]
+    fn a_service_that_cannot_be_read_keeps_its_tasks_until_it_is_removed() {
+        let mut control = alone(NodeStatus::default());
+        let mut disk = Disk::default();
+        run(&mut control, &mut disk, 0, 4_000);
+        let spec = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"x"}}}"#.to_owned();
+        let create = Write::CreateService { id: ID, spec: spec.clone(), credentials: None };
+        assert!(matches!(write(&mut control, &mut disk, create, 4_000)[..], [(_, Ok(_))]));
+        assert_eq!(desired(&control), [TaskState::Running]);
+
+        let mut record = control.store().record(&Key::Service(ID)).unwrap();
+        (record.schema, record.stamp.seq) = (SCHEMA + 1, record.stamp.seq + 1);
+        control.replica.store_mut().merge(&record);
+        run(&mut control, &mut disk, 5_000, 2_000);
+        assert_eq!(desired(&control), [TaskState::Running], "a newer version's service is nobody's to stop");
+        assert!(control.troubles()[0].contains(&format!("cannot read the record of service {ID}")));
+        let credentials = CredentialsChange::Keep;
+        let update = Write::UpdateService { id: ID, version: 1, spec, rollback: false, credentials };
+        let answers = write(&mut control, &mut disk, update, 7_000);
+        assert!(matches!(&answers[..], [(_, Err(WriteError::Precondition(_)))]), "{answers:?}");
+
+        let answers = write(&mut control, &mut disk, Write::RemoveService { id: ID }, 8_000);
+        assert!(matches!(answers[..], [(_, Ok(_))]), "{answers:?}");
+        assert!(desired(&control).iter().all(|desired| *desired == TaskState::Remove), "{:?}", desired(&control));
+    }
+}

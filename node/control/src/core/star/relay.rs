@@ -1,0 +1,134 @@
+//! The part of a manager in a star: it passes the statuses and the health of all nodes on to the spokes that follow
+//! it. `following.rs` is the spoke's part.
+//!
+//! The first news after a quiet moment is sent at once, further news in batches.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use shoal_protocol::message::{Absence, PeerMessage};
+use shoal_protocol::{Key, NodeId, Time};
+
+use super::follower::FOLLOW_EVERY;
+use crate::core::membership::nodes::Nodes;
+use crate::core::outbox::{Outbox, STATUS_EVERY};
+use crate::store::Store;
+
+/// Time after which a spoke that does not ask again gets nothing more.
+const FOLLOWS_FOR: Duration = FOLLOW_EVERY.saturating_mul(3);
+
+/// The spokes that follow this node, and what they have yet to hear.
+#[derive(Debug, Default)]
+pub(crate) struct Relay {
+    /// The followers, each with the time at which it last asked.
+    followers: BTreeMap<NodeId, Time>,
+    /// The keys of the statuses that have changed since the last batch.
+    statuses: BTreeSet<Key>,
+    /// The last list of absent nodes, and its number, which begins with 1.
+    absent: BTreeMap<NodeId, Absence>,
+    number: u64,
+    is_absent_stale: bool,
+    /// The followers that lack that list.
+    behind: BTreeSet<NodeId>,
+    next_batch: Time,
+}
+
+impl Relay {
+    /// Notes that a spoke follows this node, and has the list of absent nodes with the number `seen`.
+    pub(crate) fn follows(&mut self, node: NodeId, seen: u64, now: Time) {
+        // The list is not kept up to date while there is no follower.
+        self.is_absent_stale |= self.followers.is_empty();
+        if self.followers.insert(node, now).is_none() || seen != self.number {
+            self.behind.insert(node);
+        }
+    }
+
+    /// Forgets a node that is not connected any more.
+    pub(crate) fn forget(&mut self, node: NodeId) {
+        self.followers.remove(&node);
+        self.behind.remove(&node);
+    }
+
+    /// Forgets the followers that have gone to another manager.
+    pub(crate) fn expire(&mut self, now: Time) {
+        self.followers.retain(|_, asked| now.since(*asked) <= FOLLOWS_FOR);
+    }
+
+    /// Notes that the status of another node has changed.
+    pub(crate) fn mark_status(&mut self, key: Key) {
+        if !self.followers.is_empty() {
+            self.statuses.insert(key);
+        }
+    }
+
+    /// Notes that the members or their health have changed.
+    pub(crate) fn mark_health(&mut self) {
+        self.is_absent_stale |= !self.followers.is_empty();
+    }
+
+    /// Returns the time at which the next batch is due.
+    pub(crate) fn poll_timeout(&self) -> Option<Time> {
+        (self.is_absent_stale || !self.statuses.is_empty() || !self.behind.is_empty()).then_some(self.next_batch)
+    }
+
+    /// Sends a batch if one is due.
+    pub(crate) fn flush(&mut self, store: &Store, nodes: &Nodes, outbox: &mut Outbox, now: Time) {
+        if self.poll_timeout().is_none_or(|due| now < due) {
+            return;
+        }
+        self.next_batch = now + STATUS_EVERY;
+        let followers: Vec<NodeId> = self.followers.keys().copied().collect();
+        if std::mem::take(&mut self.is_absent_stale) {
+            let absent = nodes.absent();
+            if absent != self.absent || self.number == 0 {
+                (self.absent, self.number) = (absent, self.number + 1);
+                self.behind.extend(&followers);
+            }
+        }
+        let message = PeerMessage::Absent { number: self.number, nodes: self.absent.clone() };
+        outbox.send_all(std::mem::take(&mut self.behind), message);
+        let records = std::mem::take(&mut self.statuses).into_iter().filter_map(|key| store.record(&key));
+        outbox.say_all(&followers, records.collect());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_protocol::value::NodeStatus;
+
+    use super::*;
+    use crate::core::testing::{ME, alone};
+    use crate::core::{Action, Control};
+
+    const SPOKE: NodeId = NodeId(2);
+
+    /// Returns the messages of the batch that is due at a time.
+    fn batch(relay: &mut Relay, control: &Control, ms: u64) -> Vec<&'static str> {
+        let mut outbox = Outbox::default();
+        relay.expire(Time(ms));
+        relay.flush(control.store(), control.nodes(), &mut outbox, Time(ms));
+        let name = |action| match action {
+            Action::Spread { to, message: PeerMessage::Absent { number: 1, .. } } if to == [SPOKE] => "absent",
+            Action::Spread { to, message: PeerMessage::Delta(_) } if to == [SPOKE] => "statuses",
+            other => panic!("{other:?}"),
+        };
+        std::iter::from_fn(|| outbox.pop()).map(name).collect()
+    }
+
+    #[test]
+    fn a_follower_gets_batches_for_as_long_as_it_asks() {
+        let mut relay = Relay::default();
+        let control = alone(NodeStatus::default());
+        relay.follows(SPOKE, 0, Time(0));
+        assert_eq!(batch(&mut relay, &control, 0), ["absent"]);
+        relay.mark_status(Key::NodeStatus(ME));
+        relay.follows(SPOKE, 0, Time(10));
+        assert!(batch(&mut relay, &control, 10).is_empty(), "asking often brings no more batches");
+        assert_eq!(batch(&mut relay, &control, 200), ["absent", "statuses"]);
+        relay.follows(SPOKE, 1, Time(1_000));
+        relay.mark_health();
+        assert!(batch(&mut relay, &control, 1_000).is_empty(), "it has the list");
+        relay.mark_status(Key::NodeStatus(ME));
+        assert!(batch(&mut relay, &control, 11_000).is_empty() && relay.poll_timeout().is_none());
+    }
+}

@@ -11,13 +11,36 @@
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use shoal_protocol::lease::LeaseId;
-use shoal_protocol::message::PeerMessage;
+use shoal_protocol::message::{AppendError, Appended, PeerMessage};
 use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::Value;
-use shoal_protocol::{Key, Level, NodeId, Now, Time};
+use shoal_protocol::{Key, NodeId, Now, Time};
 
+use crate::clock_skew::Clocks;
+use crate::lease;
+use crate::stale_state::disk_rollback::OwnPast;
+use crate::stale_state::disk_trust::Recollection;
+use crate::stale_state::stray_lineages::Strays;
 use crate::task::admission::Capacity;
-use crate::{lease, view};
+use crate::view::{self, Health};
+use catalog::proposer::Proposer;
+use catalog::requests::Requests;
+use keys::Keys;
+use leadership::Leadership;
+use membership::topology::Topology;
+use node::status::OwnStatus;
+use node::tasks::Tasks;
+use node::traffic::Traffic;
+use outbox::{Outbox, Promise};
+use replication::anti_entropy;
+use replication::catch_up::CatchUp;
+use replication::garbage_collector::Sweeper;
+use replication::replica::Replica;
+use replication::sync_sessions::Repair;
+use shard::planner::Planner;
+use star::follower::Following;
+use star::relay::Relay;
+use throttle::Pace;
 
 pub mod bootstrap;
 pub mod catalog;
@@ -33,54 +56,24 @@ mod star;
 pub mod write_rules;
 
 mod boot;
-mod clocks;
-mod continuity;
 mod diagnostics;
 pub mod keys;
 mod leadership;
 mod outbox;
-mod own_past;
-mod promises;
-mod record_rules;
-mod strays;
 mod telemetry;
 #[cfg(test)]
 mod testing;
+#[cfg(test)]
+mod tests;
 mod throttle;
 
+pub use crate::stale_state::lineage_switch::LeftBehind;
 pub use boot::{Boot, Faults};
 pub use event::{Action, Event, PersistBatch, RequestId, Room, Trust};
 pub use membership::nodes::Nodes;
 pub use membership::roles::Roles;
-pub use replication::replica::lineage::LeftBehind;
 pub use secret_access::Withheld;
 pub use telemetry::{ChangeFeed, Counts, News, Notice};
-
-use catalog::proposer::Proposer;
-use catalog::requests::Requests;
-use clocks::Clocks;
-use continuity::Continuity;
-use keys::Keys;
-use leadership::Leadership;
-use node::status::OwnStatus;
-use node::tasks::Tasks;
-use node::traffic::Traffic;
-use outbox::Outbox;
-use own_past::OwnPast;
-use record_rules::{is_catalog, is_of_lineage, lease_of};
-use replication::catch_up::CatchUp;
-use replication::garbage_collector::Sweeper;
-use replication::replica::Replica;
-use replication::sync_sessions::Repair;
-use shard::planner::Planner;
-use star::follower::Following;
-use star::relay::Relay;
-use strays::Strays;
-use throttle::Pace;
-
-/// Upper bound on the rounds in which the consequences of one event are passed on. The next event continues what is
-/// left.
-const ROUNDS_MAX: usize = 8;
 
 /// The decisions of one node.
 #[derive(Debug)]
@@ -96,10 +89,10 @@ pub struct Control {
 
     // The other nodes, and what this one reports to them of itself.
     nodes: Nodes,
+    topology: Topology,
     following: Following,
     relay: Relay,
     clocks: Clocks,
-    continuity: Continuity,
     strays: Strays,
     own: OwnStatus,
     past: OwnPast,
@@ -139,18 +132,18 @@ impl Control {
             me: boot.me,
             random: StdRng::seed_from_u64(boot.seed),
             tasks: Tasks::new(&boot, replica.store()),
-            past: OwnPast::new(&boot, now.time),
-            continuity: Continuity::new(&boot, replica.store(), now),
+            past: OwnPast::new(boot.me, boot.incarnation, boot.restarted, boot.faults.no_doubt, now.time),
+            strays: Strays::new(boot.me, boot.restarted, replica.store(), now),
             replica,
             repair: Repair::new(boot.faults),
             catch_up: CatchUp::new(boot.me),
             sweeper: Sweeper::new(now.time),
             leadership: Leadership::new(&boot, now.time),
-            nodes: Nodes::new(boot.me, boot.granted, boot.addresses, boot.mesh_limit, now.time),
+            nodes: Nodes::new(boot.me, boot.granted, boot.addresses, now.time),
+            topology: Topology::new(boot.mesh_limit),
             following: Following::default(),
             relay: Relay::default(),
             clocks: Clocks::default(),
-            strays: Strays::default(),
             own: OwnStatus::new(boot.status, boot.incarnation),
             proposer: Proposer::new(boot.me),
             planner: Planner::new(),
@@ -168,7 +161,7 @@ impl Control {
         let voters = control.leadership.voters().members.iter().copied().collect();
         control.nodes.tell_view(view::Event::Voters(voters), now.time);
         if control.past.is_unproven() {
-            control.leadership.tell_leases(lease::Event::Recollection(lease::Recollection::Unproven), now.time);
+            control.leadership.tell_leases(lease::Event::Recollection(Recollection::Unproven), now.time);
         }
         // The disk may have taken the voters with the leases, and not their record.
         control.publish_voters(control.leadership.voters().clone());
@@ -201,7 +194,10 @@ impl Control {
             Event::Persisted { token } => self.handle_persisted(token, now),
             Event::PersistFailed { token, error } => self.handle_persist_failed(token, error, now),
             Event::Storage(refusal) => self.outbox.set_storage(refusal),
-            Event::Request { request, write } => self.handle_request(request, write, now),
+            Event::Request { request, write } => {
+                let roles = Roles::new(self.replica.store(), &self.nodes, self.leadership.voters());
+                self.requests.submit(request, write, self.replica.store(), roles, &mut self.outbox, now.time);
+            }
             Event::Driver { task, report } => self.tasks.handle_report(task, report, now),
             Event::Found(found) => {
                 self.tasks.found(found, now);
@@ -221,7 +217,11 @@ impl Control {
                 }
             }
             Event::Incompatible { node } => self.nodes.tell_view(view::Event::Incompatible { node }, now.time),
-            Event::Address { node, address } => self.nodes.learn_address(node, address),
+            Event::Address { node, address } => {
+                if self.nodes.learn_address(node, address) {
+                    self.topology.mark_links();
+                }
+            }
             Event::Status(status) => {
                 if self.own.set(*status) {
                     self.tasks.set_capacity(Capacity::from_status(self.own.get()));
@@ -267,68 +267,6 @@ impl Control {
         self.nodes.tick_period(at) > view::TICK_EVERY
     }
 
-    /// Passes on what follows from an event, from part to part, until nothing changes any more.
-    fn settle(&mut self, now: Now) {
-        // This ends, because each round uses up its causes and the replicated state only moves forward.
-        let is_settled = (0..ROUNDS_MAX).any(|_| !self.run_round(now));
-        if !is_settled {
-            self.unsettled += 1;
-            tracing::debug!("decisions did not settle within one event; the next event continues them");
-        }
-        self.follow(now);
-        self.update_shells(now);
-        self.outbox.flush(self.nodes.connected(), now.time);
-        self.relay.flush(self.replica.store(), &self.nodes, &mut self.outbox, now.time);
-    }
-
-    /// Tells the shells where traffic goes and which nodes to connect to, if that may have changed.
-    fn update_shells(&mut self, now: Now) {
-        let is_stale = self.traffic.is_stale() || self.nodes.are_links_stale();
-        self.is_look_due = is_stale && now.time < self.pace.until();
-        if !is_stale || self.is_look_due {
-            return;
-        }
-        let store = self.replica.store();
-        self.pace.rest(store.len(), now.time);
-        let overlay = self.traffic.update_overlay(store, &self.nodes, &self.tasks, now);
-        let routes = self.traffic.update_routes(store, &self.nodes);
-        overlay.into_iter().chain(routes).for_each(|action| self.outbox.push(action));
-        self.nodes.update_links(store, self.leadership.voters(), &mut self.outbox);
-    }
-
-    /// Lets each part look once at what has changed for it. Returns whether that changed anything for other parts.
-    fn run_round(&mut self, now: Now) -> bool {
-        let mut has_changed = self.carry_out_view(now) | self.prove_memory(now);
-        has_changed |= self.leadership.update_candidates(self.replica.store(), &self.nodes, now.time);
-        has_changed |= self.carry_out_leases(now);
-        has_changed |= self.use_leases();
-        self.become_voter(now);
-        self.send_requests(now);
-        has_changed |= self.run_proposer(now);
-        if self.leadership.ready_voter_set() != self.own.votes() {
-            self.report_status();
-            has_changed = true;
-        }
-        has_changed |= self.mark_dependents(now);
-        has_changed |= self.leadership.update_voters(self.replica.store(), now.time);
-        if self.leadership.update_holders(self.replica.store(), now.time) {
-            // Tasks that an earlier holder assigned may be out of date.
-            self.tasks.mark();
-            has_changed = true;
-        }
-        if self.nodes.update_members(self.replica.store(), self.leadership.voters(), now.time) {
-            self.relay.mark_health();
-            if self.replica.store().is_banned(self.me) {
-                self.end();
-            }
-            has_changed = true;
-        }
-        has_changed |= self.reconcile(now);
-        has_changed |= self.carry_out_tasks(now);
-        self.watch_keys(now);
-        has_changed
-    }
-
     /// Does everything that depends on time alone.
     fn tick(&mut self, now: Now) {
         self.next_tick = now.time + self.nodes.tick_period(now.time);
@@ -343,12 +281,122 @@ impl Control {
         let holder = self.leadership.leases().holder(LeaseId::CATALOG).map(|(holder, _)| holder);
         self.requests.expire(holder, self.replica.store(), &self.nodes, now.time, &mut self.outbox);
         if !self.proposer.is_busy() {
-            let is_alone = self.outlive_strays(now);
+            if self.leadership.decides_alone(self.replica.store(), now.time)
+                && self.strays.take_lineage_request(now.time)
+            {
+                self.outbox.push(Action::Succeed);
+            }
+            let is_alone = !self.strays.to_supersede().is_empty();
             self.leadership.propose_voters(self.replica.store(), &self.nodes, is_alone, now.time);
         }
-        self.readmit_members(now);
+        self.requests.readmit_members(&self.leadership, self.replica.store(), &self.nodes, now.time);
         self.keep_number(now);
-        self.sweep(now);
+        self.sweeper.sweep(
+            &mut self.leadership,
+            &mut self.replica,
+            &mut self.proposer,
+            &self.nodes,
+            &mut self.outbox,
+            now,
+        );
+    }
+
+    /// Tracks whether the majority is still alive, and publishes a change.
+    fn watch_majority(&mut self, now: Now) {
+        let before = self.strays.quorum_since();
+        let leases = self.leadership.leases();
+        if self.role() == Role::Worker {
+            self.strays.track_as_worker(leases.voters(), |node| self.nodes.health(node) == Health::Alive, now);
+        } else {
+            let has_quorum = leases.has_quorum(now.time);
+            let answering = leases.answering(now.time).count();
+            self.strays.track_as_manager(self.replica.store(), &self.clocks, has_quorum, answering, now);
+        }
+        if self.strays.quorum_since() != before {
+            self.report_status();
+        }
+    }
+
+    /// Reviews the lineages that this node ignores, and publishes a change.
+    fn watch_strays(&mut self, now: Now) {
+        let role = self.roles().local_role();
+        if self.strays.review(self.replica.store(), &self.clocks, role, now, |node| self.repair.want(node)) {
+            self.report_status();
+        }
+    }
+
+    /// Starts the anti-entropy sessions that are due or that a part waits for.
+    fn start_comparisons(&mut self, now: Now) {
+        let store = self.replica.store();
+        let roles = Roles::new(store, &self.nodes, self.leadership.voters());
+        self.leadership.waiting_for().into_iter().for_each(|node| self.repair.want(node));
+        self.catch_up.request_syncs(&roles.connected_managers(), store.voters(), &mut self.repair);
+        anti_entropy::start_sessions(
+            &mut self.repair,
+            store,
+            &self.nodes,
+            roles,
+            &mut self.random,
+            &mut self.outbox,
+            now.time,
+        );
+    }
+
+    /// Writes the incarnation to disk when the rollback detector asks for it.
+    fn keep_number(&mut self, now: Now) {
+        let leases = self.leadership.leases();
+        let due = self.past.incarnation_to_persist(
+            self.own.incarnation(),
+            leases.voters(),
+            leases.recollection(),
+            self.catch_up.is_synced(),
+            now.time,
+        );
+        if let Some(incarnation) = due {
+            let batch = PersistBatch { incarnation: Some(incarnation), ..PersistBatch::default() };
+            self.outbox.persist(batch, Promise::Number(incarnation));
+        }
+    }
+
+    /// Handles the report that a batch is on disk.
+    fn handle_persisted(&mut self, token: u64, now: Now) {
+        let Some(promise) = self.outbox.persisted(token) else { return };
+        match promise {
+            Promise::Leases(token) => self.leadership.tell_leases(lease::Event::Persisted(token), now.time),
+            Promise::Append { to, voters, ballot } => {
+                self.answer_append(to, Appended { voters, ballot, result: Ok(()) });
+            }
+            Promise::Vote { version } => {
+                self.leadership.tell_leases(lease::Event::CaughtUp { version }, now.time);
+            }
+            Promise::Tombstones { to, held } => self.outbox.send(to, PeerMessage::TombstonesHeld { held }),
+            Promise::Number(incarnation) => {
+                self.past.handle_persisted(incarnation);
+                if self.own.incarnation() < incarnation {
+                    self.own.renumber(incarnation);
+                    self.report_status();
+                }
+            }
+            Promise::Background | Promise::Slots => {}
+        }
+    }
+
+    /// Handles the report that the disk refused a batch.
+    fn handle_persist_failed(&mut self, token: u64, error: String, now: Now) {
+        let Some((promise, keys)) = self.outbox.persist_failed(token, &error, now.time) else { return };
+        // Everything that waited for the batch has failed, but its records still have to reach the disk.
+        self.replica.save_again(keys, &mut self.outbox);
+        match promise {
+            Promise::Append { to, voters, ballot } => {
+                let result = Err(AppendError::Storage(error));
+                self.answer_append(to, Appended { voters, ballot, result });
+            }
+            Promise::Leases(token) => self.leadership.tell_leases(lease::Event::PersistFailed(token), now.time),
+            Promise::Number(_) => self.past.handle_persist_failed(),
+            Promise::Background => self.outbox.persist_slots(),
+            // The lease module asks again for what this node lacks to vote.
+            Promise::Vote { .. } | Promise::Tombstones { .. } | Promise::Slots => {}
+        }
     }
 
     /// Stops the decisions, because this node was removed from its cluster.
@@ -375,7 +423,6 @@ impl Control {
         self.relay.forget(node);
         self.clocks.lost(node);
         self.strays.forget(node);
-        self.continuity.forget(node);
         self.nodes.disconnect(node, now.time);
         self.leadership.mark_candidates();
     }
@@ -383,6 +430,7 @@ impl Control {
     /// Adopts a new certificate of this node.
     fn adopt_certificate(&mut self, granted: RoleGrant, now: Now) {
         self.nodes.set_own_certificate(granted);
+        self.topology.mark_members();
         self.report_status();
         if granted.role == Role::Manager {
             self.replica.keep_refused();
@@ -394,14 +442,8 @@ impl Control {
 
     /// Writes the status that this node reports of itself.
     fn report_status(&mut self) {
-        let mut status = self.own.report(self.leadership.ready_voter_set(), self.nodes.own_certificate());
-        let level = self.replica.store().level();
-        if level < Level::NETWORKS {
-            status.ranges.clear();
-        }
-        if level >= Level::CONTINUITY {
-            (status.quorum_since, status.strays) = (self.continuity.name(), self.strays.proven());
-        }
+        let votes = self.leadership.ready_voter_set();
+        let status = self.own.report(votes, self.nodes.own_certificate(), &self.strays, self.replica.store().level());
         let address = status.address;
         if let Some(stamp) = self.own.status_stamp(self.past.is_unproven()) {
             let value = Value::NodeStatus(status);
@@ -410,44 +452,5 @@ impl Control {
         if let Some(address) = address {
             self.nodes.set_own_address(address);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use shoal_protocol::value::NodeStatus;
-
-    use super::testing::{Disk, alone, at, watch};
-    use super::*;
-
-    #[test]
-    fn a_calm_node_wakes_once_for_pings_and_leases() {
-        for stirred in (5_000..6_000).step_by(130) {
-            let mut control = alone(NodeStatus::default());
-            let mut disk = Disk::default();
-            watch(&mut control, &mut disk, 0, stirred);
-            control.handle_event(Event::Storage(None), at(stirred));
-            let mut wakes = 0;
-            while let Time(due @ ..30_000) = control.poll_timeout() {
-                // Real timers are a little late.
-                control.handle_event(Event::Tick, at(due.max(stirred) + 1));
-                wakes += usize::from(due >= 20_000);
-            }
-            assert!((19..=20).contains(&wakes), "{wakes} times in 10 s, after an event at {stirred} ms");
-        }
-    }
-
-    #[test]
-    fn a_node_that_connects_during_the_farewell_hears_it_too() {
-        let mut control = alone(NodeStatus::default());
-        let mut disk = Disk::default();
-        let mut connect = |control: &mut Control, node, time| {
-            control.handle_event(Event::PeerUp { node, granted: RoleGrant::first(Role::Worker) }, at(time));
-            let is_farewell = |action: &Action| matches!(action, Action::Send { to, message: PeerMessage::Farewell { restarting: true }, .. } if *to == node);
-            watch(control, &mut disk, time, 10).1.iter().any(is_farewell)
-        };
-        assert!(!connect(&mut control, NodeId(2), 0));
-        control.handle_event(Event::Leave { restarting: true }, at(100));
-        assert!(connect(&mut control, NodeId(3), 150));
     }
 }

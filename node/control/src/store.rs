@@ -23,15 +23,14 @@ use shoal_protocol::{NodeId, ServiceId, TaskId};
 
 mod acceptance;
 mod entry;
+pub(crate) mod key_kinds;
 mod read;
-mod stale;
 mod sync;
 #[cfg(test)]
 mod tests;
 mod tombstones;
 
 pub use acceptance::{RecordError, authority, check};
-pub use stale::Excess;
 pub(crate) use sync::SUMMARIES_MAX;
 pub use tombstones::Tombstones;
 
@@ -198,6 +197,28 @@ impl Store {
                 Err(PutError::Superseded { stamp: record.stamp, current })
             }
         }
+    }
+
+    /// Removes everything that is stored for a key.
+    pub fn forget(&mut self, key: &Key) {
+        let Some(entry) = self.entries.remove(key) else { return };
+        let bucket = usize::from(key.bucket());
+        self.digests[bucket] = self.digests[bucket].wrapping_sub(entry.digested as u64);
+        self.root = self.root.wrapping_sub(entry.digested);
+        self.members[bucket].remove(key);
+        self.idle.remove(key);
+        self.dirty.insert(*key);
+        self.reindex(*key, entry.opened);
+    }
+
+    /// Replaces the record of a key, even if the present one is newer. Returns the same as [`Store::merge`] into an
+    /// empty register.
+    pub fn replace(&mut self, record: &Record) -> Merged {
+        if let Err(error) = self.admit(record) {
+            return Merged::Refused(error);
+        }
+        self.forget(&record.key);
+        self.merge(record)
     }
 
     /// Returns the keys that changed since the last call.

@@ -10,8 +10,8 @@ use shoal_protocol::token::RoleGrant;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{ClusterId, NodeId};
 
-use super::replication::replica::lineage::LeftBehind;
 use crate::lease;
+use crate::stale_state::lineage_switch::LeftBehind;
 
 /// What [`super::Control::new`] needs.
 #[derive(Debug, Clone)]

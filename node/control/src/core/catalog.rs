@@ -6,6 +6,7 @@
 pub(super) mod acceptor;
 pub(super) mod address_shares;
 pub(super) mod disk_full;
+pub(super) mod origin;
 pub(super) mod proposer;
 pub(super) mod quorum_read;
 pub(super) mod requests;

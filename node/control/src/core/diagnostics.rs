@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use shoal_protocol::Key;
+use shoal_protocol::{Key, NodeId};
 
-use super::Control;
 use super::telemetry::Notice;
+use crate::lease::Leases;
 use crate::store::Store;
 
 /// Upper bound on the refused values that are kept. Further ones are only logged.
@@ -52,6 +52,12 @@ impl DiskErrors {
             self.last = None;
         }
     }
+
+    /// Returns the warning for operators while the disk refuses writes.
+    pub(super) fn warning(&self) -> Option<String> {
+        let error = self.full.as_ref().or(self.last.as_ref())?;
+        Some(format!("this node's disk refuses writes: {error}"))
+    }
 }
 
 /// Values of this node that do not fit into a record, with the reason. The replicated state still has the older ones.
@@ -84,35 +90,23 @@ impl RefusedValues {
     }
 }
 
-impl Control {
-    /// Returns the descriptions of all current problems of this node.
-    pub fn troubles(&self) -> Vec<String> {
-        let store = self.replica.store();
-        let disk = self.outbox.disk_errors();
-        let disk = disk
-            .full
-            .as_ref()
-            .or(disk.last.as_ref())
-            .into_iter()
-            .map(|error| format!("this node's disk refuses writes: {error}"));
-        let past = self.past.trouble();
-        let late = self.leadership.leases().is_catching_up() && past.is_none();
-        let late =
-            late.then(|| "this node has become a voter but has not caught up with the other voters yet".to_owned());
-        let unreadable = store.quarantined().take(UNREADABLE_MAX).filter_map(|(key, error)| {
-            Some(format!("this node cannot read the record of {}: {}", describe(&key, store), error?))
-        });
-        let unreached = self.nodes.reached_by_others().map(|node| {
-            let node = store.hostname_or_id(node);
-            format!(
-                "failed to reach node {node}, although other nodes reach it; check the network between the two nodes"
-            )
-        });
-        let others = late.into_iter().chain(past).chain(disk).chain(self.replica.refused_values()).chain(unreadable);
-        let clocks = self.clocks.differences(self.me, store);
-        let lineages = self.told_of_strays().chain(self.replica.told_of_former_lineage());
-        others.chain(unreached).chain(clocks).chain(lineages).collect()
-    }
+/// Returns a warning if this node is a voter that cannot vote yet.
+pub(super) fn lagging_voter(leases: &Leases) -> Option<String> {
+    let warning = "this node has become a voter but has not caught up with the other voters yet";
+    leases.is_catching_up().then(|| warning.to_owned())
+}
+
+/// Returns warnings about the records that this version cannot decode.
+pub(super) fn unreadable_records(store: &Store) -> impl Iterator<Item = String> {
+    store.quarantined().take(UNREADABLE_MAX).filter_map(|(key, error)| {
+        Some(format!("this node cannot read the record of {}: {}", describe(&key, store), error?))
+    })
+}
+
+/// Returns the warning about a node that only other nodes can reach.
+pub(super) fn unreachable_node(node: NodeId, store: &Store) -> String {
+    let node = store.hostname_or_id(node);
+    format!("failed to reach node {node}, although other nodes reach it; check the network between the two nodes")
 }
 
 fn refusal(key: &Key, reason: &str, store: &Store) -> String {
@@ -157,7 +151,7 @@ mod tests {
 
     use super::*;
     use crate::core::testing::{ME, alone};
-    use crate::core::{Action, Event};
+    use crate::core::{Action, Control, Event};
 
     fn status(label_bytes: usize) -> NodeStatus {
         NodeStatus {

@@ -13,11 +13,11 @@ use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{Key, Level, NodeId, ObjectId, ServiceId, TaskId};
 
-use super::replication::replica::lineage::LeftBehind;
 use crate::lease;
 use crate::overlay::Attachment;
 use crate::overlay::standalone::Standalone;
 use crate::routes::RouteTable;
+use crate::stale_state::lineage_switch::LeftBehind;
 use crate::task::{DriverCall, DriverReport, Found};
 
 /// The number of a write that waits for its answer. The caller chooses it.

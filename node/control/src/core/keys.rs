@@ -16,7 +16,12 @@ use shoal_protocol::value::{ClusterObject, ServiceObject};
 use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{Key, Kind, NodeId, Now, Time};
 
-use super::{Action, Control};
+use super::catalog::requests::Requests;
+use super::event::Action;
+use super::leadership::Leadership;
+use super::membership::nodes::Nodes;
+use super::outbox::Outbox;
+use crate::lease::Leases;
 use crate::store::Store;
 
 /// Time after which a missing write is requested again.
@@ -70,6 +75,58 @@ impl Keys {
     pub(super) fn mark(&mut self) {
         self.is_stale = true;
     }
+
+    /// Returns the message for operators if keys were to be replaced and are not.
+    pub(super) fn overdue_rotation(&self, store: &Store, leases: &Leases, now: Time) -> Option<String> {
+        self.due_since.filter(|since| now.since(*since) >= OVERDUE_AFTER)?;
+        let holder = leases.holder(LeaseId::CATALOG).map(|(holder, _)| store.hostname_or_id(holder));
+        let whose =
+            holder.map_or_else(|| "there is no quorum".to_owned(), |holder| format!("the log of {holder} says why"));
+        Some(format!(
+            "the cluster's keys were to be replaced and are not yet ({whose}): until then earlier join tokens work, and \
+             former managers can read secrets"
+        ))
+    }
+
+    /// Requests the next missing change of the keys, one at a time.
+    pub(super) fn update(
+        &mut self,
+        me: NodeId,
+        store: &Store,
+        leadership: &Leadership,
+        requests: &mut Requests,
+        outbox: &mut Outbox,
+        now: Now,
+    ) {
+        let again = self.ask_again.is_some_and(|at| at <= now.time);
+        if !std::mem::take(&mut self.is_stale) && !again {
+            return;
+        }
+        let is_due = is_rotation_due(store);
+        self.due_since = is_due.then(|| self.due_since.unwrap_or(now.time));
+        self.ask_again = None;
+        // A holder that was just demoted must not create the next key.
+        if !is_named_manager(store, me) || leadership.uses(LeaseId::CATALOG, store, now.time).is_none() {
+            return;
+        }
+        let Some(cluster) = store.cluster() else { return };
+        if let Some(noted) = noting_managers(store, cluster) {
+            requests.add_own(Write::UpdateCluster { cluster: Box::new(noted) }, now.time);
+        } else if is_rotation_due(store) {
+            outbox.push(Action::Rotate);
+        } else {
+            let old = sealed_before(store, cluster.key_generation);
+            let after = self.resealed.map_or(Bound::Unbounded, Bound::Excluded);
+            let Some(&next) = old.range((after, Bound::Unbounded)).next().or(old.first()) else { return };
+            self.resealed = Some(next);
+            match next {
+                Key::Service(service) => outbox.push(Action::ResealCredentials { service }),
+                Key::Object(_, secret) => outbox.push(Action::Reseal { secret }),
+                _ => {}
+            }
+        }
+        self.ask_again = Some(now.time + ASK_AGAIN_AFTER);
+    }
 }
 
 /// Returns whether a node may have the managers' key of the generation that this node knows. The node has to be a
@@ -99,72 +156,24 @@ fn is_named_manager(store: &Store, node: NodeId) -> bool {
     store.node_spec(node).is_some_and(|spec| spec.role == Role::Manager)
 }
 
-impl Control {
-    /// Returns whether no other manager has the current managers' key. A manager that is down or has not reported its
-    /// status counts as having it.
-    pub fn is_key_lost(&self) -> bool {
-        let store = self.replica.store();
-        let Some(cluster) = store.cluster() else { return false };
-        let may_have_it = |node: &NodeId| {
-            let said = store.node_status(*node);
-            said.is_none() || !self.nodes.is_alive(*node) || cluster.is_key_known_to(*node, said)
-        };
-        let others = cluster.keys.keys().filter(|node| **node != self.me && is_named_manager(store, **node));
-        !others.into_iter().any(may_have_it)
-    }
+/// Returns whether no other manager has the current managers' key. A manager that is down or has not reported its
+/// status counts as having it.
+pub(super) fn is_key_lost(store: &Store, nodes: &Nodes) -> bool {
+    let Some(cluster) = store.cluster() else { return false };
+    let may_have_it = |node: &NodeId| {
+        let said = store.node_status(*node);
+        said.is_none() || !nodes.is_alive(*node) || cluster.is_key_known_to(*node, said)
+    };
+    let others = cluster.keys.keys().filter(|node| **node != nodes.me() && is_named_manager(store, **node));
+    !others.into_iter().any(may_have_it)
+}
 
-    /// Returns whether keys have to be replaced, or a live member still has a certificate of a former root.
-    pub fn is_rotation_under_way(&self) -> bool {
-        let store = self.replica.store();
-        let Some(cluster) = store.cluster() else { return false };
-        let lags =
-            |node| store.node_status(node).is_some_and(|status| status.granted.key_generation < cluster.key_generation);
-        is_rotation_due(store) || store.nodes().any(|(node, ..)| self.nodes.is_alive(node) && lags(node))
-    }
-
-    /// Returns the message for operators if keys were to be replaced and are not.
-    pub fn overdue_rotation(&self, now: Time) -> Option<String> {
-        self.keys.due_since.filter(|since| now.since(*since) >= OVERDUE_AFTER)?;
-        let holder = self.leases().holder(LeaseId::CATALOG).map(|(holder, _)| self.store().hostname_or_id(holder));
-        let whose =
-            holder.map_or_else(|| "there is no quorum".to_owned(), |holder| format!("the log of {holder} says why"));
-        Some(format!(
-            "the cluster's keys were to be replaced and are not yet ({whose}): until then earlier join tokens work, and \
-             former managers can read secrets"
-        ))
-    }
-
-    /// Requests the next missing change of the keys, one at a time.
-    pub(super) fn watch_keys(&mut self, now: Now) {
-        let again = self.keys.ask_again.is_some_and(|at| at <= now.time);
-        if !std::mem::take(&mut self.keys.is_stale) && !again {
-            return;
-        }
-        let is_due = is_rotation_due(self.replica.store());
-        self.keys.due_since = is_due.then(|| self.keys.due_since.unwrap_or(now.time));
-        self.keys.ask_again = None;
-        // A holder that was just demoted must not create the next key.
-        if !is_named_manager(self.replica.store(), self.me) || self.uses(LeaseId::CATALOG, now.time).is_none() {
-            return;
-        }
-        let Some(cluster) = self.replica.store().cluster() else { return };
-        if let Some(noted) = noting_managers(self.replica.store(), cluster) {
-            self.requests.add_own(Write::UpdateCluster { cluster: Box::new(noted) }, now.time);
-        } else if is_rotation_due(self.replica.store()) {
-            self.outbox.push(Action::Rotate);
-        } else {
-            let old = sealed_before(self.replica.store(), cluster.key_generation);
-            let after = self.keys.resealed.map_or(Bound::Unbounded, Bound::Excluded);
-            let Some(&next) = old.range((after, Bound::Unbounded)).next().or(old.first()) else { return };
-            self.keys.resealed = Some(next);
-            match next {
-                Key::Service(service) => self.outbox.push(Action::ResealCredentials { service }),
-                Key::Object(_, secret) => self.outbox.push(Action::Reseal { secret }),
-                _ => {}
-            }
-        }
-        self.keys.ask_again = Some(now.time + ASK_AGAIN_AFTER);
-    }
+/// Returns whether keys have to be replaced, or a live member still has a certificate of a former root.
+pub(super) fn is_rotation_under_way(store: &Store, nodes: &Nodes) -> bool {
+    let Some(cluster) = store.cluster() else { return false };
+    let lags =
+        |node| store.node_status(node).is_some_and(|status| status.granted.key_generation < cluster.key_generation);
+    is_rotation_due(store) || store.nodes().any(|(node, ..)| nodes.is_alive(node) && lags(node))
 }
 
 /// Returns the secrets and services that have data encrypted with a key of an earlier generation.

@@ -11,7 +11,7 @@ use shoal_protocol::token::Role;
 use shoal_protocol::write::Write;
 use shoal_protocol::{NodeId, Stamp, Time};
 
-use super::Boot;
+use super::boot::Boot;
 use super::membership::nodes::Nodes;
 use super::membership::roles::Roles;
 use crate::lease::{self, Leases, Renewals};
@@ -237,6 +237,13 @@ impl Leadership {
     pub(super) fn uses(&self, lease: LeaseId, store: &Store, now: Time) -> Option<u64> {
         let epoch = self.terms.ready(lease).filter(|_| self.is_of_lineage(store));
         epoch.filter(|epoch| self.leases.held(lease, now) == Some(*epoch))
+    }
+
+    /// Returns whether this node is the only voter and orders writes, so that it has every decided write.
+    pub(super) fn decides_alone(&self, store: &Store, now: Time) -> bool {
+        self.voters().members == [self.me]
+            && self.leases.is_ready()
+            && self.uses(LeaseId::CATALOG, store, now).is_some()
     }
 
     /// Returns whether the voters that this node knows have the same lineage as its state. If not, it may not write.

@@ -2,3 +2,4 @@
 
 pub(super) mod nodes;
 pub(super) mod roles;
+pub(super) mod topology;

@@ -14,6 +14,7 @@ use shoal_protocol::{Key, NodeId, Stamp, Time};
 use super::diagnostics::DiskErrors;
 use super::event::{Action, PersistBatch, Room};
 use super::telemetry::{News, Notice};
+use crate::store::key_kinds::is_catalog;
 
 /// Upper bound on the bytes of record bodies in one message. Further records go into further messages.
 const DELTA_BYTES_MAX: usize = 256 * 1024;
@@ -181,7 +182,7 @@ impl Outbox {
                 waiting.extend(unconfirmed.map(|record| (record.key, record.clone())));
             }
             let is_urgent = batch.room == Room::Reserve;
-            waiting.extend(self.unsaved.extract_if(.., |key, _| !is_urgent || super::is_catalog(key)));
+            waiting.extend(self.unsaved.extract_if(.., |key, _| !is_urgent || is_catalog(key)));
             batch.records.extend(waiting.into_values());
         }
         let bytes: usize = batch.records.iter().map(|record| record.body.as_ref().map_or(0, Vec::len)).sum();
@@ -190,7 +191,7 @@ impl Outbox {
         }
         self.last_token += 1;
         let keys = batch.records.iter().map(|record| record.key).collect();
-        let catalog = batch.records.iter().filter(|record| super::is_catalog(&record.key)).cloned().collect();
+        let catalog = batch.records.iter().filter(|record| is_catalog(&record.key)).cloned().collect();
         self.promises.insert(self.last_token, Unconfirmed { promise, keys, catalog });
         self.push(Action::Persist { token: self.last_token, batch: Box::new(batch) });
     }
@@ -311,8 +312,9 @@ fn chunks(records: Vec<Record>) -> Vec<Vec<Record>> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use shoal_protocol::ServiceId;
+
+    use super::*;
 
     fn record(service: u128) -> Record {
         Record {

@@ -18,9 +18,14 @@ use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, NodeId, Now, Stamp, WallTime};
 
 use super::bootstrap::voters_stamp;
-use super::replication::replica::lineage::describe;
-use super::{Control, is_of_lineage, lease_of};
-use crate::lease::{Durable, Granted, Holder};
+use super::membership::nodes::Nodes;
+use super::membership::roles::Roles;
+use super::replication::replica::Replica;
+use crate::clock_skew::Clocks;
+use crate::lease::{Durable, Granted, Holder, Leases};
+use crate::stale_state::lineage_switch;
+use crate::store::Store;
+use crate::store::key_kinds::{is_of_lineage, lease_of};
 use crate::view::Health;
 
 /// Smallest number of `Version.Index` values that are skipped. A client may have read an index from the lost part of
@@ -54,59 +59,62 @@ pub struct Beginning {
     pub strays: BTreeSet<u64>,
 }
 
-impl Control {
-    /// Returns the state with which this node would continue alone. `answering` are the nodes that were dialled for
-    /// this and answered: a daemon that has just started has not heard from anybody yet.
-    pub fn recover(&self, answering: &BTreeSet<NodeId>, now: Now, random: u64) -> Result<Recovered, WriteError> {
-        self.may_recover(answering, now)?;
-        self.begin_lineage(BTreeSet::new(), now, random)
+/// Fails if this node is no manager, or if a majority of the voters answers.
+pub(super) fn check_allowed(
+    store: &Store,
+    nodes: &Nodes,
+    leases: &Leases,
+    answering: &BTreeSet<NodeId>,
+    now: Now,
+) -> Result<(), WriteError> {
+    let roles = Roles::new(store, nodes, leases.voters());
+    if !roles.is_manager(nodes.me()) {
+        return Err(roles.not_manager());
     }
-
-    /// Returns the state with which this node continues as the only voter, in a later lineage than the `strays`.
-    pub(super) fn begin_lineage(&self, strays: BTreeSet<u64>, now: Now, random: u64) -> Result<Recovered, WriteError> {
-        let records = self.replica.store().keys().filter_map(|key| self.replica.store().record(key));
-        let catalog = self.replica.report().clone();
-        let beginning = Beginning { now: now.wall, latest: self.clocks.latest(now.wall), random, strays };
-        recover(self.me, records, self.leases().durable(), catalog, &beginning)
-            .map_err(|error| WriteError::Storage(format!("failed to rewrite the state: {error}")))
+    if leases.has_quorum(now.time) {
+        let text = "a majority of the managers that vote answers: there is nothing to recover";
+        return Err(WriteError::Precondition(text.to_owned()));
     }
-
-    /// Fails if this node is no manager, or if a majority of the voters answers.
-    pub fn may_recover(&self, answering: &BTreeSet<NodeId>, now: Now) -> Result<(), WriteError> {
-        if !self.roles().is_manager(self.me) {
-            return Err(self.roles().not_manager());
-        }
-        if self.leases().has_quorum(now.time) {
-            let text = "a majority of the managers that vote answers: there is nothing to recover";
-            return Err(WriteError::Precondition(text.to_owned()));
-        }
-        if let Some(node) = self.voter_of_another_version() {
-            let name = self.replica.store().hostname_or_id(node);
-            let text = format!("{name} runs a version that this one cannot talk to, and is not lost: upgrade it");
-            return Err(WriteError::Precondition(text));
-        }
-        let voters = self.leases().voters();
-        let there: Vec<NodeId> =
-            voters.members.iter().copied().filter(|voter| *voter == self.me || answering.contains(voter)).collect();
-        if there.len() >= voters.majority() {
-            let names: Vec<String> =
-                there.into_iter().map(|voter| self.replica.store().hostname_or_id(voter)).collect();
-            return Err(WriteError::Precondition(format!(
-                "there is nothing to recover: {} are there, a majority of the managers that vote; if there is no quorum \
+    if let Some(node) = incompatible_voter(nodes, leases.voters()) {
+        let name = store.hostname_or_id(node);
+        let text = format!("{name} runs a version that this one cannot talk to, and is not lost: upgrade it");
+        return Err(WriteError::Precondition(text));
+    }
+    let voters = leases.voters();
+    let there: Vec<NodeId> =
+        voters.members.iter().copied().filter(|voter| *voter == nodes.me() || answering.contains(voter)).collect();
+    if there.len() >= voters.majority() {
+        let names: Vec<String> = there.into_iter().map(|voter| store.hostname_or_id(voter)).collect();
+        return Err(WriteError::Precondition(format!(
+            "there is nothing to recover: {} are there, a majority of the managers that vote; if there is no quorum \
                  in a minute, 'shoal status' tells why",
-                names.join(", ")
-            )));
-        }
-        Ok(())
+            names.join(", ")
+        )));
     }
+    Ok(())
+}
 
-    /// Returns a voter that would complete a majority if it were upgraded.
-    fn voter_of_another_version(&self) -> Option<NodeId> {
-        let voters = self.leases().voters();
-        let with = |health| voters.members.iter().copied().filter(move |node| self.nodes.health(*node) == health);
-        let is_majority = with(Health::Alive).count() + with(Health::Incompatible).count() >= voters.majority();
-        with(Health::Incompatible).next().filter(|_| is_majority)
-    }
+/// Returns a voter that would complete a majority if it were upgraded.
+fn incompatible_voter(nodes: &Nodes, voters: &VoterSet) -> Option<NodeId> {
+    let with = |health| voters.members.iter().copied().filter(move |node| nodes.health(*node) == health);
+    let is_majority = with(Health::Alive).count() + with(Health::Incompatible).count() >= voters.majority();
+    with(Health::Incompatible).next().filter(|_| is_majority)
+}
+
+/// Returns the state with which this node continues as the only voter, in a later lineage than the `strays`.
+pub(super) fn begin_lineage(
+    replica: &Replica,
+    leases: &Leases,
+    clocks: &Clocks,
+    strays: BTreeSet<u64>,
+    now: Now,
+    random: u64,
+) -> Result<Recovered, WriteError> {
+    let records = replica.store().keys().filter_map(|key| replica.store().record(key));
+    let catalog = replica.report().clone();
+    let beginning = Beginning { now: now.wall, latest: clocks.latest(now.wall), random, strays };
+    recover(replica.me(), records, leases.durable(), catalog, &beginning)
+        .map_err(|error| WriteError::Storage(format!("failed to rewrite the state: {error}")))
 }
 
 /// Turns the state of `me` into the beginning of a new lineage.
@@ -120,7 +128,7 @@ pub fn recover(
     let mut state: BTreeMap<Key, Record> = records.into_iter().map(|record| (record.key, record)).collect();
     let Report { applied, pending } = catalog;
     let pending = pending.map(|proposal| proposal.records).unwrap_or_default();
-    let unsure = pending.iter().filter_map(describe).collect();
+    let unsure = pending.iter().filter_map(lineage_switch::describe).collect();
     state.extend(pending.into_iter().map(|record| (record.key, record)));
 
     let last = match state.get(&Key::Lineage).map(Value::open) {

@@ -2,4 +2,5 @@
 
 pub(super) mod lease_handover;
 pub(super) mod planner;
-pub(super) mod shared_templates;
+mod shared_templates;
+pub(super) mod writer;

@@ -8,14 +8,13 @@ use std::collections::BTreeSet;
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::{Key, NodeId, ServiceId};
 
-use super::Control;
 use crate::lease::Renewals;
 use crate::view::Health;
 
 /// Upper bound on the collected keys. If more have changed, [`ChangeFeed::missed`] is set.
 pub const NEWS_MAX: usize = 4096;
 
-/// Everything that happened since the last call of [`Control::take_news`].
+/// Everything that happened since the last call of [`super::Control::take_news`].
 #[derive(Debug, Default)]
 pub struct News {
     /// Single happenings, in their order.
@@ -61,11 +60,11 @@ pub enum Notice {
         /// The number of changed records: slots and the progress of the update.
         writes: usize,
     },
-    /// A problem that an operator has to know about, described for operators. See also [`Control::troubles`].
+    /// A problem that an operator has to know about, described for operators. See also [`super::Control::troubles`].
     Trouble(String),
 }
 
-/// Counters since the last call of [`Control::take_news`].
+/// Counters since the last call of [`super::Control::take_news`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Nodes that were suspected and turned out to be alive.
@@ -90,7 +89,7 @@ pub struct Counts {
     pub plan_writes: u64,
 }
 
-/// The changes since the last call of [`Control::take_news`].
+/// The changes since the last call of [`super::Control::take_news`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChangeFeed {
     /// The keys of records that changed, and [`Key::Node`] for nodes whose health changed. Slots and the tasks of other
@@ -131,16 +130,6 @@ impl ChangeFeed {
     }
 }
 
-impl Control {
-    /// Returns what happened since the last call.
-    pub fn take_news(&mut self) -> News {
-        let mut news = std::mem::take(&mut self.outbox.news);
-        (news.counts.renewals, news.counts.suspicions_refuted) =
-            (self.leadership.take_renewals(), self.nodes.take_refuted());
-        news
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -152,8 +141,8 @@ mod tests {
     use shoal_protocol::{Stamp, WallTime};
 
     use super::*;
-    use crate::core::Event;
     use crate::core::testing::{Disk, alone, at, run};
+    use crate::core::{Control, Event};
     use crate::store::Store;
 
     const PEER: NodeId = NodeId(2);

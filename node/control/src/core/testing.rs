@@ -8,7 +8,9 @@ use shoal_protocol::value::{ClusterObject, NodeStatus};
 use shoal_protocol::write::{WriteError, Written};
 use shoal_protocol::{ClusterId, Key, NodeId, Now, Time, WallTime};
 
-use super::{Action, Boot, Control, Event, Faults, PersistBatch, RequestId, bootstrap};
+use super::boot::{Boot, Faults};
+use super::event::{Action, Event, PersistBatch, RequestId};
+use super::{Control, bootstrap};
 
 /// The node whose decisions are tested.
 pub(super) const ME: NodeId = NodeId(1);

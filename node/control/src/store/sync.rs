@@ -115,8 +115,9 @@ impl Store {
         (!parcel.records.is_empty()).then_some(SyncMessage::Records(parcel.records))
     }
 
-    fn summaries(&self, bucket: usize) -> Vec<Summary> {
-        let counted = self.members[bucket].iter().filter(|key| self.counts(key));
+    /// Returns the summaries of the records in a bucket's digest; none if there is no such bucket.
+    pub(crate) fn summaries(&self, bucket: usize) -> Vec<Summary> {
+        let counted = self.members.get(bucket).into_iter().flatten().filter(|key| self.counts(key));
         let summary = |key: &Key| {
             let register = &self.entries.get(key)?.register;
             Some(Summary { key: *key, stamp: register.stamp().unwrap_or_default(), hash: register.hash() as u64 })

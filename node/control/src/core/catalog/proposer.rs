@@ -14,23 +14,23 @@ use std::collections::{BTreeSet, VecDeque};
 
 use shoal_protocol::catalog::{Ballot, Position, Proposal, Report};
 use shoal_protocol::lease::{LeaseId, VoterSet};
-use shoal_protocol::message::{Append, Appended};
+use shoal_protocol::message::{Append, Appended, PeerMessage};
 use shoal_protocol::record::Record;
 use shoal_protocol::value::{Claim, RequestLog, Value};
 use shoal_protocol::write::{Write, WriteError, Written};
-use shoal_protocol::{Key, NodeId, Stamp, Time, WallTime};
+use shoal_protocol::{Key, NodeId, Now, Stamp, Time, WallTime};
 use tracing::debug;
 
-use super::address_shares;
-use super::address_shares::Changes;
+use super::address_shares::{self, Changes};
+use super::origin::Origin;
 use super::quorum_read::QuorumRead;
-use super::requests::Origin;
 use crate::catalog::Next;
+use crate::core::leadership::Leadership;
+use crate::core::membership::nodes::Nodes;
 use crate::core::outbox::Outbox;
 use crate::core::replication::replica::Replica;
 use crate::core::replication::sync_sessions::Repair;
-use crate::core::write_rules;
-use crate::core::write_rules::{Moment, PlannedWrite};
+use crate::core::write_rules::{self, Moment, PlannedWrite};
 use crate::store::{PutError, Store};
 use denied::Denied;
 use in_flight::{InFlight, Outcome, Purpose};
@@ -54,7 +54,7 @@ pub(crate) type Answer = Result<Written, WriteError>;
 
 /// What became of a write that was taken from the queue.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Taken {
+enum Taken {
     /// It was proposed. Its answer comes with [`Proposer::take_decided`].
     Proposed,
     /// Nothing has to be decided for this answer.
@@ -66,11 +66,24 @@ pub(crate) enum Taken {
 /// A decided proposal, which has to enter the replicated state of every node.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Decided {
-    pub(crate) proposal: Proposal,
+    proposal: Proposal,
     /// The answer to the request that led to it, if there is one.
-    pub(crate) answer: Option<(Origin, Answer)>,
+    answer: Option<(Origin, Answer)>,
     /// True if this holder may take requests from now on.
     pub(crate) is_claim: bool,
+}
+
+impl Decided {
+    /// Broadcasts the write and applies it to the local replica. Returns the answer to its request, if it has one.
+    pub(crate) fn commit(self, replica: &mut Replica, nodes: &Nodes, outbox: &mut Outbox) -> Option<(Origin, Answer)> {
+        let Proposal { after, at, records, .. } = self.proposal;
+        let keys: Vec<_> = records.iter().map(|record| record.key).collect();
+        debug!(index = at.index, epoch = at.stamp.epoch, ?keys, "write decided");
+        outbox
+            .send_all(nodes.connected().keys().copied(), PeerMessage::Decided { after, at, records: records.clone() });
+        replica.apply(after, at, records, outbox);
+        self.answer
+    }
 }
 
 /// The part of a node that writes to the catalog while it holds the catalog lease.
@@ -193,9 +206,40 @@ impl Proposer {
         self.in_flight.is_some()
     }
 
+    /// Makes the next proposal if this node holds the lease and none is in flight. Returns whether there was anything
+    /// to do, and the answers to requests that needed no proposal.
+    pub(crate) fn propose_next(
+        &mut self,
+        leadership: &Leadership,
+        replica: &Replica,
+        nodes: &Nodes,
+        repair: &mut Repair,
+        outbox: &mut Outbox,
+        now: Now,
+    ) -> (bool, Vec<(Origin, Answer)>) {
+        let mut answers = Vec::new();
+        if self.is_busy() || !leadership.may_propose(replica.store(), now.time) {
+            return (false, answers);
+        }
+        if leadership.ready(LeaseId::CATALOG).is_none() {
+            let granters = leadership.leases().granters(LeaseId::CATALOG);
+            return (self.take_over(&granters, replica, repair, outbox, now.time), answers);
+        }
+        let delayed = |write: &_| leadership.delays(write, replica.store(), nodes);
+        let is_down = |node| nodes.health(node).is_gone();
+        let mut has_changed = false;
+        while let Some(taken) = self.propose_write(replica, delayed, is_down, now.wall) {
+            has_changed = true;
+            if let Taken::Answered(origin, answer) = taken {
+                answers.push((origin, answer));
+            }
+        }
+        (has_changed | self.propose_upkeep(replica), answers)
+    }
+
     /// Proposes what has to be decided before this holder takes requests, as soon as it knows that from `granters`, the
     /// voters that granted the lease. Returns whether it proposed anything.
-    pub(crate) fn take_over(
+    fn take_over(
         &mut self,
         granters: &[NodeId],
         replica: &Replica,
@@ -225,7 +269,7 @@ impl Proposer {
 
     /// Takes the next write from the queue and proposes what it changes. Returns `None` if a proposal is in flight, or
     /// if no write can be carried out now. Those that are `delayed` stay in the queue.
-    pub(crate) fn propose_write(
+    fn propose_write(
         &mut self,
         replica: &Replica,
         delayed: impl Fn(&Write) -> bool,
@@ -290,7 +334,7 @@ impl Proposer {
 
     /// Proposes a change that the holder makes by itself: other address shares, or else tombstones that need not be
     /// kept any more. Returns whether there is one.
-    pub(crate) fn propose_upkeep(&mut self, replica: &Replica) -> bool {
+    fn propose_upkeep(&mut self, replica: &Replica) -> bool {
         if self.is_busy() {
             return false;
         }

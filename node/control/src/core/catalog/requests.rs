@@ -3,8 +3,6 @@
 //! A manager that does not reach the holder goes through another manager. If the holder dies during a write, the
 //! manager asks its successor until [`GIVE_UP_AFTER`], then answers that the write may still take effect.
 
-pub(super) mod forwarding;
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -13,6 +11,7 @@ use shoal_protocol::message::PeerMessage;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, Time};
 
+use super::origin::Origin;
 use crate::core::event::{Action, RequestId};
 use crate::core::membership::nodes::Nodes;
 use crate::core::membership::roles::Roles;
@@ -20,8 +19,10 @@ use crate::core::outbox::Outbox;
 use crate::store::Store;
 use crate::view::Health;
 
+mod forwarding;
+
 /// Upper bound on the writes that wait. Further ones are refused with [`WriteError::Busy`].
-pub(crate) const WAITING_MAX: usize = 1024;
+const WAITING_MAX: usize = 1024;
 
 /// Upper bound on the bytes of the writes that wait. Further ones are refused likewise.
 const WAITING_BYTES_MAX: usize = 32 << 20;
@@ -38,27 +39,6 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
 
 /// Time without a quorum after which writes are refused instead of waiting.
 const NO_QUORUM_AFTER: Duration = Duration::from_secs(5);
-
-/// The origin of a request: a manager that took it from a user, possibly this node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Origin {
-    /// The manager that took the request.
-    pub(crate) node: NodeId,
-    /// The manager that sent it to this node. It is another one if `node` and this node cannot reach each other.
-    pub(crate) via: NodeId,
-    /// The number that the manager gave the request.
-    pub(crate) request: RequestNumber,
-    /// The epoch of the catalog lease for which the request was sent.
-    pub(crate) epoch: u64,
-}
-
-impl Origin {
-    /// Returns whether two copies of one request have these origins.
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
-        let number = |origin: &Self| (origin.node, origin.request.incarnation, origin.request.number);
-        number(self) == number(other)
-    }
-}
 
 /// The writes of this node's users, and of the node itself.
 #[derive(Debug)]
@@ -115,7 +95,7 @@ impl Requests {
     }
 
     /// Adds a write of a user.
-    pub(crate) fn add(&mut self, request: RequestId, write: Write, now: Time) -> Result<(), WriteError> {
+    fn add(&mut self, request: RequestId, write: Write, now: Time) -> Result<(), WriteError> {
         let bytes: usize = self.waiting.values().map(|waiting| waiting.write.bytes()).sum();
         if self.waiting.len() >= WAITING_MAX || bytes + write.bytes() > WAITING_BYTES_MAX {
             return Err(WriteError::Busy);
@@ -143,7 +123,7 @@ impl Requests {
 
     /// Returns the node to which writes for another node, the holder of the catalog lease, are sent. That is the holder
     /// itself, or another manager while the holder does not answer this node.
-    pub(crate) fn next_hop(&self, holder: NodeId, nodes: &Nodes, roles: Roles<'_>) -> Option<NodeId> {
+    fn next_hop(&self, holder: NodeId, nodes: &Nodes, roles: Roles<'_>) -> Option<NodeId> {
         let is_alive = |node: NodeId| nodes.health(node) == Health::Alive;
         let direct = nodes.is_connected(holder).then_some(holder);
         if direct.is_some_and(is_alive) {
@@ -156,7 +136,7 @@ impl Requests {
 
     /// Returns the writes to send to `holder` now, and notes that they were sent. `via` is the node to send them to,
     /// usually the holder itself.
-    pub(crate) fn take_due(&mut self, holder: (NodeId, u64), via: NodeId, now: Time) -> Vec<(RequestNumber, Write)> {
+    fn take_due(&mut self, holder: (NodeId, u64), via: NodeId, now: Time) -> Vec<(RequestNumber, Write)> {
         let incarnation = self.incarnation;
         let mut due = Vec::new();
         let waits_from = self.waiting.keys().next().copied().unwrap_or(self.last);
@@ -188,7 +168,7 @@ impl Requests {
 
     /// Handles the answer to a write of this node. It comes from the node to which the write was sent, with the epoch
     /// for which it was sent.
-    pub(crate) fn take_answer(
+    fn take_answer(
         &mut self,
         from: NodeId,
         epoch: u64,
@@ -217,7 +197,7 @@ impl Requests {
     }
 
     /// Notes that the node to which a write was sent has not begun it. The write will be sent again.
-    pub(crate) fn returned(&mut self, from: NodeId, epoch: u64, request: RequestNumber) {
+    fn returned(&mut self, from: NodeId, epoch: u64, request: RequestNumber) {
         let Some(waiting) = self.find(request) else { return };
         let Some(sent) = waiting.sent.take_if(|sent| sent.is_to(from, epoch)) else { return };
         waiting.returned = Some(sent);
@@ -225,7 +205,7 @@ impl Requests {
     }
 
     /// Notes that this node began a write as the holder and then lost the lease.
-    pub(crate) fn left_open(&mut self, request: RequestNumber) {
+    fn left_open(&mut self, request: RequestNumber) {
         if let Some(waiting) = self.find(request) {
             (waiting.sent, waiting.is_open) = (None, true);
         }
@@ -295,11 +275,6 @@ impl Requests {
         };
         over.filter_map(answer).collect()
     }
-
-    /// Returns whether no write is waiting.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
-    }
 }
 
 #[cfg(test)]
@@ -349,7 +324,7 @@ mod tests {
         let store = Store::new();
         let voters = VoterSet::default();
         let manager = RoleGrant::first(Role::Manager);
-        let mut nodes = Nodes::new(NodeId(9), manager, BTreeMap::new(), usize::MAX, Time(0));
+        let mut nodes = Nodes::new(NodeId(9), manager, BTreeMap::new(), Time(0));
         nodes.tell_view(view::Event::Members((1..=4).map(NodeId).collect()), Time(0));
         let next_hop = |requests: &Requests, nodes: &Nodes| {
             requests.next_hop(A.0, nodes, Roles::new(&store, nodes, &voters)).map(|node| node.0)

@@ -1,12 +1,16 @@
 //! Tells the parts which records of the replicated state have changed.
 
+use shoal_protocol::value::Value;
 use shoal_protocol::{Key, Level, Now};
 
 use crate::core::Control;
+use crate::core::telemetry::Notice;
+use crate::lease;
+use crate::stale_state::disk_rollback::DetectedRollback;
 
 impl Control {
     /// Marks the parts that depend on records that have changed. Returns whether any have.
-    pub(crate) fn mark_dependents(&mut self, now: Now) -> bool {
+    pub(in crate::core) fn mark_dependents(&mut self, now: Now) -> bool {
         let changed = self.replica.take_changes();
         for key in &changed {
             self.outbox.news.changes.record(*key, self.me);
@@ -20,7 +24,7 @@ impl Control {
         }
         if changed.contains(&Key::LEVEL) {
             self.report_status(); // earlier versions do not know all of its fields
-            self.nodes.mark_members();
+            self.topology.mark_members();
         }
         !changed.is_empty()
     }
@@ -34,7 +38,7 @@ impl Control {
                 self.traffic.mark();
             }
             // The nodes to admit depend on the cluster's level.
-            Key::Other { .. } => self.nodes.mark_links(),
+            Key::Other { .. } => self.topology.mark_links(),
             // Claims of this lineage may have been ignored until now.
             Key::Lineage => self.leadership.mark_all_claims(),
             // A task that waits for a secret or config asks for it again by itself.
@@ -54,17 +58,17 @@ impl Control {
             }
             Key::Voters => {
                 self.leadership.mark_voters();
-                self.nodes.mark_links();
+                self.topology.mark_links();
             }
             Key::Claim(lease) => self.leadership.mark_claim(lease),
             Key::Cluster | Key::Node(_) => {
                 // The length of task histories may have changed as well.
                 self.planner.mark_all();
                 self.keys.mark();
-                self.nodes.mark_links();
+                self.topology.mark_links();
                 self.leadership.mark_candidates();
                 if key != Key::Cluster {
-                    self.nodes.mark_members();
+                    self.topology.mark_members();
                     self.proposer.mark_shares();
                 }
             }
@@ -89,13 +93,13 @@ impl Control {
             }
             Key::NodeStatus(node) => {
                 self.planner.mark_all();
-                self.nodes.mark_links();
+                self.topology.mark_links();
                 if node != self.me {
                     self.leadership.mark_candidates();
                 }
                 // The links depend on the versions of the nodes, and on whether former voters are still needed.
                 if self.replica.store().level() < Level::STAR || self.leadership.voters().contains(node) {
-                    self.nodes.mark_members();
+                    self.topology.mark_members();
                 }
             }
             Key::TaskStatus(node, task) => {
@@ -104,6 +108,26 @@ impl Control {
                 }
                 self.traffic.mark();
             }
+        }
+    }
+
+    /// Checks this node's replicated status for a disk rollback. After one, republishes this node's records with a
+    /// higher incarnation.
+    pub(in crate::core) fn hear_of_self(&mut self, now: Now) {
+        let is_synced = self.catch_up.is_synced();
+        let detected = self.past.detect(self.replica.store(), self.own.written(), self.leadership.voters(), is_synced);
+        let Some(DetectedRollback { memory, incarnation }) = detected else { return };
+        self.leadership.tell_leases(lease::Event::Recollection(memory), now.time);
+        if let Some(warning) = self.past.trouble() {
+            self.outbox.notify(Notice::Trouble(warning));
+        }
+        let Some(incarnation) = incarnation else { return };
+        self.own.renumber(incarnation);
+        self.requests.renumber(incarnation);
+        self.report_status();
+        self.tasks.report_again();
+        if let Some(demand) = self.replica.store().demand(self.me).cloned() {
+            self.write_own(Key::Demand(self.me), Value::Demand(demand));
         }
     }
 }

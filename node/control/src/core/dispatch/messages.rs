@@ -1,12 +1,18 @@
 //! Passes the messages of other nodes to the parts that they are for.
 
-use shoal_protocol::lease::LeaseMessage;
-use shoal_protocol::message::{PeerMessage, SyncMessage};
+use shoal_protocol::lease::{LeaseId, LeaseMessage};
+use shoal_protocol::message::{Append, Appended, PeerMessage, SyncMessage};
 use shoal_protocol::record::Record;
-use shoal_protocol::{Key, NodeId, Now};
+use shoal_protocol::write::Write;
+use shoal_protocol::{Key, NodeId, Now, Stamp};
 
-use crate::core::catalog::requests::Origin;
-use crate::core::{Control, is_catalog};
+use crate::core::Control;
+use crate::core::catalog::acceptor;
+use crate::core::catalog::origin::Origin;
+use crate::core::catalog::proposer::Answer;
+use crate::core::membership::roles::Roles;
+use crate::core::replication::anti_entropy::{self, PeerSummary};
+use crate::core::shard::lease_handover;
 use crate::{lease, view};
 
 /// Returns whether a message counts only if a manager sends it.
@@ -43,7 +49,7 @@ fn needs_manager(message: &PeerMessage) -> bool {
 
 impl Control {
     /// Handles a message of another node.
-    pub(crate) fn handle_message(&mut self, from: NodeId, message: PeerMessage, now: Now) {
+    pub(in crate::core) fn handle_message(&mut self, from: NodeId, message: PeerMessage, now: Now) {
         if self.replica.store().is_banned(from) {
             return self.outbox.send(from, PeerMessage::Removed);
         }
@@ -57,10 +63,10 @@ impl Control {
         match message {
             PeerMessage::Ping { digest, clock } => {
                 self.clocks.heard(from, clock, now.wall);
-                let mine = self.heard_digest(from, digest, now);
-                self.outbox.send(from, PeerMessage::Pong { digest: mine });
+                self.handle_digest(from, digest, now);
+                self.outbox.send(from, PeerMessage::Pong { digest: self.replica.store().digest() });
             }
-            PeerMessage::Pong { digest } => drop(self.heard_digest(from, digest, now)),
+            PeerMessage::Pong { digest } => self.handle_digest(from, digest, now),
             // The runtime passes these to the gossip shell instead.
             PeerMessage::Gossip(_) => {}
             // The voters of a later lineage count once this node follows it.
@@ -72,7 +78,7 @@ impl Control {
             PeerMessage::Lease(message) => {
                 self.leadership.tell_leases(lease::Event::Message { from, message }, now.time);
             }
-            PeerMessage::Delta(records) => self.handle_delta(from, records, now),
+            PeerMessage::Delta(records) => self.handle_delta(from, &records, now),
             PeerMessage::Sync(message) => self.handle_sync(from, message, now),
             PeerMessage::Append(append) => self.handle_append(from, append),
             PeerMessage::Appended(answer) => self.proposer.answered(from, answer),
@@ -103,10 +109,12 @@ impl Control {
             PeerMessage::Silent { node } => self.nodes.tell_view(view::Event::Silent { by: from, node }, now.time),
             PeerMessage::Follow { .. } if !self.roles().is_manager(self.me) => {}
             PeerMessage::Follow { seen } => self.relay.follows(from, seen, now.time),
-            PeerMessage::Absent { number, nodes } => self.handle_absent(from, number, nodes, now),
-            PeerMessage::Inherited { lease, stamp, digest } => self.handle_inherited(from, lease, stamp, digest),
+            PeerMessage::Absent { number, nodes } => {
+                self.following.handle_absent(from, number, nodes, &mut self.nodes, now.time)
+            }
+            PeerMessage::Inherited { lease, stamp, digest } => self.handle_claim(from, lease, stamp, digest),
             PeerMessage::Tombstones { asked } => self.replica.confirm_tombstones(from, &asked, &mut self.outbox),
-            PeerMessage::TombstonesHeld { held } => self.sweeper.tombstones.confirmed(from, &held),
+            PeerMessage::TombstonesHeld { held } => self.sweeper.handle_confirmation(from, &held),
             PeerMessage::Farewell { restarting } => {
                 self.nodes.tell_view(view::Event::Farewell { node: from, restarting }, now.time);
             }
@@ -116,38 +124,128 @@ impl Control {
         }
     }
 
-    /// Compares the digest of another node with this node's, and returns the latter.
-    fn heard_digest(&mut self, from: NodeId, theirs: u128, now: Now) -> u128 {
-        let mine = self.replica.store().digest();
-        if self.strays.ignores(from) {
-            return mine;
+    fn handle_digest(&mut self, from: NodeId, digest: u128, now: Now) {
+        if !self.strays.ignores(from) {
+            let store = self.replica.store();
+            anti_entropy::handle_digest(from, digest, store, &self.nodes, &mut self.repair, &mut self.outbox, now.time);
         }
-        self.repair.heard(from, theirs, mine, now.time, &mut self.outbox.news.counts);
-        if self.nodes.is_spoke() || self.nodes.wiring().is_spoke(from) {
-            self.repair.wait_for_calm(from, (theirs, mine), now.time);
-        }
-        if theirs != mine && self.roles().vouches_for_root(from) {
-            self.outbox.send_sync(from, SyncMessage::Exchange { records: Vec::new(), wanted: vec![Key::Cluster] });
-        }
-        mine
     }
 
-    /// Merges records that another node has written.
-    fn handle_delta(&mut self, from: NodeId, records: Vec<Record>, now: Now) {
-        if self.declines(from, &records, now) {
+    fn handle_delta(&mut self, from: NodeId, records: &[Record], now: Now) {
+        if self.declines(from, records, now) {
             return;
         }
+        let voters = self.leadership.voters();
+        anti_entropy::merge_delta(from, records, &mut self.replica, &self.nodes, voters, &mut self.outbox);
         let has_status = records.iter().any(|record| record.key == Key::NodeStatus(from));
-        for record in records {
-            // Records of the catalog are sent with `Decided`, together with their position in the history.
-            if !is_catalog(&record.key) && !self.replica.is_fenced(&record) {
-                let role = self.roles().role_of(from);
-                self.replica.receive(&record, from, role, &mut self.outbox);
+        if let Some(status) = self.replica.store().node_status(from).filter(|_| has_status) {
+            self.strays.handle_status(from, status);
+        }
+    }
+
+    fn handle_sync(&mut self, from: NodeId, message: SyncMessage, now: Now) {
+        match message {
+            SyncMessage::Digest(buckets) => self.outbox.send_sync(from, self.replica.answer_digest(&buckets)),
+            SyncMessage::Summary { buckets, records, more, applied } => {
+                self.handle_summary(from, PeerSummary { buckets, records, more, applied }, now);
+            }
+            SyncMessage::Exchange { records, wanted } => {
+                self.handle_records(from, records, now);
+                if let Some(answer) = self.replica.answer_exchange(&wanted) {
+                    self.outbox.send_sync(from, answer);
+                }
+            }
+            SyncMessage::Records(records) => {
+                self.handle_records(from, records, now);
+                self.repair.records(from);
             }
         }
-        if let Some(status) = self.replica.store().node_status(from).filter(|_| has_status) {
-            self.continuity.heard(from, status.quorum_since);
-            self.strays.heard(from, status.strays.clone());
+    }
+
+    /// Answers a summary. If that completes the session, notifies the parts that wait for the peer's state.
+    fn handle_summary(&mut self, from: NodeId, summary: PeerSummary, now: Now) {
+        let voters = self.leadership.voters();
+        let is_complete =
+            anti_entropy::handle_summary(from, summary, &mut self.replica, &self.nodes, voters, &mut self.outbox, now);
+        if let Some(serial) = self.repair.summary(from, !is_complete) {
+            let is_manager = self.roles().is_manager(from);
+            self.catch_up.merged(from, serial, is_manager, self.replica.store().voters());
+            self.leadership.merged(from, serial);
         }
+    }
+
+    fn handle_records(&mut self, from: NodeId, mut records: Vec<Record>, now: Now) {
+        // The record of the lineage comes first, because it decides which of the others are accepted.
+        records.sort_by_key(|record| record.key != Key::Lineage);
+        if self.declines(from, &records, now) {
+            return self.repair.forget(from);
+        }
+        anti_entropy::merge_records(
+            from,
+            &records,
+            &self.catch_up,
+            &mut self.leadership,
+            &mut self.replica,
+            &self.nodes,
+            &mut self.outbox,
+        );
+    }
+
+    /// Returns whether a peer's records belong to a lineage that this node does not follow.
+    fn declines(&mut self, from: NodeId, records: &[Record], now: Now) -> bool {
+        let roles = Roles::new(self.replica.store(), &self.nodes, self.leadership.voters());
+        // The replica refuses a lineage from a worker anyway.
+        roles.is_manager(from)
+            && self.strays.declines(from, records, self.replica.store(), &self.clocks, roles.local_role(), now)
+    }
+
+    /// Passes a proposal to the acceptor. The holder that sent it may be this node.
+    pub(super) fn handle_append(&mut self, from: NodeId, append: Append) {
+        let role = self.roles().role_of(from);
+        let leases = self.leadership.leases();
+        let refusal =
+            acceptor::append(from, role, append, leases, &mut self.replica, &mut self.repair, &mut self.outbox);
+        if let Some(refusal) = refusal {
+            self.answer_append(from, refusal);
+        }
+    }
+
+    /// Sends a voter's answer to the holder, which may be this node.
+    pub(in crate::core) fn answer_append(&mut self, to: NodeId, answer: Appended) {
+        if to == self.me {
+            self.proposer.answered(to, answer);
+        } else {
+            self.outbox.send(to, PeerMessage::Appended(answer));
+        }
+    }
+
+    /// Routes another manager's write to this node's proposer, or on to the holder.
+    fn handle_write(&mut self, origin: Origin, write: Write, now: Now) {
+        if origin.node == self.me {
+            return;
+        }
+        // A delayed copy must not be applied in a later epoch, because its sender may have abandoned it.
+        if self.uses(LeaseId::CATALOG, now.time) == Some(origin.epoch) {
+            self.requests.accept(origin, write, &mut self.proposer, &mut self.outbox);
+        } else {
+            self.requests.forward(origin, write, self.leadership.leases(), &self.nodes, &mut self.outbox);
+        }
+    }
+
+    fn handle_write_reply(&mut self, origin: Origin, result: Option<Answer>) {
+        let roles = Roles::new(self.replica.store(), &self.nodes, self.leadership.voters());
+        self.requests.handle_reply(origin, result, self.leadership.leases(), roles, &mut self.repair, &mut self.outbox);
+    }
+
+    fn handle_claim(&mut self, holder: NodeId, lease: LeaseId, stamp: Stamp, digest: u128) {
+        lease_handover::handle_claim(
+            holder,
+            lease,
+            stamp,
+            digest,
+            &mut self.replica,
+            &mut self.repair,
+            &mut self.outbox,
+        );
     }
 }

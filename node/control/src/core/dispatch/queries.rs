@@ -1,21 +1,27 @@
 //! Read-only access to a node's decisions.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_protocol::catalog::Position;
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
-use shoal_protocol::{NodeId, TaskId, Time};
+use shoal_protocol::write::WriteError;
+use shoal_protocol::{NodeId, Now, TaskId, Time};
 
 use crate::core::membership::nodes::Nodes;
 use crate::core::membership::roles::Roles;
-use crate::core::{Control, LeftBehind};
+use crate::core::node::drain_status;
+use crate::core::recovery::{self, Recovered};
+use crate::core::telemetry::News;
+use crate::core::{Control, diagnostics, keys};
+use crate::drain::DrainStatus;
 use crate::lease::Leases;
 use crate::overlay::Attachment;
+use crate::stale_state::lineage_switch::LeftBehind;
 use crate::store::Store;
 
-/// The parts that others may read.
 impl Control {
     /// Returns the replicated state as this node knows it.
     pub fn store(&self) -> &Store {
@@ -41,10 +47,7 @@ impl Control {
     pub fn roles(&self) -> Roles<'_> {
         Roles::new(self.replica.store(), &self.nodes, self.leadership.voters())
     }
-}
 
-/// Single facts about this node.
-impl Control {
     /// Returns the ID of this node.
     pub fn me(&self) -> NodeId {
         self.me
@@ -57,7 +60,7 @@ impl Control {
 
     /// Returns the changes that this node had and that were lost in recoveries.
     pub fn left_behind(&self) -> Option<&LeftBehind> {
-        self.replica.left_behind()
+        self.replica.lineage_switch().left_behind()
     }
 
     /// Returns whether this node was removed from its cluster.
@@ -108,5 +111,70 @@ impl Control {
     /// there is no reservation, or not any more.
     pub fn reserved(&self, id: TaskId) -> Option<&Result<Vec<Attachment>, String>> {
         self.tasks.reserved(id)
+    }
+
+    /// Returns the state with which this node would continue alone. `answering` are the nodes that were dialled for
+    /// this and answered: a daemon that has just started has not heard from anybody yet.
+    pub fn recover(&self, answering: &BTreeSet<NodeId>, now: Now, random: u64) -> Result<Recovered, WriteError> {
+        self.may_recover(answering, now)?;
+        recovery::begin_lineage(&self.replica, self.leases(), &self.clocks, BTreeSet::new(), now, random)
+    }
+
+    /// Fails if this node is not a manager, or if a majority of the voters responds.
+    pub fn may_recover(&self, answering: &BTreeSet<NodeId>, now: Now) -> Result<(), WriteError> {
+        recovery::check_allowed(self.store(), &self.nodes, self.leases(), answering, now)
+    }
+
+    /// Returns the initial state of the lineage that [`crate::core::Action::Succeed`] requests.
+    pub fn succeed(&self, now: Now, random: u64) -> Result<Recovered, WriteError> {
+        let strays = self.strays.to_supersede();
+        if strays.is_empty() || !self.leadership.decides_alone(self.store(), now.time) {
+            return Err(WriteError::NoQuorum("this node does not order writes alone any more".to_owned()));
+        }
+        recovery::begin_lineage(&self.replica, self.leases(), &self.clocks, strays.clone(), now, random)
+    }
+
+    /// Returns the facts that decide whether this node is drained before it stops, and whether that is complete. Its
+    /// tasks and the other nodes are only counted if it is `leaving`, because this is called after every event.
+    pub fn drain_status(&self, leaving: bool) -> DrainStatus {
+        drain_status::compute(self.store(), &self.nodes, leaving, self.requests.are_refused(self.next_tick))
+    }
+
+    /// Returns whether no other manager has the current managers' key. A manager that is down or has not reported its
+    /// status counts as having it.
+    pub fn is_key_lost(&self) -> bool {
+        keys::is_key_lost(self.store(), &self.nodes)
+    }
+
+    /// Returns whether keys have to be replaced, or a live member still has a certificate of a former root.
+    pub fn is_rotation_under_way(&self) -> bool {
+        keys::is_rotation_under_way(self.store(), &self.nodes)
+    }
+
+    /// Returns the message for operators if keys were to be replaced and are not.
+    pub fn overdue_rotation(&self, now: Time) -> Option<String> {
+        self.keys.overdue_rotation(self.store(), self.leases(), now)
+    }
+
+    /// Returns what happened since the last call.
+    pub fn take_news(&mut self) -> News {
+        let mut news = std::mem::take(&mut self.outbox.news);
+        (news.counts.renewals, news.counts.suspicions_refuted) =
+            (self.leadership.take_renewals(), self.nodes.take_refuted());
+        news
+    }
+
+    /// Returns a warning for each current problem of this node.
+    pub fn troubles(&self) -> Vec<String> {
+        let store = self.store();
+        let mut warnings = Vec::from_iter(self.past.trouble().or_else(|| diagnostics::lagging_voter(self.leases())));
+        warnings.extend(self.outbox.disk_errors().warning());
+        warnings.extend(self.replica.refused_values());
+        warnings.extend(diagnostics::unreadable_records(store));
+        warnings.extend(self.nodes.reached_by_others().map(|node| diagnostics::unreachable_node(node, store)));
+        warnings.extend(self.clocks.differences(self.me, store));
+        warnings.extend(self.strays.warnings(store));
+        warnings.extend(self.replica.lineage_switch().warning());
+        warnings
     }
 }

@@ -1,4 +1,6 @@
-//! Carries out what the parts decide: the actions of the view, of the lease module and of the agent.
+//! Propagates the effects of an event from part to part, in rounds, until nothing changes.
+
+use std::collections::BTreeSet;
 
 use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::message::PeerMessage;
@@ -9,16 +11,89 @@ use tracing::debug;
 use crate::core::Control;
 use crate::core::bootstrap::voters_stamp;
 use crate::core::event::{Action, PersistBatch};
+use crate::core::membership::roles::Roles;
 use crate::core::node::tasks::hurry_if_alone;
 use crate::core::outbox::Promise;
+use crate::core::shard::lease_handover;
+use crate::core::shard::planner::Reconciled;
 use crate::core::telemetry::Notice;
 use crate::lease;
+use crate::stale_state::disk_trust::Recollection;
 use crate::task::AgentAction;
 use crate::view::{self, Health};
 
+/// Upper bound on the rounds in which the consequences of one event are passed on. The next event continues what is
+/// left.
+const ROUNDS_MAX: usize = 8;
+
 impl Control {
+    /// Passes on what follows from an event, from part to part, until nothing changes any more.
+    pub(in crate::core) fn settle(&mut self, now: Now) {
+        // This ends, because each round uses up its causes and the replicated state only moves forward.
+        let is_settled = (0..ROUNDS_MAX).any(|_| !self.run_round(now));
+        if !is_settled {
+            self.unsettled += 1;
+            tracing::debug!("decisions did not settle within one event; the next event continues them");
+        }
+        let roles = Roles::new(self.replica.store(), &self.nodes, self.leadership.voters());
+        let is_trusted = |node| roles.is_manager(node) && !self.strays.ignores(node);
+        self.following.update(&self.nodes, is_trusted, &mut self.random, &mut self.repair, &mut self.outbox, now.time);
+        self.update_shells(now);
+        self.outbox.flush(self.nodes.connected(), now.time);
+        self.relay.flush(self.replica.store(), &self.nodes, &mut self.outbox, now.time);
+    }
+
+    /// Lets each part look once at what has changed for it. Returns whether that changed anything for other parts.
+    fn run_round(&mut self, now: Now) -> bool {
+        let mut has_changed = self.carry_out_view(now) | self.prove_memory(now);
+        has_changed |= self.leadership.update_candidates(self.replica.store(), &self.nodes, now.time);
+        has_changed |= self.carry_out_leases(now);
+        has_changed |= self.use_leases();
+        let version = self.leadership.voters().version;
+        self.catch_up.become_voter(version, &mut self.replica, &mut self.repair, &mut self.outbox, now.time);
+        self.send_requests(now);
+        has_changed |= self.run_proposer(now);
+        if self.leadership.ready_voter_set() != self.own.votes() {
+            self.report_status();
+            has_changed = true;
+        }
+        has_changed |= self.mark_dependents(now);
+        has_changed |= self.leadership.update_voters(self.replica.store(), now.time);
+        if self.leadership.update_holders(self.replica.store(), now.time) {
+            // Tasks that an earlier holder assigned may be out of date.
+            self.tasks.mark();
+            has_changed = true;
+        }
+        if self.topology.update_members(self.replica.store(), &mut self.nodes, self.leadership.voters(), now.time) {
+            self.relay.mark_health();
+            if self.replica.store().is_banned(self.me) {
+                self.end();
+            }
+            has_changed = true;
+        }
+        has_changed |= self.reconcile(now);
+        has_changed |= self.carry_out_tasks(now);
+        self.keys.update(self.me, self.replica.store(), &self.leadership, &mut self.requests, &mut self.outbox, now);
+        has_changed
+    }
+
+    /// Tells the shells where traffic goes and which nodes to connect to, if that may have changed.
+    fn update_shells(&mut self, now: Now) {
+        let is_stale = self.traffic.is_stale() || self.topology.are_links_stale();
+        self.is_look_due = is_stale && now.time < self.pace.until();
+        if !is_stale || self.is_look_due {
+            return;
+        }
+        let store = self.replica.store();
+        self.pace.rest(store.len(), now.time);
+        let overlay = self.traffic.update_overlay(store, &self.nodes, &self.tasks, now);
+        let routes = self.traffic.update_routes(store, &self.nodes);
+        overlay.into_iter().chain(routes).for_each(|action| self.outbox.push(action));
+        self.topology.update_links(store, &self.nodes, self.leadership.voters(), &mut self.outbox);
+    }
+
     /// Carries out the actions of the view. Returns whether the health of any node changed.
-    pub(crate) fn carry_out_view(&mut self, now: Now) -> bool {
+    fn carry_out_view(&mut self, now: Now) -> bool {
         let mut has_changed = false;
         while let Some(action) = self.nodes.poll_action(now) {
             match action {
@@ -68,8 +143,19 @@ impl Control {
         self.requests.set_quorum(self.has_quorum(now.time), now.time);
     }
 
+    /// Lets this node vote and send writes once its disk is known to be current. Returns whether that just happened.
+    fn prove_memory(&mut self, now: Now) -> bool {
+        let is_verified = self.past.verify(self.leadership.voters(), self.catch_up.is_synced());
+        if is_verified {
+            self.leadership.tell_leases(lease::Event::Recollection(Recollection::Whole), now.time);
+            // The new stamp distinguishes this start from a forgotten one with the same incarnation.
+            self.report_status();
+        }
+        is_verified
+    }
+
     /// Carries out the actions of the lease module. Returns whether there were any.
-    pub(crate) fn carry_out_leases(&mut self, now: Now) -> bool {
+    fn carry_out_leases(&mut self, now: Now) -> bool {
         let mut has_changed = false;
         while let Some(action) = self.leadership.poll_action(self.repair.next_serial()) {
             has_changed = true;
@@ -91,18 +177,21 @@ impl Control {
                     debug!(%lease, epoch, expired, "lease lost");
                     self.outbox.notify(Notice::LeaseLost { lease, epoch, expired });
                     if lease == LeaseId::CATALOG {
-                        self.end_catalog_term();
+                        self.requests.handle_lease_lost(&mut self.proposer, &mut self.outbox);
                     }
                 }
                 lease::Action::VotersChanged(voters) => {
                     debug!(version = voters.version, members = ?voters.members, "voters changed");
                     self.proposer.read_again();
-                    self.nodes.mark_members();
+                    self.topology.mark_members();
                     let members = voters.members.iter().copied().collect();
                     self.nodes.tell_view(view::Event::Voters(members), now.time);
                     self.publish_voters(voters);
                 }
-                lease::Action::CatchUp { version, from, need } => self.join_voters(version, from, need),
+                lease::Action::CatchUp { version, from, need } => {
+                    let read = self.proposer.new_read();
+                    self.catch_up.join(version, BTreeSet::from_iter(from), need, read, &mut self.repair);
+                }
             }
         }
         has_changed
@@ -110,7 +199,7 @@ impl Control {
 
     /// Adds a decided voter set to the replicated state. Every node that learns of it does so with an identical record,
     /// whose author is the first voter.
-    pub(crate) fn publish_voters(&mut self, voters: VoterSet) {
+    pub(in crate::core) fn publish_voters(&mut self, voters: VoterSet) {
         let stamp = voters_stamp(&voters);
         let is_new = self.replica.store().stamp(&Key::Voters).is_none_or(|stored| stored < stamp);
         let Some(&first) = voters.members.first().filter(|_| is_new) else { return };
@@ -121,19 +210,96 @@ impl Control {
     }
 
     /// Starts to use the shard leases for which this node has just caught up. Returns whether there are any.
-    pub(crate) fn use_leases(&mut self) -> bool {
+    fn use_leases(&mut self) -> bool {
         let ready = self.leadership.become_ready();
         for &(lease, epoch) in &ready {
             self.catch_up.set_synced();
-            self.claim_shard(lease, epoch);
+            lease_handover::claim_shard(lease, epoch, &mut self.replica, &self.nodes, &mut self.outbox);
             // A new holder plans all services, as it does not know which ones the last holder had finished.
             self.planner.mark_all();
         }
         !ready.is_empty()
     }
 
+    /// Sends users' writes to the holder of the catalog lease.
+    fn send_requests(&mut self, now: Now) {
+        // A forgotten start may have used the same request numbers.
+        if !self.past.is_unproven() {
+            let store = self.replica.store();
+            self.requests.send_due(
+                &self.leadership,
+                store,
+                &self.nodes,
+                &mut self.proposer,
+                &mut self.outbox,
+                now.time,
+            );
+        }
+    }
+
+    /// Runs the proposer, and routes its answers and its proposal. Returns whether anything changed.
+    fn run_proposer(&mut self, now: Now) -> bool {
+        self.proposer.set_voters(self.leadership.voters());
+        let has_finished = self.finish_proposal(now);
+        let (has_changed, answers) = self.proposer.propose_next(
+            &self.leadership,
+            &self.replica,
+            &self.nodes,
+            &mut self.repair,
+            &mut self.outbox,
+            now,
+        );
+        for (origin, answer) in answers {
+            self.requests.answer(origin, Some(answer), &mut self.outbox);
+        }
+        self.send_proposal(now);
+        has_finished || has_changed
+    }
+
+    /// Commits the proposal in flight if it is decided, or aborts it if too few voters have disk space for it.
+    fn finish_proposal(&mut self, now: Now) -> bool {
+        let Some(decided) = self.proposer.take_decided() else {
+            let is_held = self.leases().held(LeaseId::CATALOG, now.time).is_some();
+            return is_held && self.proposer.refuse_without_room(&self.replica);
+        };
+        if decided.is_claim {
+            self.leadership.catalog_ready();
+            self.keys.mark();
+        }
+        if let Some((origin, answer)) = decided.commit(&mut self.replica, &self.nodes, &mut self.outbox) {
+            self.requests.answer(origin, Some(answer), &mut self.outbox);
+        }
+        true
+    }
+
+    /// Sends the proposal in flight to the voters that have not stored it.
+    fn send_proposal(&mut self, now: Now) {
+        let Some((voters, append)) = self.proposer.due(now.time) else { return };
+        for voter in voters {
+            if voter == self.me {
+                self.handle_append(self.me, append.clone());
+            } else {
+                self.outbox.send(voter, PeerMessage::Append(append.clone()));
+            }
+        }
+    }
+
+    /// Runs the planner and requests its rollbacks. Returns whether it wrote any record.
+    fn reconcile(&mut self, now: Now) -> bool {
+        let Reconciled { has_written, rollbacks } = self.planner.reconcile(
+            &mut self.leadership,
+            &mut self.replica,
+            &self.nodes,
+            &mut self.random,
+            &mut self.outbox,
+            now,
+        );
+        rollbacks.into_iter().for_each(|write| self.requests.add_own(write, now.time));
+        has_written
+    }
+
     /// Tells the agent which tasks to run, and carries out its actions. Returns whether there were any.
-    pub(crate) fn carry_out_tasks(&mut self, now: Now) -> bool {
+    fn carry_out_tasks(&mut self, now: Now) -> bool {
         let is_synced = self.catch_up.is_synced() && !self.strays.is_undecided();
         let attached = self.tasks.update(self.replica.store(), is_synced, now);
         if attached.is_changed {
@@ -162,7 +328,7 @@ impl Control {
     }
 
     /// Writes a record that only this node writes.
-    pub(crate) fn write_own(&mut self, key: Key, value: Value) {
+    pub(in crate::core) fn write_own(&mut self, key: Key, value: Value) {
         self.replica.write(key, self.own.next_stamp(), Some(&value), &mut self.outbox);
     }
 }

@@ -6,8 +6,8 @@ use shoal_protocol::value::{NodeStatus, Value};
 use shoal_protocol::{Key, ObjectId, ServiceId, Stamp};
 
 use super::*;
-use crate::core::Event;
 use crate::core::testing::{Disk, ME, alone, at, run, watch};
+use crate::core::{Control, Event};
 use crate::store::Store;
 
 const OTHER: NodeId = NodeId(2);

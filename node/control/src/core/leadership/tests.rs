@@ -13,7 +13,7 @@ const OTHER: NodeId = NodeId(2);
 fn elected() -> (Leadership, Store, Nodes) {
     let boot = boot(NodeStatus::default());
     let store = Replica::new(&boot).store().clone();
-    let nodes = Nodes::new(ME, boot.granted, BTreeMap::new(), boot.mesh_limit, Time(0));
+    let nodes = Nodes::new(ME, boot.granted, BTreeMap::new(), Time(0));
     let mut leadership = Leadership::new(&boot, Time(0));
     assert!(leadership.update_candidates(&store, &nodes, Time(0)));
     for ms in 0..100 {

@@ -4,14 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use shoal_protocol::lease::VoterSet;
 use shoal_protocol::message::Absence;
 use shoal_protocol::token::{Role, RoleGrant};
-use shoal_protocol::{Level, NodeId, Now, Time};
+use shoal_protocol::{NodeId, Now, Time};
 
-use super::roles::Roles;
-use crate::core::event::{Action, Trust};
-use crate::core::outbox::Outbox;
+use crate::core::event::Action;
 use crate::store::Store;
 use crate::view::{self, Health, View};
 use crate::wiring::Wiring;
@@ -29,7 +26,6 @@ pub struct Nodes {
     connected: BTreeMap<NodeId, RoleGrant>,
     /// Those of them whose certificates are those of managers.
     managers: BTreeSet<NodeId>,
-    mesh_limit: usize,
     /// The addresses at which nodes were last reached. Includes this node's own address.
     addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
     alive_since: BTreeMap<NodeId, Time>,
@@ -37,12 +33,6 @@ pub struct Nodes {
     /// Probes made for other nodes, by their number here: the node that asked, and the number that it gave the probe.
     probes: BTreeMap<u64, (NodeId, u64)>,
     last_probe: u64,
-    /// The last [`Trust`] that the shells got.
-    trust: Trust,
-    /// True if the view may have to learn of other members.
-    are_members_stale: bool,
-    /// True if the shells may have to connect to other nodes, or admit others.
-    are_links_stale: bool,
 }
 
 impl Nodes {
@@ -51,7 +41,6 @@ impl Nodes {
         me: NodeId,
         own_certificate: RoleGrant,
         addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
-        mesh_limit: usize,
         now: Time,
     ) -> Self {
         Self {
@@ -60,15 +49,11 @@ impl Nodes {
             own_certificate,
             connected: BTreeMap::new(),
             managers: BTreeSet::new(),
-            mesh_limit,
             addresses,
             alive_since: BTreeMap::from([(me, now)]),
             failed_since: BTreeMap::new(),
             probes: BTreeMap::new(),
             last_probe: 0,
-            trust: Trust::default(),
-            are_members_stale: true,
-            are_links_stale: true,
         }
     }
 
@@ -85,7 +70,6 @@ impl Nodes {
     /// Adopts a new certificate of this node.
     pub(crate) fn set_own_certificate(&mut self, granted: RoleGrant) {
         self.own_certificate = granted;
-        self.are_members_stale = true;
     }
 
     /// Returns the role and key generation in a node's certificate; `None` unless it is connected or this node itself.
@@ -213,11 +197,11 @@ impl Nodes {
         Some(action)
     }
 
-    /// Notes the address at which another node was just reached.
-    pub(crate) fn learn_address(&mut self, node: NodeId, address: SocketAddr) {
+    /// Notes the address at which another node was just reached. Returns whether it changed.
+    pub(crate) fn learn_address(&mut self, node: NodeId, address: SocketAddr) -> bool {
         // The latest address replaces earlier ones, so that a node that moved is not looked for at its old address.
         let latest = BTreeSet::from([address]);
-        self.are_links_stale |= self.addresses.insert(node, latest.clone()) != Some(latest);
+        self.addresses.insert(node, latest.clone()) != Some(latest)
     }
 
     /// Notes the address of this node.
@@ -265,59 +249,8 @@ impl Nodes {
         asked
     }
 
-    /// Has the view told of the members, because their records have changed.
-    pub(crate) fn mark_members(&mut self) {
-        self.are_members_stale = true;
-    }
-
-    /// Has the links checked, because records or voters have changed.
-    pub(crate) fn mark_links(&mut self) {
-        self.are_links_stale = true;
-    }
-
-    /// Returns whether [`Nodes::update_links`] has something to do.
-    pub(crate) fn are_links_stale(&self) -> bool {
-        self.are_links_stale
-    }
-
-    /// Tells the view which nodes are members and how they are linked, if that may have changed. Returns whether it may
-    /// have.
-    pub(crate) fn update_members(&mut self, store: &Store, voters: &VoterSet, now: Time) -> bool {
-        if !std::mem::take(&mut self.are_members_stale) {
-            return false;
-        }
-        let roles = Roles::new(store, self, voters);
-        let level = store.level();
-        let is_manager = |node| {
-            let is_named = store.node_spec(node).is_some_and(|spec| spec.role == Role::Manager);
-            is_named || roles.is_voter(node) || node == self.me && roles.is_manager(node)
-        };
-        let reads =
-            |node| store.node_status(node).and_then(|status| Level::from_version(&status.version)).unwrap_or(level);
-        let is_older = |node| level < Level::STAR && reads(node) < Level::STAR;
-        let wiring = Wiring::new(store.listed().chain([self.me]).collect(), self.mesh_limit, is_manager, is_older);
-        if wiring != *self.wiring() {
-            self.are_links_stale = true;
-            self.view.handle_event(view::Event::Members(wiring), now);
-        }
-        true
-    }
-
-    /// Tells the shells which nodes to connect to and which ones to admit, if that may have changed.
-    pub(crate) fn update_links(&mut self, store: &Store, voters: &VoterSet, outbox: &mut Outbox) {
-        if !std::mem::take(&mut self.are_links_stale) {
-            return;
-        }
-        outbox.push(self.to_connect(store));
-        let trust = Roles::new(store, self, voters).trust();
-        if trust != self.trust {
-            self.trust.clone_from(&trust);
-            outbox.push(Action::Trust(trust));
-        }
-    }
-
     /// Returns the nodes to connect to and those to refuse, according to the replicated state.
-    fn to_connect(&self, store: &Store) -> Action {
+    pub(super) fn to_connect(&self, store: &Store) -> Action {
         let mut listed: BTreeSet<NodeId> = store.listed().collect();
         if listed.is_empty() {
             // No record of a manager has arrived yet, so this node uses the addresses that it got when it joined.

@@ -12,6 +12,8 @@
 //! member is still admitted with such a certificate, as its own key proves its identity. Its role then depends on its
 //! record alone.
 
+use std::collections::BTreeSet;
+
 use shoal_protocol::NodeId;
 use shoal_protocol::lease::VoterSet;
 use shoal_protocol::spec::NodeSpec;
@@ -20,6 +22,7 @@ use shoal_protocol::write::WriteError;
 
 use super::nodes::Nodes;
 use crate::core::event::Trust;
+use crate::stale_state::stray_lineages::LocalRole;
 use crate::store::Store;
 
 /// The roles of all nodes, as this node sees them. They follow from the replicated state, the certificates that nodes
@@ -53,13 +56,19 @@ impl<'a> Roles<'a> {
             && (self.given(node, granted) == Role::Manager || self.is_voter(node))
     }
 
-    /// Returns whether a node that is listed as a manager shows a worker's certificate of an unknown root. It was
-    /// demoted while this node was away then, and may be the only one that can vouch for the present root. Believing
-    /// it gives it no more power than it has: in a certificate that cannot be verified, it could claim any role.
-    pub(crate) fn vouches_for_root(self, node: NodeId) -> bool {
-        let is_unverified_worker = |granted: RoleGrant| granted.key_generation == 0 && granted.role == Role::Worker;
-        self.nodes.certificate(node).is_some_and(is_unverified_worker)
-            && self.store.node_spec(node).is_some_and(|spec| spec.role == Role::Manager)
+    /// Returns the connected nodes that act as managers.
+    pub(crate) fn connected_managers(self) -> BTreeSet<NodeId> {
+        self.nodes.managers().filter(|peer| self.is_manager(*peer)).collect()
+    }
+
+    /// Returns the role of this node in decisions about stray lineages.
+    pub(crate) fn local_role(self) -> LocalRole {
+        let me = self.nodes.me();
+        match self.role_of(me) {
+            Role::Worker => LocalRole::Worker,
+            Role::Manager if self.voters.members == [me] => LocalRole::OnlyVoter,
+            Role::Manager => LocalRole::Manager,
+        }
     }
 
     /// Returns whether users want a node to be a manager, as far as this node knows.
@@ -136,4 +145,13 @@ impl<'a> Roles<'a> {
             },
         }
     }
+}
+
+/// Returns whether a node that is listed as a manager shows a worker's certificate of an unknown root. It was
+/// demoted while this node was away then, and may be the only one that can vouch for the present root. Believing
+/// it gives it no more power than it has: in a certificate that cannot be verified, it could claim any role.
+pub(crate) fn vouches_for_root(store: &Store, nodes: &Nodes, node: NodeId) -> bool {
+    let is_unverified_worker = |granted: RoleGrant| granted.key_generation == 0 && granted.role == Role::Worker;
+    nodes.certificate(node).is_some_and(is_unverified_worker)
+        && store.node_spec(node).is_some_and(|spec| spec.role == Role::Manager)
 }

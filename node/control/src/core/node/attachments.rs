@@ -9,7 +9,6 @@ use shoal_protocol::object::network::{Block, NetworkRequest, NetworkState};
 use shoal_protocol::spec::{NetworkAttachment, NodeNetwork};
 use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, ServiceId, TaskId, TaskState, Time};
 
-use super::tasks::Attached;
 use crate::allocator::shares::{free, is_tight};
 use crate::overlay::assigned::AssignedAddresses;
 use crate::overlay::plan::Templates;
@@ -32,6 +31,15 @@ pub(crate) struct Attachments {
     /// The time since when a container waits for an address although others rest here.
     waits_since: Option<Time>,
     standalones: Standalones,
+}
+
+/// The changes that result from giving tasks their addresses.
+#[derive(Debug, Default)]
+pub(crate) struct Attached {
+    /// True if a container has other addresses than before.
+    pub(crate) is_changed: bool,
+    /// The addresses that this node needs, if it has not reported them yet.
+    pub(crate) demand: Option<Demand>,
 }
 
 impl Attachments {

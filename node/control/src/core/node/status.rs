@@ -1,9 +1,11 @@
 //! The status that this node reports of itself, and the stamps of its own records.
 
-use shoal_protocol::Stamp;
 use shoal_protocol::lease::SetVersion;
 use shoal_protocol::token::RoleGrant;
 use shoal_protocol::value::NodeStatus;
+use shoal_protocol::{Level, Stamp};
+
+use crate::stale_state::stray_lineages::Strays;
 
 /// This node's own status.
 #[derive(Debug)]
@@ -39,11 +41,25 @@ impl OwnStatus {
         self.votes
     }
 
-    /// Returns the status to report, with the voter set under which this node is ready to vote, with what its
-    /// certificate proves.
-    pub(crate) fn report(&mut self, votes: SetVersion, granted: RoleGrant) -> NodeStatus {
+    /// Returns the status to publish, without the fields that the cluster's `level` lacks. `votes` is the voter set in
+    /// which this node is ready to vote, and `granted` what its certificate proves.
+    pub(crate) fn report(
+        &mut self,
+        votes: SetVersion,
+        granted: RoleGrant,
+        strays: &Strays,
+        level: Level,
+    ) -> NodeStatus {
         self.votes = votes;
-        NodeStatus { votes, granted, ..self.status.clone() }
+        let mut status = NodeStatus { votes, granted, ..self.status.clone() };
+        if level < Level::NETWORKS {
+            status.ranges.clear();
+        }
+        if level >= Level::CONTINUITY {
+            status.quorum_since = strays.quorum_since();
+            status.strays = strays.proven();
+        }
+        status
     }
 
     /// Returns the stamp for the next status. Until this node `is_unproven` no more, it writes its status only once,

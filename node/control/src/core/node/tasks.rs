@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_protocol::address::Demand;
 use shoal_protocol::spec::TaskTemplate;
 use shoal_protocol::{Key, NodeId, Now, ObjectId, ServiceId, TaskId, TaskState, Time};
 
-use super::attachments::Attachments;
-use crate::core::{Boot, lease_of};
+use super::attachments::{Attached, Attachments};
+use crate::core::boot::Boot;
 use crate::overlay::standalone::Standalone;
 use crate::overlay::{self, Attachment};
 use crate::store::Store;
+use crate::store::key_kinds::lease_of;
 use crate::task::admission::Capacity;
 use crate::task::{
     Agent, AgentAction, DriverCall, DriverReport, Farewell, Found, FoundState, NodeIdentity, ServiceAnnotations,
@@ -32,15 +32,6 @@ pub(crate) struct Tasks {
     is_synced: bool,
     /// Starts tasks even if their records may be out of date: see [`crate::core::Faults`].
     has_no_fencing: bool,
-}
-
-/// The changes that result from giving tasks their addresses.
-#[derive(Debug, Default)]
-pub(crate) struct Attached {
-    /// True if a container has other addresses than before.
-    pub(crate) is_changed: bool,
-    /// The addresses that this node needs, if it has not reported them yet.
-    pub(crate) demand: Option<Demand>,
 }
 
 impl Tasks {

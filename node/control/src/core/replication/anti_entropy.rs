@@ -3,132 +3,172 @@
 //! One comparison is up to four messages: the digests of the node that begins, a summary of the records in all parts
 //! that differ, then in both directions the records that the other one lacks.
 
-use std::collections::BTreeSet;
-
-use shoal_protocol::message::SyncMessage;
+use rand::RngExt;
+use rand::rngs::StdRng;
+use shoal_protocol::catalog::Position;
+use shoal_protocol::lease::VoterSet;
+use shoal_protocol::message::{Summary, SyncMessage};
 use shoal_protocol::record::Record;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::Value;
-use shoal_protocol::{Key, NodeId, Now};
+use shoal_protocol::{Key, NodeId, Now, Time};
 
-use crate::core::{Control, lease_of};
+use super::catch_up::CatchUp;
+use super::replica::Replica;
+use super::sync_sessions::Repair;
+use crate::core::leadership::Leadership;
+use crate::core::membership::nodes::Nodes;
+use crate::core::membership::roles::{self, Roles};
+use crate::core::outbox::Outbox;
+use crate::core::shard::writer::ShardWriter;
+use crate::store::Store;
+use crate::store::key_kinds::{is_catalog, lease_of};
 
-impl Control {
-    /// Begins the comparisons that are due.
-    pub(crate) fn start_comparisons(&mut self, now: Now) {
-        for node in self.leadership.waiting_for() {
-            self.repair.want(node);
-        }
-        let roles = self.roles();
-        let managers: BTreeSet<NodeId> = self.nodes.managers().filter(|peer| roles.is_manager(*peer)).collect();
-        let i_am_manager = roles.is_manager(self.me);
-        for manager in managers.iter().filter(|manager| self.catch_up.lacks(**manager)) {
-            self.repair.want(*manager);
-        }
-        self.catch_up.check(self.replica.store().voters());
-        // Managers accept records of all nodes, workers only those of managers.
-        let eligible = if i_am_manager { self.nodes.connected().keys().copied().collect() } else { managers };
-        let random = rand::RngExt::random::<u32>(&mut self.random) as usize;
-        for node in self.repair.due(&eligible, self.nodes.is_spoke(), now.time, |count| random % count.max(1)) {
-            if self.nodes.is_connected(node) {
-                self.outbox.send_sync(node, SyncMessage::Digest(self.replica.store().buckets()));
-            }
+/// The fields of [`SyncMessage::Summary`].
+pub(crate) struct PeerSummary {
+    pub(crate) buckets: Vec<u16>,
+    pub(crate) records: Vec<Summary>,
+    pub(crate) more: bool,
+    pub(crate) applied: Position,
+}
+
+/// Compares the digest in a peer's ping or pong with the local one.
+pub(crate) fn handle_digest(
+    from: NodeId,
+    theirs: u128,
+    store: &Store,
+    nodes: &Nodes,
+    repair: &mut Repair,
+    outbox: &mut Outbox,
+    now: Time,
+) {
+    let mine = store.digest();
+    repair.heard(from, theirs, mine, now, &mut outbox.news.counts);
+    if nodes.is_spoke() || nodes.wiring().is_spoke(from) {
+        repair.wait_for_calm(from, (theirs, mine), now);
+    }
+    if theirs != mine && roles::vouches_for_root(store, nodes, from) {
+        outbox.send_sync(from, SyncMessage::Exchange { records: Vec::new(), wanted: vec![Key::Cluster] });
+    }
+}
+
+/// Starts the sessions that are due by sending the digests of all buckets.
+pub(crate) fn start_sessions(
+    repair: &mut Repair,
+    store: &Store,
+    nodes: &Nodes,
+    roles: Roles<'_>,
+    random: &mut StdRng,
+    outbox: &mut Outbox,
+    now: Time,
+) {
+    // Managers accept records of all nodes, workers only those of managers.
+    let eligible = if roles.is_manager(nodes.me()) {
+        nodes.connected().keys().copied().collect()
+    } else {
+        roles.connected_managers()
+    };
+    let random = random.random::<u32>() as usize;
+    for node in repair.due(&eligible, nodes.is_spoke(), now, |count| random % count.max(1)) {
+        if nodes.is_connected(node) {
+            outbox.send_sync(node, SyncMessage::Digest(store.buckets()));
         }
     }
+}
 
-    /// Handles a step of a comparison.
-    pub(crate) fn handle_sync(&mut self, from: NodeId, message: SyncMessage, now: Now) {
-        match message {
-            SyncMessage::Digest(buckets) => {
-                let answer = self.replica.answer_digest(&buckets);
-                self.outbox.send_sync(from, answer);
-            }
-            SyncMessage::Summary { buckets, mut records, more, applied } => {
-                let role = self.roles().role_of(from);
-                self.replica.drop_collected((role, applied), &buckets, &mut records, &mut self.outbox);
-                if role == Role::Manager && self.role() == Role::Worker {
-                    let is_gone = |node| self.nodes.health(node).is_gone();
-                    self.replica.give_up_refused(&buckets, &records, is_gone, now, &mut self.outbox);
-                }
-                let exchange = self.replica.answer_summary(&buckets, &records, (from, role));
-                // A spoke gets the statuses of others a moment later than managers, so it always lacks some.
-                let is_needed =
-                    |key: &Key| !self.nodes.is_spoke() || key.status_of().is_none_or(|node| node == self.me);
-                let wants =
-                    matches!(&exchange, Some(SyncMessage::Exchange { wanted, .. }) if wanted.iter().any(is_needed));
-                let is_complete = !more && !wants;
-                if is_complete && role == Role::Manager {
-                    self.replica.caught_up(applied, &mut self.outbox);
-                    self.replica.leave_former_lineage(applied, now, &mut self.outbox);
-                }
-                if let Some(serial) = self.repair.summary(from, !is_complete) {
-                    self.merged(from, serial);
-                }
-                if let Some(exchange) = exchange {
-                    self.outbox.send_sync(from, exchange);
-                }
-            }
-            SyncMessage::Exchange { records, wanted } => {
-                self.merge_all(from, records, now);
-                if let Some(answer) = self.replica.answer_exchange(&wanted) {
-                    self.outbox.send_sync(from, answer);
-                }
-            }
-            SyncMessage::Records(records) => {
-                self.merge_all(from, records, now);
-                self.repair.records(from);
-            }
+/// Answers a peer's summary with the records that it lacks and the keys that this node lacks. Returns whether this node
+/// has all that it needs from the peer.
+pub(crate) fn handle_summary(
+    from: NodeId,
+    summary: PeerSummary,
+    replica: &mut Replica,
+    nodes: &Nodes,
+    voters: &VoterSet,
+    outbox: &mut Outbox,
+    now: Now,
+) -> bool {
+    let PeerSummary { buckets, mut records, more, applied } = summary;
+    let role = Roles::new(replica.store(), nodes, voters).role_of(from);
+    replica.drop_collected(role, applied, &buckets, &mut records, outbox);
+    if role == Role::Manager && !Roles::new(replica.store(), nodes, voters).is_manager(nodes.me()) {
+        replica.give_up_refused(&buckets, &records, |node| nodes.health(node).is_gone(), now, outbox);
+    }
+    let exchange = replica.answer_summary(&buckets, &records, (from, role));
+    // A spoke gets the statuses of others a moment later than managers, so it always lacks some.
+    let is_needed = |key: &Key| !nodes.is_spoke() || key.status_of().is_none_or(|node| node == nodes.me());
+    let needs_records = matches!(&exchange, Some(SyncMessage::Exchange { wanted, .. }) if wanted.iter().any(is_needed));
+    let is_complete = !more && !needs_records;
+    if is_complete && role == Role::Manager {
+        replica.caught_up(applied, outbox);
+        replica.finish_lineage_switch(applied, now, outbox);
+    }
+    if let Some(exchange) = exchange {
+        outbox.send_sync(from, exchange);
+    }
+    is_complete
+}
+
+/// Merges the records that a peer pushed outside a session.
+pub(crate) fn merge_delta(
+    from: NodeId,
+    records: &[Record],
+    replica: &mut Replica,
+    nodes: &Nodes,
+    voters: &VoterSet,
+    outbox: &mut Outbox,
+) {
+    for record in records {
+        // Records of the catalog are sent with `Decided`, together with their position in the history.
+        if !is_catalog(&record.key) && !replica.is_fenced(record) {
+            let role = Roles::new(replica.store(), nodes, voters).role_of(from);
+            replica.receive(record, from, role, outbox);
         }
     }
+}
 
-    /// Notes that this node has everything that another node had when the comparison with this number began.
-    fn merged(&mut self, node: NodeId, serial: u64) {
-        let is_manager = self.roles().is_manager(node);
-        self.catch_up.merged(node, serial, is_manager, self.replica.store().voters());
-        self.leadership.merged(node, serial);
+/// Merges the records that a peer sent in a session.
+pub(crate) fn merge_records(
+    from: NodeId,
+    records: &[Record],
+    catch_up: &CatchUp,
+    leadership: &mut Leadership,
+    replica: &mut Replica,
+    nodes: &Nodes,
+    outbox: &mut Outbox,
+) {
+    // The current holder of a shard has rewritten all of its records except removed ones, so older records are refused.
+    // A node that is catching up accepts them, in case that holder is gone.
+    let is_catching_up = !catch_up.is_over() || leadership.is_catching_up();
+    for record in records {
+        let is_shard_value = matches!(record.key, Key::Slot(..) | Key::Progress(_)) && record.body.is_some();
+        if is_shard_value && !is_catching_up && replica.is_fenced(record) {
+            replace_fenced(record.key, leadership, replica, outbox);
+            continue;
+        }
+        // Records that were merged before may have changed the role of the sender.
+        let store = replica.store();
+        let vouches = record.key == Key::Cluster && roles::vouches_for_root(store, nodes, from);
+        let role = if vouches { Role::Manager } else { Roles::new(store, nodes, leadership.voters()).role_of(from) };
+        let is_new = replica.receive(record, from, role, outbox);
+        outbox.news.counts.repair_records_received += 1;
+        outbox.news.counts.repair_records_new += u64::from(is_new);
     }
+}
 
-    fn merge_all(&mut self, from: NodeId, mut records: Vec<Record>, now: Now) {
-        // The record of the lineage comes first, because it decides which of the others are accepted.
-        records.sort_by_key(|record| record.key != Key::Lineage);
-        if self.declines(from, &records, now) {
-            self.repair.forget(from);
-            return;
-        }
-        // The current holder of a shard has written all of its records again, except removed ones, so older records are
-        // refused. A node that catches up accepts them, in case that holder is gone.
-        let is_catching_up = !self.catch_up.is_over() || self.leadership.is_catching_up();
-        for record in records {
-            let is_of_shard = matches!(record.key, Key::Slot(..) | Key::Progress(_)) && record.body.is_some();
-            if is_of_shard && !is_catching_up && self.replica.is_fenced(&record) {
-                self.replace_fenced(&record);
-                continue;
-            }
-            // Records that were merged before may have changed the role of the sender.
-            let vouches = record.key == Key::Cluster && self.roles().vouches_for_root(from);
-            let role = if vouches { Role::Manager } else { self.roles().role_of(from) };
-            let is_new = self.replica.receive(&record, from, role, &mut self.outbox);
-            self.outbox.news.counts.repair_records_received += 1;
-            self.outbox.news.counts.repair_records_new += u64::from(is_new);
-        }
+/// Replaces a record of an earlier holder that other nodes still have, if this node holds the lease of the shard.
+/// Writes this node's value of the key again, or a tombstone if it has none.
+fn replace_fenced(key: Key, leadership: &mut Leadership, replica: &mut Replica, outbox: &mut Outbox) {
+    let store = replica.store();
+    let Some(lease) = lease_of(&key) else { return };
+    let is_holder = store.claim(lease).is_some_and(|(_, claim)| claim.holder == replica.me());
+    let Some(epoch) = leadership.ready(lease).filter(|_| is_holder) else { return };
+    if store.stamp(&key).is_some_and(|stamp| stamp.epoch >= epoch) {
+        return; // this node's record is newer and replaces theirs anyway
     }
-
-    /// Replaces a record of an earlier holder that other nodes still have, if this node holds the lease of the shard.
-    /// Writes this node's value of the key again, or a tombstone if it has none.
-    fn replace_fenced(&mut self, record: &Record) {
-        let key = record.key;
-        let store = self.replica.store();
-        let Some(lease) = lease_of(&key) else { return };
-        let is_holder = store.claim(lease).is_some_and(|(_, claim)| claim.holder == self.me);
-        let Some(epoch) = self.leadership.ready(lease).filter(|_| is_holder) else { return };
-        if store.stamp(&key).is_some_and(|stamp| stamp.epoch >= epoch) {
-            return; // this node's record is newer and replaces theirs anyway
-        }
-        let value = match key {
-            Key::Slot(service, name) => store.slot(service, name).cloned().map(Value::Slot),
-            Key::Progress(service) => store.progress(service).cloned().map(Value::Progress),
-            _ => return,
-        };
-        self.write(lease, epoch, key, value);
-    }
+    let value = match key {
+        Key::Slot(service, name) => store.slot(service, name).cloned().map(Value::Slot),
+        Key::Progress(service) => store.progress(service).cloned().map(Value::Progress),
+        _ => return,
+    };
+    ShardWriter::new(lease, epoch, leadership, replica).write(key, value, outbox);
 }

@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::catalog::Report;
 use shoal_protocol::lease::{SetVersion, VoterSet};
-use shoal_protocol::{NodeId, Now};
+use shoal_protocol::{NodeId, Time};
 
+use super::replica::Replica;
+use super::sync_sessions::Repair;
 use crate::catalog::Next;
-use crate::core::Control;
 use crate::core::catalog::quorum_read::QuorumRead;
 use crate::core::event::Room;
-use crate::core::outbox::Promise;
+use crate::core::outbox::{Outbox, Promise};
 
 /// The node's progress in merging the states that it needs.
 #[derive(Debug)]
@@ -25,19 +26,19 @@ pub(crate) struct CatchUp {
 
 /// A voter set that this node joins once it has merged the state of enough members of the previous set.
 #[derive(Debug)]
-pub(crate) struct Joining {
+struct Joining {
     /// Rounds of anti-entropy with this number or a higher one count.
     serial: u64,
-    pub(crate) from: BTreeSet<NodeId>,
-    pub(crate) need: usize,
+    from: BTreeSet<NodeId>,
+    need: usize,
     done: BTreeSet<NodeId>,
     /// What the other nodes tell about their histories of the catalog.
-    pub(crate) read: QuorumRead,
+    read: QuorumRead,
 }
 
 impl Joining {
     /// Returns whether this node has merged the state of enough nodes.
-    pub(crate) fn is_complete(&self) -> bool {
+    fn is_complete(&self) -> bool {
         self.from.intersection(&self.done).count() >= self.need
     }
 }
@@ -63,9 +64,17 @@ impl CatchUp {
         self.is_synced && self.joining.is_empty()
     }
 
-    /// Returns whether this node still has to compare its records with those of a manager.
-    pub(crate) fn lacks(&self, manager: NodeId) -> bool {
-        !self.is_synced && !self.compared.contains(&manager)
+    /// Requests a sync with each of the connected `managers` whose state this node still needs after its start.
+    pub(crate) fn request_syncs(
+        &mut self,
+        managers: &BTreeSet<NodeId>,
+        voters: Option<&VoterSet>,
+        repair: &mut Repair,
+    ) {
+        if !self.is_synced {
+            managers.difference(&self.compared).for_each(|manager| repair.want(*manager));
+        }
+        self.check(voters);
     }
 
     /// Checks again whether this node has compared its records with a majority of the voters, as the voters may have
@@ -73,7 +82,7 @@ impl CatchUp {
     ///
     /// One manager is not enough: after a power failure of all machines, its disk may be as far behind as this one.
     /// Slots go to the disks in the background, so even a majority may lack those of the last moments.
-    pub(crate) fn check(&mut self, voters: Option<&VoterSet>) {
+    fn check(&mut self, voters: Option<&VoterSet>) {
         if self.is_synced || self.compared.is_empty() {
             return;
         }
@@ -94,15 +103,18 @@ impl CatchUp {
         }
     }
 
-    /// Begins to merge the state of `need` of the nodes `from`, before this node votes under the set `version`.
+    /// Begins to merge the state of `need` of the nodes `from`, before this node votes under the set `version`. They
+    /// are members of the previous set, or a single voter that has already merged their state.
     pub(crate) fn join(
         &mut self,
         version: SetVersion,
         from: BTreeSet<NodeId>,
         need: usize,
-        serial: u64,
         read: QuorumRead,
+        repair: &mut Repair,
     ) {
+        let serial = repair.next_serial();
+        from.iter().filter(|node| **node != self.me).for_each(|node| repair.want(*node));
         match self.joining.get_mut(&version) {
             // Earlier comparisons count only for the same `need` and while all nodes asked before are still in the
             // list. A single voter that is enough alone may have learned of more since.
@@ -119,45 +131,26 @@ impl CatchUp {
         self.joining.values_mut().for_each(|joining| joining.read.reported(from, number, report));
     }
 
-    /// Removes and returns the voter sets to join. Those older than `present` are dropped.
-    pub(crate) fn take(&mut self, present: SetVersion) -> BTreeMap<SetVersion, Joining> {
-        let mut joining = std::mem::take(&mut self.joining);
-        joining.retain(|&version, _| version >= present);
-        joining
-    }
-
-    /// Puts a voter set back that this node cannot join yet.
-    pub(crate) fn put_back(&mut self, version: SetVersion, joining: Joining) {
-        self.joining.insert(version, joining);
-    }
-}
-
-impl Control {
-    /// Begins to merge the state of `need` of these nodes before this node votes under the set `version`. They are
-    /// members of the previous voter set, or a single voter that has merged their state already.
-    pub(crate) fn join_voters(&mut self, version: SetVersion, from: Vec<NodeId>, need: usize) {
-        let serial = self.repair.next_serial();
-        for &node in from.iter().filter(|node| **node != self.me) {
-            self.repair.want(node);
-        }
-        let read = self.proposer.new_read();
-        self.catch_up.join(version, BTreeSet::from_iter(from), need, serial, read);
-    }
-
     /// Makes this node a voter of a new set once it has everything that the previous voters had, and that is on its
-    /// disk.
-    pub(crate) fn become_voter(&mut self, now: Now) {
-        let present = self.leadership.voters().version;
-        for (version, mut joining) in self.catch_up.take(present) {
+    /// disk. Sets older than `current` are dropped.
+    pub(crate) fn become_voter(
+        &mut self,
+        current: SetVersion,
+        replica: &mut Replica,
+        repair: &mut Repair,
+        outbox: &mut Outbox,
+        now: Time,
+    ) {
+        for (version, mut joining) in std::mem::take(&mut self.joining).split_off(&current) {
             // This node's own report counts in addition to the `need` others, because it may have been a voter before.
             let from: Vec<NodeId> = joining.from.iter().copied().chain([self.me]).collect();
             let asked = (&from[..], joining.need + 1);
-            let next = joining.read.advance(asked, &self.replica, &mut self.repair, &mut self.outbox, now.time);
+            let next = joining.read.advance(asked, replica, repair, outbox, now);
             if let (true, Next::Finish(candidate)) = (joining.is_complete(), next) {
-                self.replica.inherit(candidate, &mut self.outbox);
-                self.outbox.persist_now(Promise::Vote { version }, Room::ForRecords);
+                replica.inherit(candidate, outbox);
+                outbox.persist_now(Promise::Vote { version }, Room::ForRecords);
             } else {
-                self.catch_up.put_back(version, joining);
+                self.joining.insert(version, joining);
             }
         }
     }

@@ -7,8 +7,14 @@ use std::time::Duration;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::{Key, NodeId, Now, Stamp, Time};
 
-use crate::core::{Control, is_catalog, lease_of};
+use super::replica::Replica;
+use crate::core::catalog::proposer::Proposer;
+use crate::core::leadership::Leadership;
+use crate::core::membership::nodes::Nodes;
+use crate::core::outbox::Outbox;
+use crate::core::shard::writer::ShardWriter;
 use crate::store::Tombstones;
+use crate::store::key_kinds::{is_catalog, lease_of};
 
 /// Interval at which records that are not needed any more are removed.
 const SWEEP_EVERY: Duration = Duration::from_secs(60);
@@ -17,9 +23,9 @@ const SWEEP_EVERY: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(crate) struct Sweeper {
     next: Time,
-    pub(crate) tombstones: Tombstones,
+    tombstones: Tombstones,
     /// The templates that no slot named at the last sweep.
-    pub(crate) unnamed: BTreeSet<Key>,
+    unnamed: BTreeSet<Key>,
 }
 
 impl Sweeper {
@@ -27,51 +33,73 @@ impl Sweeper {
         Self { next: now + SWEEP_EVERY, tombstones: Tombstones::new(), unnamed: BTreeSet::new() }
     }
 
-    /// Returns whether a sweep is due. If so, the next one is due after [`SWEEP_EVERY`].
-    fn begin(&mut self, now: Time) -> bool {
-        let is_due = self.next <= now;
-        if is_due {
-            self.next = now + SWEEP_EVERY;
-        }
-        is_due
+    /// Records that a peer has these tombstones on disk.
+    pub(crate) fn handle_confirmation(&mut self, from: NodeId, held: &[(Key, Stamp)]) {
+        self.tombstones.confirmed(from, held);
     }
-}
 
-impl Control {
-    /// Removes such records, if it is time for that.
-    pub(crate) fn sweep(&mut self, now: Now) {
-        if self.sweeper.begin(now.time) {
-            self.replica.prune(&mut self.outbox);
-            self.remove_templates(now);
-            self.collect_tombstones(now);
-            self.replica.forget_former_lineage(now, &mut self.outbox);
+    /// Runs a sweep if one is due.
+    pub(crate) fn sweep(
+        &mut self,
+        leadership: &mut Leadership,
+        replica: &mut Replica,
+        proposer: &mut Proposer,
+        nodes: &Nodes,
+        outbox: &mut Outbox,
+        now: Now,
+    ) {
+        if now.time < self.next {
+            return;
+        }
+        self.next = now.time + SWEEP_EVERY;
+        replica.prune(outbox);
+        self.remove_templates(leadership, replica, outbox, now.time);
+        self.collect_tombstones(leadership, replica, proposer, nodes, outbox, now);
+        replica.expire_lost_changes(now, outbox);
+    }
+
+    /// Removes the templates of this node's shards that were unreferenced in two consecutive sweeps.
+    fn remove_templates(&mut self, leadership: &mut Leadership, replica: &mut Replica, outbox: &mut Outbox, now: Time) {
+        let previous = std::mem::replace(&mut self.unnamed, replica.store().unnamed_templates());
+        for key in previous.intersection(&self.unnamed) {
+            let Some(lease) = lease_of(key) else { continue };
+            let Some(epoch) = leadership.uses(lease, replica.store(), now) else { continue };
+            ShardWriter::new(lease, epoch, leadership, replica).write(*key, None, outbox);
         }
     }
 
     /// Marks tombstones as collected that all listed nodes have confirmed, and asks the nodes about the others. Only
     /// handles keys that this node may write as a lease holder.
-    fn collect_tombstones(&mut self, now: Now) {
-        let store = self.replica.store();
-        let uses = |key: &Key| self.leadership.uses(lease_of(key)?, store, now.time);
+    fn collect_tombstones(
+        &mut self,
+        leadership: &mut Leadership,
+        replica: &mut Replica,
+        proposer: &mut Proposer,
+        nodes: &Nodes,
+        outbox: &mut Outbox,
+        now: Now,
+    ) {
+        let store = replica.store();
+        let uses = |key: &Key| leadership.uses(lease_of(key)?, store, now.time);
         let mine: Vec<(Key, Stamp)> = store.tombstones().filter(|(key, _)| uses(key).is_some()).collect();
-        let others: BTreeSet<NodeId> = store.listed().filter(|node| *node != self.me).collect();
-        for key in self.sweeper.tombstones.ready(&others) {
+        let others: BTreeSet<NodeId> = store.listed().filter(|node| *node != nodes.me()).collect();
+        for key in self.tombstones.ready(&others) {
             let Some(lease) = lease_of(&key) else { continue };
-            let Some(epoch) = self.uses(lease, now.time) else { continue };
+            let Some(epoch) = leadership.uses(lease, replica.store(), now.time) else { continue };
             if !mine.iter().any(|(tombstone, _)| *tombstone == key) {
                 continue;
             }
             if is_catalog(&key) {
-                self.proposer.collect(key);
+                proposer.collect(key);
                 continue;
             }
-            let stamp = self.leadership.next_stamp(lease, epoch, self.replica.store());
-            self.replica.collect(key, stamp, &mut self.outbox);
+            let stamp = leadership.next_stamp(lease, epoch, replica.store());
+            replica.collect(key, stamp, outbox);
         }
         for node in others {
-            let asked = self.sweeper.tombstones.unconfirmed_by(node, mine.iter().copied());
-            if !asked.is_empty() && self.nodes.is_connected(node) {
-                self.outbox.send_bulk(node, PeerMessage::Tombstones { asked });
+            let asked = self.tombstones.unconfirmed_by(node, mine.iter().copied());
+            if !asked.is_empty() && nodes.is_connected(node) {
+                outbox.send_bulk(node, PeerMessage::Tombstones { asked });
             }
         }
     }

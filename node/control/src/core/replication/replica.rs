@@ -8,21 +8,19 @@ use shoal_protocol::message::{AppendError, Summary, SyncMessage};
 use shoal_protocol::record::Record;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::Value;
-use shoal_protocol::{Key, NodeId, Now, Stamp};
+use shoal_protocol::{Key, NodeId, Now, ServiceId, Stamp};
 
 use crate::catalog::History;
+use crate::core::boot::Boot;
 use crate::core::catalog::disk_full;
 use crate::core::diagnostics::RefusedValues;
 use crate::core::event::{PersistBatch, Room};
 use crate::core::outbox::{Outbox, Promise};
-use crate::core::{Boot, is_catalog, lease_of};
+use crate::stale_state::collected_records;
+use crate::stale_state::lineage_switch::{self, LineageCheck, LineageSwitch};
+use crate::stale_state::rejected_records::StaleRecords;
+use crate::store::key_kinds::lease_of;
 use crate::store::{Merged, PutError, Store, authority};
-use lineage::LeftBehind;
-use stale_records::StaleRecords;
-
-mod collected;
-pub(crate) mod lineage;
-mod stale_records;
 
 /// The replicated state, with this node's place in the history of the catalog.
 #[derive(Debug)]
@@ -30,8 +28,7 @@ pub(crate) struct Replica {
     me: NodeId,
     store: Store,
     history: History,
-    /// Changes of a former lineage that the current one lacks.
-    left_behind: Option<LeftBehind>,
+    lineage: LineageSwitch,
     stale: StaleRecords,
     refused: RefusedValues,
     /// Accepts records of replaced lease holders: see [`crate::core::Faults`].
@@ -52,11 +49,16 @@ impl Replica {
             me: boot.me,
             store,
             history: History::new(boot.catalog.clone().unwrap_or_default()),
-            left_behind: boot.left_behind.clone(),
+            lineage: LineageSwitch::new(boot.left_behind.clone()),
             stale: StaleRecords::default(),
             refused: RefusedValues::default(),
             has_no_fencing: boot.faults.no_fencing,
         }
+    }
+
+    /// Returns the ID of this node.
+    pub(crate) fn me(&self) -> NodeId {
+        self.me
     }
 
     pub(crate) fn store(&self) -> &Store {
@@ -135,12 +137,12 @@ impl Replica {
     pub(crate) fn receive(&mut self, record: &Record, from: NodeId, role: Role, outbox: &mut Outbox) -> bool {
         let key = record.key;
         if authority(record, from, role).is_err()
-            || !self.is_of_present_lineage(record, outbox)
-            || self.is_collected(&key, record.stamp)
+            || !self.accept_lineage(record, outbox)
+            || collected_records::is_collected(&self.store, self.applied(), &key, record.stamp)
         {
             return false;
         }
-        let is_replaced = role == Role::Manager && self.stale.given_up.remove(&key);
+        let is_replaced = role == Role::Manager && self.stale.take_abandoned(&key);
         let merged = if is_replaced { self.store.replace(record) } else { self.store.merge(record) };
         match merged {
             Merged::New { .. } => {
@@ -213,7 +215,7 @@ impl Replica {
         records: &[Summary],
         from: (NodeId, Role),
     ) -> Option<SyncMessage> {
-        self.store.answer_summary(buckets, records, from, &self.stale.given_up)
+        self.store.answer_summary(buckets, records, from, self.stale.given_up())
     }
 
     /// Returns the records that another node wants, or `None` if there are none.
@@ -230,10 +232,7 @@ impl Replica {
         now: Now,
         outbox: &mut Outbox,
     ) {
-        let mut excess = self.store.excess(buckets, records, is_gone);
-        // What was decided is not refused. A manager that lacks it is behind.
-        excess.retain(|key, _| !is_catalog(key));
-        let removed = self.stale.track(buckets, &excess, now.time);
+        let removed = self.stale.compare(&self.store, buckets, records, is_gone, now.time);
         removed.iter().for_each(|key| self.store.forget(key));
         remove(removed, outbox);
     }
@@ -274,6 +273,66 @@ impl Replica {
         let own = self.store.reports_of(self.me).map(|(task, _)| Key::TaskStatus(self.me, task));
         let keys = [Key::NodeStatus(self.me), Key::Demand(self.me)].into_iter().chain(own);
         outbox.say(node, keys.filter_map(|key| self.store.record(&key)).collect());
+    }
+
+    /// Returns whether a service that still has slots was removed.
+    pub(crate) fn is_service_gone(&self, service: ServiceId) -> bool {
+        collected_records::is_service_gone(&self.store, self.applied(), service)
+    }
+
+    /// Removes collected records from the store, and from the summary of a peer that has this role and every write up
+    /// to `applied`.
+    pub(crate) fn drop_collected(
+        &mut self,
+        role: Role,
+        applied: Position,
+        buckets: &[u16],
+        records: &mut Vec<Summary>,
+        outbox: &mut Outbox,
+    ) {
+        let collected = collected_records::collected_by_peer(&self.store, role, applied, buckets, records);
+        collected.iter().for_each(|key| self.store.forget(key));
+        remove(collected, outbox);
+        records
+            .retain(|record| !collected_records::is_collected(&self.store, self.applied(), &record.key, record.stamp));
+    }
+
+    pub(crate) fn lineage_switch(&self) -> &LineageSwitch {
+        &self.lineage
+    }
+
+    /// Returns whether a record's lineage is acceptable. The first record of a newer lineage starts the switch to it.
+    fn accept_lineage(&mut self, record: &Record, outbox: &mut Outbox) -> bool {
+        match lineage_switch::check(record, &self.store) {
+            LineageCheck::Accept => true,
+            LineageCheck::Reject => false,
+            LineageCheck::Switch(lineage) => {
+                self.lineage.begin(&lineage, &self.store, self.history.report().pending.as_ref());
+                self.history.restart();
+                outbox.save_report(self.history.report());
+                self.persist_lineage_switch(Vec::new(), outbox);
+                true
+            }
+        }
+    }
+
+    /// Ends a switch of lineages, now that this node has all that a manager had up to `applied`.
+    pub(crate) fn finish_lineage_switch(&mut self, applied: Position, now: Now, outbox: &mut Outbox) {
+        if let Some(removed) = self.lineage.finish(&mut self.store, applied, now) {
+            self.persist_lineage_switch(removed, outbox);
+        }
+    }
+
+    /// Forgets the changes that a recovery lost, once they have been reported for long enough.
+    pub(crate) fn expire_lost_changes(&mut self, now: Now, outbox: &mut Outbox) {
+        if self.lineage.expire(now.wall) {
+            self.persist_lineage_switch(Vec::new(), outbox);
+        }
+    }
+
+    fn persist_lineage_switch(&self, removed: Vec<Key>, outbox: &mut Outbox) {
+        let left_behind = self.lineage.left_behind().cloned();
+        outbox.persist(PersistBatch { removed, left_behind, ..PersistBatch::default() }, Promise::Background);
     }
 }
 

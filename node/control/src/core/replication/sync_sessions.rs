@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use shoal_protocol::{NodeId, Time};
 
-use crate::core::Faults;
+use crate::core::boot::Faults;
 use crate::core::telemetry::Counts;
 
 /// Time for which two states have to differ before they are compared. Records on their way make them differ for

@@ -12,46 +12,56 @@ use shoal_protocol::token::Role;
 use shoal_protocol::value::{Claim, TemplateRef, Value};
 use shoal_protocol::{Key, Level, NodeId, Stamp};
 
-use crate::core::{Control, lease_of};
+use crate::core::membership::nodes::Nodes;
+use crate::core::outbox::Outbox;
+use crate::core::replication::replica::Replica;
+use crate::core::replication::sync_sessions::Repair;
 use crate::store::Store;
+use crate::store::key_kinds::lease_of;
 
-impl Control {
-    /// Tells all nodes that this one holds the lease of a shard from now on.
-    pub(crate) fn claim_shard(&mut self, lease: LeaseId, epoch: u64) {
-        let store = self.replica.store();
-        let stamp = Stamp { lineage: store.lineage_id(), epoch, seq: 0 };
-        if store.level() < Level::STAR {
-            let claim = Value::Claim(Claim { lease, holder: self.me });
-            return self.replica.write(Key::Claim(lease), stamp, Some(&claim), &mut self.outbox);
-        }
-        let (keys, digest) = heritage(store, lease, stamp);
-        self.inherit(self.me, lease, stamp, &keys);
-        self.outbox.send_all(self.nodes.connected().keys().copied(), PeerMessage::Inherited { lease, stamp, digest });
+/// Tells all nodes that this one holds the lease of a shard from now on.
+pub(crate) fn claim_shard(lease: LeaseId, epoch: u64, replica: &mut Replica, nodes: &Nodes, outbox: &mut Outbox) {
+    let store = replica.store();
+    let stamp = Stamp { lineage: store.lineage_id(), epoch, seq: 0 };
+    if store.level() < Level::STAR {
+        let claim = Value::Claim(Claim { lease, holder: replica.me() });
+        return replica.write(Key::Claim(lease), stamp, Some(&claim), outbox);
     }
+    let (keys, digest) = heritage(store, lease, stamp);
+    restamp(replica.me(), lease, stamp, &keys, replica, outbox);
+    outbox.send_all(nodes.connected().keys().copied(), PeerMessage::Inherited { lease, stamp, digest });
+}
 
-    /// Handles the claim of another manager.
-    pub(crate) fn handle_inherited(&mut self, holder: NodeId, lease: LeaseId, stamp: Stamp, digest: u128) {
-        let store = self.replica.store();
-        let is_outdated = store.claim(lease).is_some_and(|(known, _)| known > stamp);
-        if lease == LeaseId::CATALOG || stamp.lineage != store.lineage_id() || is_outdated {
-            return;
-        }
-        let (mut keys, own) = heritage(store, lease, stamp);
-        if own != digest {
-            keys.clear();
-            self.repair.want(holder);
-        }
-        self.inherit(holder, lease, stamp, &keys);
+/// Handles the claim of another manager.
+pub(crate) fn handle_claim(
+    holder: NodeId,
+    lease: LeaseId,
+    stamp: Stamp,
+    digest: u128,
+    replica: &mut Replica,
+    repair: &mut Repair,
+    outbox: &mut Outbox,
+) {
+    let store = replica.store();
+    let is_outdated = store.claim(lease).is_some_and(|(known, _)| known > stamp);
+    if lease == LeaseId::CATALOG || stamp.lineage != store.lineage_id() || is_outdated {
+        return;
     }
+    let (mut keys, own) = heritage(store, lease, stamp);
+    if own != digest {
+        keys.clear();
+        repair.want(holder);
+    }
+    restamp(holder, lease, stamp, &keys, replica, outbox);
+}
 
-    /// Writes the claim of a holder, and gives its stamp to the records of these keys.
-    fn inherit(&mut self, holder: NodeId, lease: LeaseId, stamp: Stamp, keys: &[Key]) {
-        let claim = Store::seal(Key::Claim(lease), stamp, holder, Some(&Value::Claim(Claim { lease, holder })));
-        let records = keys.iter().filter_map(|key| self.replica.store().record(key));
-        let records = records.map(|record| Record { stamp, author: holder, ..record });
-        for record in claim.into_iter().chain(records).collect::<Vec<_>>() {
-            self.replica.receive(&record, holder, Role::Manager, &mut self.outbox);
-        }
+/// Writes the claim of a holder, and gives its stamp to the records of these keys.
+fn restamp(holder: NodeId, lease: LeaseId, stamp: Stamp, keys: &[Key], replica: &mut Replica, outbox: &mut Outbox) {
+    let claim = Store::seal(Key::Claim(lease), stamp, holder, Some(&Value::Claim(Claim { lease, holder })));
+    let records = keys.iter().filter_map(|key| replica.store().record(key));
+    let records = records.map(|record| Record { stamp, author: holder, ..record });
+    for record in claim.into_iter().chain(records).collect::<Vec<_>>() {
+        replica.receive(&record, holder, Role::Manager, outbox);
     }
 }
 

@@ -10,14 +10,17 @@ use shoal_protocol::lease::LeaseId;
 use shoal_protocol::record::SlotName;
 use shoal_protocol::settings::TASK_HISTORY_MAX;
 use shoal_protocol::spec::{Reservations, validate};
-use shoal_protocol::value::{Slot, TemplateRef, Value};
+use shoal_protocol::value::{Slot, TemplateRef};
 use shoal_protocol::write::{CredentialsChange, Write};
-use shoal_protocol::{Key, Level, NodeId, Now, ServiceId, TaskId, Time};
-use tracing::debug;
+use shoal_protocol::{Level, NodeId, Now, ServiceId, TaskId, Time};
 
+use super::writer::ShardWriter;
+use crate::core::leadership::Leadership;
 use crate::core::membership::nodes::Nodes;
+use crate::core::outbox::Outbox;
+use crate::core::replication::replica::Replica;
+use crate::core::telemetry::Notice;
 use crate::core::throttle::Pace;
-use crate::core::{Control, Notice};
 use crate::orchestrator::{self, Desired, Input, Plan, Sharers};
 use crate::scheduler::{Cluster, Node};
 use crate::store::Store;
@@ -38,6 +41,15 @@ pub(crate) struct Planner {
     pace: Pace,
     /// The cluster's rule for tasks with data, which is parsed once for all services that are due.
     waits_for_data: bool,
+}
+
+/// The result of [`Planner::reconcile`].
+#[derive(Debug, Default)]
+pub(crate) struct Reconciled {
+    /// True if any record was written.
+    pub(crate) has_written: bool,
+    /// Rollbacks of failed updates. They have to be requested, as only the holder of the catalog lease writes services.
+    pub(crate) rollbacks: Vec<Write>,
 }
 
 impl Planner {
@@ -63,16 +75,58 @@ impl Planner {
         self.is_all_marked = true;
     }
 
-    /// Has a service planned again at `at`.
-    fn wake_at(&mut self, service: ServiceId, at: Time) {
-        self.wakes.insert(service, at);
-    }
-
     /// Returns the time at which the next service is due.
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
         let is_marked = self.is_all_marked || !self.marked.is_empty();
         let due = if is_marked { Some(Time(0)) } else { self.wakes.values().min().copied() };
         due.map(|due| due.max(self.pace.until()))
+    }
+
+    /// Plans the services of this node's shards that are marked or due, and writes the plans.
+    pub(crate) fn reconcile(
+        &mut self,
+        leadership: &mut Leadership,
+        replica: &mut Replica,
+        nodes: &Nodes,
+        random: &mut StdRng,
+        outbox: &mut Outbox,
+        now: Now,
+    ) -> Reconciled {
+        let mut reconciled = Reconciled::default();
+        // Without a majority, this node may be partitioned and would treat unreachable nodes as dead. The services stay
+        // marked.
+        if !nodes.hears_majority() || now.time < self.pace.until() {
+            return reconciled;
+        }
+        let store = replica.store();
+        let held = LeaseId::all().filter_map(|lease| Some((lease, leadership.uses(lease, store, now.time)?))).collect();
+        let services = self.take_due(store, &held, now.time);
+        if services.is_empty() {
+            return reconciled;
+        }
+        self.pace.rest(store.len(), now.time);
+        self.waits_for_data = store.waits_for_data();
+        let mut cluster = cluster(store, nodes);
+        for (service, epoch) in services {
+            let plan = self.plan(service, replica.is_service_gone(service), replica.store(), &mut cluster, random, now);
+            outbox.news.counts.services_planned += 1;
+            let mut writer = ShardWriter::new(LeaseId::of_service(service), epoch, leadership, replica);
+            let writes = writer.write_plan(service, plan, outbox);
+            if writes > 0 {
+                reconciled.has_written = true;
+                outbox.news.counts.plan_writes += writes as u64;
+                outbox.notify(Notice::Planned { service, epoch, writes });
+            }
+            let store = replica.store();
+            if store.slots(service).next().is_none() && store.service(service).is_none() {
+                self.forget(service);
+            }
+            if let Some(rollback) = rollback_request(store, service) {
+                reconciled.rollbacks.push(rollback);
+                self.wakes.insert(service, now.time + TAKE_BACK_EVERY);
+            }
+        }
+        reconciled
     }
 
     /// Forgets a service that is gone with all of its tasks.
@@ -184,117 +238,28 @@ fn found_dead(nodes: &Nodes, node: NodeId) -> Option<Time> {
     nodes.gone_since(node).filter(|_| nodes.health(node) == Health::Failed)
 }
 
-/// Returns the slots and the update progress of a service that earlier holders wrote.
-fn inherited(store: &Store, service: ServiceId, epoch: u64) -> Vec<(Key, Value)> {
-    let is_older = |key: &Key| store.stamp(key).is_some_and(|stamp| stamp.epoch < epoch);
-    let slots = store.slots(service).map(|(name, slot)| (Key::Slot(service, name), slot));
-    let slots = slots.filter(|(key, _)| is_older(key)).map(|(key, slot)| (key, Value::Slot(slot.clone())));
-    let progress = store.progress(service).map(|progress| (Key::Progress(service), progress));
-    let progress = progress.filter(|(key, _)| is_older(key));
-    slots.chain(progress.map(|(key, progress)| (key, Value::Progress(progress.clone())))).collect()
-}
-
-impl Control {
-    /// Plans the services of this node's shards that were marked or are due. Returns whether any record was written.
-    pub(crate) fn reconcile(&mut self, now: Now) -> bool {
-        // Without a majority, this node may be cut off, and would treat nodes as dead that it merely cannot reach. The
-        // services stay marked.
-        if !self.nodes.hears_majority() || now.time < self.planner.pace.until() {
-            return false;
-        }
-        let held = LeaseId::all().filter_map(|lease| Some((lease, self.uses(lease, now.time)?))).collect();
-        let services = self.planner.take_due(self.replica.store(), &held, now.time);
-        if services.is_empty() {
-            return false;
-        }
-        self.planner.pace.rest(self.replica.store().len(), now.time);
-        self.planner.waits_for_data = self.replica.store().waits_for_data();
-        let mut cluster = cluster(self.replica.store(), &self.nodes);
-        let mut moved = false;
-        for (service, epoch) in services {
-            let is_gone = self.replica.is_service_gone(service);
-            let plan = self.planner.plan(service, is_gone, self.replica.store(), &mut cluster, &mut self.random, now);
-            self.outbox.news.counts.services_planned += 1;
-            let writes = self.write_plan(service, epoch, plan);
-            if writes > 0 {
-                moved = true;
-                self.outbox.news.counts.plan_writes += writes as u64;
-                self.outbox.news.notices.push(Notice::Planned { service, epoch, writes });
-            }
-            self.take_back(service, now);
-        }
-        moved
-    }
-
-    /// Writes the changes of a plan. Returns the number of records written.
-    fn write_plan(&mut self, service: ServiceId, epoch: u64, plan: Plan) -> usize {
-        let lease = LeaseId::of_service(service);
-        let mut writes = plan.slots.len() + usize::from(plan.progress.is_some());
-        // The progress comes first: the holder of the catalog lease must not see an update's tasks and no update.
-        if let Some(progress) = plan.progress {
-            self.write(lease, epoch, Key::Progress(service), progress.map(Value::Progress));
-        }
-        for (name, slot) in plan.slots {
-            for task in slot.iter().flat_map(|slot| &slot.tasks) {
-                let node = task.node.map(|node| node.to_string());
-                debug!(service = %service.short(), slot = %name, task = %task.id.short(), node, desired = ?task.desired, note = task.note, "planned");
-            }
-            self.write(lease, epoch, Key::Slot(service, name), slot.map(Value::Slot));
-        }
-        // Records of earlier holders are written again under this epoch. An earlier holder may have written more while
-        // it was cut off, with higher sequence numbers than the records that reached other nodes.
-        for (key, value) in inherited(self.replica.store(), service, epoch) {
-            self.write(lease, epoch, key, Some(value));
-            writes += 1;
-        }
-        if self.replica.store().slots(service).next().is_none() && self.replica.store().service(service).is_none() {
-            self.planner.forget(service);
-        }
-        writes
-    }
-
-    /// Requests the previous spec of a service whose update failed. Only the holder of the catalog lease can write
-    /// services.
-    fn take_back(&mut self, service: ServiceId, now: Now) {
-        let (Some(object), Some(progress)) =
-            (self.replica.store().service(service), self.replica.store().progress(service))
-        else {
-            return;
-        };
-        if updater::wants_rollback(progress, object.update_index(), object.rolled_back) {
-            let write = Write::UpdateService {
-                id: service,
-                version: object.index,
-                spec: String::new(),
-                rollback: true,
-                credentials: CredentialsChange::Keep,
-            };
-            self.requests.add_own(write, now.time);
-            self.planner.wake_at(service, now.time + TAKE_BACK_EVERY);
-        }
-    }
-
-    pub(crate) fn write(&mut self, lease: LeaseId, epoch: u64, key: Key, value: Option<Value>) {
-        let stamp = self.leadership.next_stamp(lease, epoch, self.replica.store());
-        let value = match (key, value) {
-            (Key::Slot(service, _), Some(Value::Slot(slot))) => {
-                Some(Value::Slot(self.share_templates(lease, service, key, stamp, slot)))
-            }
-            (_, value) => value,
-        };
-        self.replica.write(key, stamp, value.as_ref(), &mut self.outbox);
-    }
+/// Returns the write that rolls a service back if its update has failed.
+fn rollback_request(store: &Store, service: ServiceId) -> Option<Write> {
+    let object = store.service(service)?;
+    let is_wanted = updater::wants_rollback(store.progress(service)?, object.update_index(), object.rolled_back);
+    is_wanted.then(|| Write::UpdateService {
+        id: service,
+        version: object.index,
+        spec: String::new(),
+        rollback: true,
+        credentials: CredentialsChange::Keep,
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use shoal_protocol::TaskState;
     use shoal_protocol::value::{NodeStatus, SCHEMA};
     use shoal_protocol::write::WriteError;
+    use shoal_protocol::{Key, TaskState};
 
     use super::*;
-    use crate::core::Event;
     use crate::core::testing::{Answers, Disk, alone, at, run};
+    use crate::core::{Control, Event};
 
     const ID: ServiceId = ServiceId(7);
 

@@ -8,54 +8,15 @@
 
 use std::collections::BTreeMap;
 
-use shoal_protocol::lease::LeaseId;
 use shoal_protocol::spec::{SPEC_BYTES_MAX, ServiceSpec};
-use shoal_protocol::value::{Slot, TemplateRef, Value};
-use shoal_protocol::{Key, Level, Now, ServiceId, Stamp};
+use shoal_protocol::value::{Slot, TemplateRef};
+use shoal_protocol::{Key, Level, ServiceId, Stamp};
 
-use crate::core::{Control, lease_of};
 use crate::store::Store;
-
-impl Control {
-    /// Returns a slot as it is to be written with `stamp`. Writes the templates that it names, if they lack.
-    pub(crate) fn share_templates(
-        &mut self,
-        lease: LeaseId,
-        service: ServiceId,
-        key: Key,
-        stamp: Stamp,
-        slot: Slot,
-    ) -> Slot {
-        let store = self.replica.store();
-        let (slot, lacking) = share(store, service, slot, stamp);
-        let is_taken = || {
-            let is_valid = Store::seal(key, stamp, self.me, Some(&Value::Slot(slot.clone()))).is_ok();
-            is_valid && store.stamp(&key) < Some(stamp)
-        };
-        if !lacking.is_empty() && is_taken() {
-            for (template, json) in lacking {
-                self.write(lease, stamp.epoch, template, Some(Value::Template(json)));
-            }
-        }
-        slot
-    }
-
-    /// Removes the templates of this node's shards that no slot has named since the last call.
-    pub(crate) fn remove_templates(&mut self, now: Now) {
-        let unnamed = self.replica.store().unnamed_templates();
-        let before = std::mem::replace(&mut self.sweeper.unnamed, unnamed.clone());
-        for key in before.intersection(&unnamed) {
-            let used = lease_of(key).and_then(|lease| Some((lease, self.uses(lease, now.time)?)));
-            if let Some((lease, epoch)) = used {
-                self.write(lease, epoch, *key, None);
-            }
-        }
-    }
-}
 
 /// Has the tasks of a slot name their templates. Returns also the JSON of those that have to be written before the
 /// slot.
-fn share(store: &Store, service: ServiceId, mut slot: Slot, stamp: Stamp) -> (Slot, BTreeMap<Key, String>) {
+pub(super) fn share(store: &Store, service: ServiceId, mut slot: Slot, stamp: Stamp) -> (Slot, BTreeMap<Key, String>) {
     let mut lacking = BTreeMap::new();
     if store.level() < Level::TEMPLATES {
         return (slot, lacking);

@@ -7,11 +7,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use shoal_protocol::message::{Absence, PeerMessage};
-use shoal_protocol::{NodeId, Now, Time};
+use shoal_protocol::{NodeId, Time};
 
-use crate::core::Control;
+use crate::core::membership::nodes::Nodes;
+use crate::core::outbox::Outbox;
+use crate::core::replication::sync_sessions::Repair;
 use crate::view::{self, Health};
 
 /// Interval at which a spoke tells its home that it follows.
@@ -26,34 +29,47 @@ pub(crate) struct Following {
     ask_at: Time,
 }
 
-impl Control {
-    /// Chooses a home if this node is a spoke without one, and asks it if that is due.
-    pub(crate) fn follow(&mut self, now: Now) {
-        if !self.nodes.is_spoke() {
-            self.following = Following::default();
+impl Following {
+    /// Chooses an upstream among the live managers for which `is_trusted` holds, if this node is a spoke without one.
+    /// Renews the subscription when that is due.
+    pub(crate) fn update(
+        &mut self,
+        nodes: &Nodes,
+        is_trusted: impl Fn(NodeId) -> bool,
+        random: &mut StdRng,
+        repair: &mut Repair,
+        outbox: &mut Outbox,
+        now: Time,
+    ) {
+        if !nodes.is_spoke() {
+            *self = Self::default();
             return;
         }
-        let roles = self.roles();
-        let is_fit = |node: &NodeId| {
-            roles.is_manager(*node) && self.nodes.health(*node) == Health::Alive && !self.strays.ignores(*node)
-        };
-        if !self.following.home.as_ref().is_some_and(is_fit) {
-            let fit: Vec<NodeId> = self.nodes.managers().filter(is_fit).collect();
-            self.following = Following { home: fit.into_iter().choose(&mut self.random), ..Following::default() };
-            // Statuses may have been lost between the two homes.
-            self.following.home.into_iter().for_each(|home| self.repair.doubt(home));
+        let is_fit = |node: &NodeId| is_trusted(*node) && nodes.health(*node) == Health::Alive;
+        if !self.home.as_ref().is_some_and(is_fit) {
+            let eligible: Vec<NodeId> = nodes.managers().filter(is_fit).collect();
+            *self = Self { home: eligible.into_iter().choose(random), ..Self::default() };
+            // Statuses may have been lost during the change.
+            self.home.into_iter().for_each(|home| repair.doubt(home));
         }
-        if let Some(home) = self.following.home.filter(|_| self.following.ask_at <= now.time) {
-            self.following.ask_at = now.time + FOLLOW_EVERY;
-            self.outbox.send(home, PeerMessage::Follow { seen: self.following.seen });
+        if let Some(home) = self.home.filter(|_| self.ask_at <= now) {
+            self.ask_at = now + FOLLOW_EVERY;
+            outbox.send(home, PeerMessage::Follow { seen: self.seen });
         }
     }
 
-    /// Takes the list of absent nodes, if it is the home's.
-    pub(crate) fn handle_absent(&mut self, from: NodeId, number: u64, nodes: BTreeMap<NodeId, Absence>, now: Now) {
-        if self.following.home == Some(from) {
-            self.following.seen = number;
-            self.nodes.tell_view(view::Event::Reported(nodes), now.time);
+    /// Passes a list of absent nodes to the view, if the upstream sent it.
+    pub(crate) fn handle_absent(
+        &mut self,
+        from: NodeId,
+        number: u64,
+        absent: BTreeMap<NodeId, Absence>,
+        nodes: &mut Nodes,
+        now: Time,
+    ) {
+        if self.home == Some(from) {
+            self.seen = number;
+            nodes.tell_view(view::Event::Reported(absent), now);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use shoal_protocol::NodeId;
 use shoal_protocol::write::WriteError;
 
-use crate::core::catalog::requests::Origin;
+use crate::core::catalog::origin::Origin;
 
 /// Requests that this holder denied. A request that arrives again gets the same answer, even if it would succeed by
 /// now.

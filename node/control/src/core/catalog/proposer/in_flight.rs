@@ -9,7 +9,7 @@ use shoal_protocol::message::{AppendError, Appended};
 use shoal_protocol::write::{Write, Written};
 use shoal_protocol::{NodeId, Time};
 
-use crate::core::catalog::requests::Origin;
+use crate::core::catalog::origin::Origin;
 
 /// Time after which a voter that did not answer is asked again.
 const RESEND_AFTER: Duration = Duration::from_millis(500);

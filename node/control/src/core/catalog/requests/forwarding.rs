@@ -5,106 +5,148 @@ use shoal_protocol::message::PeerMessage;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::token::RoleGrant;
 use shoal_protocol::write::{Write, WriteError, Written};
-use shoal_protocol::{Key, NodeId, Now};
+use shoal_protocol::{Key, NodeId, Time};
 
-use super::Origin;
-use crate::core::Control;
+use super::Requests;
 use crate::core::catalog::disk_full;
+use crate::core::catalog::origin::Origin;
+use crate::core::catalog::proposer::Proposer;
 use crate::core::event::{Action, RequestId};
+use crate::core::leadership::Leadership;
+use crate::core::membership::nodes::Nodes;
+use crate::core::membership::roles::Roles;
+use crate::core::outbox::Outbox;
+use crate::core::replication::sync_sessions::Repair;
 use crate::core::write_rules::level;
+use crate::lease::Leases;
+use crate::store::Store;
 
-impl Control {
+impl Requests {
     /// Handles a write of a user of this node.
-    pub(crate) fn handle_request(&mut self, request: RequestId, write: Write, now: Now) {
-        let full = self.outbox.disk_errors().full();
-        let refused = if !self.roles().is_manager(self.me) {
-            Some(self.roles().not_manager())
-        } else if let Some(refusal) = full.filter(|_| disk_full::is_needed_for(&write, self.replica.store())) {
+    pub(crate) fn submit(
+        &mut self,
+        request: RequestId,
+        write: Write,
+        store: &Store,
+        roles: Roles<'_>,
+        outbox: &mut Outbox,
+        now: Time,
+    ) {
+        let full = outbox.disk_errors().full();
+        let refused = if !roles.is_manager(self.me) {
+            Some(roles.not_manager())
+        } else if let Some(refusal) = full.filter(|_| disk_full::is_needed_for(&write, store)) {
             // The other voters could store the write. But users of this node should learn of the full disk now, not
             // when this is the last voter left.
             Some(WriteError::Storage(refusal.to_owned()))
         } else if let Write::RaiseLevel { to } = &write
-            && let Err(refusal) = level::check(*to, self.replica.store())
+            && let Err(refusal) = level::check(*to, store)
         {
             // The holder would check the same, but a version that does not know this request could not answer.
             Some(refusal)
         } else {
-            write.check().and_then(|()| self.requests.add(request, write, now.time)).err()
+            write.check().and_then(|()| self.add(request, write, now)).err()
         };
         if let Some(error) = refused {
-            self.outbox.push(Action::Reply { request, result: Err(error) });
+            outbox.push(Action::Reply { request, result: Err(error) });
         }
     }
 
     /// Sends users' writes to the holder of the catalog lease, which may be this node.
-    pub(crate) fn send_requests(&mut self, now: Now) {
-        // A start that was forgotten may have used the same numbers.
-        if self.requests.is_empty() || self.past.is_unproven() {
+    pub(crate) fn send_due(
+        &mut self,
+        leadership: &Leadership,
+        store: &Store,
+        nodes: &Nodes,
+        proposer: &mut Proposer,
+        outbox: &mut Outbox,
+        now: Time,
+    ) {
+        if self.waiting.is_empty() {
             return;
         }
-        let here = self.uses(LeaseId::CATALOG, now.time).map(|epoch| (self.me, epoch));
-        let Some((holder, epoch)) = here.or_else(|| self.leadership.leases().holder(LeaseId::CATALOG)) else { return };
-        let via =
-            if here.is_some() { Some(self.me) } else { self.requests.next_hop(holder, &self.nodes, self.roles()) };
+        let here = leadership.uses(LeaseId::CATALOG, store, now).map(|epoch| (self.me, epoch));
+        let Some((holder, epoch)) = here.or_else(|| leadership.leases().holder(LeaseId::CATALOG)) else { return };
+        let roles = Roles::new(store, nodes, leadership.voters());
+        let via = if here.is_some() { Some(self.me) } else { self.next_hop(holder, nodes, roles) };
         let Some(via) = via else { return };
-        for (request, write) in self.requests.take_due((holder, epoch), via, now.time) {
+        for (request, write) in self.take_due((holder, epoch), via, now) {
             let node = self.me;
             if via != self.me {
-                self.outbox.send(via, PeerMessage::Write { node, request, epoch, write });
-            } else if !self.proposer.enqueue(Origin { node, via, request, epoch }, write) {
-                self.requests.returned(node, epoch, request);
+                outbox.send(via, PeerMessage::Write { node, request, epoch, write });
+            } else if !proposer.enqueue(Origin { node, via, request, epoch }, write) {
+                self.returned(node, epoch, request);
             }
         }
     }
 
-    /// Handles a write that another manager sends. That manager took the write from its own user, or forwards it once
-    /// for a third manager.
-    pub(crate) fn handle_write(&mut self, origin: Origin, write: Write, now: Now) {
+    /// Queues another manager's write at this node's proposer, or returns it to that manager if the queue is full.
+    pub(crate) fn accept(&mut self, origin: Origin, write: Write, proposer: &mut Proposer, outbox: &mut Outbox) {
+        if !proposer.enqueue(origin, write) {
+            self.answer(origin, None, outbox);
+        }
+    }
+
+    /// Forwards another manager's write to the holder, or returns it to that manager. A write is forwarded only once.
+    pub(crate) fn forward(
+        &mut self,
+        origin: Origin,
+        write: Write,
+        leases: &Leases,
+        nodes: &Nodes,
+        outbox: &mut Outbox,
+    ) {
         let Origin { node, via, request, epoch } = origin;
-        if node == self.me {
-            return;
-        }
-        // A delayed copy must not be carried out under a later epoch, because its sender may have given it up.
-        if self.uses(LeaseId::CATALOG, now.time) == Some(epoch) {
-            if !self.proposer.enqueue(origin, write) {
-                self.requests.answer(origin, None, &mut self.outbox);
-            }
-            return;
-        }
-        let holder = self.leadership.leases().holder(LeaseId::CATALOG).filter(|(holder, known)| {
-            *known == epoch && *holder != self.me && *holder != node && self.nodes.is_connected(*holder)
+        let holder = leases.holder(LeaseId::CATALOG).filter(|(holder, holder_epoch)| {
+            *holder_epoch == epoch && *holder != self.me && *holder != node && nodes.is_connected(*holder)
         });
         match holder {
-            Some((holder, _)) if via == node => {
-                self.outbox.send(holder, PeerMessage::Write { node, request, epoch, write });
-            }
-            _ => self.requests.answer(origin, None, &mut self.outbox),
+            Some((holder, _)) if via == node => outbox.send(holder, PeerMessage::Write { node, request, epoch, write }),
+            _ => self.answer(origin, None, outbox),
+        }
+    }
+
+    /// Ends the proposer's term because the catalog lease is lost, and returns its queued writes to their managers.
+    pub(crate) fn handle_lease_lost(&mut self, proposer: &mut Proposer, outbox: &mut Outbox) {
+        let (in_flight, queued) = proposer.end_term();
+        if let Some(origin) = in_flight.filter(|origin| origin.node == self.me) {
+            self.left_open(origin.request);
+        }
+        for origin in queued {
+            self.answer(origin, None, outbox);
         }
     }
 
     /// Handles the answer to a write of this node, or forwards the answer to the manager that waits for it.
-    pub(crate) fn handle_write_reply(&mut self, origin: Origin, result: Option<Result<Written, WriteError>>) {
+    pub(crate) fn handle_reply(
+        &mut self,
+        origin: Origin,
+        result: Option<Result<Written, WriteError>>,
+        leases: &Leases,
+        roles: Roles<'_>,
+        repair: &mut Repair,
+        outbox: &mut Outbox,
+    ) {
         let Origin { node, via: from, request, epoch } = origin;
         if node != self.me {
-            if self.roles().is_manager(from) {
-                self.outbox.send(node, PeerMessage::WriteReply { node, request, epoch, result });
+            if roles.is_manager(from) {
+                outbox.send(node, PeerMessage::WriteReply { node, request, epoch, result });
             }
             return;
         }
-        let holder = self.leadership.leases().holder(LeaseId::CATALOG);
+        let holder = leases.holder(LeaseId::CATALOG);
         if result.is_some() && holder.is_some_and(|(holder, _)| holder != from) {
             // The holder cannot reach this node, so the written records have to come from the manager that sent the
             // answer.
-            self.repair.want(from);
+            repair.want(from);
         }
-        self.requests.take_answer(from, epoch, request, result, &mut self.outbox);
+        self.take_answer(from, epoch, request, result, outbox);
     }
 
     /// Adds members again that have a valid certificate but are missing in the state. That happens after a recovery
     /// from an older state.
-    pub(crate) fn readmit_members(&mut self, now: Now) {
-        let store = self.replica.store();
-        if store.lineage_id() == 0 || self.uses(LeaseId::CATALOG, now.time).is_none() {
+    pub(crate) fn readmit_members(&mut self, leadership: &Leadership, store: &Store, nodes: &Nodes, now: Time) {
+        if store.lineage_id() == 0 || leadership.uses(LeaseId::CATALOG, store, now).is_none() {
             return;
         }
         let key_generation = store.cluster().map_or(0, |cluster| cluster.key_generation);
@@ -113,19 +155,20 @@ impl Control {
             let write = Write::AdmitNode { id, role, availability: Availability::Active };
             (is_unknown(id) && proved == key_generation).then_some(write)
         };
-        for write in self.nodes.connected().iter().filter_map(admit) {
-            self.requests.add_own(write, now.time);
+        for write in nodes.connected().iter().filter_map(admit) {
+            self.add_own(write, now);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::core::Event;
-    use crate::core::testing::{Disk, at, run};
     use shoal_protocol::ServiceId;
     use shoal_protocol::value::NodeStatus;
+
+    use super::*;
+    use crate::core::testing::{Disk, at, run};
+    use crate::core::{Control, Event};
 
     const SPEC: &str = r#"{"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "x"}}}"#;
 

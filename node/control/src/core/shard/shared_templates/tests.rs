@@ -1,12 +1,12 @@
 //! Tests of what is written of a service's templates, and when.
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::value::NodeStatus;
+use shoal_protocol::value::{NodeStatus, Value};
 use shoal_protocol::write::{CredentialsChange, Write};
 
 use super::*;
-use crate::core::Event;
 use crate::core::testing::{Disk, ME, alone, at, boot, run, watch};
+use crate::core::{Control, Event};
 
 const ID: ServiceId = ServiceId(7);
 

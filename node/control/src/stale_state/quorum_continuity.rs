@@ -11,13 +11,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use shoal_protocol::lease::VoterSet;
 use shoal_protocol::lineage::Lineage;
 use shoal_protocol::token::Role;
 use shoal_protocol::{NodeId, Now, Time, WallTime};
 
-use super::{Boot, Control};
 use crate::store::Store;
-use crate::view::Health;
 
 /// Longest time without a majority that is no gap. Longer than voters need after a restart of all nodes.
 const GAP_MAX: Duration = Duration::from_secs(10);
@@ -46,9 +45,9 @@ pub(super) struct Continuity {
 
 impl Continuity {
     /// A node that began a lineage for a majority was a part of that until now.
-    pub(super) fn new(boot: &Boot, store: &Store, now: Now) -> Self {
-        let is_successor = !boot.restarted && store.lineage().is_some_and(Lineage::is_of_majority);
-        let name = store.node_status(boot.me).filter(|_| is_successor).map(|status| status.quorum_since);
+    pub(super) fn new(me: NodeId, restarted: bool, store: &Store, now: Now) -> Self {
+        let is_successor = !restarted && store.lineage().is_some_and(Lineage::is_of_majority);
+        let name = store.node_status(me).filter(|_| is_successor).map(|status| status.quorum_since);
         let name = name.unwrap_or_default();
         Self { name, lasted: (now.time, now.wall.since(name)), ..Self::default() }
     }
@@ -93,6 +92,35 @@ impl Continuity {
         is_recent(self.voters_at, now)
     }
 
+    /// Updates a worker, which only knows which of the voters are present.
+    pub(super) fn update_worker(&mut self, voters: &VoterSet, is_present: impl Fn(NodeId) -> bool, now: Now) {
+        let present = voters.members.iter().filter(|voter| is_present(**voter)).count();
+        self.tick(present >= voters.majority(), false, &[], now);
+    }
+
+    /// Updates a manager, to which `answering` voters respond. `clock_of` returns the time on a peer's clock, or `None`
+    /// if the peer's report is to be ignored.
+    pub(super) fn update_manager(
+        &mut self,
+        store: &Store,
+        has_quorum: bool,
+        answering: usize,
+        clock_of: impl Fn(NodeId) -> Option<WallTime>,
+        now: Now,
+    ) {
+        let managers = || store.nodes().filter(|(_, _, spec)| spec.role == Role::Manager).map(|(node, ..)| node);
+        // A manager that is merely alive may follow another lineage. A voter that responds does not.
+        let do_most_vote = || answering * 2 > managers().count();
+        let whole = has_quorum && (store.lineage().is_none_or(Lineage::is_of_majority) || do_most_vote());
+        let said: Vec<_> = self.said.iter().filter_map(|(node, name)| Some((*name, clock_of(*node)?))).collect();
+        self.tick(has_quorum, whole, &said, now);
+        if self.name != WallTime(0) {
+            let is_member =
+                |node: &NodeId| store.node_status(*node).is_some_and(|status| status.quorum_since == self.name);
+            self.members.extend(managers().filter(is_member));
+        }
+    }
+
     /// Notes whether the voters have a majority, and whether it is one of the managers as well. `said` are the names
     /// that other managers report, each with the time by its clock.
     fn tick(&mut self, voters: bool, whole: bool, said: &[(WallTime, WallTime)], now: Now) {
@@ -126,36 +154,4 @@ impl Continuity {
 
 fn is_recent(at: Option<Time>, now: Time) -> bool {
     at.is_none_or(|at| now.since(at) < GAP_MAX)
-}
-
-impl Control {
-    /// Looks whether the majority goes on, and who is a part of it.
-    pub(super) fn watch_majority(&mut self, now: Now) {
-        let store = self.replica.store();
-        let leases = self.leadership.leases();
-        let before = self.continuity.name();
-        if self.role() == Role::Worker {
-            // Workers go where most of the voters go.
-            let is_alive = |node: NodeId| self.nodes.health(node) == Health::Alive;
-            let stays = |voter: &&NodeId| is_alive(**voter) && !self.strays.ignores(**voter);
-            let voters = leases.voters();
-            let has_voters = voters.members.iter().filter(stays).count() >= voters.majority();
-            self.continuity.tick(has_voters, false, &[], now);
-        } else {
-            let has_voters = leases.has_quorum(now.time);
-            let managers = || store.nodes().filter(|(_, _, spec)| spec.role == Role::Manager).map(|(node, ..)| node);
-            // Other managers that are there may follow another lineage. Voters that answer do not.
-            let do_most_vote = || leases.answering(now.time).count() * 2 > managers().count();
-            let is_whole = has_voters && (store.lineage().is_none_or(Lineage::is_of_majority) || do_most_vote());
-            let said = self.continuity.said.iter().filter(|(node, _)| !self.strays.ignores(**node));
-            let names: Vec<_> = said.map(|(node, name)| (*name, self.clocks.time_of(*node, now.wall))).collect();
-            self.continuity.tick(has_voters, is_whole, &names, now);
-            let name = self.continuity.name();
-            let is_member = |node: &NodeId| store.node_status(*node).is_some_and(|status| status.quorum_since == name);
-            self.continuity.members.extend(managers().filter(|_| name != WallTime(0)).filter(is_member));
-        }
-        if self.continuity.name() != before {
-            self.report_status();
-        }
-    }
 }

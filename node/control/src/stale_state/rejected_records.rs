@@ -8,30 +8,58 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_protocol::Time;
+use shoal_protocol::message::Summary;
 use shoal_protocol::record::Key;
+use shoal_protocol::{NodeId, Time};
 
-use crate::store::Excess;
+use super::excess_records::{Excess, find_excess};
+use crate::store::Store;
+use crate::store::key_kinds::is_catalog;
 
 /// Time for which a manager has to list another record. It is many times what anti-entropy between managers takes.
-pub(super) const REFUSED_FOR: Duration = Duration::from_secs(10);
+const REFUSED_FOR: Duration = Duration::from_secs(10);
 
 /// Upper bound on the records that are watched. Further ones wait.
 const WATCHED_MAX: usize = 4096;
 
 /// The records that a worker may have to give up.
 #[derive(Debug, Default)]
-pub(super) struct StaleRecords {
+pub(crate) struct StaleRecords {
     watched: BTreeMap<Key, (Excess, Time)>,
     /// The keys whose records are replaced by the next ones that a manager sends.
-    pub(super) given_up: BTreeSet<Key>,
+    given_up: BTreeSet<Key>,
 }
 
 impl StaleRecords {
+    /// Compares a manager's summary with the store. Returns the keys whose records have to be dropped.
+    pub(crate) fn compare(
+        &mut self,
+        store: &Store,
+        buckets: &[u16],
+        summaries: &[Summary],
+        is_gone: impl Fn(NodeId) -> bool,
+        now: Time,
+    ) -> Vec<Key> {
+        let mut excess = find_excess(store, buckets, summaries, is_gone);
+        // Decided writes are never rejected. A manager that lacks one is behind.
+        excess.retain(|key, _| !is_catalog(key));
+        self.track(buckets, &excess, now)
+    }
+
+    /// Returns the keys whose records a manager may replace even by older ones.
+    pub(crate) fn given_up(&self) -> &BTreeSet<Key> {
+        &self.given_up
+    }
+
+    /// Removes a key from that set. Returns whether it was in it.
+    pub(crate) fn take_abandoned(&mut self, key: &Key) -> bool {
+        self.given_up.remove(key)
+    }
+
     /// Compares this node's records in some buckets with what a manager has. `excess` has the records that differ.
     /// Returns the keys to remove because the manager has no record of them. Keys for which it has had another record
     /// for long are added to `given_up`.
-    pub(super) fn track(&mut self, buckets: &[u16], excess: &BTreeMap<Key, Excess>, now: Time) -> Vec<Key> {
+    fn track(&mut self, buckets: &[u16], excess: &BTreeMap<Key, Excess>, now: Time) -> Vec<Key> {
         self.watched.retain(|key, _| excess.contains_key(key) || !buckets.contains(&key.bucket()));
         let mut forgotten = Vec::new();
         for (key, &seen) in excess {
@@ -60,15 +88,16 @@ impl StaleRecords {
     }
 
     /// Forgets everything, because this node is a manager now.
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         *self = Self::default();
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use shoal_protocol::ServiceId;
+
+    use super::*;
 
     const KEY: Key = Key::Service(ServiceId(7));
 

@@ -6,7 +6,7 @@ use shoal_protocol::record::STATUS_TAGS;
 
 /// Returns the lease under which records of this key are written, or `None` if they need none or have an order of their
 /// own.
-pub(super) fn lease_of(key: &Key) -> Option<LeaseId> {
+pub(crate) fn lease_of(key: &Key) -> Option<LeaseId> {
     match *key {
         Key::Cluster | Key::Node(_) | Key::Service(_) | Key::Object(..) | Key::Requests(_) | Key::Shares(_) => {
             Some(LeaseId::CATALOG)
@@ -23,7 +23,7 @@ pub(super) fn lease_of(key: &Key) -> Option<LeaseId> {
 
 /// Returns whether a record enters the replicated state only after a majority of the voters has stored it: see
 /// [`crate::catalog`].
-pub(super) fn is_catalog(key: &Key) -> bool {
+pub(crate) fn is_catalog(key: &Key) -> bool {
     match *key {
         Key::Claim(lease) => lease == LeaseId::CATALOG,
         Key::Cluster
@@ -42,6 +42,6 @@ pub(super) fn is_catalog(key: &Key) -> bool {
 
 /// Returns whether the stamp of a record has to match the lineage of the state. That is so for all records that
 /// managers write under a lease.
-pub(super) fn is_of_lineage(key: &Key) -> bool {
+pub(crate) fn is_of_lineage(key: &Key) -> bool {
     !matches!(key, Key::Voters) && key.status_of().is_none()
 }

@@ -19,7 +19,7 @@ const DIFFERENCE_MIN: i128 = 60_000_000_000;
 
 /// The clocks of other nodes.
 #[derive(Debug, Default)]
-pub(super) struct Clocks {
+pub(crate) struct Clocks {
     /// Nanoseconds by which each connected node's clock was ahead of this node's when it last said the time.
     ahead: BTreeMap<NodeId, i128>,
     /// The same of nodes that were connected since this one started.
@@ -28,7 +28,7 @@ pub(super) struct Clocks {
 
 impl Clocks {
     /// Notes that a node says the time, which is `own` by this node's clock.
-    pub(super) fn heard(&mut self, node: NodeId, theirs: WallTime, own: WallTime) {
+    pub(crate) fn heard(&mut self, node: NodeId, theirs: WallTime, own: WallTime) {
         if theirs != WallTime(0) {
             self.ahead.insert(node, i128::from(theirs.0) - i128::from(own.0));
             self.gone.remove(&node);
@@ -36,25 +36,25 @@ impl Clocks {
     }
 
     /// Notes that a node is not connected any more.
-    pub(super) fn lost(&mut self, node: NodeId) {
+    pub(crate) fn lost(&mut self, node: NodeId) {
         self.gone.extend(self.ahead.remove_entry(&node));
     }
 
     /// Returns the time by another node's clock, when it is `own` by this node's. If that clock was never heard, it
     /// counts as right.
-    pub(super) fn time_of(&self, node: NodeId, own: WallTime) -> WallTime {
+    pub(crate) fn time_of(&self, node: NodeId, own: WallTime) -> WallTime {
         let ahead = self.ahead.get(&node).or_else(|| self.gone.get(&node)).copied().unwrap_or_default();
         WallTime(u64::try_from(i128::from(own.0) + ahead).unwrap_or_default())
     }
 
     /// Returns the time by the clock that is furthest ahead, when it is `own` by this node's clock.
-    pub(super) fn latest(&self, own: WallTime) -> WallTime {
+    pub(crate) fn latest(&self, own: WallTime) -> WallTime {
         let furthest = self.ahead.values().chain(self.gone.values()).copied().max().unwrap_or_default().max(0);
         WallTime(own.0.saturating_add(u64::try_from(furthest).unwrap_or(u64::MAX)))
     }
 
     /// Describes the clocks that are wrong, for operators.
-    pub(super) fn differences(&self, me: NodeId, store: &Store) -> Vec<String> {
+    pub(crate) fn differences(&self, me: NodeId, store: &Store) -> Vec<String> {
         let all: BTreeMap<NodeId, i128> =
             self.ahead.iter().map(|(&node, &ahead)| (node, ahead)).chain([(me, 0)]).collect();
         let mut sorted: Vec<i128> = all.values().copied().collect();

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use shoal_protocol::catalog::Position;
+use shoal_protocol::catalog::{Position, Proposal};
 use shoal_protocol::lineage::Lineage;
 use shoal_protocol::record::Record;
 use shoal_protocol::spec::ServiceSpec;
@@ -18,10 +18,8 @@ use shoal_protocol::value::{NodeObject, Value};
 use shoal_protocol::{Key, Now, WallTime};
 use tracing::warn;
 
-use super::Replica;
-use crate::core::event::PersistBatch;
-use crate::core::is_of_lineage;
-use crate::core::outbox::{Outbox, Promise};
+use crate::store::Store;
+use crate::store::key_kinds::is_of_lineage;
 
 /// Upper bound on the lost changes that a node remembers.
 const LEFT_MAX: usize = 1024;
@@ -75,87 +73,75 @@ fn kind_of(key: &Key) -> Option<&'static str> {
     }
 }
 
-impl Replica {
-    /// Returns whether a manager's record belongs to this node's state. Moves this node to a newer lineage when the
-    /// first record of that lineage arrives.
-    pub(super) fn is_of_present_lineage(&mut self, record: &Record, outbox: &mut Outbox) -> bool {
-        if record.key == Key::Voters {
-            // The voters of a later lineage count once this node follows it.
-            return record.stamp.lineage <= self.store.lineage_id();
-        }
-        if !is_of_lineage(&record.key) || record.stamp.lineage == self.store.lineage_id() {
-            return true;
-        }
-        let is_first = record.key == Key::Lineage && record.stamp.lineage > self.store.lineage_id();
-        match Value::open(record) {
-            Ok(Some(Value::Lineage(lineage))) if is_first => {
-                self.follow(&lineage, outbox);
-                true
-            }
-            _ => false,
-        }
+/// What to do with a manager's record, judging by its lineage.
+#[derive(Debug)]
+pub(crate) enum LineageCheck {
+    /// The record belongs to this node's lineage, or to none.
+    Accept,
+    /// The record belongs to another lineage.
+    Reject,
+    /// The record starts this newer lineage. The node switches to it and accepts the record.
+    Switch(Lineage),
+}
+
+/// Compares the lineage of a record with that of the store.
+pub(crate) fn check(record: &Record, store: &Store) -> LineageCheck {
+    let is_newer = record.stamp.lineage > store.lineage_id();
+    // The voters of a newer lineage count only after the switch.
+    if record.key == Key::Voters && is_newer {
+        return LineageCheck::Reject;
+    }
+    if !is_of_lineage(&record.key) || record.stamp.lineage == store.lineage_id() {
+        return LineageCheck::Accept;
+    }
+    match Value::open(record) {
+        Ok(Some(Value::Lineage(lineage))) if record.key == Key::Lineage && is_newer => LineageCheck::Switch(lineage),
+        _ => LineageCheck::Reject,
+    }
+}
+
+/// The progress of this node's last switch to a newer lineage.
+#[derive(Debug)]
+pub(crate) struct LineageSwitch {
+    left_behind: Option<LeftBehind>,
+}
+
+impl LineageSwitch {
+    /// Continues with the lost changes that are on disk.
+    pub(crate) fn new(left_behind: Option<LeftBehind>) -> Self {
+        Self { left_behind }
     }
 
     /// Begins to take over the state of a newer lineage.
-    fn follow(&mut self, lineage: &Lineage, outbox: &mut Outbox) {
-        let shared = lineage.shares_with(self.store.lineage());
+    pub(crate) fn begin(&mut self, lineage: &Lineage, store: &Store, pending: Option<&Proposal>) {
+        let shared = lineage.shares_with(store.lineage());
         // What an earlier recovery lost is still lost.
         let mut objects = self.left_behind.take().map(|left| left.objects).unwrap_or_default();
-        objects.extend(self.written_after(shared));
+        objects.extend(written_after(store, pending, shared));
         while objects.len() > LEFT_MAX {
             objects.pop_last();
         }
         let left = LeftBehind { recovered: lineage.since, noticed: None, objects };
         warn!(from = %lineage.from, recovered = %lineage.since, "cluster was recovered from another node's state; this node takes that state over");
         self.left_behind = Some(left);
-        self.history.restart();
-        outbox.save_report(self.history.report());
-        outbox.persist(self.left_batch(Vec::new()), Promise::Background);
-    }
-
-    /// Returns the objects that were written after an index of the catalog, and all removals. Includes the proposal
-    /// that this node stores as a voter, as that may have been acknowledged.
-    fn written_after(&self, index: u64) -> BTreeMap<Key, (String, Option<u128>)> {
-        let is_newer = |key: &&Key| {
-            let index_of = self.index_and_name(key);
-            self.store.is_removed(key) || index_of.is_some_and(|(of, _)| of > index)
-        };
-        let pending = self.history.report().pending.iter().flat_map(|proposal| &proposal.records).cloned();
-        let records = self.store.keys().filter(is_newer).filter_map(|key| self.store.record(key)).chain(pending);
-        let objects = records.filter(|record| kind_of(&record.key).is_some()).take(LEFT_MAX).map(|record| {
-            let hash = record.body.is_some().then(|| content(&record));
-            let name = self.index_and_name(&record.key).map(|(_, name)| name).or_else(|| name_in(&record));
-            (record.key, (name.unwrap_or_default(), hash))
-        });
-        objects.collect()
-    }
-
-    fn index_and_name(&self, key: &Key) -> Option<(u64, String)> {
-        match *key {
-            Key::Service(id) => Some((self.store.service(id)?.index, self.store.service_spec(id)?.name.clone())),
-            Key::Object(kind, id) => self.store.object(kind, id).map(|head| (head.index, head.name.clone())),
-            Key::Cluster => self.store.cluster().map(|cluster| (cluster.index, "the cluster".to_owned())),
-            Key::Node(id) => Some((self.store.node(id)?.index, self.store.hostname_or_id(id))),
-            _ => None,
-        }
     }
 
     /// Drops what is left of the former lineage, if this node now has everything that a manager of the new lineage had
-    /// up to `applied`.
-    pub(crate) fn leave_former_lineage(&mut self, applied: Position, now: Now, outbox: &mut Outbox) {
-        let lineage = self.store.lineage_id();
+    /// up to `applied`. Returns the dropped keys if that ended the switch.
+    pub(crate) fn finish(&mut self, store: &mut Store, applied: Position, now: Now) -> Option<Vec<Key>> {
+        let lineage = store.lineage_id();
         if applied.stamp.lineage != lineage || self.left_behind.as_ref().is_none_or(|left| left.noticed.is_some()) {
-            return;
+            return None;
         }
         let is_former =
-            |key: &&Key| is_of_lineage(key) && self.store.stamp(key).is_some_and(|stamp| stamp.lineage < lineage);
-        let former: Vec<Key> = self.store.keys().filter(is_former).copied().collect();
-        former.iter().for_each(|key| self.store.forget(key));
+            |key: &&Key| is_of_lineage(key) && store.stamp(key).is_some_and(|stamp| stamp.lineage < lineage);
+        let former: Vec<Key> = store.keys().filter(is_former).copied().collect();
+        former.iter().for_each(|key| store.forget(key));
         if let Some(mut left) = self.left_behind.take() {
             left.noticed = Some(now.wall);
             left.objects.retain(|key, (name, hash)| {
-                let here = self.store.record(key).filter(|record| record.body.is_some());
-                if let (None, Some((_, present))) = (&hash, self.index_and_name(key)) {
+                let here = store.record(key).filter(|record| record.body.is_some());
+                if let (None, Some((_, present))) = (&hash, index_and_name(store, key)) {
                     *name = present;
                 }
                 here.map(|record| content(&record)) != *hash
@@ -165,11 +151,7 @@ impl Replica {
             }
             self.left_behind = Some(left);
         }
-        outbox.persist(self.left_batch(former), Promise::Background);
-    }
-
-    fn left_batch(&self, removed: Vec<Key>) -> PersistBatch {
-        PersistBatch { removed, left_behind: self.left_behind.clone(), ..PersistBatch::default() }
+        Some(former)
     }
 
     /// Returns the changes of former lineages that were lost, to be kept when the cluster is recovered from this node.
@@ -178,17 +160,45 @@ impl Replica {
     }
 
     /// Returns the message for operators about changes of a former lineage that were lost.
-    pub(crate) fn told_of_former_lineage(&self) -> Option<String> {
+    pub(crate) fn warning(&self) -> Option<String> {
         self.left_behind.as_ref()?.describe()
     }
 
-    /// Forgets the lost changes after [`TOLD_FOR`].
-    pub(crate) fn forget_former_lineage(&mut self, now: Now, outbox: &mut Outbox) {
-        let ends = |at: WallTime| at.0.saturating_add(u64::try_from(TOLD_FOR.as_nanos()).unwrap_or(u64::MAX));
-        if self.left_behind.as_ref().and_then(|left| left.noticed).is_some_and(|at| ends(at) <= now.wall.0) {
-            self.left_behind = Some(LeftBehind { noticed: Some(now.wall), ..LeftBehind::default() });
-            outbox.persist(self.left_batch(Vec::new()), Promise::Background);
+    /// Forgets the lost changes after [`TOLD_FOR`]. Returns whether it did.
+    pub(crate) fn expire(&mut self, now: WallTime) -> bool {
+        let expiry = |at: WallTime| at.0.saturating_add(u64::try_from(TOLD_FOR.as_nanos()).unwrap_or(u64::MAX));
+        let is_expired = self.left_behind.as_ref().and_then(|left| left.noticed).is_some_and(|at| expiry(at) <= now.0);
+        if is_expired {
+            self.left_behind = Some(LeftBehind { noticed: Some(now), ..LeftBehind::default() });
         }
+        is_expired
+    }
+}
+
+/// Returns the objects that were written after an index of the catalog, and all removals. Includes the proposal
+/// that this node stores as a voter, as that may have been acknowledged.
+fn written_after(store: &Store, pending: Option<&Proposal>, index: u64) -> BTreeMap<Key, (String, Option<u128>)> {
+    let is_newer = |key: &&Key| {
+        let index_of = index_and_name(store, key);
+        store.is_removed(key) || index_of.is_some_and(|(of, _)| of > index)
+    };
+    let pending = pending.into_iter().flat_map(|proposal| &proposal.records).cloned();
+    let records = store.keys().filter(is_newer).filter_map(|key| store.record(key)).chain(pending);
+    let objects = records.filter(|record| kind_of(&record.key).is_some()).take(LEFT_MAX).map(|record| {
+        let hash = record.body.is_some().then(|| content(&record));
+        let name = index_and_name(store, &record.key).map(|(_, name)| name).or_else(|| name_in(&record));
+        (record.key, (name.unwrap_or_default(), hash))
+    });
+    objects.collect()
+}
+
+fn index_and_name(store: &Store, key: &Key) -> Option<(u64, String)> {
+    match *key {
+        Key::Service(id) => Some((store.service(id)?.index, store.service_spec(id)?.name.clone())),
+        Key::Object(kind, id) => store.object(kind, id).map(|head| (head.index, head.name.clone())),
+        Key::Cluster => store.cluster().map(|cluster| (cluster.index, "the cluster".to_owned())),
+        Key::Node(id) => Some((store.node(id)?.index, store.hostname_or_id(id))),
+        _ => None,
     }
 }
 

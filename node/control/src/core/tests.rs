@@ -1,0 +1,44 @@
+//! Tests of several parts together, through the events and actions of a node.
+
+use shoal_protocol::message::PeerMessage;
+use shoal_protocol::token::{Role, RoleGrant};
+use shoal_protocol::value::NodeStatus;
+use shoal_protocol::{NodeId, Time};
+
+use super::Control;
+use super::event::{Action, Event};
+use super::testing::{Disk, alone, at, watch};
+
+mod disk_rollback;
+mod stray_lineages;
+
+#[test]
+fn a_calm_node_wakes_once_for_pings_and_leases() {
+    for stirred in (5_000..6_000).step_by(130) {
+        let mut control = alone(NodeStatus::default());
+        let mut disk = Disk::default();
+        watch(&mut control, &mut disk, 0, stirred);
+        control.handle_event(Event::Storage(None), at(stirred));
+        let mut wakes = 0;
+        while let Time(due @ ..30_000) = control.poll_timeout() {
+            // Real timers are a little late.
+            control.handle_event(Event::Tick, at(due.max(stirred) + 1));
+            wakes += usize::from(due >= 20_000);
+        }
+        assert!((19..=20).contains(&wakes), "{wakes} times in 10 s, after an event at {stirred} ms");
+    }
+}
+
+#[test]
+fn a_node_that_connects_during_the_farewell_hears_it_too() {
+    let mut control = alone(NodeStatus::default());
+    let mut disk = Disk::default();
+    let mut connect = |control: &mut Control, node, time| {
+        control.handle_event(Event::PeerUp { node, granted: RoleGrant::first(Role::Worker) }, at(time));
+        let is_farewell = |action: &Action| matches!(action, Action::Send { to, message: PeerMessage::Farewell { restarting: true }, .. } if *to == node);
+        watch(control, &mut disk, time, 10).1.iter().any(is_farewell)
+    };
+    assert!(!connect(&mut control, NodeId(2), 0));
+    control.handle_event(Event::Leave { restarting: true }, at(100));
+    assert!(connect(&mut control, NodeId(3), 150));
+}

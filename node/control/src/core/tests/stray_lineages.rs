@@ -1,0 +1,70 @@
+//! Tests of a node that meets a restored backup of its cluster.
+
+use std::collections::BTreeSet;
+
+use shoal_protocol::catalog::Report;
+use shoal_protocol::message::{PeerMessage, SyncMessage};
+use shoal_protocol::record::Record;
+use shoal_protocol::spec::Availability;
+use shoal_protocol::token::{Role, RoleGrant};
+use shoal_protocol::value::NodeStatus;
+use shoal_protocol::{ClusterId, NodeId, WallTime};
+
+use crate::core::testing::{Disk, ME, alone, at, boot, run, watch};
+use crate::core::{Action, Control, Event, recovery};
+use crate::lease::Durable;
+
+/// The machine on which the backup was restored.
+const OTHER: NodeId = NodeId(9);
+
+/// Returns the records of a cluster that was restored from a backup of the test's cluster.
+fn restored() -> Vec<Record> {
+    let records = boot(NodeStatus::default()).records;
+    let records = recovery::admitted(records, OTHER, Availability::Active, WallTime(5)).unwrap();
+    let now = WallTime(5);
+    let strays = BTreeSet::new();
+    let beginning = recovery::Beginning { now, latest: now, random: 7, strays };
+    recovery::recover(OTHER, records, &Durable::default(), Report::default(), &beginning).unwrap().records
+}
+
+/// Connects that machine, which sends its state.
+fn meet(control: &mut Control, ms: u64) {
+    control.handle_event(Event::PeerUp { node: OTHER, granted: RoleGrant::first(Role::Manager) }, at(ms));
+    let message = PeerMessage::Sync(SyncMessage::Records(restored()));
+    control.handle_event(Event::Message { from: OTHER, message }, at(ms));
+}
+
+#[test]
+fn a_cluster_that_lives_keeps_its_state() {
+    let mut control = alone(NodeStatus::default());
+    let mut disk = Disk::default();
+    run(&mut control, &mut disk, 0, 5_000);
+    meet(&mut control, 5_000);
+    assert_eq!((control.store().lineage_id(), control.store().nodes().count()), (0, 1));
+    assert!(control.troubles()[0].contains("a backup of this cluster was restored"), "{:?}", control.troubles());
+    run(&mut control, &mut disk, 5_001, 100);
+    let (_, actions) = watch(&mut control, &mut disk, 5_101, 20_000);
+    let talks = |action: &Action| {
+        matches!(action, Action::Send { to: OTHER, message: PeerMessage::Sync(_) | PeerMessage::Lease(_), .. })
+    };
+    assert!(!actions.iter().any(talks), "nothing of its state concerns the other node");
+    assert!(control.has_quorum(at(25_101).time) && control.leases().voters().contains(ME));
+    control.handle_event(Event::PeerDown { node: OTHER }, at(25_200));
+    assert!(control.troubles().is_empty());
+}
+
+#[test]
+fn the_rest_of_a_lost_cluster_follows() {
+    // A worker that hears no manager any more.
+    let mut boot = boot(NodeStatus::default());
+    (boot.me, boot.leases, boot.granted) = (NodeId(2), None, RoleGrant::first(Role::Worker));
+    let mut control = Control::new(boot, at(0));
+    let mut disk = Disk::default();
+    run(&mut control, &mut disk, 0, 1_000);
+    meet(&mut control, 1_000);
+    assert_eq!(control.store().lineage_id(), 0, "it may hear the others in a moment");
+    run(&mut control, &mut disk, 1_001, 12_000);
+    meet(&mut control, 13_100);
+    assert_ne!(control.store().lineage_id(), 0);
+    assert_eq!(control.store().cluster().map(|cluster| cluster.id), Some(ClusterId(1)));
+}

@@ -22,7 +22,7 @@ fn main() {
     for ms in (0..1_000).step_by(100) {
         control.handle_event(Event::Tick, at(ms));
         while let Some(action) = control.poll_action() {
-            println!("{ms:>5} ms  {}", in_short(&action));
+            println!("{ms:>5} ms  {}", summarize(&action));
             // The shells would do what is asked. Here everything succeeds at once.
             let done = match action {
                 Action::Persist { token, .. } => Event::Persisted { token },
@@ -43,8 +43,8 @@ fn at(ms: u64) -> Now {
     Now { time: Time(ms), wall: WallTime(0) }
 }
 
-/// The beginning of an action as it is printed for debugging; of what is stored, the keys.
-fn in_short(action: &Action) -> String {
+/// Returns the truncated debug output of an action, or only the keys of a batch.
+fn summarize(action: &Action) -> String {
     let text = match action {
         Action::Persist { batch, .. } => {
             format!("Persist {:?}", batch.records.iter().map(|record| record.key).collect::<Vec<_>>())

@@ -1,11 +1,10 @@
-//! Compares the wall clocks of the nodes, and finds the wrong ones for `shoal status`.
+//! Measures clock skew between nodes, for the warnings of `shoal status` and for ordering recoveries.
 //!
-//! No decision of a cluster that lives depends on a wall clock. But certificates end by it, and people compare the
-//! times of logs. A node cannot know which clock is right, so the one that differs from most others is said to be
-//! wrong.
+//! No decision of a live cluster depends on a wall clock, but certificate expiry and log timestamps do. A node cannot
+//! know which clock is right, so it reports those that differ from the majority.
 //!
-//! If the cluster is recovered from two nodes that do not reach each other, the later recovery wins. So who recovers
-//! takes the time from the clock that was furthest ahead when this node last heard it.
+//! If the cluster is recovered from two nodes that do not reach each other, the later recovery wins. A recovery
+//! therefore takes its time from the clock that was last seen furthest ahead.
 
 use std::collections::BTreeMap;
 
@@ -14,23 +13,23 @@ use shoal_protocol::{NodeId, WallTime};
 
 use crate::store::Store;
 
-/// Smallest difference that operators are told of, in nanoseconds. A ping may wait for seconds on a busy machine.
+/// Smallest difference that causes a warning, in nanoseconds. A ping may wait for seconds on a busy machine.
 const DIFFERENCE_MIN: i128 = 60_000_000_000;
 
 /// The clocks of other nodes.
 #[derive(Debug, Default)]
-pub(crate) struct Clocks {
-    /// Nanoseconds by which each connected node's clock was ahead of this node's when it last said the time.
+pub(crate) struct ClockSkew {
+    /// Nanoseconds by which each connected node's clock was ahead of this node's in its last ping.
     ahead: BTreeMap<NodeId, i128>,
-    /// The same of nodes that were connected since this one started.
+    /// The last offsets of nodes that have disconnected since this one started.
     gone: BTreeMap<NodeId, i128>,
 }
 
-impl Clocks {
-    /// Notes that a node says the time, which is `own` by this node's clock.
-    pub(crate) fn heard(&mut self, node: NodeId, theirs: WallTime, own: WallTime) {
+impl ClockSkew {
+    /// Records the time in a peer's ping, which arrived at `local` on this node's clock.
+    pub(crate) fn heard(&mut self, node: NodeId, theirs: WallTime, local: WallTime) {
         if theirs != WallTime(0) {
-            self.ahead.insert(node, i128::from(theirs.0) - i128::from(own.0));
+            self.ahead.insert(node, i128::from(theirs.0) - i128::from(local.0));
             self.gone.remove(&node);
         }
     }
@@ -40,17 +39,17 @@ impl Clocks {
         self.gone.extend(self.ahead.remove_entry(&node));
     }
 
-    /// Returns the time by another node's clock, when it is `own` by this node's. If that clock was never heard, it
-    /// counts as right.
-    pub(crate) fn time_of(&self, node: NodeId, own: WallTime) -> WallTime {
+    /// Returns the time by another node's clock, when it is `local` by this node's. An unknown clock is assumed to have
+    /// no skew.
+    pub(crate) fn time_of(&self, node: NodeId, local: WallTime) -> WallTime {
         let ahead = self.ahead.get(&node).or_else(|| self.gone.get(&node)).copied().unwrap_or_default();
-        WallTime(u64::try_from(i128::from(own.0) + ahead).unwrap_or_default())
+        WallTime(u64::try_from(i128::from(local.0) + ahead).unwrap_or_default())
     }
 
-    /// Returns the time by the clock that is furthest ahead, when it is `own` by this node's clock.
-    pub(crate) fn latest(&self, own: WallTime) -> WallTime {
+    /// Returns the time by the clock that is furthest ahead, when it is `local` by this node's clock.
+    pub(crate) fn latest(&self, local: WallTime) -> WallTime {
         let furthest = self.ahead.values().chain(self.gone.values()).copied().max().unwrap_or_default().max(0);
-        WallTime(own.0.saturating_add(u64::try_from(furthest).unwrap_or(u64::MAX)))
+        WallTime(local.0.saturating_add(u64::try_from(furthest).unwrap_or(u64::MAX)))
     }
 
     /// Describes the clocks that are wrong, for operators.
@@ -60,8 +59,8 @@ impl Clocks {
         let mut sorted: Vec<i128> = all.values().copied().collect();
         sorted.sort_unstable();
         // If more than half of the clocks agree, the middle one is among them.
-        let middle = sorted[sorted.len() / 2];
-        let differs = |ahead: i128| (ahead - middle).abs() >= DIFFERENCE_MIN;
+        let median = sorted[sorted.len() / 2];
+        let differs = |ahead: i128| (ahead - median).abs() >= DIFFERENCE_MIN;
         let wrong: Vec<(NodeId, i128)> = all.into_iter().filter(|(_, ahead)| differs(*ahead)).collect();
         if wrong.len() * 2 >= sorted.len() {
             let apart = human_duration(sorted[sorted.len() - 1] - sorted[0]).to_lowercase();
@@ -70,9 +69,9 @@ impl Clocks {
         let describe = |(node, ahead): (NodeId, i128)| {
             let whose =
                 if node == me { "this node".to_owned() } else { format!("node {}", store.hostname_or_id(node)) };
-            let by = human_duration((ahead - middle).abs()).to_lowercase();
-            let way = if ahead > middle { "ahead of" } else { "behind" };
-            format!("the clock of {whose} is {by} {way} those of the others: set it")
+            let by = human_duration((ahead - median).abs()).to_lowercase();
+            let direction = if ahead > median { "ahead of" } else { "behind" };
+            format!("the clock of {whose} is {by} {direction} those of the others: set it")
         };
         wrong.into_iter().map(describe).collect()
     }
@@ -97,10 +96,10 @@ mod tests {
             ("two and two", 10, &[10, 13, 13], &[apart]),
             ("one does not say it", 10, &[0], &[]),
         ];
-        for (name, own, others, want) in cases {
-            let mut clocks = Clocks::default();
+        for (name, local, others, want) in cases {
+            let mut clocks = ClockSkew::default();
             for (at, hours) in others.iter().enumerate() {
-                clocks.heard(NodeId(at as u128 + 2), WallTime(hours * HOUR), WallTime(own * HOUR));
+                clocks.heard(NodeId(at as u128 + 2), WallTime(hours * HOUR), WallTime(local * HOUR));
             }
             assert_eq!(clocks.differences(NodeId(1), &Store::new()), want, "{name}");
             (2..6).for_each(|node| clocks.lost(NodeId(node)));
@@ -110,8 +109,8 @@ mod tests {
 
     #[test]
     fn the_clock_that_is_furthest_ahead_is_remembered() {
-        let mut clocks = Clocks::default();
-        let latest = |clocks: &Clocks| clocks.latest(WallTime(100 * HOUR)).0 / HOUR;
+        let mut clocks = ClockSkew::default();
+        let latest = |clocks: &ClockSkew| clocks.latest(WallTime(100 * HOUR)).0 / HOUR;
         assert_eq!(latest(&clocks), 100);
         clocks.heard(NodeId(2), WallTime(13 * HOUR), WallTime(10 * HOUR));
         clocks.heard(NodeId(3), WallTime(HOUR), WallTime(10 * HOUR));
@@ -122,8 +121,8 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_came_late_is_no_difference() {
-        let mut clocks = Clocks::default();
+    fn a_delayed_ping_is_not_reported_as_skew() {
+        let mut clocks = ClockSkew::default();
         clocks.heard(NodeId(2), WallTime(HOUR), WallTime(HOUR + 59_000_000_000));
         assert!(clocks.differences(NodeId(1), &Store::new()).is_empty());
     }

@@ -1,12 +1,21 @@
 //! The decisions of one node as a whole: takes events, returns actions.
 //!
-//! [`Control`] has no policy of its own. It consists of parts, and each of them owns its state and decides alone:
-//! [`crate::view`] judges which nodes are alive, [`crate::lease`] decides about leases, [`crate::store`] merges the
-//! replicated state, [`crate::orchestrator`] plans services, [`crate::task`] runs this node's tasks. The parts read the
-//! replicated state and each other as arguments, and put what leaves the node into the outbox.
+//! [`Control`] routes between parts that each own their state and make their own decisions. A part gets the parts that
+//! it depends on as arguments, and puts its output into the outbox.
 //!
-//! `Control` hands an event to the part that it is for. What follows from that is passed on from part to part until
-//! nothing changes any more: a part whose inputs have changed is marked, and looks at them again in the next round.
+//! | module | subject |
+//! | --- | --- |
+//! | `dispatch` | routing between the parts |
+//! | `membership`, `star` | peers, their health and roles, and the links to them |
+//! | `replication` | the local replica and anti-entropy |
+//! | `leadership` | the leases that this node may write under |
+//! | `catalog`, `keys` | users' writes and key rotation, under the catalog lease |
+//! | `shard` | scheduling of services, under a shard lease |
+//! | `node` | this node's status, tasks and traffic |
+//! | `bootstrap`, `recovery` | the first state of a new or recovered cluster |
+//!
+//! `Control` passes an event to the part that handles it, then propagates the effects in rounds until nothing changes.
+//! A part whose inputs have changed is marked as stale, and is updated in the next round.
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -16,50 +25,50 @@ use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::Value;
 use shoal_protocol::{Key, NodeId, Now, Time};
 
-use crate::clock_skew::Clocks;
+use crate::clock_skew::ClockSkew;
 use crate::lease;
-use crate::stale_state::disk_rollback::OwnPast;
+use crate::stale_state::disk_rollback::RollbackDetector;
 use crate::stale_state::disk_trust::Recollection;
-use crate::stale_state::stray_lineages::Strays;
+use crate::stale_state::stray_lineages::StrayLineages;
 use crate::task::admission::Capacity;
 use crate::view::{self, Health};
 use catalog::proposer::Proposer;
 use catalog::requests::Requests;
-use keys::Keys;
+use keys::KeyRotation;
 use leadership::Leadership;
 use membership::topology::Topology;
-use node::status::OwnStatus;
+use node::status::LocalStatus;
 use node::tasks::Tasks;
 use node::traffic::Traffic;
-use outbox::{Outbox, Promise};
+use outbox::{AfterPersist, Outbox};
 use replication::anti_entropy;
 use replication::catch_up::CatchUp;
-use replication::garbage_collector::Sweeper;
+use replication::garbage_collector::GarbageCollector;
 use replication::replica::Replica;
-use replication::sync_sessions::Repair;
+use replication::sync_sessions::SyncSessions;
 use shard::planner::Planner;
-use star::follower::Following;
+use star::follower::Follower;
 use star::relay::Relay;
-use throttle::Pace;
+use throttle::Throttle;
 
 pub mod bootstrap;
 pub mod catalog;
-mod dispatch;
 pub mod event;
-mod membership;
-mod node;
+pub mod keys;
 pub mod recovery;
-mod replication;
 pub mod secret_access;
-mod shard;
-mod star;
 pub mod write_rules;
 
 mod boot;
 mod diagnostics;
-pub mod keys;
+mod dispatch;
 mod leadership;
+mod membership;
+mod node;
 mod outbox;
+mod replication;
+mod shard;
+mod star;
 mod telemetry;
 #[cfg(test)]
 mod testing;
@@ -81,27 +90,27 @@ pub struct Control {
     me: NodeId,
     random: StdRng,
 
-    // This node's copy of the replicated state, and what keeps it equal to that of others.
+    // The local replica, and what keeps it in sync with other nodes.
     replica: Replica,
-    repair: Repair,
+    sessions: SyncSessions,
     catch_up: CatchUp,
-    sweeper: Sweeper,
+    garbage_collector: GarbageCollector,
 
-    // The other nodes, and what this one reports to them of itself.
+    // The other nodes, this node's status, and the guards against stale state.
     nodes: Nodes,
     topology: Topology,
-    following: Following,
+    follower: Follower,
     relay: Relay,
-    clocks: Clocks,
-    strays: Strays,
-    own: OwnStatus,
-    past: OwnPast,
+    clocks: ClockSkew,
+    strays: StrayLineages,
+    status: LocalStatus,
+    rollback: RollbackDetector,
 
     // The leases and what this node does under them: it orders users' writes, plans services and replaces keys.
     leadership: Leadership,
     proposer: Proposer,
     planner: Planner,
-    keys: Keys,
+    key_rotation: KeyRotation,
 
     // The writes of this node's users.
     requests: Requests,
@@ -109,16 +118,16 @@ pub struct Control {
     // The containers of this node, and the traffic to them.
     tasks: Tasks,
     traffic: Traffic,
-    /// The pause between two looks at what the shells have to know, and whether a look waits for its end.
-    pace: Pace,
-    is_look_due: bool,
+    /// Throttles updates of routes and links. The flag is set while an update waits for it.
+    throttle: Throttle,
+    is_update_deferred: bool,
 
-    // All that leaves the decisions.
+    // Outgoing actions, records and telemetry.
     outbox: Outbox,
 
     next_tick: Time,
     is_removed: bool,
-    /// What this node has told the others since it began to go away.
+    /// The farewell that this node has broadcast, if it is shutting down.
     farewell: Option<PeerMessage>,
     /// Number of events after which some decisions were left for the next event.
     unsettled: u64,
@@ -132,26 +141,26 @@ impl Control {
             me: boot.me,
             random: StdRng::seed_from_u64(boot.seed),
             tasks: Tasks::new(&boot, replica.store()),
-            past: OwnPast::new(boot.me, boot.incarnation, boot.restarted, boot.faults.no_doubt, now.time),
-            strays: Strays::new(boot.me, boot.restarted, replica.store(), now),
+            rollback: RollbackDetector::new(boot.me, boot.incarnation, boot.restarted, boot.faults.no_doubt, now.time),
+            strays: StrayLineages::new(boot.me, boot.restarted, replica.store(), now),
             replica,
-            repair: Repair::new(boot.faults),
+            sessions: SyncSessions::new(boot.faults),
             catch_up: CatchUp::new(boot.me),
-            sweeper: Sweeper::new(now.time),
+            garbage_collector: GarbageCollector::new(now.time),
             leadership: Leadership::new(&boot, now.time),
             nodes: Nodes::new(boot.me, boot.granted, boot.addresses, now.time),
             topology: Topology::new(boot.mesh_limit),
-            following: Following::default(),
+            follower: Follower::default(),
             relay: Relay::default(),
-            clocks: Clocks::default(),
-            own: OwnStatus::new(boot.status, boot.incarnation),
+            clocks: ClockSkew::default(),
+            status: LocalStatus::new(boot.status, boot.incarnation),
             proposer: Proposer::new(boot.me),
             planner: Planner::new(),
-            keys: Keys::default(),
+            key_rotation: KeyRotation::default(),
             requests: Requests::new(boot.me, boot.incarnation),
             traffic: Traffic::new(boot.me, boot.serves_host_ports, now.time),
-            pace: Pace::default(),
-            is_look_due: false,
+            throttle: Throttle::default(),
+            is_update_deferred: false,
             outbox: Outbox::default(),
             next_tick: now.time,
             is_removed: false,
@@ -159,14 +168,14 @@ impl Control {
             unsettled: 0,
         };
         let voters = control.leadership.voters().members.iter().copied().collect();
-        control.nodes.tell_view(view::Event::Voters(voters), now.time);
-        if control.past.is_unproven() {
-            control.leadership.tell_leases(lease::Event::Recollection(Recollection::Unproven), now.time);
+        control.nodes.handle_view_event(view::Event::Voters(voters), now.time);
+        if control.rollback.is_unverified() {
+            control.leadership.handle_lease_event(lease::Event::Recollection(Recollection::Unproven), now.time);
         }
-        // The disk may have taken the voters with the leases, and not their record.
+        // A full disk may have stored the voters in the lease state, but not their record.
         control.publish_voters(control.leadership.voters().clone());
-        control.report_status();
-        control.hear_of_self(now);
+        control.publish_status();
+        control.detect_rollback(now);
         control.settle(now);
         control
     }
@@ -176,66 +185,17 @@ impl Control {
         if self.is_removed {
             return;
         }
-        self.nodes.run_overdue(now.time);
-        // A calm node pings whenever it wakes for its leases. So the two timers fall into step, and it wakes less.
-        if self.is_calm(now.time) && self.leadership.poll_timeout().is_some_and(|due| due <= now.time) {
-            self.nodes.tell_view(view::Event::Tick, now.time);
+        self.nodes.handle_timeout(now.time);
+        // An idle node pings whenever it wakes for its leases. That aligns the two timers and saves wake-ups.
+        if self.is_idle(now.time) && self.leadership.poll_timeout().is_some_and(|due| due <= now.time) {
+            self.nodes.handle_view_event(view::Event::Tick, now.time);
             self.next_tick = now.time;
         }
         if !event.is_routine() {
-            self.nodes.tell_view(view::Event::Stir, now.time);
+            self.nodes.handle_view_event(view::Event::Stir, now.time);
             self.next_tick = self.next_tick.min(now.time + view::TICK_EVERY);
         }
-        match event {
-            Event::Tick => self.tick(now),
-            Event::PeerUp { node, granted } => self.peer_up(node, granted, now),
-            Event::PeerDown { node } => self.peer_down(node, now),
-            Event::Message { from, message } => self.handle_message(from, message, now),
-            Event::Persisted { token } => self.handle_persisted(token, now),
-            Event::PersistFailed { token, error } => self.handle_persist_failed(token, error, now),
-            Event::Storage(refusal) => self.outbox.set_storage(refusal),
-            Event::Request { request, write } => {
-                let roles = Roles::new(self.replica.store(), &self.nodes, self.leadership.voters());
-                self.requests.submit(request, write, self.replica.store(), roles, &mut self.outbox, now.time);
-            }
-            Event::Driver { task, report } => self.tasks.handle_report(task, report, now),
-            Event::Found(found) => {
-                self.tasks.found(found, now);
-                self.traffic.mark();
-            }
-            Event::Standalone(found) => {
-                let places = self.tasks.found_standalone(found, self.replica.store());
-                self.traffic.mark();
-                if !places.is_empty() {
-                    self.outbox.push(Action::OpenNetworks(places));
-                }
-            }
-            Event::Reserve { id, networks } => self.tasks.reserve(id, networks, now.time),
-            Event::Probed { node, request, alive } => {
-                if let Some((asker, request)) = self.nodes.probed(node, request, alive, now.time) {
-                    self.outbox.send(asker, PeerMessage::Probed { request, target: node, alive });
-                }
-            }
-            Event::Incompatible { node } => self.nodes.tell_view(view::Event::Incompatible { node }, now.time),
-            Event::Address { node, address } => {
-                if self.nodes.learn_address(node, address) {
-                    self.topology.mark_links();
-                }
-            }
-            Event::Status(status) => {
-                if self.own.set(*status) {
-                    self.tasks.set_capacity(Capacity::from_status(self.own.get()));
-                    self.report_status();
-                }
-            }
-            Event::Granted(granted) => self.adopt_certificate(granted, now),
-            Event::Banned => self.end(),
-            Event::Leave { restarting } => {
-                self.leadership.leave(now.time);
-                let farewell = self.farewell.insert(PeerMessage::Farewell { restarting });
-                self.outbox.send_all(self.nodes.connected().keys().copied(), farewell.clone());
-            }
-        }
+        self.route_event(event, now);
         if self.next_tick <= now.time {
             self.tick(now);
         }
@@ -255,29 +215,82 @@ impl Control {
             self.tasks.poll_timeout(),
             self.planner.poll_timeout().filter(|_| self.nodes.hears_majority()),
             self.relay.poll_timeout(),
-            self.is_look_due.then_some(self.pace.until()),
-            self.outbox.timeout(),
+            self.is_update_deferred.then_some(self.throttle.until()),
+            self.outbox.poll_timeout(),
         ];
-        // A calm node does not wake for `next_tick`: that can wait for the tick of the view.
-        let is_calm = self.is_calm(self.next_tick);
-        parts.into_iter().flatten().chain((!is_calm).then_some(self.next_tick)).min().unwrap_or(self.next_tick)
+        // An idle node does not wake for `next_tick`, which can wait for the view's tick.
+        let is_idle = self.is_idle(self.next_tick);
+        parts.into_iter().flatten().chain((!is_idle).then_some(self.next_tick)).min().unwrap_or(self.next_tick)
     }
 
-    fn is_calm(&self, at: Time) -> bool {
+    fn is_idle(&self, at: Time) -> bool {
         self.nodes.tick_period(at) > view::TICK_EVERY
     }
 
-    /// Does everything that depends on time alone.
+    fn route_event(&mut self, event: Event, now: Now) {
+        match event {
+            Event::Tick => self.tick(now),
+            Event::PeerUp { node, granted } => self.peer_up(node, granted, now),
+            Event::PeerDown { node } => self.peer_down(node, now),
+            Event::Message { from, message } => self.handle_message(from, message, now),
+            Event::Persisted { token } => self.handle_persisted(token, now),
+            Event::PersistFailed { token, error } => self.handle_persist_failed(token, error, now),
+            Event::Storage(refusal) => self.outbox.set_storage(refusal),
+            Event::Request { request, write } => {
+                let roles = Roles::new(self.replica.store(), &self.nodes, self.leadership.voters());
+                self.requests.submit(request, write, self.replica.store(), roles, &mut self.outbox, now.time);
+            }
+            Event::Driver { task, report } => self.tasks.handle_report(task, report, now),
+            Event::Found(found) => {
+                self.tasks.handle_found(found, now);
+                self.traffic.mark_stale();
+            }
+            Event::Standalone(found) => {
+                let attachments = self.tasks.found_standalone(found, self.replica.store());
+                self.traffic.mark_stale();
+                if !attachments.is_empty() {
+                    self.outbox.push(Action::OpenNetworks(attachments));
+                }
+            }
+            Event::Reserve { id, networks } => self.tasks.reserve(id, networks, now.time),
+            Event::Probed { node, request, alive } => {
+                if let Some((asker, request)) = self.nodes.probed(node, request, alive, now.time) {
+                    self.outbox.send(asker, PeerMessage::Probed { request, target: node, alive });
+                }
+            }
+            Event::Incompatible { node } => self.nodes.handle_view_event(view::Event::Incompatible { node }, now.time),
+            Event::Address { node, address } => {
+                if self.nodes.learn_address(node, address) {
+                    self.topology.mark_links();
+                }
+            }
+            Event::Status(status) => {
+                if self.status.set(*status) {
+                    self.tasks.set_capacity(Capacity::from_status(self.status.get()));
+                    self.publish_status();
+                }
+            }
+            Event::Granted(granted) => self.adopt_certificate(granted, now),
+            Event::Banned => self.handle_removal(),
+            Event::Leave { restarting } => {
+                self.leadership.leave(now.time);
+                let farewell = self.farewell.insert(PeerMessage::Farewell { restarting });
+                self.outbox.broadcast(self.nodes.connected().keys().copied(), farewell.clone());
+            }
+        }
+    }
+
+    /// Runs the periodic work of all parts.
     fn tick(&mut self, now: Now) {
         self.next_tick = now.time + self.nodes.tick_period(now.time);
-        self.leadership.tell_leases(lease::Event::Tick, now.time);
+        self.leadership.handle_lease_event(lease::Event::Tick, now.time);
         self.tasks.handle_timeout(now);
         self.leadership.mark_candidates();
         self.requests.set_quorum(self.has_quorum(now.time), now.time);
         self.relay.expire(now.time);
-        self.watch_majority(now);
-        self.watch_strays(now);
-        self.start_comparisons(now);
+        self.track_majority(now);
+        self.review_stray_lineages(now);
+        self.start_sync_sessions(now);
         let holder = self.leadership.leases().holder(LeaseId::CATALOG).map(|(holder, _)| holder);
         self.requests.expire(holder, self.replica.store(), &self.nodes, now.time, &mut self.outbox);
         if !self.proposer.is_busy() {
@@ -290,8 +303,8 @@ impl Control {
             self.leadership.propose_voters(self.replica.store(), &self.nodes, is_alone, now.time);
         }
         self.requests.readmit_members(&self.leadership, self.replica.store(), &self.nodes, now.time);
-        self.keep_number(now);
-        self.sweeper.sweep(
+        self.persist_incarnation(now);
+        self.garbage_collector.sweep(
             &mut self.leadership,
             &mut self.replica,
             &mut self.proposer,
@@ -302,7 +315,7 @@ impl Control {
     }
 
     /// Tracks whether the majority is still alive, and publishes a change.
-    fn watch_majority(&mut self, now: Now) {
+    fn track_majority(&mut self, now: Now) {
         let before = self.strays.quorum_since();
         let leases = self.leadership.leases();
         if self.role() == Role::Worker {
@@ -313,26 +326,26 @@ impl Control {
             self.strays.track_as_manager(self.replica.store(), &self.clocks, has_quorum, answering, now);
         }
         if self.strays.quorum_since() != before {
-            self.report_status();
+            self.publish_status();
         }
     }
 
     /// Reviews the lineages that this node ignores, and publishes a change.
-    fn watch_strays(&mut self, now: Now) {
+    fn review_stray_lineages(&mut self, now: Now) {
         let role = self.roles().local_role();
-        if self.strays.review(self.replica.store(), &self.clocks, role, now, |node| self.repair.want(node)) {
-            self.report_status();
+        if self.strays.review(self.replica.store(), &self.clocks, role, now, |node| self.sessions.request(node)) {
+            self.publish_status();
         }
     }
 
     /// Starts the anti-entropy sessions that are due or that a part waits for.
-    fn start_comparisons(&mut self, now: Now) {
+    fn start_sync_sessions(&mut self, now: Now) {
         let store = self.replica.store();
         let roles = Roles::new(store, &self.nodes, self.leadership.voters());
-        self.leadership.waiting_for().into_iter().for_each(|node| self.repair.want(node));
-        self.catch_up.request_syncs(&roles.connected_managers(), store.voters(), &mut self.repair);
+        self.leadership.waiting_for().into_iter().for_each(|node| self.sessions.request(node));
+        self.catch_up.request_syncs(&roles.connected_managers(), store.voters(), &mut self.sessions);
         anti_entropy::start_sessions(
-            &mut self.repair,
+            &mut self.sessions,
             store,
             &self.nodes,
             roles,
@@ -343,10 +356,10 @@ impl Control {
     }
 
     /// Writes the incarnation to disk when the rollback detector asks for it.
-    fn keep_number(&mut self, now: Now) {
+    fn persist_incarnation(&mut self, now: Now) {
         let leases = self.leadership.leases();
-        let due = self.past.incarnation_to_persist(
-            self.own.incarnation(),
+        let due = self.rollback.incarnation_to_persist(
+            self.status.incarnation(),
             leases.voters(),
             leases.recollection(),
             self.catch_up.is_synced(),
@@ -354,72 +367,74 @@ impl Control {
         );
         if let Some(incarnation) = due {
             let batch = PersistBatch { incarnation: Some(incarnation), ..PersistBatch::default() };
-            self.outbox.persist(batch, Promise::Number(incarnation));
+            self.outbox.persist(batch, AfterPersist::Incarnation(incarnation));
         }
     }
 
-    /// Handles the report that a batch is on disk.
+    /// Resumes the work that waited for a batch to reach the disk.
     fn handle_persisted(&mut self, token: u64, now: Now) {
-        let Some(promise) = self.outbox.persisted(token) else { return };
-        match promise {
-            Promise::Leases(token) => self.leadership.tell_leases(lease::Event::Persisted(token), now.time),
-            Promise::Append { to, voters, ballot } => {
+        let Some(after) = self.outbox.handle_persisted(token) else { return };
+        match after {
+            AfterPersist::Leases(token) => self.leadership.handle_lease_event(lease::Event::Persisted(token), now.time),
+            AfterPersist::Append { to, voters, ballot } => {
                 self.answer_append(to, Appended { voters, ballot, result: Ok(()) });
             }
-            Promise::Vote { version } => {
-                self.leadership.tell_leases(lease::Event::CaughtUp { version }, now.time);
+            AfterPersist::Vote { version } => {
+                self.leadership.handle_lease_event(lease::Event::CaughtUp { version }, now.time);
             }
-            Promise::Tombstones { to, held } => self.outbox.send(to, PeerMessage::TombstonesHeld { held }),
-            Promise::Number(incarnation) => {
-                self.past.handle_persisted(incarnation);
-                if self.own.incarnation() < incarnation {
-                    self.own.renumber(incarnation);
-                    self.report_status();
+            AfterPersist::Tombstones { to, held } => self.outbox.send(to, PeerMessage::TombstonesHeld { held }),
+            AfterPersist::Incarnation(incarnation) => {
+                self.rollback.handle_persisted(incarnation);
+                if self.status.incarnation() < incarnation {
+                    self.status.set_incarnation(incarnation);
+                    self.publish_status();
                 }
             }
-            Promise::Background | Promise::Slots => {}
+            AfterPersist::Background | AfterPersist::Slots => {}
         }
     }
 
     /// Handles the report that the disk refused a batch.
     fn handle_persist_failed(&mut self, token: u64, error: String, now: Now) {
-        let Some((promise, keys)) = self.outbox.persist_failed(token, &error, now.time) else { return };
+        let Some((after, keys)) = self.outbox.handle_persist_failed(token, &error, now.time) else { return };
         // Everything that waited for the batch has failed, but its records still have to reach the disk.
-        self.replica.save_again(keys, &mut self.outbox);
-        match promise {
-            Promise::Append { to, voters, ballot } => {
+        self.replica.requeue_for_disk(keys, &mut self.outbox);
+        match after {
+            AfterPersist::Append { to, voters, ballot } => {
                 let result = Err(AppendError::Storage(error));
                 self.answer_append(to, Appended { voters, ballot, result });
             }
-            Promise::Leases(token) => self.leadership.tell_leases(lease::Event::PersistFailed(token), now.time),
-            Promise::Number(_) => self.past.handle_persist_failed(),
-            Promise::Background => self.outbox.persist_slots(),
+            AfterPersist::Leases(token) => {
+                self.leadership.handle_lease_event(lease::Event::PersistFailed(token), now.time)
+            }
+            AfterPersist::Incarnation(_) => self.rollback.handle_persist_failed(),
+            AfterPersist::Background => self.outbox.persist_slots(),
             // The lease module asks again for what this node lacks to vote.
-            Promise::Vote { .. } | Promise::Tombstones { .. } | Promise::Slots => {}
+            AfterPersist::Vote { .. } | AfterPersist::Tombstones { .. } | AfterPersist::Slots => {}
         }
     }
 
     /// Stops the decisions, because this node was removed from its cluster.
-    fn end(&mut self) {
+    fn handle_removal(&mut self) {
         self.is_removed = true;
         self.outbox.push(Action::Removed);
     }
 
     fn peer_up(&mut self, node: NodeId, granted: RoleGrant, now: Now) {
         self.nodes.connect(node, granted, now.time);
-        // Otherwise that node would take the end of this connection for a failure.
+        // Otherwise the peer would treat the closing connection as a failure.
         if let Some(farewell) = &self.farewell {
             self.outbox.send(node, farewell.clone());
         }
         if granted.role == Role::Manager {
-            self.repair.manager_connected(node);
+            self.sessions.manager_connected(node);
         }
-        self.replica.say_own_to(node, &mut self.outbox);
+        self.replica.send_local_records(node, &mut self.outbox);
         self.leadership.mark_candidates();
     }
 
     fn peer_down(&mut self, node: NodeId, now: Now) {
-        self.repair.forget(node);
+        self.sessions.forget(node);
         self.relay.forget(node);
         self.clocks.lost(node);
         self.strays.forget(node);
@@ -429,28 +444,29 @@ impl Control {
 
     /// Adopts a new certificate of this node.
     fn adopt_certificate(&mut self, granted: RoleGrant, now: Now) {
-        self.nodes.set_own_certificate(granted);
+        self.nodes.set_local_certificate(granted);
         self.topology.mark_members();
-        self.report_status();
+        self.publish_status();
         if granted.role == Role::Manager {
-            self.replica.keep_refused();
+            self.replica.keep_rejected();
         }
         self.leadership.mark_candidates();
         self.leadership.mark_voters();
-        self.start_comparisons(now);
+        self.start_sync_sessions(now);
     }
 
     /// Writes the status that this node reports of itself.
-    fn report_status(&mut self) {
+    fn publish_status(&mut self) {
         let votes = self.leadership.ready_voter_set();
-        let status = self.own.report(votes, self.nodes.own_certificate(), &self.strays, self.replica.store().level());
+        let status =
+            self.status.report(votes, self.nodes.local_certificate(), &self.strays, self.replica.store().level());
         let address = status.address;
-        if let Some(stamp) = self.own.status_stamp(self.past.is_unproven()) {
+        if let Some(stamp) = self.status.status_stamp(self.rollback.is_unverified()) {
             let value = Value::NodeStatus(status);
             self.replica.write(Key::NodeStatus(self.me), stamp, Some(&value), &mut self.outbox);
         }
         if let Some(address) = address {
-            self.nodes.set_own_address(address);
+            self.nodes.set_local_address(address);
         }
     }
 }

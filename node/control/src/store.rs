@@ -34,7 +34,7 @@ pub use acceptance::{RecordError, authority, check};
 pub(crate) use sync::SUMMARIES_MAX;
 pub use tombstones::Tombstones;
 
-use entry::{Change, Content, Entry, Opened, Removed};
+use entry::{Change, Content, Decoded, Entry, Removed};
 
 /// Upper bound on the stored reports of one node about tasks that no known slot names. A report may arrive before its
 /// slot. Further reports are refused; anti-entropy brings them once the slot is known.
@@ -89,7 +89,7 @@ pub enum PutError {
 pub struct Store {
     entries: BTreeMap<Key, Entry>,
     /// The stored keys of each bucket.
-    members: Vec<BTreeSet<Key>>,
+    bucket_keys: Vec<BTreeSet<Key>>,
     /// One sum of record hashes for each bucket, and `root` over all buckets. Sums do not depend on the order of
     /// records, so a merge can update them in place.
     digests: Vec<u64>,
@@ -99,12 +99,12 @@ pub struct Store {
     quarantined: BTreeSet<Key>,
     /// Stored keys that do not count as a part of the replicated state. The value is true if the last sweep has already
     /// seen the key.
-    idle: BTreeMap<Key, bool>,
+    uncounted: BTreeMap<Key, bool>,
     dirty: BTreeSet<Key>,
     /// The number of the current lineage, kept here because every write needs it.
     lineage: u64,
-    /// The bucket with which the next summary begins. It moves on, so that every difference gets its turn.
-    turn: usize,
+    /// The bucket with which the next summary begins. It rotates, so that no bucket is starved.
+    next_bucket: usize,
 }
 
 impl Default for Store {
@@ -118,15 +118,15 @@ impl Store {
     pub fn new() -> Self {
         Self {
             entries: BTreeMap::new(),
-            members: vec![BTreeSet::new(); BUCKETS],
+            bucket_keys: vec![BTreeSet::new(); BUCKETS],
             digests: vec![0; BUCKETS],
             root: 0,
             assigned: BTreeSet::new(),
             quarantined: BTreeSet::new(),
-            idle: BTreeMap::new(),
+            uncounted: BTreeMap::new(),
             dirty: BTreeSet::new(),
             lineage: 0,
-            turn: 0,
+            next_bucket: 0,
         }
     }
 
@@ -141,8 +141,8 @@ impl Store {
             Change::Known => Merged::Known,
             Change::Stale => Merged::Stale,
             Change::New => {
-                let opened = entry.register.open(&key);
-                let before = std::mem::replace(&mut entry.opened, opened);
+                let decoded = entry.register.open(&key);
+                let before = std::mem::replace(&mut entry.decoded, decoded);
                 self.changed(key);
                 self.reindex(key, before);
                 Merged::New { durable: key.is_durable() }
@@ -205,13 +205,13 @@ impl Store {
         let bucket = usize::from(key.bucket());
         self.digests[bucket] = self.digests[bucket].wrapping_sub(entry.digested as u64);
         self.root = self.root.wrapping_sub(entry.digested);
-        self.members[bucket].remove(key);
-        self.idle.remove(key);
+        self.bucket_keys[bucket].remove(key);
+        self.uncounted.remove(key);
         self.dirty.insert(*key);
-        self.reindex(*key, entry.opened);
+        self.reindex(*key, entry.decoded);
     }
 
-    /// Replaces the record of a key, even if the present one is newer. Returns the same as [`Store::merge`] into an
+    /// Replaces the record of a key, even if the current one is newer. Returns the same as [`Store::merge`] into an
     /// empty register.
     pub fn replace(&mut self, record: &Record) -> Merged {
         if let Err(error) = self.admit(record) {
@@ -277,7 +277,7 @@ impl Store {
             return Ok(());
         }
         let reports = Key::TaskStatus(node, TaskId(0))..=Key::TaskStatus(node, TaskId(u128::MAX));
-        if self.idle.range(reports).count() < REPORTS_AHEAD_MAX {
+        if self.uncounted.range(reports).count() < REPORTS_AHEAD_MAX {
             Ok(())
         } else {
             Err(RecordError::TooManyReports { node })
@@ -285,28 +285,28 @@ impl Store {
     }
 
     fn changed(&mut self, key: Key) {
-        self.members[usize::from(key.bucket())].insert(key);
+        self.bucket_keys[usize::from(key.bucket())].insert(key);
         self.dirty.insert(key);
-        self.recount(key);
+        self.update_digests(key);
     }
 
     /// Updates the indices after the content of `key` changed, and the digests of other records that depend on it.
-    fn reindex(&mut self, key: Key, before: Opened) {
-        let opened = self.opened(&key);
-        let sealed = matches!(opened, Some(Opened::Sealed(_)));
-        let after = tasks_of(key, opened);
-        if sealed {
+    fn reindex(&mut self, key: Key, before: Decoded) {
+        let decoded = self.decoded(&key);
+        let is_unreadable = matches!(decoded, Some(Decoded::Unreadable(_)));
+        let after = tasks_of(key, decoded);
+        if is_unreadable {
             self.quarantined.insert(key);
         } else {
             self.quarantined.remove(&key);
         }
         if let Key::Node(node) = key {
-            self.recount(Key::NodeStatus(node));
-            self.recount(Key::Demand(node));
+            self.update_digests(Key::NodeStatus(node));
+            self.update_digests(Key::Demand(node));
             let first = Key::Other { tag: STATUS_TAGS, about: 0, part: 0 };
             let others = self.entries.range(first..).map(|(other, _)| *other);
             let others: Vec<Key> = others.filter(|other| other.status_of() == Some(node)).collect();
-            others.into_iter().for_each(|other| self.recount(other));
+            others.into_iter().for_each(|other| self.update_digests(other));
         }
         if key == Key::Lineage {
             self.lineage = self.lineage().map_or(0, |lineage| lineage.id);
@@ -317,32 +317,32 @@ impl Store {
         }
         self.assigned.extend(after.difference(&before));
         for (node, task, ..) in before.symmetric_difference(&after) {
-            self.recount(Key::TaskStatus(*node, *task));
-            self.recount(Key::NodeStatus(*node));
+            self.update_digests(Key::TaskStatus(*node, *task));
+            self.update_digests(Key::NodeStatus(*node));
         }
     }
 
     /// Updates the digests after `key` changed, or after it began or ceased to count.
-    fn recount(&mut self, key: Key) {
-        let counts = self.counts(&key);
+    fn update_digests(&mut self, key: Key) {
+        let is_in_digest = self.is_in_digest(&key);
         let Some(entry) = self.entries.get_mut(&key) else {
             return;
         };
-        let now = if counts { entry.register.hash() } else { 0 };
+        let now = if is_in_digest { entry.register.hash() } else { 0 };
         let was = std::mem::replace(&mut entry.digested, now);
         let digest = &mut self.digests[usize::from(key.bucket())];
         *digest = digest.wrapping_sub(was as u64).wrapping_add(now as u64);
         self.root = self.root.wrapping_sub(was).wrapping_add(now);
-        if counts {
-            self.idle.remove(&key);
+        if is_in_digest {
+            self.uncounted.remove(&key);
         } else {
-            self.idle.entry(key).or_insert(false);
+            self.uncounted.entry(key).or_insert(false);
         }
     }
 
     /// Returns whether a stored key counts as a part of the replicated state. This must depend on the replicated state
     /// alone.
-    fn counts(&self, key: &Key) -> bool {
+    fn is_in_digest(&self, key: &Key) -> bool {
         match *key {
             Key::TaskStatus(node, task) => self.is_assigned(node, task),
             Key::NodeStatus(node) => self.is_listed(node) || self.slots_on(node).next().is_some(),
@@ -368,29 +368,29 @@ impl Store {
 
     fn sweep(&mut self, concerned: impl Fn(&Key) -> bool) -> BTreeSet<Key> {
         let mut dropped = BTreeSet::new();
-        for (key, seen) in self.idle.iter_mut().filter(|(key, _)| concerned(key)) {
+        for (key, seen) in self.uncounted.iter_mut().filter(|(key, _)| concerned(key)) {
             if *seen {
                 dropped.insert(*key);
             }
             *seen = true;
         }
         for key in &dropped {
-            self.idle.remove(key);
+            self.uncounted.remove(key);
             self.entries.remove(key);
-            self.members[usize::from(key.bucket())].remove(key);
+            self.bucket_keys[usize::from(key.bucket())].remove(key);
             self.quarantined.remove(key);
             self.dirty.insert(*key);
         }
         dropped
     }
 
-    fn opened(&self, key: &Key) -> Option<&Opened> {
-        self.entries.get(key).map(|entry| &entry.opened)
+    fn decoded(&self, key: &Key) -> Option<&Decoded> {
+        self.entries.get(key).map(|entry| &entry.decoded)
     }
 }
 
-fn tasks_of(key: Key, opened: Option<&Opened>) -> BTreeSet<(NodeId, TaskId, ServiceId, SlotName)> {
-    let (Key::Slot(service, name), Some(Opened::Content(content))) = (key, opened) else {
+fn tasks_of(key: Key, decoded: Option<&Decoded>) -> BTreeSet<(NodeId, TaskId, ServiceId, SlotName)> {
+    let (Key::Slot(service, name), Some(Decoded::Content(content))) = (key, decoded) else {
         return BTreeSet::new();
     };
     let slot = content.slot();

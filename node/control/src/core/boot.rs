@@ -28,7 +28,7 @@ pub struct Boot {
     pub records: Vec<Record>,
     /// The lease state on disk; `None` if the node has never voted nor learned of voters.
     pub leases: Option<lease::Durable>,
-    /// This node's place in the catalog's history, with a pending proposal if it stores one; `None` if nothing is on
+    /// This node's position in the catalog's history, with a pending proposal if it stores one; `None` if nothing is on
     /// disk about it yet.
     pub catalog: Option<Report>,
     /// Changes that this node had and that were lost when the cluster was recovered without it, if there are any.
@@ -45,7 +45,7 @@ pub struct Boot {
     pub serves_host_ports: bool,
     /// The addresses at which members were last reached.
     pub addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
-    /// Seed for everything random, such as new IDs and choices between equal options.
+    /// Seed foreverything random, such as new IDs and choices between equal options.
     pub seed: u64,
     /// Safety rules to switch off, so that tests can show that their checks notice it. All rules are on by default.
     pub faults: Faults,
@@ -56,7 +56,7 @@ pub struct Boot {
 pub struct Faults {
     /// Accept writes of replaced lease holders, which have lower epochs.
     pub no_fencing: bool,
-    /// Believe that the disk is the one that this node used last.
+    /// Disable the detection of disk rollbacks.
     pub no_doubt: bool,
     /// Never compare replicated states with other nodes.
     pub no_repair: bool,

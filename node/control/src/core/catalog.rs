@@ -4,7 +4,7 @@
 //! and sends it to the `acceptor` of each voter. [`crate::catalog`] has the rules of consensus.
 
 pub(super) mod acceptor;
-pub(super) mod address_shares;
+mod address_shares;
 pub(super) mod disk_full;
 pub(super) mod origin;
 pub(super) mod proposer;

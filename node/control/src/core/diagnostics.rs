@@ -1,4 +1,4 @@
-//! Keeps the problems of this node, such as failed writes, until they are solved. Operators see them in `shoal status`.
+//! Diagnostics for `shoal status`: the warnings about this node's current problems, such as failed disk writes.
 
 use std::collections::BTreeMap;
 
@@ -29,14 +29,14 @@ impl DiskErrors {
         self.full.as_deref()
     }
 
-    /// Notes whether the disk has room for records. Returns what operators have to know.
+    /// Sets or clears the reason why the disk is full. Returns a notice if the error is new.
     pub(super) fn set_full(&mut self, refusal: Option<String>) -> Option<Notice> {
         let notice = refusal.as_deref().and_then(|error| self.refused(error));
         self.full = refusal;
         notice
     }
 
-    /// Notes that the disk refused a write. Returns what operators have to know, unless they know it.
+    /// Notes that the disk refused a write. Returns a notice if the error is new.
     pub(super) fn refused(&mut self, error: &str) -> Option<Notice> {
         if self.last.as_deref() == Some(error) {
             return None;
@@ -67,7 +67,7 @@ pub(super) struct RefusedValues {
 }
 
 impl RefusedValues {
-    /// Notes that a value was refused. Returns what operators have to know, unless they know it.
+    /// Notes that a value was refused. Returns a notice if the reason is new.
     pub(super) fn record_refusal(&mut self, key: Key, reason: String, store: &Store) -> Option<Notice> {
         if self.reasons.get(&key) == Some(&reason) {
             return None;
@@ -150,7 +150,7 @@ mod tests {
     use shoal_protocol::{Now, Time};
 
     use super::*;
-    use crate::core::testing::{ME, alone};
+    use crate::core::testing::{ME, single_manager};
     use crate::core::{Action, Control, Event};
 
     fn status(label_bytes: usize) -> NodeStatus {
@@ -163,12 +163,12 @@ mod tests {
 
     fn logged(control: &mut Control) -> Vec<String> {
         let notices = control.take_news().notices.into_iter();
-        notices.filter_map(|notice| if let Notice::Trouble(what) = notice { Some(what) } else { None }).collect()
+        notices.filter_map(|notice| if let Notice::Trouble(warning) = notice { Some(warning) } else { None }).collect()
     }
 
     #[test]
     fn a_value_that_is_too_large_causes_a_warning_until_it_fits() {
-        let mut control = alone(status(600 * 1024));
+        let mut control = single_manager(status(600 * 1024));
         let troubles = control.troubles();
         assert_eq!(troubles.len(), 1);
         assert!(troubles[0].starts_with("failed to write the status of this node: "), "{troubles:?}");
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_refuses_causes_a_warning_until_it_works() {
-        let mut control = alone(status(1));
+        let mut control = single_manager(status(1));
         let mut now = Now::default();
         let mut tokens = Vec::new();
         let mut troubles = Vec::new();

@@ -180,7 +180,7 @@ pub enum Action {
         /// The call to make.
         call: DriverCall,
     },
-    /// Wait for the end of a container that an earlier run of the daemon started.
+    /// Wait for the exit of a container that an earlier run of the daemon started.
     Adopt {
         /// The task that the container belongs to.
         task: TaskId,
@@ -209,7 +209,7 @@ pub enum Action {
         far: BTreeSet<NodeId>,
         /// True if the cluster is too large for a mesh, and so for gossip.
         is_star: bool,
-        /// Removed nodes, which are refused for ever.
+        /// Removed nodes, which are refused forever.
         banned: BTreeSet<NodeId>,
     },
     /// Admit only nodes that match this. It replaces the previous one and comes after [`Action::Peers`].
@@ -262,25 +262,25 @@ pub struct PersistBatch {
     pub removed: Vec<Key>,
     /// The lease state, if it changed.
     pub leases: Option<lease::Durable>,
-    /// This node's place in the catalog's history, if it changed.
+    /// This node's position in the catalog's history, if it changed.
     pub catalog: Option<Report>,
     /// The changes that were lost when the cluster was recovered without this node, if that list changed.
     pub left_behind: Option<LeftBehind>,
-    /// The number of this node's present start, if it took a higher one.
+    /// This node's incarnation, if it was incremented.
     pub incarnation: Option<u64>,
-    /// The room that the batch needs on a disk that is nearly full.
+    /// The free space that the batch needs on a nearly full disk.
     pub room: Room,
 }
 
-/// The room that a batch needs on a disk that is nearly full.
+/// The free space that a batch needs on a nearly full disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Room {
-    /// Room for its records. A batch without records is always accepted.
+    /// Space for its records. A batch without records is always accepted.
     #[default]
     ForRecords,
-    /// Room in any case, because the batch is part of something new.
+    /// Space even without records, because the batch is part of a write that grows the state.
     ForMore,
-    /// Only the reserve, because the batch may be what frees room.
+    /// Only the reserve, because the batch may be what frees space.
     Reserve,
 }
 

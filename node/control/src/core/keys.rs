@@ -1,10 +1,10 @@
-//! Decides when the cluster's root and the managers' key are replaced: when a node that knows the key is no manager any
-//! more, or when a user asks for it.
+//! Key rotation: replaces the root certificate and the managers' key when a node that knows the key stops being a
+//! manager, or when a user requests it.
 //!
 //! The holder of the catalog lease does this, because its state has every acknowledged change of roles. It looks at the
-//! state rather than at events, so a new holder continues where the last one stopped. First it has the next key
-//! generation written in one write. Then it has the secrets and registry credentials encrypted again that still use an
-//! older key, one after the other.
+//! state rather than at events, so a new holder continues where the last one stopped. It first requests the next key
+//! generation in a single write. Then it re-encrypts, one at a time, the secrets and registry credentials that use an
+//! older key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -25,9 +25,9 @@ use crate::lease::Leases;
 use crate::store::Store;
 
 /// Time after which a missing write is requested again.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time within which keys are replaced, unless something is wrong. Operators are told from then on.
+/// Time after which a pending rotation causes a warning.
 const OVERDUE_AFTER: Duration = Duration::from_secs(10);
 
 /// The effect of a user's change of the cluster on the unlock key.
@@ -59,10 +59,10 @@ impl Relocking {
 
 /// The state between two checks of the keys.
 #[derive(Debug, Default)]
-pub(super) struct Keys {
+pub(super) struct KeyRotation {
     /// True if records have changed on which the keys depend.
     is_stale: bool,
-    ask_again: Option<Time>,
+    retry_at: Option<Time>,
     /// The time since which the root and the managers' key have to be replaced.
     due_since: Option<Time>,
     /// The last secret or service that was to be encrypted again. The next check goes on after it, so that one that
@@ -70,20 +70,20 @@ pub(super) struct Keys {
     resealed: Option<Key>,
 }
 
-impl Keys {
-    /// Has the keys checked again, because records have changed.
-    pub(super) fn mark(&mut self) {
+impl KeyRotation {
+    /// Schedules a check of the keys, because records have changed.
+    pub(super) fn mark_stale(&mut self) {
         self.is_stale = true;
     }
 
-    /// Returns the message for operators if keys were to be replaced and are not.
+    /// Returns a warning if a key rotation is overdue.
     pub(super) fn overdue_rotation(&self, store: &Store, leases: &Leases, now: Time) -> Option<String> {
         self.due_since.filter(|since| now.since(*since) >= OVERDUE_AFTER)?;
         let holder = leases.holder(LeaseId::CATALOG).map(|(holder, _)| store.hostname_or_id(holder));
-        let whose =
+        let cause =
             holder.map_or_else(|| "there is no quorum".to_owned(), |holder| format!("the log of {holder} says why"));
         Some(format!(
-            "the cluster's keys were to be replaced and are not yet ({whose}): until then earlier join tokens work, and \
+            "the rotation of the cluster's keys is overdue ({cause}): until then earlier join tokens work, and \
              former managers can read secrets"
         ))
     }
@@ -98,20 +98,20 @@ impl Keys {
         outbox: &mut Outbox,
         now: Now,
     ) {
-        let again = self.ask_again.is_some_and(|at| at <= now.time);
+        let again = self.retry_at.is_some_and(|at| at <= now.time);
         if !std::mem::take(&mut self.is_stale) && !again {
             return;
         }
         let is_due = is_rotation_due(store);
         self.due_since = is_due.then(|| self.due_since.unwrap_or(now.time));
-        self.ask_again = None;
+        self.retry_at = None;
         // A holder that was just demoted must not create the next key.
-        if !is_named_manager(store, me) || leadership.uses(LeaseId::CATALOG, store, now.time).is_none() {
+        if !has_manager_spec(store, me) || leadership.writable_epoch(LeaseId::CATALOG, store, now.time).is_none() {
             return;
         }
         let Some(cluster) = store.cluster() else { return };
-        if let Some(noted) = noting_managers(store, cluster) {
-            requests.add_own(Write::UpdateCluster { cluster: Box::new(noted) }, now.time);
+        if let Some(noted) = with_all_managers(store, cluster) {
+            requests.add_internal(Write::UpdateCluster { cluster: Box::new(noted) }, now.time);
         } else if is_rotation_due(store) {
             outbox.push(Action::Rotate);
         } else {
@@ -125,7 +125,7 @@ impl Keys {
                 _ => {}
             }
         }
-        self.ask_again = Some(now.time + ASK_AGAIN_AFTER);
+        self.retry_at = Some(now.time + RETRY_INTERVAL);
     }
 }
 
@@ -135,13 +135,13 @@ impl Keys {
 /// That is safe even if this node's state is old. A node that a key generation excludes is not listed as its owner. A
 /// listed node that was demoted since could have had the key before; that is why the next generation is on its way.
 pub fn may_have_key(store: &Store, node: NodeId) -> bool {
-    store.cluster().is_some_and(|cluster| cluster.keys.contains_key(&node)) && is_named_manager(store, node)
+    store.cluster().is_some_and(|cluster| cluster.keys.contains_key(&node)) && has_manager_spec(store, node)
 }
 
 /// Returns whether the root and the managers' key have to be replaced.
 pub fn is_rotation_due(store: &Store) -> bool {
-    let is_stranger = |node: &NodeId| !is_named_manager(store, *node);
-    store.cluster().is_some_and(|cluster| cluster.rotate || cluster.keys.keys().any(is_stranger))
+    let is_former_manager = |node: &NodeId| !has_manager_spec(store, *node);
+    store.cluster().is_some_and(|cluster| cluster.rotate || cluster.keys.keys().any(is_former_manager))
 }
 
 /// Returns the managers that are to own the next managers' key, with the public keys to encrypt it for. `public_key`
@@ -152,7 +152,7 @@ pub fn next_owners<T>(store: &Store, public_key: impl Fn(NodeId) -> Option<T>) -
     managers.map(|(node, ..)| (node, public_key(node))).collect()
 }
 
-fn is_named_manager(store: &Store, node: NodeId) -> bool {
+fn has_manager_spec(store: &Store, node: NodeId) -> bool {
     store.node_spec(node).is_some_and(|spec| spec.role == Role::Manager)
 }
 
@@ -161,10 +161,10 @@ fn is_named_manager(store: &Store, node: NodeId) -> bool {
 pub(super) fn is_key_lost(store: &Store, nodes: &Nodes) -> bool {
     let Some(cluster) = store.cluster() else { return false };
     let may_have_it = |node: &NodeId| {
-        let said = store.node_status(*node);
-        said.is_none() || !nodes.is_alive(*node) || cluster.is_key_known_to(*node, said)
+        let reported = store.node_status(*node);
+        reported.is_none() || !nodes.is_alive(*node) || cluster.is_key_known_to(*node, reported)
     };
-    let others = cluster.keys.keys().filter(|node| **node != nodes.me() && is_named_manager(store, **node));
+    let others = cluster.keys.keys().filter(|node| **node != nodes.me() && has_manager_spec(store, **node));
     !others.into_iter().any(may_have_it)
 }
 
@@ -188,7 +188,7 @@ fn sealed_before(store: &Store, key_generation: u64) -> BTreeSet<Key> {
 
 /// Returns the cluster's settings with all managers listed as owners of the key, or `None` if they are listed
 /// already.
-fn noting_managers(store: &Store, cluster: &ClusterObject) -> Option<ClusterObject> {
+fn with_all_managers(store: &Store, cluster: &ClusterObject) -> Option<ClusterObject> {
     let managers = store.nodes().filter(|(_, _, spec)| spec.role == Role::Manager).map(|(node, ..)| node);
     let missing: Vec<NodeId> = managers.filter(|node| !cluster.keys.contains_key(node)).collect();
     let mut noted = (!missing.is_empty()).then(|| cluster.clone())?;

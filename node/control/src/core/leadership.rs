@@ -1,4 +1,4 @@
-//! What this node may write: the leases that it holds, as soon as it has caught up with their last holders.
+//! Leadership: the leases that this node holds, and whether it has caught up enough to write under them.
 //!
 //! [`crate::lease`] wins and loses leases without knowing the replicated state or the health of nodes. This part tells
 //! it which managers are fit to hold leases, who should vote, and what the replicated state says about other holders.
@@ -27,7 +27,7 @@ mod tests;
 /// failing would interrupt their work twice.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
-/// The leases, as this node takes part in them.
+/// This node's state as a voter, candidate and holder of leases.
 #[derive(Debug)]
 pub(super) struct Leadership {
     me: NodeId,
@@ -70,16 +70,16 @@ impl Leadership {
     }
 
     /// Passes an event to the lease module.
-    pub(super) fn tell_leases(&mut self, event: lease::Event, now: Time) {
+    pub(super) fn handle_lease_event(&mut self, event: lease::Event, now: Time) {
         self.leases.handle_event(event, now);
     }
 
-    /// Returns the next action of the lease module. `serial` is the number of the next comparison with another node:
-    /// only from that one on does a new holder catch up.
-    pub(super) fn poll_action(&mut self, serial: u64) -> Option<lease::Action> {
+    /// Returns the next action of the lease module. `session_id` is the ID of the next anti-entropy session; earlier
+    /// sessions do not count for a new holder's catch-up.
+    pub(super) fn poll_action(&mut self, session_id: u64) -> Option<lease::Action> {
         let action = self.leases.poll_action()?;
         match action {
-            lease::Action::Acquired { lease, epoch } => self.terms.begin(lease, epoch, serial),
+            lease::Action::Acquired { lease, epoch } => self.terms.begin(lease, epoch, session_id),
             lease::Action::Lost { lease, .. } => self.terms.end(lease),
             // Claims of the lineage that the new voters belong to may have been ignored until now.
             lease::Action::VotersChanged(_) => self.mark_all_claims(),
@@ -101,7 +101,7 @@ impl Leadership {
         self.changed_claims.insert(lease);
     }
 
-    /// Notes the same for all leases.
+    /// Notes that the replicated state may name other holders of all leases.
     pub(super) fn mark_all_claims(&mut self) {
         self.changed_claims.extend(LeaseId::all());
     }
@@ -123,7 +123,7 @@ impl Leadership {
             return false;
         }
         let roles = Roles::new(store, nodes, self.leases.voters());
-        let is_fit = |node: &NodeId| {
+        let is_eligible = |node: &NodeId| {
             roles.is_manager(*node)
                 && roles.is_wanted_as_manager(*node)
                 && nodes.health(*node) == Health::Alive
@@ -131,7 +131,7 @@ impl Leadership {
         };
         let known: BTreeSet<NodeId> = nodes.managers().chain([self.me]).collect();
         let eligible: Vec<NodeId> =
-            known.into_iter().filter(|node| store.node_spec(*node).is_some()).filter(is_fit).collect();
+            known.into_iter().filter(|node| store.node_spec(*node).is_some()).filter(is_eligible).collect();
         let is_stable = |node: &NodeId| now.since(nodes.alive_since(*node).unwrap_or(now)) >= STABLE_AFTER;
         let settled = eligible.iter().copied().filter(is_stable).collect();
         self.leases.handle_event(lease::Event::Candidates { eligible, settled }, now);
@@ -151,21 +151,21 @@ impl Leadership {
     /// any.
     pub(super) fn update_holders(&mut self, store: &Store, now: Time) -> bool {
         let lineage = self.leases.voters().lineage();
-        let mut is_told = false;
+        let mut has_changed = false;
         for lease in std::mem::take(&mut self.changed_claims) {
             if let Some((stamp, claim)) = store.claim(lease).filter(|(stamp, _)| stamp.lineage == lineage) {
                 let event = lease::Event::ClaimSeen { lease, holder: claim.holder, epoch: stamp.epoch };
                 self.leases.handle_event(event, now);
-                is_told = true;
+                has_changed = true;
             }
         }
-        is_told
+        has_changed
     }
 
     /// Proposes other voters if the managers or their health have changed, as the holder of the catalog lease. If this
-    /// node `is_alone`, it has to be the only one.
+    /// node `is_alone`, it has to be the only voter.
     pub(super) fn propose_voters(&mut self, store: &Store, nodes: &Nodes, is_alone: bool, now: Time) {
-        if self.uses(LeaseId::CATALOG, store, now).is_none() {
+        if self.writable_epoch(LeaseId::CATALOG, store, now).is_none() {
             return;
         }
         if is_alone {
@@ -193,9 +193,9 @@ impl Leadership {
         is_worker && (is_voter() || self.leases.is_changing_voters())
     }
 
-    /// Notes that this node has everything that another node had when the comparison with this number began.
-    pub(super) fn merged(&mut self, node: NodeId, serial: u64) {
-        self.terms.merged(node, serial);
+    /// Notes that this node has everything that another node had when the session with this ID began.
+    pub(super) fn handle_synced(&mut self, node: NodeId, session_id: u64) {
+        self.terms.merged(node, session_id);
     }
 
     /// Returns the nodes whose state this node has to merge before it can use all of its leases.
@@ -211,31 +211,31 @@ impl Leadership {
 
     /// Returns whether this node holds a lease that it may not use yet.
     pub(super) fn is_catching_up(&self) -> bool {
-        self.terms.are_unready()
+        self.terms.has_unready()
     }
 
     /// Returns whether this node may make proposals for the catalog: it holds the lease and has caught up. Before it
-    /// takes requests, a first write has to be decided; then comes [`Leadership::catalog_ready`].
+    /// takes requests, a first write has to be decided; then comes [`Leadership::set_catalog_ready`].
     pub(super) fn may_propose(&self, store: &Store, now: Time) -> bool {
         let majority = self.leases.voters().majority();
         let epoch = self.terms.catalog(self.me, majority, &self.leases.granters(LeaseId::CATALOG));
-        epoch.is_some() && self.leases.held(LeaseId::CATALOG, now) == epoch && self.is_of_lineage(store)
+        epoch.is_some() && self.leases.held(LeaseId::CATALOG, now) == epoch && self.is_same_lineage(store)
     }
 
     /// Notes that the first write of this node's term was decided, so that it may use the catalog lease.
-    pub(super) fn catalog_ready(&mut self) {
+    pub(super) fn set_catalog_ready(&mut self) {
         self.terms.catalog_ready();
     }
 
     /// Returns the epoch of a lease that this node holds and for which it has caught up. The lease may have expired
-    /// since: see [`Leadership::uses`].
-    pub(super) fn ready(&self, lease: LeaseId) -> Option<u64> {
+    /// since: see [`Leadership::writable_epoch`].
+    pub(super) fn ready_epoch(&self, lease: LeaseId) -> Option<u64> {
         self.terms.ready(lease)
     }
 
     /// Returns the epoch of a lease if this node holds it and has caught up, so that it may write under the lease.
-    pub(super) fn uses(&self, lease: LeaseId, store: &Store, now: Time) -> Option<u64> {
-        let epoch = self.terms.ready(lease).filter(|_| self.is_of_lineage(store));
+    pub(super) fn writable_epoch(&self, lease: LeaseId, store: &Store, now: Time) -> Option<u64> {
+        let epoch = self.terms.ready(lease).filter(|_| self.is_same_lineage(store));
         epoch.filter(|epoch| self.leases.held(lease, now) == Some(*epoch))
     }
 
@@ -243,11 +243,11 @@ impl Leadership {
     pub(super) fn decides_alone(&self, store: &Store, now: Time) -> bool {
         self.voters().members == [self.me]
             && self.leases.is_ready()
-            && self.uses(LeaseId::CATALOG, store, now).is_some()
+            && self.writable_epoch(LeaseId::CATALOG, store, now).is_some()
     }
 
     /// Returns whether the voters that this node knows have the same lineage as its state. If not, it may not write.
-    fn is_of_lineage(&self, store: &Store) -> bool {
+    fn is_same_lineage(&self, store: &Store) -> bool {
         self.leases.voters().lineage() == store.lineage_id()
     }
 
@@ -261,7 +261,7 @@ impl Leadership {
         if self.leases.has_caught_up() { self.leases.voters().version } else { 0 }
     }
 
-    /// Gives all leases back and takes no more, because this node is about to stop.
+    /// Releases all leases and acquires no more, because this node is about to stop.
     pub(super) fn leave(&mut self, now: Time) {
         self.is_leaving = true;
         self.mark_candidates();

@@ -1,5 +1,4 @@
-//! Queues of everything that leaves the decisions: actions for the shells, records for other nodes, records for the
-//! disk, and news for logs and metrics.
+//! The outgoing queues of a node: actions for the shells, records for peers and for the disk, and telemetry.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -20,20 +19,20 @@ use crate::store::key_kinds::is_catalog;
 const DELTA_BYTES_MAX: usize = 256 * 1024;
 
 /// Longest time for which status records are collected before they are sent to workers.
-pub(super) const STATUS_EVERY: Duration = Duration::from_millis(200);
+pub(super) const STATUS_BATCH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Upper bound on the bytes of records that one batch may put into the disk's reserve.
 const RESERVE_BYTES_MAX: usize = 256 * 1024;
 
-/// The same for a batch of slots, which may come every [`RETRY_AFTER`].
+/// Upper bound on the bytes of slots that may go into the reserve once per [`RETRY_AFTER`].
 const RESERVE_SLOT_BYTES_MAX: usize = 64 * 1024;
 
-/// Pause after the disk refused a write.
+/// Backoff after a failed disk write.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The reason for a batch, which tells what to do once it is on disk.
+/// The continuation of a batch: the work to resume when it is on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Promise {
+pub(super) enum AfterPersist {
     /// Records that arrived from other nodes. Nothing waits for them.
     Background,
     /// Slots that the disk refused with other records, and may take into its reserve. Nothing waits for them.
@@ -54,8 +53,8 @@ pub(super) enum Promise {
         /// The version of that set.
         version: SetVersion,
     },
-    /// The number of this node's next records.
-    Number(u64),
+    /// The incarnation for this node's next records.
+    Incarnation(u64),
     /// Tombstones that a holder wants to collect.
     Tombstones {
         /// The holder that asked.
@@ -67,8 +66,8 @@ pub(super) enum Promise {
 
 /// A batch that the disk has neither stored nor refused yet.
 #[derive(Debug)]
-struct Unconfirmed {
-    promise: Promise,
+struct InFlightBatch {
+    after: AfterPersist,
     /// The keys of its records, which are written again if the batch fails.
     keys: BTreeSet<Key>,
     /// Its records of the catalog. A report that covers them must not reach the disk without them.
@@ -83,16 +82,16 @@ pub(super) struct Outbox {
     status: BTreeMap<Key, Record>,
     status_due: Option<Time>,
     unsaved: BTreeMap<Key, Record>,
-    /// This node's place in the catalog's history, if it changed.
+    /// This node's position in the catalog's history, if it changed.
     unsaved_report: Option<Report>,
-    promises: BTreeMap<u64, Unconfirmed>,
+    in_flight: BTreeMap<u64, InFlightBatch>,
     last_token: u64,
-    background: bool,
+    is_background_in_flight: bool,
     /// The time of the next attempt; set while the disk refuses writes.
     retry_at: Option<Time>,
     disk_errors: DiskErrors,
     /// What happened since the shells last asked. No decision depends on it.
-    pub(super) news: News,
+    pub(super) telemetry: News,
 }
 
 impl Outbox {
@@ -109,7 +108,7 @@ impl Outbox {
     }
 
     /// Sends a message to each of these nodes.
-    pub(super) fn send_all(&mut self, to: impl IntoIterator<Item = NodeId>, message: PeerMessage) {
+    pub(super) fn broadcast(&mut self, to: impl IntoIterator<Item = NodeId>, message: PeerMessage) {
         let to: Vec<NodeId> = to.into_iter().collect();
         if !to.is_empty() {
             self.push(Action::Spread { to, message });
@@ -122,7 +121,7 @@ impl Outbox {
 
     /// Sends a message of anti-entropy, and counts it.
     pub(super) fn send_sync(&mut self, to: NodeId, message: SyncMessage) {
-        let counts = &mut self.news.counts;
+        let counts = &mut self.telemetry.counts;
         match &message {
             SyncMessage::Digest(_) => counts.repairs_begun += 1,
             SyncMessage::Exchange { records, .. } | SyncMessage::Records(records) => {
@@ -133,13 +132,13 @@ impl Outbox {
         self.send_bulk(to, PeerMessage::Sync(message));
     }
 
-    /// Reports something that happened.
+    /// Queues a notice for logs and metrics.
     pub(super) fn notify(&mut self, notice: Notice) {
-        self.news.notices.push(notice);
+        self.telemetry.notices.push(notice);
     }
 
     /// Queues a record of this node for all other nodes.
-    pub(super) fn spread(&mut self, record: Record) {
+    pub(super) fn queue_broadcast(&mut self, record: Record) {
         if record.key.status_of().is_some() {
             self.status.insert(record.key, record.clone());
         }
@@ -147,38 +146,38 @@ impl Outbox {
     }
 
     /// Sends records to one node at once.
-    pub(super) fn say(&mut self, to: NodeId, records: Vec<Record>) {
+    pub(super) fn send_records(&mut self, to: NodeId, records: Vec<Record>) {
         for chunk in chunks(records) {
             self.send(to, PeerMessage::Delta(chunk));
         }
     }
 
     /// Sends records to each of these nodes at once.
-    pub(super) fn say_all(&mut self, to: &[NodeId], records: Vec<Record>) {
+    pub(super) fn broadcast_records(&mut self, to: &[NodeId], records: Vec<Record>) {
         for chunk in chunks(records) {
-            self.send_all(to.iter().copied(), PeerMessage::Delta(chunk));
+            self.broadcast(to.iter().copied(), PeerMessage::Delta(chunk));
         }
     }
 
     /// Queues a record for the disk. Nothing waits for it.
-    pub(super) fn save(&mut self, record: Record) {
+    pub(super) fn queue_for_disk(&mut self, record: Record) {
         self.unsaved.insert(record.key, record);
     }
 
-    /// Queues this node's place in the catalog's history for the disk.
+    /// Queues this node's position in the catalog's history for the disk.
     pub(super) fn save_report(&mut self, report: &Report) {
         self.unsaved_report = Some(report.clone());
     }
 
-    /// Sends a batch to the disk at once, and remembers its reason.
-    pub(super) fn persist(&mut self, mut batch: PersistBatch, promise: Promise) {
+    /// Sends a batch to the disk at once, and remembers its continuation.
+    pub(super) fn persist(&mut self, mut batch: PersistBatch, after: AfterPersist) {
         // Queued records go into the same transaction. But while the disk refuses writes, leases and slots go alone, so
         // that they do not fail because of other records.
-        if self.retry_at.is_none() || !matches!(promise, Promise::Leases(_) | Promise::Slots) {
+        if self.retry_at.is_none() || !matches!(after, AfterPersist::Leases(_) | AfterPersist::Slots) {
             batch.catalog = self.unsaved_report.take();
             let mut waiting = BTreeMap::new();
             if batch.catalog.is_some() {
-                let unconfirmed = self.promises.values().flat_map(|batch| &batch.catalog);
+                let unconfirmed = self.in_flight.values().flat_map(|batch| &batch.catalog);
                 waiting.extend(unconfirmed.map(|record| (record.key, record.clone())));
             }
             let is_urgent = batch.room == Room::Reserve;
@@ -192,7 +191,7 @@ impl Outbox {
         self.last_token += 1;
         let keys = batch.records.iter().map(|record| record.key).collect();
         let catalog = batch.records.iter().filter(|record| is_catalog(&record.key)).cloned().collect();
-        self.promises.insert(self.last_token, Unconfirmed { promise, keys, catalog });
+        self.in_flight.insert(self.last_token, InFlightBatch { after, keys, catalog });
         self.push(Action::Persist { token: self.last_token, batch: Box::new(batch) });
     }
 
@@ -207,41 +206,46 @@ impl Outbox {
         });
         let records: Vec<Record> = slots.map(|(_, record)| record).collect();
         if !records.is_empty() {
-            self.persist(PersistBatch { records, room: Room::Reserve, ..PersistBatch::default() }, Promise::Slots);
+            self.persist(PersistBatch { records, room: Room::Reserve, ..PersistBatch::default() }, AfterPersist::Slots);
         }
     }
 
     /// Sends all queued records to the disk at once. If only the disk's reserve may be used, it sends the records of
     /// the catalog.
-    pub(super) fn persist_now(&mut self, promise: Promise, room: Room) {
-        self.persist(PersistBatch { room, ..PersistBatch::default() }, promise);
+    pub(super) fn persist_now(&mut self, after: AfterPersist, space: Room) {
+        self.persist(PersistBatch { room: space, ..PersistBatch::default() }, after);
     }
 
-    /// Notes that a batch is on disk. Returns its reason.
-    pub(super) fn persisted(&mut self, token: u64) -> Option<Promise> {
+    /// Notes that a batch is on disk. Returns its continuation.
+    pub(super) fn handle_persisted(&mut self, token: u64) -> Option<AfterPersist> {
         self.disk_errors.accepted();
-        let (promise, _) = self.take_promise(token)?;
-        if promise == Promise::Background {
+        let (after, _) = self.take_batch(token)?;
+        if after == AfterPersist::Background {
             self.retry_at = None;
         }
-        Some(promise)
+        Some(after)
     }
 
-    /// Notes that the disk refused a batch. Returns its reason, and the keys of its records, which still have to reach
-    /// the disk.
-    pub(super) fn persist_failed(&mut self, token: u64, error: &str, now: Time) -> Option<(Promise, BTreeSet<Key>)> {
-        // Writes that nothing waits for come later.
+    /// Notes that the disk refused a batch. Returns its continuation, and the keys of its records, which still have to
+    /// reach the disk.
+    pub(super) fn handle_persist_failed(
+        &mut self,
+        token: u64,
+        error: &str,
+        now: Time,
+    ) -> Option<(AfterPersist, BTreeSet<Key>)> {
+        // Background writes back off.
         self.retry_at = Some(now + RETRY_AFTER);
-        self.news.notices.extend(self.disk_errors.refused(error));
-        self.take_promise(token)
+        self.telemetry.notices.extend(self.disk_errors.refused(error));
+        self.take_batch(token)
     }
 
-    /// Notes whether the disk has room for records. When it has room again, the queued records are written at once.
+    /// Notes whether the disk has space for records. When it has space again, the queued records are written at once.
     pub(super) fn set_storage(&mut self, refusal: Option<String>) {
         if refusal.is_none() {
             self.retry_at = None;
         }
-        self.news.notices.extend(self.disk_errors.set_full(refusal));
+        self.telemetry.notices.extend(self.disk_errors.set_full(refusal));
     }
 
     /// Returns the problems of the disk that are not solved yet.
@@ -249,13 +253,13 @@ impl Outbox {
         &self.disk_errors
     }
 
-    /// Returns the reason and the keys of a batch, and forgets the batch.
-    fn take_promise(&mut self, token: u64) -> Option<(Promise, BTreeSet<Key>)> {
-        let Unconfirmed { promise, keys, .. } = self.promises.remove(&token)?;
-        if promise == Promise::Background {
-            self.background = false;
+    /// Returns the continuation and the keys of a batch, and forgets the batch.
+    fn take_batch(&mut self, token: u64) -> Option<(AfterPersist, BTreeSet<Key>)> {
+        let InFlightBatch { after, keys, .. } = self.in_flight.remove(&token)?;
+        if after == AfterPersist::Background {
+            self.is_background_in_flight = false;
         }
-        Some((promise, keys))
+        Some((after, keys))
     }
 
     /// Sends the queued records. Managers get status records at once, workers get them a little later, several in one
@@ -267,7 +271,7 @@ impl Outbox {
         self.status_due = match (self.status.is_empty(), self.status_due) {
             (true, _) => None,
             (false, Some(due)) if !status_is_due => Some(due),
-            (false, _) => Some(now + STATUS_EVERY),
+            (false, _) => Some(now + STATUS_BATCH_INTERVAL),
         };
         if !deltas.is_empty() || !status.is_empty() {
             let with = |role| -> Vec<NodeId> {
@@ -275,18 +279,18 @@ impl Outbox {
             };
             let desired = deltas.iter().filter(|record| record.key.status_of().is_none()).cloned();
             let for_workers = desired.chain(status.into_values()).collect();
-            self.say_all(&with(Role::Manager), deltas);
-            self.say_all(&with(Role::Worker), for_workers);
+            self.broadcast_records(&with(Role::Manager), deltas);
+            self.broadcast_records(&with(Role::Worker), for_workers);
         }
         let is_waiting = !self.unsaved.is_empty() || self.unsaved_report.is_some();
-        if !self.background && is_waiting && self.retry_at.is_none_or(|at| at <= now) {
-            self.background = true;
-            self.persist(PersistBatch::default(), Promise::Background);
+        if !self.is_background_in_flight && is_waiting && self.retry_at.is_none_or(|at| at <= now) {
+            self.is_background_in_flight = true;
+            self.persist(PersistBatch::default(), AfterPersist::Background);
         }
     }
 
     /// Returns the time at which collected status records have to be sent.
-    pub(super) fn timeout(&self) -> Option<Time> {
+    pub(super) fn poll_timeout(&self) -> Option<Time> {
         self.status_due
     }
 }
@@ -294,15 +298,15 @@ impl Outbox {
 /// Divides records into messages that fit into a frame.
 fn chunks(records: Vec<Record>) -> Vec<Vec<Record>> {
     let mut chunks: Vec<Vec<Record>> = Vec::new();
-    let mut room = 0usize;
+    let mut remaining = 0usize;
     for record in records {
         let bytes = 128 + record.body.as_ref().map_or(0, Vec::len);
-        let full = chunks.last().is_none_or(|chunk| chunk.len() >= RECORDS_MAX || bytes > room);
+        let full = chunks.last().is_none_or(|chunk| chunk.len() >= RECORDS_MAX || bytes > remaining);
         if full {
             chunks.push(Vec::new());
-            room = DELTA_BYTES_MAX;
+            remaining = DELTA_BYTES_MAX;
         }
-        room = room.saturating_sub(bytes);
+        remaining = remaining.saturating_sub(bytes);
         if let Some(chunk) = chunks.last_mut() {
             chunk.push(record);
         }
@@ -341,27 +345,27 @@ mod tests {
     }
 
     #[test]
-    fn records_travel_with_leases_only_while_the_disk_takes_them() {
+    fn records_are_batched_with_leases_only_while_the_disk_accepts_them() {
         let mut outbox = Outbox::default();
-        outbox.save(record(1));
-        outbox.persist(leases(), Promise::Leases(1));
+        outbox.queue_for_disk(record(1));
+        outbox.persist(leases(), AfterPersist::Leases(1));
         assert_eq!(batches(&mut outbox), [(1, 1, true)]);
 
-        outbox.save(record(2));
+        outbox.queue_for_disk(record(2));
         outbox.flush(&BTreeMap::new(), Time(0));
         assert_eq!(batches(&mut outbox), [(2, 1, false)], "nothing else goes to the disk: they go alone");
-        let refused = outbox.persist_failed(2, "full", Time(0));
-        assert_eq!(refused, Some((Promise::Background, BTreeSet::from([record(2).key]))));
-        outbox.save(record(2));
+        let refused = outbox.handle_persist_failed(2, "full", Time(0));
+        assert_eq!(refused, Some((AfterPersist::Background, BTreeSet::from([record(2).key]))));
+        outbox.queue_for_disk(record(2));
         outbox.flush(&BTreeMap::new(), Time(10));
-        outbox.persist(leases(), Promise::Leases(2));
+        outbox.persist(leases(), AfterPersist::Leases(2));
         assert_eq!(batches(&mut outbox), [(3, 0, true)], "the leases do not fail with the records");
 
         outbox.flush(&BTreeMap::new(), Time(RETRY_AFTER.as_millis() as u64));
         assert_eq!(batches(&mut outbox), [(4, 1, false)], "tried again");
-        assert_eq!(outbox.persisted(4), Some(Promise::Background));
-        outbox.save(record(3));
-        outbox.persist(leases(), Promise::Leases(3));
+        assert_eq!(outbox.handle_persisted(4), Some(AfterPersist::Background));
+        outbox.queue_for_disk(record(3));
+        outbox.persist(leases(), AfterPersist::Leases(3));
         assert_eq!(batches(&mut outbox), [(5, 1, true)]);
     }
 }

@@ -1,9 +1,7 @@
-//! Continues a cluster from the state of one manager after a majority of its voters was lost for good. This begins a
-//! new lineage.
+//! Disaster recovery: starts a new lineage from one manager's state after a majority of the voters is permanently lost.
 //!
-//! It is a pure change of what is on a node's disk, made while the node's decisions do not run. Restoring a backup
-//! works in the same way, and so does a majority that goes on after a recovery of which it had no part: see
-//! `strays.rs`.
+//! Recovery is a pure transformation of a node's stored state, applied while its decisions are stopped. It is also used
+//! to restore a backup, and by a live majority to supersede a stray lineage (`stale_state/stray_lineages.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,11 +19,11 @@ use super::bootstrap::voters_stamp;
 use super::membership::nodes::Nodes;
 use super::membership::roles::Roles;
 use super::replication::replica::Replica;
-use crate::clock_skew::Clocks;
+use crate::clock_skew::ClockSkew;
 use crate::lease::{Durable, Granted, Holder, Leases};
 use crate::stale_state::lineage_switch;
 use crate::store::Store;
-use crate::store::key_kinds::{is_of_lineage, lease_of};
+use crate::store::key_kinds::{has_lineage, lease_of};
 use crate::view::Health;
 
 /// Smallest number of `Version.Index` values that are skipped. A client may have read an index from the lost part of
@@ -46,7 +44,7 @@ pub struct Recovered {
     pub unsure: Vec<String>,
 }
 
-/// The moment at which a lineage begins.
+/// The parameters of a new lineage.
 #[derive(Debug, Clone)]
 pub struct Beginning {
     /// The time by this node's clock.
@@ -55,7 +53,7 @@ pub struct Beginning {
     pub latest: WallTime,
     /// Makes sure that two managers that recover at the same moment get different lineages.
     pub random: u64,
-    /// The stray lineages against which a majority goes on in this one; none if a majority was lost.
+    /// The stray lineages that a live majority supersedes with this one; empty if the majority was lost.
     pub strays: BTreeSet<u64>,
 }
 
@@ -81,13 +79,13 @@ pub(super) fn check_allowed(
         return Err(WriteError::Precondition(text));
     }
     let voters = leases.voters();
-    let there: Vec<NodeId> =
+    let reachable: Vec<NodeId> =
         voters.members.iter().copied().filter(|voter| *voter == nodes.me() || answering.contains(voter)).collect();
-    if there.len() >= voters.majority() {
-        let names: Vec<String> = there.into_iter().map(|voter| store.hostname_or_id(voter)).collect();
+    if reachable.len() >= voters.majority() {
+        let names: Vec<String> = reachable.into_iter().map(|voter| store.hostname_or_id(voter)).collect();
         return Err(WriteError::Precondition(format!(
-            "there is nothing to recover: {} are there, a majority of the managers that vote; if there is no quorum \
-                 in a minute, 'shoal status' tells why",
+            "there is nothing to recover: {} are reachable, a majority of the managers that vote; if there is no \
+             quorum in a minute, 'shoal status' tells why",
             names.join(", ")
         )));
     }
@@ -105,15 +103,15 @@ fn incompatible_voter(nodes: &Nodes, voters: &VoterSet) -> Option<NodeId> {
 pub(super) fn begin_lineage(
     replica: &Replica,
     leases: &Leases,
-    clocks: &Clocks,
+    clocks: &ClockSkew,
     strays: BTreeSet<u64>,
     now: Now,
     random: u64,
 ) -> Result<Recovered, WriteError> {
     let records = replica.store().keys().filter_map(|key| replica.store().record(key));
     let catalog = replica.report().clone();
-    let beginning = Beginning { now: now.wall, latest: clocks.latest(now.wall), random, strays };
-    recover(replica.me(), records, leases.durable(), catalog, &beginning)
+    let start = Beginning { now: now.wall, latest: clocks.latest(now.wall), random, strays };
+    recover(replica.me(), records, leases.durable(), catalog, &start)
         .map_err(|error| WriteError::Storage(format!("failed to rewrite the state: {error}")))
 }
 
@@ -123,26 +121,26 @@ pub fn recover(
     records: impl IntoIterator<Item = Record>,
     leases: &Durable,
     catalog: Report,
-    beginning: &Beginning,
+    start: &Beginning,
 ) -> Result<Recovered, CodecError> {
     let mut state: BTreeMap<Key, Record> = records.into_iter().map(|record| (record.key, record)).collect();
     let Report { applied, pending } = catalog;
     let pending = pending.map(|proposal| proposal.records).unwrap_or_default();
-    let unsure = pending.iter().filter_map(lineage_switch::describe).collect();
+    let in_doubt = pending.iter().filter_map(lineage_switch::describe).collect();
     state.extend(pending.into_iter().map(|record| (record.key, record)));
 
     let last = match state.get(&Key::Lineage).map(Value::open) {
         Some(Ok(Some(Value::Lineage(lineage)))) => Some(lineage),
         _ => None,
     };
-    let Beginning { now, latest, random, ref strays } = *beginning;
+    let Beginning { now, latest, random, ref strays } = *start;
     let lineage = Lineage::after(last.as_ref(), applied.index, me, (now, latest), random);
     let lineage = if strays.is_empty() { lineage } else { lineage.against(strays) };
     // These are the upper bits of `random`; the lower ones are in the lineage.
     let index = applied.index + INDEX_GAP + (random >> 24);
     let mut epochs: BTreeMap<LeaseId, u64> =
         leases.grants.iter().map(|(lease, granted)| (*lease, granted.epoch)).collect();
-    for record in state.values_mut().filter(|record| is_of_lineage(&record.key)) {
+    for record in state.values_mut().filter(|record| has_lineage(&record.key)) {
         let lease = if let Key::Claim(lease) = record.key { Some(lease) } else { lease_of(&record.key) };
         if let Some(lease) = lease {
             let epoch = epochs.entry(lease).or_default();
@@ -172,7 +170,12 @@ pub fn recover(
         ..Durable::default()
     };
     let applied = Position { stamp: Stamp { seq: 0, ..stamp }, index };
-    Ok(Recovered { records: state.into_values().collect(), leases, catalog: Report { applied, pending: None }, unsure })
+    Ok(Recovered {
+        records: state.into_values().collect(),
+        leases,
+        catalog: Report { applied, pending: None },
+        unsure: in_doubt,
+    })
 }
 
 /// Adds a manager to a state that does not contain it, and lists it as an owner of the managers' key.

@@ -1,4 +1,4 @@
-//! Decides whether a manager gives a secret, a config or registry credentials to a node. The node gets them only for a
+//! Access control for secrets, configs and registry credentials that a node requests. The node gets them only for a
 //! task that should run there and uses them.
 //!
 //! A node asks up to three managers. One whose state may lag behind answers "not yet", and the node asks again.
@@ -70,7 +70,7 @@ fn wanted(
         return Err(Withheld::NotYet(format!("no task {task} on node {node} is known to use {}", what())));
     };
     if wanted.desired > TaskState::Running {
-        return Err(Withheld::NotYet(format!("task {task} is to end")));
+        return Err(Withheld::NotYet(format!("task {task} is shutting down")));
     }
     Ok((service, wanted))
 }

@@ -1,5 +1,4 @@
-//! Reports what a node has decided, for logs, metrics and the events that users see. No decision depends on these
-//! reports.
+//! Telemetry: notices, counters and changed keys for logs, metrics and user events. No decision depends on it.
 //!
 //! Decisions have no clock, so they only count; the event loop measures times around them.
 
@@ -12,14 +11,14 @@ use crate::lease::Renewals;
 use crate::view::Health;
 
 /// Upper bound on the collected keys. If more have changed, [`ChangeFeed::missed`] is set.
-pub const NEWS_MAX: usize = 4096;
+pub const CHANGES_MAX: usize = 4096;
 
 /// Everything that happened since the last call of [`super::Control::take_news`].
 #[derive(Debug, Default)]
 pub struct News {
-    /// Single happenings, in their order.
+    /// Individual events, in order.
     pub notices: Vec<Notice>,
-    /// Numbers of what happens too often for a notice each time.
+    /// Counters of events that are too frequent for notices.
     pub counts: Counts,
     /// The subjects that changed.
     pub changes: ChangeFeed,
@@ -122,7 +121,7 @@ impl ChangeFeed {
             | Key::NodeStatus(_)
             | Key::TaskStatus(..) => {}
         }
-        if self.keys.len() < NEWS_MAX {
+        if self.keys.len() < CHANGES_MAX {
             self.keys.insert(key);
         } else {
             self.missed = true;
@@ -141,7 +140,7 @@ mod tests {
     use shoal_protocol::{Stamp, WallTime};
 
     use super::*;
-    use crate::core::testing::{Disk, alone, at, run};
+    use crate::core::testing::{Disk, at, run, single_manager};
     use crate::core::{Control, Event};
     use crate::store::Store;
 
@@ -150,7 +149,7 @@ mod tests {
     /// Returns the only manager of a cluster at 5 s, when it has all leases, and its disk. Another node has just
     /// connected.
     fn with_peer() -> (Control, Disk) {
-        let mut control = alone(NodeStatus::default());
+        let mut control = single_manager(NodeStatus::default());
         let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 5_000);
         control.handle_event(Event::PeerUp { node: PEER, granted: RoleGrant::first(Role::Manager) }, at(5_000));
@@ -159,13 +158,13 @@ mod tests {
         (control, disk)
     }
 
-    fn say(control: &mut Control, message: PeerMessage, ms: u64) {
+    fn receive(control: &mut Control, message: PeerMessage, ms: u64) {
         control.handle_event(Event::Message { from: PEER, message }, at(ms));
     }
 
     #[test]
-    fn plans_and_renewals_are_counted_and_leases_told() {
-        let mut control = alone(NodeStatus::default());
+    fn plans_and_renewals_are_counted_and_leases_reported() {
+        let mut control = single_manager(NodeStatus::default());
         let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 5_000);
         let News { notices, counts, .. } = control.take_news();
@@ -190,8 +189,8 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_that_leaves_tells_of_each_lease_that_it_gives_back() {
-        let mut control = alone(NodeStatus::default());
+    fn a_leaving_holder_reports_each_released_lease() {
+        let mut control = single_manager(NodeStatus::default());
         let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 5_000);
         control.handle_event(Event::Leave { restarting: true }, at(5_000));
@@ -205,8 +204,8 @@ mod tests {
         let (mut control, _) = with_peer();
         let digest = control.store().digest();
         assert_eq!(control.disagrees_for(at(5_000).time), Duration::ZERO);
-        say(&mut control, PeerMessage::Pong { digest }, 5_000);
-        say(&mut control, PeerMessage::Ping { digest: !digest, clock: WallTime(0) }, 5_100);
+        receive(&mut control, PeerMessage::Pong { digest }, 5_000);
+        receive(&mut control, PeerMessage::Ping { digest: !digest, clock: WallTime(0) }, 5_100);
         let counts = control.take_news().counts;
         assert_eq!((counts.digests_equal, counts.digests_different), (1, 1));
         assert_eq!(control.disagrees_for(at(7_100).time), Duration::from_secs(2));
@@ -214,22 +213,22 @@ mod tests {
         let status = Value::NodeStatus(NodeStatus::default());
         let record = Store::seal(Key::NodeStatus(PEER), stamp, PEER, Some(&status)).unwrap();
         let exchange = SyncMessage::Exchange { records: vec![record.clone(), record], wanted: vec![Key::Cluster] };
-        say(&mut control, PeerMessage::Sync(exchange), 7_200);
+        receive(&mut control, PeerMessage::Sync(exchange), 7_200);
         let counts = control.take_news().counts;
         assert_eq!((counts.repair_records_received, counts.repair_records_new), (2, 1), "{counts:?}");
         assert_eq!(counts.repair_records_sent, 1);
         let digest = control.store().digest();
-        say(&mut control, PeerMessage::Pong { digest }, 7_300);
+        receive(&mut control, PeerMessage::Pong { digest }, 7_300);
         assert_eq!(control.disagrees_for(at(9_000).time), Duration::ZERO);
     }
 
     #[test]
-    fn too_much_news_is_known_to_be_incomplete() {
-        let mut news = ChangeFeed::default();
-        assert!(news.is_empty());
-        for node in 0..=NEWS_MAX as u128 {
-            news.record(Key::Node(NodeId(node)), PEER);
+    fn an_overflowing_change_feed_is_marked_incomplete() {
+        let mut feed = ChangeFeed::default();
+        assert!(feed.is_empty());
+        for node in 0..=CHANGES_MAX as u128 {
+            feed.record(Key::Node(NodeId(node)), PEER);
         }
-        assert_eq!((news.keys.len(), news.missed), (NEWS_MAX, true));
+        assert_eq!((feed.keys.len(), feed.missed), (CHANGES_MAX, true));
     }
 }

@@ -1,4 +1,4 @@
-//! Shared by the tests of this module: the only manager of a new cluster, and its disk.
+//! Test fixtures: the only manager of a new cluster, and a fake disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use super::{Control, bootstrap};
 pub(super) const ME: NodeId = NodeId(1);
 
 /// Returns the only manager of a new cluster, just started.
-pub(super) fn alone(status: NodeStatus) -> Control {
+pub(super) fn single_manager(status: NodeStatus) -> Control {
     Control::new(boot(status), at(0))
 }
 
@@ -67,7 +67,7 @@ impl Disk {
 }
 
 /// Lets `ms` milliseconds pass. Returns the answers to users, and all other actions except writes to the disk.
-pub(super) fn watch(control: &mut Control, disk: &mut Disk, from: u64, ms: u64) -> (Answers, Vec<Action>) {
+pub(super) fn run_with_actions(control: &mut Control, disk: &mut Disk, from: u64, ms: u64) -> (Answers, Vec<Action>) {
     let mut answers = Vec::new();
     let mut others = Vec::new();
     for time in from..from + ms {
@@ -88,7 +88,7 @@ pub(super) fn watch(control: &mut Control, disk: &mut Disk, from: u64, ms: u64) 
 
 /// Lets `ms` milliseconds pass. Returns the answers to users.
 pub(super) fn run(control: &mut Control, disk: &mut Disk, from: u64, ms: u64) -> Answers {
-    watch(control, disk, from, ms).0
+    run_with_actions(control, disk, from, ms).0
 }
 
 /// Answers to users' writes.

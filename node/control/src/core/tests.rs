@@ -7,36 +7,36 @@ use shoal_protocol::{NodeId, Time};
 
 use super::Control;
 use super::event::{Action, Event};
-use super::testing::{Disk, alone, at, watch};
+use super::testing::{Disk, at, run_with_actions, single_manager};
 
 mod disk_rollback;
 mod stray_lineages;
 
 #[test]
-fn a_calm_node_wakes_once_for_pings_and_leases() {
-    for stirred in (5_000..6_000).step_by(130) {
-        let mut control = alone(NodeStatus::default());
+fn an_idle_node_wakes_once_for_pings_and_leases() {
+    for last_activity in (5_000..6_000).step_by(130) {
+        let mut control = single_manager(NodeStatus::default());
         let mut disk = Disk::default();
-        watch(&mut control, &mut disk, 0, stirred);
-        control.handle_event(Event::Storage(None), at(stirred));
+        run_with_actions(&mut control, &mut disk, 0, last_activity);
+        control.handle_event(Event::Storage(None), at(last_activity));
         let mut wakes = 0;
         while let Time(due @ ..30_000) = control.poll_timeout() {
             // Real timers are a little late.
-            control.handle_event(Event::Tick, at(due.max(stirred) + 1));
+            control.handle_event(Event::Tick, at(due.max(last_activity) + 1));
             wakes += usize::from(due >= 20_000);
         }
-        assert!((19..=20).contains(&wakes), "{wakes} times in 10 s, after an event at {stirred} ms");
+        assert!((19..=20).contains(&wakes), "{wakes} times in 10 s, after an event at {last_activity} ms");
     }
 }
 
 #[test]
-fn a_node_that_connects_during_the_farewell_hears_it_too() {
-    let mut control = alone(NodeStatus::default());
+fn a_peer_that_connects_during_shutdown_gets_the_farewell() {
+    let mut control = single_manager(NodeStatus::default());
     let mut disk = Disk::default();
     let mut connect = |control: &mut Control, node, time| {
         control.handle_event(Event::PeerUp { node, granted: RoleGrant::first(Role::Worker) }, at(time));
         let is_farewell = |action: &Action| matches!(action, Action::Send { to, message: PeerMessage::Farewell { restarting: true }, .. } if *to == node);
-        watch(control, &mut disk, time, 10).1.iter().any(is_farewell)
+        run_with_actions(control, &mut disk, time, 10).1.iter().any(is_farewell)
     };
     assert!(!connect(&mut control, NodeId(2), 0));
     control.handle_event(Event::Leave { restarting: true }, at(100));

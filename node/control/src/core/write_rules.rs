@@ -1,5 +1,4 @@
-//! Checks a write against the replicated state and returns the records that it changes, at the holder of the catalog
-//! lease.
+//! Validates a write at the holder of the catalog lease, and returns the records that it changes.
 //!
 //! This module does not know whether records are durable or whether a request was sent before. Of the leases it only
 //! uses the rules for choosing voters.
@@ -49,7 +48,7 @@ impl PlannedWrite {
 
     /// Lists a node as an owner of the managers' key before it becomes a manager. The key then has to be replaced when
     /// the node is no manager any more.
-    fn giving_key_to(mut self, node: NodeId, store: &Store, at: Moment) -> Self {
+    fn with_key_owner(mut self, node: NodeId, store: &Store, at: Moment) -> Self {
         if let Some(cluster) = store.cluster().filter(|cluster| !cluster.keys.contains_key(&node)) {
             let mut cluster = ClusterObject { index: at.index, updated: at.wall, ..cluster.clone() };
             cluster.keys.insert(node, Vec::new());
@@ -59,7 +58,7 @@ impl PlannedWrite {
     }
 
     /// Returns the decision for a write that changes nothing.
-    fn done(index: u64) -> Self {
+    fn unchanged(index: u64) -> Self {
         Self { changes: Vec::new(), written: Written { index, warnings: Vec::new() }, is_first_step: false }
     }
 }
@@ -98,7 +97,7 @@ pub fn plan_write(
         },
         Write::AdmitNode { id, role, availability } => admit_node(*id, *role, *availability, store, at),
         Write::UpdateNode { id, version, spec } => update_node(*id, *version, spec, store, is_down, at),
-        Write::StepAside { id, is_back } => step_aside(*id, *is_back, store, at),
+        Write::StepAside { id, is_back } => set_self_drain(*id, *is_back, store, at),
         Write::RemoveNode { id, force } => remove_node(*id, *force, store, is_down, at),
         Write::UpdateCluster { cluster } => update_cluster(cluster, store, at),
         Write::CreateObject { kind, id, spec, data, key_generation } => {
@@ -117,7 +116,7 @@ fn not_found(kind: &str, id: impl std::fmt::Display) -> WriteError {
 
 /// Returns the error for an object that has no value in the state: it does not exist, or this version cannot read its
 /// record.
-fn absent(key: &Key, kind: &str, id: impl std::fmt::Display, store: &Store) -> WriteError {
+fn missing_object(key: &Key, kind: &str, id: impl std::fmt::Display, store: &Store) -> WriteError {
     match store.unreadable(key) {
         None => not_found(kind, id),
         Some(error) => WriteError::Precondition(format!(
@@ -177,7 +176,7 @@ fn update_service(
     store: &Store,
     at: Moment,
 ) -> Result<PlannedWrite, WriteError> {
-    let current = store.service(id).ok_or_else(|| absent(&Key::Service(id), "service", id, store))?;
+    let current = store.service(id).ok_or_else(|| missing_object(&Key::Service(id), "service", id, store))?;
     let json = match (rollback, &current.previous_spec) {
         (false, _) => json,
         (true, Some(previous)) => previous,
@@ -255,7 +254,7 @@ fn admit_node(
     if let Some(existing) = store.node(id) {
         let same = store.node_spec(id).is_some_and(|spec| spec.role == role);
         return if same {
-            Ok(PlannedWrite::done(existing.index))
+            Ok(PlannedWrite::unchanged(existing.index))
         } else {
             Err(WriteError::Conflict(format!("node {id} is a member with another role")))
         };
@@ -264,7 +263,7 @@ fn admit_node(
     let spec = serde_json::to_string(&spec).map_err(|error| WriteError::Invalid(error.to_string()))?;
     let node = NodeObject { index: at.index, created: at.wall, updated: at.wall, spec };
     let decision = PlannedWrite::one(Key::Node(id), Some(Value::Node(node)), at.index);
-    Ok(if role == Role::Manager { decision.giving_key_to(id, store, at) } else { decision })
+    Ok(if role == Role::Manager { decision.with_key_owner(id, store, at) } else { decision })
 }
 
 fn update_node(
@@ -276,7 +275,7 @@ fn update_node(
     at: Moment,
 ) -> Result<PlannedWrite, WriteError> {
     let spec = NodeSpec::parse(json).map_err(|error| WriteError::Invalid(error.to_string()))?;
-    let current = store.node(id).ok_or_else(|| absent(&Key::Node(id), "node", id, store))?;
+    let current = store.node(id).ok_or_else(|| missing_object(&Key::Node(id), "node", id, store))?;
     if current.index != version {
         return Err(WriteError::OutOfSequence);
     }
@@ -289,15 +288,15 @@ fn update_node(
     let spec_json = serde_json::to_string(&spec).map_err(|error| WriteError::Invalid(error.to_string()))?;
     let node = NodeObject { index, created: current.created, updated: at.wall, spec: spec_json };
     let decision = PlannedWrite::one(Key::Node(id), Some(Value::Node(node)), index);
-    Ok(if spec.role == Role::Manager { decision.giving_key_to(id, store, at) } else { decision })
+    Ok(if spec.role == Role::Manager { decision.with_key_owner(id, store, at) } else { decision })
 }
 
 /// Drains a node at its own request, or undoes that.
-fn step_aside(id: NodeId, is_back: bool, store: &Store, at: Moment) -> Result<PlannedWrite, WriteError> {
-    let current = store.node(id).ok_or_else(|| absent(&Key::Node(id), "node", id, store))?;
+fn set_self_drain(id: NodeId, is_back: bool, store: &Store, at: Moment) -> Result<PlannedWrite, WriteError> {
+    let current = store.node(id).ok_or_else(|| missing_object(&Key::Node(id), "node", id, store))?;
     let ask = if is_back { Ask::Resume } else { Ask::Drain };
     let Some(spec) = drain::rewritten(ask, &current.spec, current.index, at.index) else {
-        return Ok(PlannedWrite::done(current.index));
+        return Ok(PlannedWrite::unchanged(current.index));
     };
     let node = NodeObject { index: at.index, created: current.created, updated: at.wall, spec };
     Ok(PlannedWrite::one(Key::Node(id), Some(Value::Node(node)), at.index))
@@ -319,7 +318,8 @@ fn remove_node(
     if !force && !is_down(id) && !is_worker {
         // These are Docker's words, from which clients know what to do.
         let text = format!(
-            "node {id} is a cluster manager and is a member of the raft cluster. It must be demoted to worker before removal"
+            "node {id} is a cluster manager and is a member of the raft cluster. It must be demoted to worker before \
+             removal"
         );
         return Err(WriteError::Precondition(text));
     }
@@ -357,7 +357,7 @@ fn check_managers_without(
         format!("node {id} is the only manager with the keys of the cluster: try again in a moment")
     } else if let Some((alive, voters)) = minority_without(id, store, is_down) {
         format!(
-            "failed to {what} node {id}: {alive} of the {voters} managers that would vote then are not down, which is no \
+            "failed to {what} node {id}: {alive} of the {voters} managers that would vote then are up, which is no \
              majority; remove or demote managers that are down first"
         )
     } else {
@@ -408,7 +408,7 @@ fn update_cluster(cluster: &ClusterObject, store: &Store, at: Moment) -> Result<
     }
     let has_key = |voter: &&NodeId| cluster.keys.get(voter).is_some_and(|key| !key.is_empty());
     if !is_same_root && store.voters().is_some_and(|all| all.members.iter().filter(has_key).count() < all.majority()) {
-        // This write survives the loss of any minority of the voters, and so has to do the key.
+        // This write survives the loss of any minority of the voters, so the key has to survive it too.
         return Err(WriteError::Precondition(
             "fewer than a majority of the managers that vote would get the new keys; create them again".to_owned(),
         ));

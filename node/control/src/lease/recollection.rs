@@ -6,7 +6,7 @@ use shoal_protocol::lease::Ballot;
 use super::Leases;
 pub use crate::stale_state::disk_trust::Recollection;
 
-/// Added to the number of a start after which this node has forgotten some: more than any machine ever has.
+/// Added to the incarnation after a rollback. It exceeds the number of starts that any machine can have forgotten.
 const FORGOTTEN_STARTS: u64 = 1 << 20;
 
 impl Leases {
@@ -16,9 +16,9 @@ impl Leases {
     }
 
     /// Adopts how far this node can rely on its durable state.
-    pub(super) fn remember(&mut self, recollection: Recollection, now: Time) {
-        self.recollection = recollection;
-        match recollection {
+    pub(super) fn remember(&mut self, trust: Recollection, now: Time) {
+        self.recollection = trust;
+        match trust {
             Recollection::Whole => self.candidate.next_round = now,
             Recollection::Unproven => {}
             Recollection::Partial | Recollection::Shared => {
@@ -32,7 +32,7 @@ impl Leases {
         }
     }
 
-    /// Has the present members chosen again, if this node is one and has forgotten what it granted.
+    /// Starts a ballot for a new voter set with the same members, if this node is a voter whose disk was rolled back.
     pub(super) fn renew_voters(&mut self, now: Time) {
         if self.recollection == Recollection::Partial && self.voters().contains(self.me) {
             let value = self.voters().successor(self.voters().members.iter().copied());

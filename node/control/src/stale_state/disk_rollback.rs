@@ -1,16 +1,14 @@
-//! Notices that this node has forgotten something: its disk is an earlier copy, as a restored virtual machine has it,
-//! or another daemon runs with a copy of its disk.
+//! Detects a disk rollback, such as a restored snapshot of a virtual machine, and a running clone of this node.
 //!
-//! Each start has a number, which is on disk before anything else happens, and in the stamps of this node's own
-//! records. So nobody knows of a later start than the disk does, unless the disk is not the one of that start. A node
-//! that starts again promises nothing, neither as a voter nor to users, until it has heard from a majority of the
-//! voters. Its first status has the lowest stamp of the start, so that it replaces no status from a forgotten start
-//! with the same number.
+//! Each start has an incarnation, which is written to disk first and appears in the stamps of this node's records. So a
+//! peer knows of a later start than the disk only if the disk was rolled back or cloned. A restarted node neither votes
+//! nor sends users' writes until it has synced with a majority of the voters. Its first status has the lowest stamp of
+//! the incarnation, so that it cannot overwrite the status of a forgotten start with the same incarnation.
 //!
-//! Does not know what was forgotten: [`crate::lease`] has the node vote again only under voters that were chosen since.
+//! The detector does not know what was lost. [`super::disk_trust`] describes when the node votes again.
 //!
-//! If a yet later start answers, another machine has this node's identity: this node does not vote, and names the
-//! other.
+//! If still later incarnations appear, another machine has this node's identity. This node then stops voting and names
+//! that machine in a warning.
 
 use std::time::Duration;
 
@@ -20,68 +18,70 @@ use shoal_protocol::{Key, NodeId, Stamp, Time};
 use super::disk_trust::Recollection;
 use crate::store::Store;
 
-/// Time after which a voter takes the next number although it was not started again. A copy that is older than this is
-/// noticed even if its original was never started again since.
-pub(crate) const RENUMBER_EVERY: Duration = Duration::from_secs(3600);
+/// Interval at which a running voter increments its incarnation. An older snapshot is detected even if the node was
+/// never restarted after it was taken.
+pub(crate) const INCARNATION_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// What this node knows of its own past.
+/// Compares this node's incarnation with what its peers know of it.
 #[derive(Debug)]
-pub(crate) struct OwnPast {
+pub(crate) struct RollbackDetector {
     me: NodeId,
-    memory: Recollection,
-    /// The number that is on disk, and whether another one is on its way there.
-    saved: u64,
-    is_saving: bool,
-    /// The time at which the present number was taken.
+    trust: Recollection,
+    /// The incarnation on disk, and whether a write of another one is in flight.
+    persisted: u64,
+    is_persisting: bool,
+    /// The time at which the current incarnation began.
     since: Time,
-    /// True if this node heard of a later start although it had heard from a majority of the voters before.
+    /// True if a later start appeared after this node had synced with a majority of the voters.
     was_overtaken: bool,
     /// The machine of that start.
-    elsewhere: String,
-    /// Never doubts its memory: see [`super::Faults`].
-    is_trusting: bool,
+    clone_host: String,
+    /// Disables the detection: see [`crate::core::Faults`].
+    is_disabled: bool,
 }
 
 /// The response to a status that a forgotten start of this node wrote.
 #[derive(Debug)]
 pub(crate) struct DetectedRollback {
-    pub(crate) memory: Recollection,
+    pub(crate) trust: Recollection,
     /// The incarnation to continue with; `None` if a clone is running, whose records are left to win.
     pub(crate) incarnation: Option<u64>,
 }
 
-impl OwnPast {
+impl RollbackDetector {
     /// A node that never ran before has nothing to forget.
-    pub(crate) fn new(me: NodeId, incarnation: u64, restarted: bool, is_trusting: bool, now: Time) -> Self {
-        let memory = if restarted && !is_trusting { Recollection::Unproven } else { Recollection::Whole };
+    pub(crate) fn new(me: NodeId, incarnation: u64, restarted: bool, is_disabled: bool, now: Time) -> Self {
+        let trust = if restarted && !is_disabled { Recollection::Unproven } else { Recollection::Whole };
         Self {
             me,
-            memory,
-            saved: incarnation,
-            is_saving: false,
+            trust,
+            persisted: incarnation,
+            is_persisting: false,
             since: now,
             was_overtaken: false,
-            elsewhere: String::new(),
-            is_trusting,
+            clone_host: String::new(),
+            is_disabled,
         }
     }
 
-    /// Returns whether this node may still hear of a later start.
-    pub(crate) fn is_unproven(&self) -> bool {
-        self.memory == Recollection::Unproven
+    /// Returns whether the disk has not been verified yet.
+    pub(crate) fn is_unverified(&self) -> bool {
+        self.trust == Recollection::Unproven
     }
 
-    /// Returns the description for operators, if something was forgotten.
-    pub(crate) fn trouble(&self) -> Option<String> {
-        match self.memory {
+    /// Returns a warning if the disk was rolled back or cloned.
+    pub(crate) fn warning(&self) -> Option<String> {
+        match self.trust {
             Recollection::Whole | Recollection::Unproven => None,
             Recollection::Partial => Some(
-                "this node's data directory is an earlier copy: it votes again once it has caught up with the other voters".to_owned(),
+                "this node's data directory is an earlier copy: it votes again once it has caught up with the other \
+                 voters"
+                    .to_owned(),
             ),
             Recollection::Shared => Some(format!(
-                "another daemon runs with a copy of this node's data directory, on {}: end one of the two for good, then restart \
-                 the other; until then this node does not vote",
-                self.elsewhere
+                "another daemon runs with a copy of this node's data directory, on {}: stop one of them permanently, \
+                 then restart the other; until then this node does not vote",
+                self.clone_host
             )),
         }
     }
@@ -89,9 +89,9 @@ impl OwnPast {
     /// Trusts the disk once a majority of the voters knows of no later start. `is_synced` tells that this node has
     /// merged their state. Returns whether the disk became trusted.
     pub(crate) fn verify(&mut self, voters: &VoterSet, is_synced: bool) -> bool {
-        let is_verified = self.is_unproven() && (voters.members == [self.me] || is_synced);
+        let is_verified = self.is_unverified() && (voters.members == [self.me] || is_synced);
         if is_verified {
-            self.memory = Recollection::Whole;
+            self.trust = Recollection::Whole;
         }
         is_verified
     }
@@ -105,8 +105,8 @@ impl OwnPast {
         is_synced: bool,
     ) -> Option<DetectedRollback> {
         let newer = store.stamp(&Key::NodeStatus(self.me)).filter(|stamp| *stamp > written)?;
-        self.memory = match self.memory {
-            _ if self.is_trusting => return None,
+        self.trust = match self.trust {
+            _ if self.is_disabled => return None,
             Recollection::Shared => return None,
             // No other node can know what the only voter granted.
             _ if voters.members == [self.me] => Recollection::Whole,
@@ -117,10 +117,10 @@ impl OwnPast {
         self.was_overtaken |= is_synced;
         if let Some(status) = store.node_status(self.me) {
             let address = status.address.map(|address| format!(" ({address})")).unwrap_or_default();
-            self.elsewhere = format!("{}{address}", status.hostname);
+            self.clone_host = format!("{}{address}", status.hostname);
         }
-        let incarnation = (self.memory != Recollection::Shared).then(|| newer.epoch.saturating_add(1));
-        Some(DetectedRollback { memory: self.memory, incarnation })
+        let incarnation = (self.trust != Recollection::Shared).then(|| newer.epoch.saturating_add(1));
+        Some(DetectedRollback { trust: self.trust, incarnation })
     }
 
     /// Returns the incarnation to write to disk now, if any: the `current` one, or periodically the next.
@@ -136,27 +136,27 @@ impl OwnPast {
         now: Time,
     ) -> Option<u64> {
         let is_voter = voters.contains(self.me);
-        if self.memory == Recollection::Partial && is_synced && (leases == Recollection::Whole || !is_voter) {
-            self.memory = Recollection::Whole;
+        if self.trust == Recollection::Partial && is_synced && (leases == Recollection::Whole || !is_voter) {
+            self.trust = Recollection::Whole;
         }
-        let is_old = is_voter && now.since(self.since) >= RENUMBER_EVERY;
+        let is_old = is_voter && now.since(self.since) >= INCARNATION_INTERVAL;
         let incarnation = current + u64::from(is_old);
-        if self.memory != Recollection::Whole || self.is_saving || incarnation <= self.saved {
+        if self.trust != Recollection::Whole || self.is_persisting || incarnation <= self.persisted {
             return None;
         }
-        self.is_saving = true;
+        self.is_persisting = true;
         self.since = now;
         Some(incarnation)
     }
 
     /// Records that an incarnation is on disk.
     pub(crate) fn handle_persisted(&mut self, incarnation: u64) {
-        self.is_saving = false;
-        self.saved = incarnation;
+        self.is_persisting = false;
+        self.persisted = incarnation;
     }
 
     /// Records that the incarnation could not be written, so that it is tried again.
     pub(crate) fn handle_persist_failed(&mut self) {
-        self.is_saving = false;
+        self.is_persisting = false;
     }
 }

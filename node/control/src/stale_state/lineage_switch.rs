@@ -1,4 +1,4 @@
-//! Moves this node to a new lineage, after the cluster was recovered from one manager's state without this node.
+//! Switches this node to a new lineage, after the cluster was recovered from one manager's state without this node.
 //!
 //! Two lineages are never merged. Records that managers write have the number of their lineage. A node refuses records
 //! of an older lineage. It also refuses those of a newer one until it has the record that says where that lineage
@@ -19,16 +19,16 @@ use shoal_protocol::{Key, Now, WallTime};
 use tracing::warn;
 
 use crate::store::Store;
-use crate::store::key_kinds::is_of_lineage;
+use crate::store::key_kinds::has_lineage;
 
 /// Upper bound on the lost changes that a node remembers.
-const LEFT_MAX: usize = 1024;
+const LOST_CHANGES_MAX: usize = 1024;
 
 /// Upper bound on the names in one message.
-const NAMED_MAX: usize = 32;
+const LISTED_NAMES_MAX: usize = 32;
 
 /// Time for which operators are told about lost changes.
-const TOLD_FOR: Duration = Duration::from_secs(30 * 86_400);
+const WARNING_RETENTION: Duration = Duration::from_secs(30 * 86_400);
 
 /// Changes of a former lineage that this node had and the current lineage lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -50,9 +50,9 @@ impl LeftBehind {
             let what = if hash.is_some() { "" } else { "the removal of " };
             format!("{what}{kind} {name}")
         };
-        let mut names: Vec<String> = self.objects.iter().take(NAMED_MAX).map(name).collect();
-        if self.objects.len() > NAMED_MAX {
-            names.push(format!("{} more", self.objects.len() - NAMED_MAX));
+        let mut names: Vec<String> = self.objects.iter().take(LISTED_NAMES_MAX).map(name).collect();
+        if self.objects.len() > LISTED_NAMES_MAX {
+            names.push(format!("{} more", self.objects.len() - LISTED_NAMES_MAX));
         }
         Some(format!(
             "the cluster was recovered at {} without these changes that this node had: {}; write them again if they \
@@ -91,7 +91,7 @@ pub(crate) fn check(record: &Record, store: &Store) -> LineageCheck {
     if record.key == Key::Voters && is_newer {
         return LineageCheck::Reject;
     }
-    if !is_of_lineage(&record.key) || record.stamp.lineage == store.lineage_id() {
+    if !has_lineage(&record.key) || record.stamp.lineage == store.lineage_id() {
         return LineageCheck::Accept;
     }
     match Value::open(record) {
@@ -103,73 +103,73 @@ pub(crate) fn check(record: &Record, store: &Store) -> LineageCheck {
 /// The progress of this node's last switch to a newer lineage.
 #[derive(Debug)]
 pub(crate) struct LineageSwitch {
-    left_behind: Option<LeftBehind>,
+    lost_changes: Option<LeftBehind>,
 }
 
 impl LineageSwitch {
     /// Continues with the lost changes that are on disk.
-    pub(crate) fn new(left_behind: Option<LeftBehind>) -> Self {
-        Self { left_behind }
+    pub(crate) fn new(lost_changes: Option<LeftBehind>) -> Self {
+        Self { lost_changes }
     }
 
     /// Begins to take over the state of a newer lineage.
     pub(crate) fn begin(&mut self, lineage: &Lineage, store: &Store, pending: Option<&Proposal>) {
         let shared = lineage.shares_with(store.lineage());
         // What an earlier recovery lost is still lost.
-        let mut objects = self.left_behind.take().map(|left| left.objects).unwrap_or_default();
+        let mut objects = self.lost_changes.take().map(|lost| lost.objects).unwrap_or_default();
         objects.extend(written_after(store, pending, shared));
-        while objects.len() > LEFT_MAX {
+        while objects.len() > LOST_CHANGES_MAX {
             objects.pop_last();
         }
-        let left = LeftBehind { recovered: lineage.since, noticed: None, objects };
-        warn!(from = %lineage.from, recovered = %lineage.since, "cluster was recovered from another node's state; this node takes that state over");
-        self.left_behind = Some(left);
+        let lost = LeftBehind { recovered: lineage.since, noticed: None, objects };
+        warn!(from = %lineage.from, recovered = %lineage.since, "cluster was recovered from another node's state; switching to that state");
+        self.lost_changes = Some(lost);
     }
 
     /// Drops what is left of the former lineage, if this node now has everything that a manager of the new lineage had
     /// up to `applied`. Returns the dropped keys if that ended the switch.
     pub(crate) fn finish(&mut self, store: &mut Store, applied: Position, now: Now) -> Option<Vec<Key>> {
         let lineage = store.lineage_id();
-        if applied.stamp.lineage != lineage || self.left_behind.as_ref().is_none_or(|left| left.noticed.is_some()) {
+        if applied.stamp.lineage != lineage || self.lost_changes.as_ref().is_none_or(|lost| lost.noticed.is_some()) {
             return None;
         }
-        let is_former =
-            |key: &&Key| is_of_lineage(key) && store.stamp(key).is_some_and(|stamp| stamp.lineage < lineage);
+        let is_former = |key: &&Key| has_lineage(key) && store.stamp(key).is_some_and(|stamp| stamp.lineage < lineage);
         let former: Vec<Key> = store.keys().filter(is_former).copied().collect();
         former.iter().for_each(|key| store.forget(key));
-        if let Some(mut left) = self.left_behind.take() {
-            left.noticed = Some(now.wall);
-            left.objects.retain(|key, (name, hash)| {
-                let here = store.record(key).filter(|record| record.body.is_some());
+        if let Some(mut lost) = self.lost_changes.take() {
+            lost.noticed = Some(now.wall);
+            lost.objects.retain(|key, (name, hash)| {
+                let local = store.record(key).filter(|record| record.body.is_some());
                 if let (None, Some((_, present))) = (&hash, index_and_name(store, key)) {
                     *name = present;
                 }
-                here.map(|record| content(&record)) != *hash
+                local.map(|record| content_hash(&record)) != *hash
             });
-            if let Some(what) = left.describe() {
+            if let Some(what) = lost.describe() {
                 warn!("{what}");
             }
-            self.left_behind = Some(left);
+            self.lost_changes = Some(lost);
         }
         Some(former)
     }
 
     /// Returns the changes of former lineages that were lost, to be kept when the cluster is recovered from this node.
-    pub(crate) fn left_behind(&self) -> Option<&LeftBehind> {
-        self.left_behind.as_ref()
+    pub(crate) fn lost_changes(&self) -> Option<&LeftBehind> {
+        self.lost_changes.as_ref()
     }
 
     /// Returns the message for operators about changes of a former lineage that were lost.
     pub(crate) fn warning(&self) -> Option<String> {
-        self.left_behind.as_ref()?.describe()
+        self.lost_changes.as_ref()?.describe()
     }
 
-    /// Forgets the lost changes after [`TOLD_FOR`]. Returns whether it did.
+    /// Forgets the lost changes after [`WARNING_RETENTION`]. Returns whether it did.
     pub(crate) fn expire(&mut self, now: WallTime) -> bool {
-        let expiry = |at: WallTime| at.0.saturating_add(u64::try_from(TOLD_FOR.as_nanos()).unwrap_or(u64::MAX));
-        let is_expired = self.left_behind.as_ref().and_then(|left| left.noticed).is_some_and(|at| expiry(at) <= now.0);
+        let expiry =
+            |at: WallTime| at.0.saturating_add(u64::try_from(WARNING_RETENTION.as_nanos()).unwrap_or(u64::MAX));
+        let is_expired = self.lost_changes.as_ref().and_then(|lost| lost.noticed).is_some_and(|at| expiry(at) <= now.0);
         if is_expired {
-            self.left_behind = Some(LeftBehind { noticed: Some(now), ..LeftBehind::default() });
+            self.lost_changes = Some(LeftBehind { noticed: Some(now), ..LeftBehind::default() });
         }
         is_expired
     }
@@ -184,8 +184,8 @@ fn written_after(store: &Store, pending: Option<&Proposal>, index: u64) -> BTree
     };
     let pending = pending.into_iter().flat_map(|proposal| &proposal.records).cloned();
     let records = store.keys().filter(is_newer).filter_map(|key| store.record(key)).chain(pending);
-    let objects = records.filter(|record| kind_of(&record.key).is_some()).take(LEFT_MAX).map(|record| {
-        let hash = record.body.is_some().then(|| content(&record));
+    let objects = records.filter(|record| kind_of(&record.key).is_some()).take(LOST_CHANGES_MAX).map(|record| {
+        let hash = record.body.is_some().then(|| content_hash(&record));
         let name = index_and_name(store, &record.key).map(|(_, name)| name).or_else(|| name_in(&record));
         (record.key, (name.unwrap_or_default(), hash))
     });
@@ -230,7 +230,7 @@ fn name_in(record: &Record) -> Option<String> {
 
 /// Returns a hash of a record's content that does not depend on its author or stamp, nor on the index of a node, which
 /// every new lineage changes.
-fn content(record: &Record) -> u128 {
+fn content_hash(record: &Record) -> u128 {
     let (stamp, author) = Default::default();
     let body = match Value::open(record) {
         Ok(Some(Value::Node(node))) => Value::Node(NodeObject { index: 0, ..node }).seal().ok(),

@@ -1,9 +1,9 @@
-//! Decides when a worker gives up records that no manager accepts from it.
+//! Decides when a worker drops records that managers keep rejecting.
 //!
 //! All records of a worker except its own statuses come from managers, so in time every manager has them or newer ones.
 //! But a node that was a manager until recently may have written records that its peers refused, because they learned
 //! of the demotion first. And the last status of a failed node may have reached workers alone. If a manager lists
-//! something else for [`REFUSED_FOR`], and neither side changes, the manager's record counts.
+//! something else for [`REJECTION_TIMEOUT`], and neither side changes, the manager's record wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,20 +17,20 @@ use crate::store::Store;
 use crate::store::key_kinds::is_catalog;
 
 /// Time for which a manager has to list another record. It is many times what anti-entropy between managers takes.
-const REFUSED_FOR: Duration = Duration::from_secs(10);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Upper bound on the records that are watched. Further ones wait.
 const WATCHED_MAX: usize = 4096;
 
 /// The records that a worker may have to give up.
 #[derive(Debug, Default)]
-pub(crate) struct StaleRecords {
+pub(crate) struct RejectedRecords {
     watched: BTreeMap<Key, (Excess, Time)>,
     /// The keys whose records are replaced by the next ones that a manager sends.
-    given_up: BTreeSet<Key>,
+    abandoned: BTreeSet<Key>,
 }
 
-impl StaleRecords {
+impl RejectedRecords {
     /// Compares a manager's summary with the store. Returns the keys whose records have to be dropped.
     pub(crate) fn compare(
         &mut self,
@@ -47,31 +47,31 @@ impl StaleRecords {
     }
 
     /// Returns the keys whose records a manager may replace even by older ones.
-    pub(crate) fn given_up(&self) -> &BTreeSet<Key> {
-        &self.given_up
+    pub(crate) fn abandoned(&self) -> &BTreeSet<Key> {
+        &self.abandoned
     }
 
     /// Removes a key from that set. Returns whether it was in it.
     pub(crate) fn take_abandoned(&mut self, key: &Key) -> bool {
-        self.given_up.remove(key)
+        self.abandoned.remove(key)
     }
 
     /// Compares this node's records in some buckets with what a manager has. `excess` has the records that differ.
     /// Returns the keys to remove because the manager has no record of them. Keys for which it has had another record
-    /// for long are added to `given_up`.
+    /// for long are added to `abandoned`.
     fn track(&mut self, buckets: &[u16], excess: &BTreeMap<Key, Excess>, now: Time) -> Vec<Key> {
         self.watched.retain(|key, _| excess.contains_key(key) || !buckets.contains(&key.bucket()));
         let mut forgotten = Vec::new();
         for (key, &seen) in excess {
             match self.watched.get(key) {
                 Some((before, since)) if *before == seen => {
-                    if now.since(*since) < REFUSED_FOR {
+                    if now.since(*since) < REJECTION_TIMEOUT {
                         continue;
                     }
                     match seen {
                         (_, None) => forgotten.push(*key),
                         (_, Some(_)) => {
-                            self.given_up.insert(*key);
+                            self.abandoned.insert(*key);
                         }
                     }
                 }
@@ -101,27 +101,27 @@ mod tests {
 
     const KEY: Key = Key::Service(ServiceId(7));
 
-    fn track(yielding: &mut StaleRecords, seen: Excess, secs: u64) -> (bool, bool) {
-        let forgotten = yielding.track(&[KEY.bucket()], &BTreeMap::from([(KEY, seen)]), Time(secs * 1000));
-        (forgotten == [KEY], yielding.given_up.contains(&KEY))
+    fn track(rejected: &mut RejectedRecords, seen: Excess, secs: u64) -> (bool, bool) {
+        let forgotten = rejected.track(&[KEY.bucket()], &BTreeMap::from([(KEY, seen)]), Time(secs * 1000));
+        (forgotten == [KEY], rejected.abandoned.contains(&KEY))
     }
 
     #[test]
-    fn only_what_is_refused_for_long_is_given_up() {
-        let mut yielding = StaleRecords::default();
-        assert_eq!(track(&mut yielding, (1, Some(2)), 0), (false, false));
-        assert_eq!(track(&mut yielding, (1, Some(2)), 9), (false, false));
-        assert_eq!(track(&mut yielding, (1, Some(3)), 10), (false, false), "they have moved on");
-        assert_eq!(track(&mut yielding, (1, Some(3)), 19), (false, false));
-        assert_eq!(track(&mut yielding, (1, Some(3)), 20), (false, true));
+    fn a_record_is_abandoned_only_after_the_rejection_timeout() {
+        let mut rejected = RejectedRecords::default();
+        assert_eq!(track(&mut rejected, (1, Some(2)), 0), (false, false));
+        assert_eq!(track(&mut rejected, (1, Some(2)), 9), (false, false));
+        assert_eq!(track(&mut rejected, (1, Some(3)), 10), (false, false), "they have moved on");
+        assert_eq!(track(&mut rejected, (1, Some(3)), 19), (false, false));
+        assert_eq!(track(&mut rejected, (1, Some(3)), 20), (false, true));
     }
 
     #[test]
     fn a_record_that_the_others_never_had_is_forgotten() {
-        let mut yielding = StaleRecords::default();
-        assert_eq!(track(&mut yielding, (1, None), 0), (false, false));
-        yielding.track(&[KEY.bucket()], &BTreeMap::new(), Time(1_000)); // they have it now
-        assert_eq!(track(&mut yielding, (1, None), 10), (false, false));
-        assert_eq!(track(&mut yielding, (1, None), 20), (true, false));
+        let mut rejected = RejectedRecords::default();
+        assert_eq!(track(&mut rejected, (1, None), 0), (false, false));
+        rejected.track(&[KEY.bucket()], &BTreeMap::new(), Time(1_000)); // they have it now
+        assert_eq!(track(&mut rejected, (1, None), 10), (false, false));
+        assert_eq!(track(&mut rejected, (1, None), 20), (true, false));
     }
 }

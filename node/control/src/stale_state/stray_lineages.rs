@@ -1,20 +1,19 @@
-//! Decides whether this node goes over to a later lineage that began without it.
+//! Guards against split brain: rejects a lineage that a recovery or restore started beside a live majority.
 //!
-//! `shoal recover` begins a new lineage, which everyone follows: see `replica/lineage.rs`. That is the way back if a
-//! majority of the voters is lost. But it may also be typed on a manager that is only cut off, while a majority goes
-//! on. Such a lineage is *stray*. Who has a part in that majority does not follow, but has the cluster go on in a
-//! lineage of its own, which is later than the stray one. So the recovered side comes back in the same way as anyone
-//! who was away, and no restart, clock or old disk can revive the stray lineage. To lose no write, the voters first
-//! shrink to the manager that orders writes. Then it alone can begin that lineage; the others follow and vote again.
+//! `shoal recover` starts a new lineage, which all nodes follow if the majority is lost ([`super::lineage_switch`]). If
+//! it is run on a manager that is only partitioned from a live majority, the lineage is *stray*. Members of that
+//! majority reject it and start a newer lineage. The recovered side then rejoins like any absent node, and no restart,
+//! clock or old disk can revive the stray lineage. To lose no write, the voters first shrink to the holder of the
+//! catalog lease. It starts the lineage, and the others follow it and vote again.
 //!
-//! `shoal init --restore` begins a new lineage on a machine that the cluster does not list. If all managers are lost,
-//! that is the way back, and what is left of the cluster follows. But people also try their backups, and some day such
-//! a machine gets a cable. Who has heard a majority of its voters lately ignores that machine, and operators are told.
+//! `shoal init --restore` starts a new lineage on a machine that is not a member. If all managers are lost, the
+//! remaining nodes follow it. But a machine on which a backup was only tested may also reach the cluster. A node that
+//! recently had a quorum ignores that machine and warns operators.
 //!
-//! Knows by `continuity.rs` whether a majority went on.
+//! [`QuorumContinuity`] tells whether the majority stayed alive.
 //!
-//! The cluster has a single voter for some 0.3 s. So that the majority can meet first, a node that comes back alone
-//! waits up to 10 s before it follows a recovered manager.
+//! The cluster has a single voter for about 0.3 s. A node that returns alone waits up to 10 s before it follows a
+//! recovered manager, so that the majority can form first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,36 +25,36 @@ use shoal_protocol::record::Record;
 use shoal_protocol::value::{NodeStatus, STRAYS_MAX, Value};
 use shoal_protocol::{Key, NodeId, Now, Time, WallTime};
 
-use super::quorum_continuity::Continuity;
-use crate::clock_skew::Clocks;
+use super::quorum_continuity::QuorumContinuity;
+use crate::clock_skew::ClockSkew;
 use crate::store::Store;
 
 /// Time after which a new lineage is asked for again, if the shells failed to begin it.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The lineages that this node does not follow, at least for now.
 #[derive(Debug, Default)]
-pub(crate) struct Strays {
-    continuity: Continuity,
+pub(crate) struct StrayLineages {
+    continuity: QuorumContinuity,
     /// The connected nodes that have such a state, with its lineage.
     ignored: BTreeMap<NodeId, Lineage>,
-    /// The lineages of which this node's majority had no part, until the cluster has gone on in a later one.
+    /// The lineages that are proven stray, until a newer one supersedes them.
     proven: BTreeSet<u64>,
     /// The stray lineages that connected nodes report. A daemon that restarts learns of them in this way.
-    said: BTreeMap<NodeId, BTreeSet<u64>>,
-    /// True while this node may go over to another manager's lineage in a moment.
+    reported: BTreeMap<NodeId, BTreeSet<u64>>,
+    /// True while this node may soon switch to another manager's lineage.
     is_undecided: bool,
-    ask_again: Time,
+    retry_at: Time,
 }
 
 /// What this node does about a later lineage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Course {
-    /// It takes that state over.
+enum LineageDecision {
+    /// Switch to that lineage.
     Follow,
-    /// It keeps its own state for now, as it may hear a majority soon.
+    /// Keep the local state for now, as a majority may soon be reachable.
     Wait,
-    /// It keeps its own state, because a majority went on all the time.
+    /// Keep the local state, because the majority stayed alive.
     Stay,
 }
 
@@ -68,12 +67,12 @@ pub(crate) enum LocalRole {
     OnlyVoter,
 }
 
-impl Strays {
+impl StrayLineages {
     pub(crate) fn new(me: NodeId, restarted: bool, store: &Store, now: Now) -> Self {
-        Self { continuity: Continuity::new(me, restarted, store, now), ..Self::default() }
+        Self { continuity: QuorumContinuity::new(me, restarted, store, now), ..Self::default() }
     }
 
-    /// Returns whether a message of a node counts. Those that only tell whether the node is there do in any case.
+    /// Returns whether a message is dropped because of its sender's lineage. Failure detection is never dropped.
     pub(crate) fn is_ignored(&self, from: NodeId, message: &PeerMessage) -> bool {
         let is_about_state = !matches!(
             message,
@@ -98,13 +97,13 @@ impl Strays {
 
     /// Records what a peer's status says about its majority and about stray lineages.
     pub(crate) fn handle_status(&mut self, node: NodeId, status: &NodeStatus) {
-        self.continuity.heard(node, status.quorum_since);
-        self.said.insert(node, status.strays.clone());
+        self.continuity.handle_report(node, status.quorum_since);
+        self.reported.insert(node, status.strays.clone());
     }
 
     /// Returns the start of the current period with a majority, for this node's status; 0 if there is none.
     pub(crate) fn quorum_since(&self) -> WallTime {
-        self.continuity.name()
+        self.continuity.since()
     }
 
     /// Tracks the majority on a worker, which stays with most of the voters.
@@ -116,7 +115,7 @@ impl Strays {
     pub(crate) fn track_as_manager(
         &mut self,
         store: &Store,
-        clocks: &Clocks,
+        clocks: &ClockSkew,
         has_quorum: bool,
         answering: usize,
         now: Now,
@@ -125,8 +124,8 @@ impl Strays {
         self.continuity.update_manager(store, has_quorum, answering, clock_of, now);
     }
 
-    /// Returns whether this node may go over to a later lineage in a moment. Until it knows, a daemon that has just
-    /// started starts no task, as that may have been replaced long ago.
+    /// Returns whether this node may soon switch to a later lineage. Until it knows, a daemon that has just started
+    /// starts no task, as that may have been replaced long ago.
     pub(crate) fn is_undecided(&self) -> bool {
         self.is_undecided
     }
@@ -134,62 +133,77 @@ impl Strays {
     /// Forgets a node that is not connected any more.
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.ignored.remove(&node);
-        self.said.remove(&node);
+        self.reported.remove(&node);
         self.continuity.forget(node);
     }
 
     /// Returns whether the records of a manager belong to a lineage that this node does not follow. The record of the
     /// lineage comes first.
-    pub(crate) fn declines(
+    pub(crate) fn rejects_lineage(
         &mut self,
         from: NodeId,
         records: &[Record],
         store: &Store,
-        clocks: &Clocks,
+        clocks: &ClockSkew,
         role: LocalRole,
         now: Now,
     ) -> bool {
-        let present = store.lineage_id();
-        let is_later = |record: &&Record| record.key == Key::Lineage && record.stamp.lineage > present;
+        let current = store.lineage_id();
+        let is_later = |record: &&Record| record.key == Key::Lineage && record.stamp.lineage > current;
         let Some(Ok(Some(Value::Lineage(lineage)))) = records.first().filter(is_later).map(Value::open) else {
             return false;
         };
-        let course = self.course(&lineage, store, clocks, role, now);
-        if course == Course::Follow {
+        let decision = self.decide(&lineage, store, clocks, role, now);
+        if decision == LineageDecision::Follow {
             return false;
         }
-        tracing::warn!(node = %from, recovered = %lineage.since, by = %lineage.from, ?course, "does not follow a later lineage");
-        self.is_undecided |= is_open(store, &lineage, course);
+        tracing::warn!(node = %from, recovered = %lineage.since, by = %lineage.from, course = ?decision, "ignoring a peer's later lineage");
+        self.is_undecided |= is_pending(store, &lineage, decision);
         self.ignored.insert(from, lineage);
         true
     }
 
-    fn course(&self, lineage: &Lineage, store: &Store, clocks: &Clocks, role: LocalRole, now: Now) -> Course {
+    fn decide(
+        &self,
+        lineage: &Lineage,
+        store: &Store,
+        clocks: &ClockSkew,
+        role: LocalRole,
+        now: Now,
+    ) -> LineageDecision {
         let continuity = &self.continuity;
-        let mine = store.lineage_id();
-        let is_successor = lineage.is_against(mine) || lineage.has_majority_of(mine);
+        let current = store.lineage_id();
+        let is_successor = lineage.is_against(current) || lineage.has_majority_of(current);
         // A node without a state of its own has nothing to give up.
-        if store.cluster().is_none() || lineage.id <= mine || is_successor {
-            return Course::Follow;
+        if store.cluster().is_none() || lineage.id <= current || is_successor {
+            return LineageDecision::Follow;
         }
         if store.node(lineage.from).is_none() || role == LocalRole::Worker {
-            return if continuity.has_voters(now.time) { Course::Wait } else { Course::Follow };
+            return if continuity.has_recent_quorum(now.time) {
+                LineageDecision::Wait
+            } else {
+                LineageDecision::Follow
+            };
         }
-        if continuity.name().0 == 0 {
-            return if continuity.may_last(now.time) { Course::Wait } else { Course::Follow };
+        if continuity.since().0 == 0 {
+            return if continuity.has_recent_majority(now.time) {
+                LineageDecision::Wait
+            } else {
+                LineageDecision::Follow
+            };
         }
-        // A manager that was away when the majority came together has no part in its name. Then the time of the
+        // A manager that was away when the majority came together is not a member of its period. Then the time of the
         // recovery decides, by that manager's own clock.
         let clock = clocks.time_of(lineage.from, now.wall);
         let is_younger = lineage.since <= clock && clock.since(lineage.since) < continuity.age(now.time);
-        // A single voter needs nobody for a majority, so the other managers may not have said yet that they went on.
-        let is_alone = role == LocalRole::OnlyVoter;
-        let of_majority = self.said.iter().filter(|(node, _)| continuity.has_seen(**node));
+        // A single voter has a quorum at once, possibly before other managers have reported their period.
+        let is_only_voter = role == LocalRole::OnlyVoter;
+        let of_majority = self.reported.iter().filter(|(node, _)| continuity.had_member(**node));
         let is_known = of_majority.flat_map(|(_, strays)| strays).any(|stray| *stray == lineage.id);
-        match is_known || continuity.has_seen(lineage.from) || is_younger {
-            true => Course::Stay,
-            false if is_alone && continuity.is_new(now.time) => Course::Wait,
-            false => Course::Follow,
+        match is_known || continuity.had_member(lineage.from) || is_younger {
+            true => LineageDecision::Stay,
+            false if is_only_voter && continuity.is_new(now.time) => LineageDecision::Wait,
+            false => LineageDecision::Follow,
         }
     }
 
@@ -198,29 +212,29 @@ impl Strays {
     pub(crate) fn review(
         &mut self,
         store: &Store,
-        clocks: &Clocks,
+        clocks: &ClockSkew,
         role: LocalRole,
         now: Now,
         mut follow: impl FnMut(NodeId),
     ) -> bool {
-        let mine = store.lineage_id();
+        let current = store.lineage_id();
         let before = self.proven.clone();
-        self.proven.retain(|stray| *stray > mine);
+        self.proven.retain(|stray| *stray > current);
         self.is_undecided = false;
         for (node, lineage) in std::mem::take(&mut self.ignored) {
-            let course = self.course(&lineage, store, clocks, role, now);
-            self.is_undecided |= is_open(store, &lineage, course);
-            match course {
-                Course::Follow => {
+            let decision = self.decide(&lineage, store, clocks, role, now);
+            self.is_undecided |= is_pending(store, &lineage, decision);
+            match decision {
+                LineageDecision::Follow => {
                     follow(node);
                     continue;
                 }
-                Course::Wait => {}
-                Course::Stay => drop(self.proven.insert(lineage.id)),
+                LineageDecision::Wait => {}
+                LineageDecision::Stay => drop(self.proven.insert(lineage.id)),
             }
             self.ignored.insert(node, lineage);
         }
-        if self.continuity.name().0 == 0 {
+        if self.continuity.since().0 == 0 {
             self.proven.clear();
         }
         self.proven != before
@@ -233,9 +247,9 @@ impl Strays {
 
     /// Returns whether it is time to request that newer lineage. If so, starts the retry interval.
     pub(crate) fn take_lineage_request(&mut self, now: Time) -> bool {
-        let is_due = !self.proven.is_empty() && self.ask_again <= now;
+        let is_due = !self.proven.is_empty() && self.retry_at <= now;
         if is_due {
-            self.ask_again = now + ASK_AGAIN_AFTER;
+            self.retry_at = now + RETRY_INTERVAL;
         }
         is_due
     }
@@ -246,16 +260,16 @@ impl Strays {
         lineages.into_values().filter_map(|lineage| {
             if store.node(lineage.from).is_none() {
                 return Some(format!(
-                    "a backup of this cluster was restored at {} on a machine that is connected now (node {}); this cluster \
-                     lives and keeps its own state: stop shoald there, or run 'shoal leave --force'",
+                    "a backup of this cluster was restored at {} on a machine that is connected now (node {}); this \
+                     cluster is alive and keeps its own state: stop shoald there, or run 'shoal leave --force'",
                     lineage.since, lineage.from
                 ));
             }
             let name = store.hostname_or_id(lineage.from);
             self.proven.contains(&lineage.id).then(|| {
                 format!(
-                    "the cluster was recovered from {name} at {} while a majority of the managers went on: {name} gives up what \
-                     was written there as soon as it reaches the manager that orders writes",
+                    "the cluster was recovered from {name} at {} while a majority of the managers kept running: \
+                     {name} discards what was written there as soon as it reaches the manager that orders writes",
                     lineage.since
                 )
             })
@@ -263,7 +277,8 @@ impl Strays {
     }
 }
 
-/// Returns whether this node may still follow a lineage. It waits for ever beside a restored backup.
-fn is_open(store: &Store, lineage: &Lineage, course: Course) -> bool {
-    course == Course::Wait && store.node(lineage.from).is_some()
+/// Returns whether this node may still follow a lineage. A restored backup is not pending, as it may be ignored
+/// indefinitely.
+fn is_pending(store: &Store, lineage: &Lineage, decision: LineageDecision) -> bool {
+    decision == LineageDecision::Wait && store.node(lineage.from).is_some()
 }

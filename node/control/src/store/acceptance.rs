@@ -72,11 +72,11 @@ pub fn check(record: &Record) -> Result<(), RecordError> {
 
 /// Checks whether `from` may send this record. Managers may send any record, workers only their own statuses.
 pub fn authority(record: &Record, from: NodeId, from_role: Role) -> Result<(), RecordError> {
-    if believes(&record.key, from, from_role) { Ok(()) } else { Err(RecordError::Unauthorized { from }) }
+    if is_authorized(&record.key, from, from_role) { Ok(()) } else { Err(RecordError::Unauthorized { from }) }
 }
 
 /// Returns whether records of this key are accepted from `from`.
-pub(super) fn believes(key: &Key, from: NodeId, from_role: Role) -> bool {
+pub(super) fn is_authorized(key: &Key, from: NodeId, from_role: Role) -> bool {
     match from_role {
         Role::Manager => true,
         Role::Worker => key.status_of() == Some(from),

@@ -102,13 +102,13 @@ impl Register {
     }
 
     /// Decodes the value in the register.
-    pub(super) fn open(&self, key: &Key) -> Opened {
+    pub(super) fn open(&self, key: &Key) -> Decoded {
         match &self.newest {
-            None => Opened::Absent,
-            Some(LWWReg { val: Payload { body: None, .. }, .. }) => Opened::Absent,
+            None => Decoded::Absent,
+            Some(LWWReg { val: Payload { body: None, .. }, .. }) => Decoded::Absent,
             Some(LWWReg { val: Payload { schema, body: Some(body) }, .. }) => match Content::read(key, *schema, body) {
-                Ok(content) => Opened::Content(content),
-                Err(error) => Opened::Sealed(error),
+                Ok(content) => Decoded::Content(content),
+                Err(error) => Decoded::Unreadable(error),
             },
         }
     }
@@ -125,12 +125,12 @@ pub(super) enum Removed {
 
 /// The decoded value of a record, kept so that it is decoded only once.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) enum Opened {
+pub(super) enum Decoded {
     /// There is no record, or it is a tombstone.
     #[default]
     Absent,
     /// This version cannot read the record. It still counts in digests and is sent to other nodes.
-    Sealed(ValueError),
+    Unreadable(ValueError),
     /// The value could be read.
     Content(Content),
 }
@@ -185,7 +185,7 @@ impl Content {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Entry {
     pub(super) register: Register,
-    pub(super) opened: Opened,
+    pub(super) decoded: Decoded,
     /// The hash that the digests contain for this key; 0 if the key does not count.
     pub(super) digested: u128,
 }

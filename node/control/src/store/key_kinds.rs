@@ -1,4 +1,4 @@
-//! Tells of each kind of record under which lease it is written, and whether it belongs to the catalog.
+//! Classifies keys: under which lease their records are written, and whether they belong to the catalog or a lineage.
 
 use shoal_protocol::Key;
 use shoal_protocol::lease::LeaseId;
@@ -42,6 +42,6 @@ pub(crate) fn is_catalog(key: &Key) -> bool {
 
 /// Returns whether the stamp of a record has to match the lineage of the state. That is so for all records that
 /// managers write under a lease.
-pub(crate) fn is_of_lineage(key: &Key) -> bool {
+pub(crate) fn has_lineage(key: &Key) -> bool {
     !matches!(key, Key::Voters) && key.status_of().is_none()
 }

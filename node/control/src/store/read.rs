@@ -20,7 +20,7 @@ use shoal_protocol::value::{
 };
 use shoal_protocol::{Level, NodeId, ObjectId, ServiceId, TaskId};
 
-use super::entry::{Content, Opened, Removed};
+use super::entry::{Content, Decoded, Removed};
 use super::{Entry, Store};
 
 impl Content {
@@ -30,7 +30,7 @@ impl Content {
 }
 
 fn content(entry: &Entry) -> Option<&Content> {
-    if let Opened::Content(content) = &entry.opened { Some(content) } else { None }
+    if let Decoded::Content(content) = &entry.decoded { Some(content) } else { None }
 }
 
 /// Takes a value out of an entry's content. The key determines the kind of value, so the pattern matches every readable
@@ -86,16 +86,16 @@ impl Store {
     /// Returns the records that this version cannot read, with the reason. They still count in digests and are sent to
     /// other nodes.
     pub fn quarantined(&self) -> impl ExactSizeIterator<Item = (Key, Option<&ValueError>)> {
-        self.quarantined.iter().map(|key| match self.opened(key) {
-            Some(Opened::Sealed(error)) => (*key, Some(error)),
-            Some(Opened::Absent | Opened::Content(_)) | None => (*key, None),
+        self.quarantined.iter().map(|key| match self.decoded(key) {
+            Some(Decoded::Unreadable(error)) => (*key, Some(error)),
+            Some(Decoded::Absent | Decoded::Content(_)) | None => (*key, None),
         })
     }
 
     /// Returns the reason why this version cannot read the record of a key, or `None` if it can or if there is no
     /// record.
     pub fn unreadable(&self, key: &Key) -> Option<&ValueError> {
-        if let Some(Opened::Sealed(error)) = self.opened(key) { Some(error) } else { None }
+        if let Some(Decoded::Unreadable(error)) = self.decoded(key) { Some(error) } else { None }
     }
 
     /// Returns the settings of the cluster.
@@ -352,22 +352,22 @@ impl Store {
 
     /// Returns the keys of shared templates that no slot names. Those of a service with a slot that this version cannot
     /// read are left out, as that may name any of them.
-    pub(crate) fn unnamed_templates(&self) -> BTreeSet<Key> {
+    pub(crate) fn unreferenced_templates(&self) -> BTreeSet<Key> {
         let all = Key::template(ServiceId(0), 0)..=Key::template(ServiceId(u128::MAX), u128::MAX);
         let present = self.entries.range(all).filter(|(_, entry)| entry.register.removed().is_none());
-        let mut unnamed: BTreeSet<Key> = present.map(|(key, _)| *key).collect();
+        let mut unreferenced: BTreeSet<Key> = present.map(|(key, _)| *key).collect();
         for (service, _, slot) in self.all_slots() {
             for task in &slot.tasks {
                 if let TemplateRef::Named(hash) = task.template {
-                    unnamed.remove(&Key::template(service, hash));
+                    unreferenced.remove(&Key::template(service, hash));
                 }
             }
         }
         let unreadable = self.quarantined.iter();
         let unreadable: BTreeSet<ServiceId> =
             unreadable.filter_map(|key| if let Key::Slot(service, _) = *key { Some(service) } else { None }).collect();
-        unnamed.retain(|key| key.template_of().is_some_and(|service| !unreadable.contains(&service)));
-        unnamed
+        unreferenced.retain(|key| key.template_of().is_some_and(|service| !unreadable.contains(&service)));
+        unreferenced
     }
 
     /// Returns the status that a node reports of itself.

@@ -20,7 +20,7 @@ use shoal_protocol::record::{Key, Record};
 use shoal_protocol::token::Role;
 
 use super::Store;
-use super::acceptance::believes;
+use super::acceptance::is_authorized;
 
 /// Upper bound on the summaries in one message. Further buckets wait for the next round. If a single bucket has more
 /// keys than this, the rest of it is not repaired; that is far beyond the size that shoal is made for.
@@ -45,7 +45,7 @@ impl Store {
             return None;
         }
         let differs = |bucket: &usize| self.digests[*bucket] != theirs[*bucket];
-        let waiting: Vec<usize> = (self.turn..BUCKETS).chain(0..self.turn).filter(differs).collect();
+        let waiting: Vec<usize> = (self.next_bucket..BUCKETS).chain(0..self.next_bucket).filter(differs).collect();
         let mut records = Vec::new();
         let mut buckets = BTreeSet::new();
         for &bucket in &waiting {
@@ -58,23 +58,23 @@ impl Store {
         }
         records.truncate(SUMMARIES_MAX);
         let last = *waiting.get(buckets.len().checked_sub(1)?)?;
-        self.turn = (last + 1) % BUCKETS;
+        self.next_bucket = (last + 1) % BUCKETS;
         let more = buckets.len() < waiting.len();
         Some(SyncMessage::Summary { buckets: buckets.into_iter().collect(), records, more, applied })
     }
 
     /// Answers [`SyncMessage::Summary`] with the records that the sender lacks, and with the keys that this node wants
-    /// from it. Those are the keys that this node lacks, or has `given_up`, and that the sender may send. Returns
+    /// from it. Those are the keys that this node lacks, or has `abandoned`, and that the sender may send. Returns
     /// `None` if there are none of either.
     pub fn answer_summary(
         &mut self,
         buckets: &[u16],
         summaries: &[Summary],
         (from, from_role): (NodeId, Role),
-        given_up: &BTreeSet<Key>,
+        abandoned: &BTreeSet<Key>,
     ) -> Option<SyncMessage> {
         let theirs: BTreeMap<Key, &Summary> = summaries.iter().map(|summary| (summary.key, summary)).collect();
-        let mut parcel = Parcel::default();
+        let mut batch = RecordBatch::default();
         let mut wanted = Vec::new();
         // A node accepts the record of a new lineage before any other record of it.
         let mut compared: Vec<&&Summary> =
@@ -83,41 +83,41 @@ impl Store {
         for summary in compared {
             let (offer, want) = self.compare(summary);
             if offer {
-                parcel.pack(self.record(&summary.key));
+                batch.push(self.record(&summary.key));
             }
-            let want = want || given_up.contains(&summary.key);
-            if want && wanted.len() < RECORDS_MAX && believes(&summary.key, from, from_role) {
+            let want = want || abandoned.contains(&summary.key);
+            if want && wanted.len() < RECORDS_MAX && is_authorized(&summary.key, from, from_role) {
                 wanted.push(summary.key);
             }
         }
         let buckets: BTreeSet<usize> = buckets.iter().map(|bucket| usize::from(*bucket)).collect();
-        let members = buckets.iter().filter_map(|bucket| self.members.get(*bucket)).flatten();
-        for key in members.filter(|key| !theirs.contains_key(key) && self.counts(key)) {
-            if parcel.is_full() {
+        let bucket_keys = buckets.iter().filter_map(|bucket| self.bucket_keys.get(*bucket)).flatten();
+        for key in bucket_keys.filter(|key| !theirs.contains_key(key) && self.is_in_digest(key)) {
+            if batch.is_full() {
                 break;
             }
-            parcel.pack(self.record(key));
+            batch.push(self.record(key));
         }
-        let nothing = parcel.records.is_empty() && wanted.is_empty();
-        (!nothing).then_some(SyncMessage::Exchange { records: parcel.records, wanted })
+        let nothing = batch.records.is_empty() && wanted.is_empty();
+        (!nothing).then_some(SyncMessage::Exchange { records: batch.records, wanted })
     }
 
     /// Answers the wanted keys of [`SyncMessage::Exchange`] with their records. Returns `None` if there is nothing to
     /// send.
     pub fn answer_exchange(&mut self, wanted: &[Key]) -> Option<SyncMessage> {
-        let mut parcel = Parcel::default();
+        let mut batch = RecordBatch::default();
         for key in wanted.iter().take(RECORDS_MAX) {
-            if parcel.is_full() {
+            if batch.is_full() {
                 break;
             }
-            parcel.pack(self.record(key));
+            batch.push(self.record(key));
         }
-        (!parcel.records.is_empty()).then_some(SyncMessage::Records(parcel.records))
+        (!batch.records.is_empty()).then_some(SyncMessage::Records(batch.records))
     }
 
     /// Returns the summaries of the records in a bucket's digest; none if there is no such bucket.
     pub(crate) fn summaries(&self, bucket: usize) -> Vec<Summary> {
-        let counted = self.members.get(bucket).into_iter().flatten().filter(|key| self.counts(key));
+        let counted = self.bucket_keys.get(bucket).into_iter().flatten().filter(|key| self.is_in_digest(key));
         let summary = |key: &Key| {
             let register = &self.entries.get(key)?.register;
             Some(Summary { key: *key, stamp: register.stamp().unwrap_or_default(), hash: register.hash() as u64 })
@@ -144,18 +144,18 @@ impl Store {
 
 /// Records that fit into one message.
 #[derive(Debug, Default)]
-struct Parcel {
+struct RecordBatch {
     records: Vec<Record>,
     bytes: usize,
     full: bool,
 }
 
-impl Parcel {
+impl RecordBatch {
     fn is_full(&self) -> bool {
         self.full
     }
 
-    fn pack(&mut self, record: Option<Record>) {
+    fn push(&mut self, record: Option<Record>) {
         let Some(record) = record else { return };
         let bytes = ENVELOPE_BYTES_MAX + record.body.as_ref().map_or(0, Vec::len);
         if self.full || self.records.len() == RECORDS_MAX || self.bytes + bytes > RECORDS_BYTES_MAX {

@@ -98,7 +98,7 @@ pub(super) fn bytes(store: &Store) -> Vec<Vec<u8>> {
 
 /// Returns the same for the records that count as a part of the replicated state.
 pub(super) fn counted(store: &Store) -> Vec<Vec<u8>> {
-    let keys = store.keys().filter(|key| store.counts(key));
+    let keys = store.keys().filter(|key| store.is_in_digest(key));
     keys.filter_map(|key| store.record(key)).map(|record| codec::encode(&record).unwrap()).collect()
 }
 

@@ -9,7 +9,7 @@
 //! All listed nodes have it on disk, so not even a crash brings the object back. Nodes that join later start from the
 //! state of a listed node, and records of removed nodes are refused. The holder knows all listed nodes, because it
 //! learns of them before its first write. A node that comes back with an earlier copy of its disk has the object again,
-//! and drops it: see `core/replica/collected.rs`.
+//! and drops it: see `stale_state/collected_records.rs`.
 //!
 //! A listed node that is down keeps tombstones from being collected until it returns or is removed.
 //!
@@ -39,7 +39,7 @@ impl Tombstones {
         Self::default()
     }
 
-    /// Updates the tracked tombstones to the present ones, and returns those that `node` has not confirmed yet.
+    /// Updates the tracked tombstones to the current ones, and returns those that `node` has not confirmed yet.
     pub fn unconfirmed_by(
         &mut self,
         node: NodeId,

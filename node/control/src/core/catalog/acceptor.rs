@@ -5,9 +5,9 @@ use shoal_protocol::lease::LeaseId;
 use shoal_protocol::message::{Append, AppendError, Appended};
 use shoal_protocol::token::Role;
 
-use crate::core::outbox::{Outbox, Promise};
+use crate::core::outbox::{AfterPersist, Outbox};
 use crate::core::replication::replica::Replica;
-use crate::core::replication::sync_sessions::Repair;
+use crate::core::replication::sync_sessions::SyncSessions;
 use crate::lease::Leases;
 
 /// Stores a proposal of the node `from`, which has this role and may be this node. Returns the reply if the proposal is
@@ -18,7 +18,7 @@ pub(crate) fn append(
     append: Append,
     leases: &Leases,
     replica: &mut Replica,
-    repair: &mut Repair,
+    sessions: &mut SyncSessions,
     outbox: &mut Outbox,
 ) -> Option<Appended> {
     let Append { voters, proposal } = append;
@@ -26,13 +26,13 @@ pub(crate) fn append(
     let may_store = role == Role::Manager && leases.may_append(voters, LeaseId::CATALOG, ballot.epoch);
     let stored = if may_store { replica.append(proposal, outbox) } else { Err(AppendError::Fenced) };
     match stored {
-        Ok(room) => {
-            outbox.persist_now(Promise::Append { to: from, voters, ballot }, room);
+        Ok(space) => {
+            outbox.persist_now(AfterPersist::Append { to: from, voters, ballot }, space);
             None
         }
         Err(error) => {
             if error == AppendError::Behind {
-                repair.want(from);
+                sessions.request(from);
             }
             Some(Appended { voters, ballot, result: Err(error) })
         }

@@ -1,4 +1,4 @@
-//! Gives nodes and services the addresses that they need, as the holder of the catalog lease.
+//! Address allocation (IPAM) at the holder of the catalog lease: shares for nodes, virtual addresses for services.
 //!
 //! The result depends on the replicated state alone, so a new holder continues where the last one stopped.
 
@@ -15,7 +15,7 @@ use crate::overlay::plan::virtual_networks;
 use crate::overlay::standalone::room;
 use crate::store::Store;
 
-/// What follows from the replicated state.
+/// The allocations that the replicated state calls for.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     /// The records that have to change. Those of removed networks are removed.
@@ -37,22 +37,22 @@ pub(crate) fn changes(store: &Store) -> Changes {
         let key = Key::Shares(network);
         let block = store.network(network).and_then(NetworkState::block_in_use);
         let (Some(block), None) = (block, store.unreadable(&key)) else { continue };
-        let now = store.shares(network).cloned().unwrap_or_default();
+        let current = store.shares(network).cloned().unwrap_or_default();
         let nodes = store.listed().map(|node| {
-            let (need, is_cut) = need(store, node, network, &now);
-            changes.are_tasks_awaited |= is_cut;
+            let (need, is_capped) = need(store, node, network, &current);
+            changes.are_tasks_awaited |= is_capped;
             (node, need)
         });
         let nodes: BTreeMap<NodeId, Need> = nodes.collect();
         let mut users = services.remove(&network).unwrap_or_default();
         // A service that this version cannot read keeps its address.
-        users.extend(store.unreadable_services().filter(|service| now.services.contains_key(service)));
-        let resting = users.iter().copied().chain(resting(store, &now, &users)).collect();
-        let mut next = allocate(&block, &now, &nodes, &resting);
+        users.extend(store.unreadable_services().filter(|service| current.services.contains_key(service)));
+        let cooling_down = users.iter().copied().chain(cooling_down(store, &current, &users)).collect();
+        let mut next = allocate(&block, &current, &nodes, &cooling_down);
         if is_tight(&block, &next) {
-            next = allocate(&block, &now, &nodes, &users);
+            next = allocate(&block, &current, &nodes, &users);
         }
-        if next != now {
+        if next != current {
             changes.records.push((key, Some(Value::Shares(next))));
         }
     }
@@ -63,10 +63,11 @@ pub(crate) fn changes(store: &Store) -> Changes {
     changes
 }
 
-/// Returns the services that are not in a network any more and whose virtual addresses rest: the last ones that were
-/// removed or left it. Programs and proxies remember such addresses, some for ever.
-fn resting(store: &Store, now: &Shares, users: &BTreeSet<ServiceId>) -> Vec<ServiceId> {
-    let mut gone: Vec<ServiceId> = now.services.keys().filter(|service| !users.contains(service)).copied().collect();
+/// Returns the services that most recently left a network or were removed. Their virtual addresses cool down before
+/// reuse, because clients and proxies cache them, some indefinitely.
+fn cooling_down(store: &Store, current: &Shares, users: &BTreeSet<ServiceId>) -> Vec<ServiceId> {
+    let mut gone: Vec<ServiceId> =
+        current.services.keys().filter(|service| !users.contains(service)).copied().collect();
     if gone.len() > RESTING_MAX {
         let stamp = |service: &ServiceId| store.stamp(&Key::Service(*service));
         gone.retain(|service| stamp(service).is_some()); // no record tells any more when the others were removed
@@ -77,8 +78,8 @@ fn resting(store: &Store, now: &Shares, users: &BTreeSet<ServiceId>) -> Vec<Serv
 }
 
 /// Returns the number of addresses that a node needs. Its own demand counts only up to the number of its tasks, plus
-/// the limits for addresses that rest and for standalone containers. Also returns whether it lacks more.
-fn need(store: &Store, node: NodeId, network: ObjectId, now: &Shares) -> (Need, bool) {
+/// the limits for addresses in cooldown and for standalone containers. Also returns whether that cap leaves it short.
+fn need(store: &Store, node: NodeId, network: ObjectId, current: &Shares) -> (Need, bool) {
     let Some(demand) = store.demand(node).and_then(|demand| demand.networks.get(&network)) else {
         return (Need::default(), false);
     };
@@ -86,10 +87,10 @@ fn need(store: &Store, node: NodeId, network: ObjectId, now: &Shares) -> (Need, 
         if Some(demand.seen) == store.stamp(&Key::Shares(network)) { demand.returned.clone() } else { Vec::new() };
     let wanted = u64::from(demand.addresses);
     let tasks = store.slots_on(node).count() as u64;
-    let resting = if tasks == 0 { 0 } else { RESTING_MAX };
-    let most = || tasks + (resting + room(store, network)) as u64;
-    let addresses = if wanted <= tasks { wanted } else { wanted.min(most()) };
-    let has_all = || now.of_node(node).iter().map(|share| share.count()).sum::<u64>() >= wanted;
+    let cooling_down = if tasks == 0 { 0 } else { RESTING_MAX };
+    let limit = || tasks + (cooling_down + room(store, network)) as u64;
+    let addresses = if wanted <= tasks { wanted } else { wanted.min(limit()) };
+    let has_all = || current.of_node(node).iter().map(|share| share.count()).sum::<u64>() >= wanted;
     (Need { addresses, returned }, addresses < wanted && !has_all())
 }
 
@@ -103,7 +104,7 @@ mod tests {
     use shoal_protocol::{Stamp, TaskId, WallTime};
 
     use super::*;
-    use crate::core::testing::{Disk, ME, alone, at, run};
+    use crate::core::testing::{Disk, ME, at, run, single_manager};
     use crate::core::{Control, Event};
     use crate::overlay::plan::virtual_addresses;
 
@@ -118,7 +119,7 @@ mod tests {
 
     /// Returns the only node of a cluster that has a network, at 1.3 s.
     fn with_network(spec: &str) -> (Control, Disk) {
-        let mut control = alone(NodeStatus::default());
+        let mut control = single_manager(NodeStatus::default());
         let mut disk = Disk::default();
         control.handle_event(Event::Found(Vec::new()), at(0));
         run(&mut control, &mut disk, 0, 100);

@@ -12,7 +12,7 @@ use shoal_protocol::write::Write;
 use crate::store::Store;
 
 /// Returns whether a write may need more space: it creates an object, or changes a service without reducing its tasks.
-pub(crate) fn is_needed_for(write: &Write, store: &Store) -> bool {
+pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
     match write {
         Write::CreateService { .. } | Write::CreateObject { .. } | Write::AdmitNode { .. } => true,
         Write::UpdateService { id, spec, .. } => {
@@ -32,8 +32,8 @@ pub(crate) fn is_needed_for(write: &Write, store: &Store) -> bool {
     }
 }
 
-/// Returns the same for a record of a write that another manager has checked.
-pub(crate) fn is_taken_by(record: &Record, store: &Store) -> bool {
+/// Returns whether a record of a proposal may need more space.
+pub(crate) fn record_needs_space(record: &Record, store: &Store) -> bool {
     let is_new = || record.body.is_some() && store.record(&record.key).is_none_or(|record| record.body.is_none());
     match (record.key, Value::open(record)) {
         (Key::Service(id), Ok(Some(Value::Service(service)))) => {

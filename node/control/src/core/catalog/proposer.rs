@@ -1,6 +1,6 @@
-//! Orders users' writes while this node holds the catalog lease: has the voters decide one proposal after the other.
+//! The proposer of Paxos: orders users' writes, one proposal at a time, while this node holds the catalog lease.
 //!
-//! This is the proposer of Paxos. Its term has two parts:
+//! A term has two phases:
 //!
 //! 1. A new holder reads the histories of a majority of the voters. It finishes the proposal that its predecessor may
 //!    have had decided, then has a claim of the lease decided, as a new leader in Raft begins with an empty entry.
@@ -29,10 +29,10 @@ use crate::core::leadership::Leadership;
 use crate::core::membership::nodes::Nodes;
 use crate::core::outbox::Outbox;
 use crate::core::replication::replica::Replica;
-use crate::core::replication::sync_sessions::Repair;
+use crate::core::replication::sync_sessions::SyncSessions;
 use crate::core::write_rules::{self, Moment, PlannedWrite};
 use crate::store::{PutError, Store};
-use denied::Denied;
+use denied::DeniedRequests;
 use in_flight::{InFlight, Outcome, Purpose};
 
 mod denied;
@@ -52,9 +52,9 @@ const COLLECTED_MAX: usize = 1024;
 /// The result of a request, as its manager gets it.
 pub(crate) type Answer = Result<Written, WriteError>;
 
-/// What became of a write that was taken from the queue.
+/// The outcome of dequeuing a write.
 #[derive(Debug, PartialEq)]
-enum Taken {
+enum Dequeued {
     /// It was proposed. Its answer comes with [`Proposer::take_decided`].
     Proposed,
     /// Nothing has to be decided for this answer.
@@ -80,7 +80,7 @@ impl Decided {
         let keys: Vec<_> = records.iter().map(|record| record.key).collect();
         debug!(index = at.index, epoch = at.stamp.epoch, ?keys, "write decided");
         outbox
-            .send_all(nodes.connected().keys().copied(), PeerMessage::Decided { after, at, records: records.clone() });
+            .broadcast(nodes.connected().keys().copied(), PeerMessage::Decided { after, at, records: records.clone() });
         replica.apply(after, at, records, outbox);
         self.answer
     }
@@ -102,7 +102,7 @@ pub(crate) struct Proposer {
     queue: VecDeque<(Origin, Write)>,
     /// The proposal that the voters are storing.
     in_flight: Option<InFlight>,
-    denied: Denied,
+    denied: DeniedRequests,
     /// Tombstones of the catalog that every node has on disk.
     collectable: BTreeSet<Key>,
     /// True if nodes or services may need other shares of the networks' addresses.
@@ -121,7 +121,7 @@ impl Proposer {
             last_read: 0,
             queue: VecDeque::new(),
             in_flight: None,
-            denied: Denied::default(),
+            denied: DeniedRequests::default(),
             collectable: BTreeSet::new(),
             are_shares_stale: false,
             are_tasks_awaited: false,
@@ -138,13 +138,13 @@ impl Proposer {
     /// that may still be carried out, and the requests that were not begun.
     pub(crate) fn end_term(&mut self) -> (Option<Origin>, Vec<Origin>) {
         self.read = None;
-        self.denied = Denied::default();
+        self.denied = DeniedRequests::default();
         self.collectable.clear();
         let begun = self.in_flight.take().and_then(|in_flight| in_flight.purpose.origin());
         (begun, self.queue.drain(..).map(|(origin, _)| origin).collect())
     }
 
-    /// Returns a new quorum read, which may also be for something else than a new term.
+    /// Returns a new quorum read, for a new term or for a new voter's catch-up.
     pub(crate) fn new_read(&mut self) -> QuorumRead {
         self.last_read += 1;
         QuorumRead::new(self.me, self.last_read)
@@ -152,18 +152,18 @@ impl Proposer {
 
     /// Reads again, because the voters have changed. What the previous voters reported does not tell what the current
     /// ones have stored.
-    pub(crate) fn read_again(&mut self) {
+    pub(crate) fn restart_read(&mut self) {
         if self.read.is_some() {
             self.read = Some(self.new_read());
         }
     }
 
     /// Adds a voter's report if it belongs to the quorum read of this term.
-    pub(crate) fn reported(&mut self, from: NodeId, number: u64, report: &Report) {
-        self.read.iter_mut().for_each(|read| read.reported(from, number, report));
+    pub(crate) fn handle_report(&mut self, from: NodeId, number: u64, report: &Report) {
+        self.read.iter_mut().for_each(|read| read.handle_report(from, number, report));
     }
 
-    /// Has these voters decide from now on. They take over the proposal in flight from the previous ones.
+    /// Sets the voters. After a change, the proposal in flight is sent to the new ones.
     pub(crate) fn set_voters(&mut self, voters: &VoterSet) {
         if self.voters.version != voters.version {
             self.voters.clone_from(voters);
@@ -171,17 +171,17 @@ impl Proposer {
         }
     }
 
-    /// Has the shares of the networks' addresses checked, because records have changed.
+    /// Schedules a check of the address shares, because records have changed.
     pub(crate) fn mark_shares(&mut self) {
         self.are_shares_stale = true;
     }
 
-    /// Has the shares checked if a node waits for that, because one of its tasks may have arrived.
+    /// Schedules that check after a slot changed, if a node's demand was capped by its known tasks.
     pub(crate) fn mark_tasks(&mut self) {
         self.are_shares_stale |= self.are_tasks_awaited;
     }
 
-    /// Has a tombstone marked as collected that every node has on disk.
+    /// Queues a tombstone that every node has on disk for collection.
     pub(crate) fn collect(&mut self, key: Key) {
         self.collectable.insert(key);
     }
@@ -213,7 +213,7 @@ impl Proposer {
         leadership: &Leadership,
         replica: &Replica,
         nodes: &Nodes,
-        repair: &mut Repair,
+        sessions: &mut SyncSessions,
         outbox: &mut Outbox,
         now: Now,
     ) -> (bool, Vec<(Origin, Answer)>) {
@@ -221,20 +221,20 @@ impl Proposer {
         if self.is_busy() || !leadership.may_propose(replica.store(), now.time) {
             return (false, answers);
         }
-        if leadership.ready(LeaseId::CATALOG).is_none() {
+        if leadership.ready_epoch(LeaseId::CATALOG).is_none() {
             let granters = leadership.leases().granters(LeaseId::CATALOG);
-            return (self.take_over(&granters, replica, repair, outbox, now.time), answers);
+            return (self.take_over(&granters, replica, sessions, outbox, now.time), answers);
         }
         let delayed = |write: &_| leadership.delays(write, replica.store(), nodes);
         let is_down = |node| nodes.health(node).is_gone();
         let mut has_changed = false;
         while let Some(taken) = self.propose_write(replica, delayed, is_down, now.wall) {
             has_changed = true;
-            if let Taken::Answered(origin, answer) = taken {
+            if let Dequeued::Answered(origin, answer) = taken {
                 answers.push((origin, answer));
             }
         }
-        (has_changed | self.propose_upkeep(replica), answers)
+        (has_changed | self.propose_maintenance(replica), answers)
     }
 
     /// Proposes what has to be decided before this holder takes requests, as soon as it knows that from `granters`, the
@@ -243,13 +243,13 @@ impl Proposer {
         &mut self,
         granters: &[NodeId],
         replica: &Replica,
-        repair: &mut Repair,
+        sessions: &mut SyncSessions,
         outbox: &mut Outbox,
         now: Time,
     ) -> bool {
         let majority = self.voters.majority();
         let Some(read) = &mut self.read else { return false };
-        match read.advance((granters, majority), replica, repair, outbox, now) {
+        match read.advance((granters, majority), replica, sessions, outbox, now) {
             Next::Ask | Next::CatchUp(_) => return false,
             Next::Finish(Some(found)) => {
                 let ballot = self.next_ballot();
@@ -259,7 +259,7 @@ impl Proposer {
             Next::Finish(None) => {
                 let empty = self.next_proposal(replica);
                 let claim = Value::Claim(Claim { lease: LeaseId::CATALOG, holder: self.me });
-                let record = draft(Key::Claim(LeaseId::CATALOG), empty.at.stamp, self.me, Some(&claim));
+                let record = build_record(Key::Claim(LeaseId::CATALOG), empty.at.stamp, self.me, Some(&claim));
                 let Ok(record) = record else { return false };
                 self.propose(Purpose::Claim, Proposal { records: vec![record], ..empty });
             }
@@ -275,46 +275,49 @@ impl Proposer {
         delayed: impl Fn(&Write) -> bool,
         is_down: impl Fn(NodeId) -> bool,
         wall: WallTime,
-    ) -> Option<Taken> {
+    ) -> Option<Dequeued> {
         if self.is_busy() {
             return None;
         }
         let next = self.queue.iter().position(|(_, write)| !delayed(write))?;
         let (origin, write) = self.queue.remove(next)?;
-        if let Some(known) = self.known(origin, replica.store()) {
-            return Some(known);
+        if let Some(deduplicate) = self.deduplicate(origin, replica.store()) {
+            return Some(deduplicate);
         }
         let empty = self.next_proposal(replica);
         match self.plan(&write, empty.at, replica.store(), is_down, wall) {
             Err(error) => {
                 debug!(from = %origin.node, %error, "write denied");
                 self.denied.remember(origin, error.clone());
-                return Some(Taken::Answered(origin, Err(error)));
+                return Some(Dequeued::Answered(origin, Err(error)));
             }
-            Ok((planned, records)) if records.is_empty() => return Some(Taken::Answered(origin, Ok(planned.written))),
+            Ok((planned, records)) if records.is_empty() => {
+                return Some(Dequeued::Answered(origin, Ok(planned.written)));
+            }
             Ok((planned, records)) if planned.is_first_step => {
                 self.propose(Purpose::FirstStep(origin, write), Proposal { records, ..empty });
             }
             Ok((PlannedWrite { written, .. }, mut records)) => {
                 let log = RequestLog::next(replica.store().request_log(origin.node), origin.request, &written);
-                let log = draft(Key::Requests(origin.node), empty.at.stamp, self.me, Some(&Value::Requests(log)));
+                let log =
+                    build_record(Key::Requests(origin.node), empty.at.stamp, self.me, Some(&Value::Requests(log)));
                 records.extend(log.ok());
                 self.propose(Purpose::Request(origin, written), Proposal { records, ..empty });
             }
         }
-        Some(Taken::Proposed)
+        Some(Dequeued::Proposed)
     }
 
-    /// Returns what becomes of a request that this holder or an earlier one has handled before.
-    fn known(&self, origin: Origin, store: &Store) -> Option<Taken> {
+    /// Returns the outcome of a duplicate: a request that this holder or an earlier one has already handled.
+    fn deduplicate(&self, origin: Origin, store: &Store) -> Option<Dequeued> {
         let log = store.request_log(origin.node);
         if let Some(written) = log.and_then(|log| log.answer(&origin.request)) {
-            return Some(Taken::Answered(origin, Ok(written.clone())));
+            return Some(Dequeued::Answered(origin, Ok(written.clone())));
         }
         if log.is_some_and(|log| log.is_over(&origin.request)) || self.denied.is_no_longer_awaited(&origin) {
-            return Some(Taken::Dropped);
+            return Some(Dequeued::Dropped);
         }
-        self.denied.get(&origin).map(|error| Taken::Answered(origin, Err(error.clone())))
+        self.denied.get(&origin).map(|error| Dequeued::Answered(origin, Err(error.clone())))
     }
 
     /// Returns what a write changes at this position, with the records for it.
@@ -327,28 +330,30 @@ impl Proposer {
         wall: WallTime,
     ) -> Result<(PlannedWrite, Vec<Record>), WriteError> {
         let planned = write_rules::plan_write(write, store, is_down, Moment { index: at.index, wall })?;
-        let records = planned.changes.iter().map(|(key, value)| draft(*key, at.stamp, self.me, value.as_ref()));
+        let records = planned.changes.iter().map(|(key, value)| build_record(*key, at.stamp, self.me, value.as_ref()));
         let records = records.collect::<Result<Vec<Record>, PutError>>();
         Ok((planned, records.map_err(|error| WriteError::Invalid(error.to_string()))?))
     }
 
     /// Proposes a change that the holder makes by itself: other address shares, or else tombstones that need not be
     /// kept any more. Returns whether there is one.
-    fn propose_upkeep(&mut self, replica: &Replica) -> bool {
+    fn propose_maintenance(&mut self, replica: &Replica) -> bool {
         if self.is_busy() {
             return false;
         }
         let mut changes = Vec::new();
         if std::mem::take(&mut self.are_shares_stale) {
             let Changes { records, are_tasks_awaited } = address_shares::changes(replica.store());
-            (changes, self.are_tasks_awaited) = (records, are_tasks_awaited);
+            changes = records;
+            self.are_tasks_awaited = are_tasks_awaited;
         }
         if !changes.is_empty() {
             let empty = self.next_proposal(replica);
-            let records = changes.iter().map(|(key, shares)| draft(*key, empty.at.stamp, self.me, shares.as_ref()));
+            let records =
+                changes.iter().map(|(key, shares)| build_record(*key, empty.at.stamp, self.me, shares.as_ref()));
             match records.collect::<Result<Vec<Record>, PutError>>() {
                 Ok(records) => {
-                    self.propose(Purpose::Upkeep, Proposal { records, ..empty });
+                    self.propose(Purpose::Maintenance, Proposal { records, ..empty });
                     return true;
                 }
                 Err(error) => tracing::error!(%error, "failed to encode the address shares of the networks"),
@@ -360,7 +365,7 @@ impl Proposer {
         let empty = self.next_proposal(replica);
         let keys = std::iter::from_fn(|| self.collectable.pop_first()).take(COLLECTED_MAX);
         let records = keys.map(|key| Store::collected(key, empty.at.stamp, self.me)).collect();
-        self.propose(Purpose::Upkeep, Proposal { records, ..empty });
+        self.propose(Purpose::Maintenance, Proposal { records, ..empty });
         true
     }
 
@@ -379,7 +384,7 @@ impl Proposer {
         Proposal { ballot, after, at: Position { stamp, index: last + 1 }, records: Vec::new() }
     }
 
-    /// Sends a proposal on its way. [`Proposer::due`] returns the voters to ask.
+    /// Puts a proposal in flight. [`Proposer::due`] returns the voters to ask.
     fn propose(&mut self, purpose: Purpose, proposal: Proposal) {
         self.in_flight = Some(InFlight::new(purpose, proposal));
     }
@@ -393,11 +398,11 @@ impl Proposer {
     }
 
     /// Handles a voter's answer.
-    pub(crate) fn answered(&mut self, from: NodeId, answer: Appended) {
+    pub(crate) fn handle_appended(&mut self, from: NodeId, answer: Appended) {
         let is_voter = self.voters.version == answer.voters && self.voters.contains(from);
         let in_flight = self.in_flight.as_mut().filter(|in_flight| in_flight.proposal.ballot == answer.ballot);
         if let Some(in_flight) = in_flight.filter(|_| is_voter) {
-            in_flight.answered(from, answer);
+            in_flight.handle_appended(from, answer);
         }
     }
 
@@ -410,7 +415,7 @@ impl Proposer {
             Purpose::Request(origin, written) => decided.answer = Some((origin, Ok(written))),
             Purpose::FirstStep(origin, write) => self.queue.push_front((origin, write)),
             Purpose::Refusal(origin, error) => {
-                // Another copy of the request may arrive when there is room again. It has to get the same answer.
+                // Another copy of the request may arrive when there is space again. It has to get the same answer.
                 let error = WriteError::Storage(error);
                 self.denied.remember(origin, error.clone());
                 decided.answer = Some((origin, Err(error)));
@@ -419,16 +424,16 @@ impl Proposer {
                 decided.is_claim = true;
                 self.mark_shares();
             }
-            Purpose::Inherited | Purpose::Upkeep => {}
+            Purpose::Inherited | Purpose::Maintenance => {}
         }
         Some(decided)
     }
 
-    /// Replaces a request that too few voters have room for by an empty proposal. Answers to the first proposal do not
+    /// Replaces a request that too few voters have space for by an empty proposal. Answers to the first proposal do not
     /// count any more. Returns whether there was such a request.
-    pub(crate) fn refuse_without_room(&mut self, replica: &Replica) -> bool {
+    pub(crate) fn abort_if_disks_full(&mut self, replica: &Replica) -> bool {
         let Some(in_flight) = &self.in_flight else { return false };
-        let Outcome::NoRoom(error) = in_flight.outcome(&self.voters) else { return false };
+        let Outcome::DisksFull(error) = in_flight.outcome(&self.voters) else { return false };
         let Some(origin) = in_flight.purpose.origin() else { return false };
         let after = in_flight.proposal.after;
         let empty = self.next_proposal(replica);
@@ -438,7 +443,7 @@ impl Proposer {
 }
 
 /// Builds a record for a proposal.
-fn draft(key: Key, stamp: Stamp, me: NodeId, value: Option<&Value>) -> Result<Record, PutError> {
+fn build_record(key: Key, stamp: Stamp, me: NodeId, value: Option<&Value>) -> Result<Record, PutError> {
     let record = Store::seal(key, stamp, me, value)?;
     // A write that no node could read must not be acknowledged.
     Store::check_readable(&record)?;

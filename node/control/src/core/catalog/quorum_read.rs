@@ -1,5 +1,4 @@
-//! Reads from a majority of the voters how far their histories of the catalog reach, and which proposal each of them
-//! stores.
+//! Quorum read: asks a majority of the voters for their positions in the catalog and their pending proposals.
 //!
 //! This is the first phase of Paxos, in which the voters' grants of the lease are the promises. A new holder of the
 //! catalog lease needs the answers before it proposes anything, and a new voter before it stores any proposal.
@@ -13,29 +12,29 @@ use shoal_protocol::{NodeId, Time};
 use crate::catalog::{Next, Takeover};
 use crate::core::outbox::Outbox;
 use crate::core::replication::replica::Replica;
-use crate::core::replication::sync_sessions::Repair;
+use crate::core::replication::sync_sessions::SyncSessions;
 
 /// Time after which a node that did not report is asked again.
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// One such read.
+/// A quorum read in progress.
 #[derive(Debug)]
 pub(crate) struct QuorumRead {
     me: NodeId,
-    /// Tells the reports of this read from those of earlier ones.
+    /// Distinguishes the reports of this read from those of earlier ones.
     number: u64,
     reports: Takeover,
-    asked: Option<Time>,
+    sent_at: Option<Time>,
 }
 
 impl QuorumRead {
     /// Begins a read. Each read of a node has another number.
     pub(crate) fn new(me: NodeId, number: u64) -> Self {
-        Self { me, number, reports: Takeover::default(), asked: None }
+        Self { me, number, reports: Takeover::default(), sent_at: None }
     }
 
     /// Adds a report if it belongs to the read with this number.
-    pub(crate) fn reported(&mut self, from: NodeId, number: u64, report: &Report) {
+    pub(crate) fn handle_report(&mut self, from: NodeId, number: u64, report: &Report) {
         if number == self.number {
             self.reports.reported(from, report.clone());
         }
@@ -47,7 +46,7 @@ impl QuorumRead {
         &mut self,
         (from, need): (&[NodeId], usize),
         replica: &Replica,
-        repair: &mut Repair,
+        sessions: &mut SyncSessions,
         outbox: &mut Outbox,
         now: Time,
     ) -> Next {
@@ -56,13 +55,13 @@ impl QuorumRead {
         }
         let next = self.reports.next(need, replica.applied());
         match next {
-            Next::Ask if self.asked.is_none_or(|asked| now.since(asked) >= ASK_AGAIN_AFTER) => {
-                self.asked = Some(now);
+            Next::Ask if self.sent_at.is_none_or(|asked| now.since(asked) >= RETRY_INTERVAL) => {
+                self.sent_at = Some(now);
                 for &node in from.iter().filter(|node| !self.reports.has(**node)) {
                     outbox.send(node, PeerMessage::ReportWanted { round: self.number });
                 }
             }
-            Next::CatchUp(node) => repair.want(node),
+            Next::CatchUp(node) => sessions.request(node),
             Next::Ask | Next::Finish(_) => {}
         }
         next

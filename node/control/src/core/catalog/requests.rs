@@ -1,7 +1,7 @@
-//! Writes that this node's users wait for: where each one was sent, and when it is sent again or given up.
+//! Pending write requests of this node's users, with their retries and timeouts.
 //!
 //! A manager that does not reach the holder goes through another manager. If the holder dies during a write, the
-//! manager asks its successor until [`GIVE_UP_AFTER`], then answers that the write may still take effect.
+//! manager asks its successor until [`REQUEST_TIMEOUT`], then answers that the write may still take effect.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,12 +30,12 @@ const WAITING_BYTES_MAX: usize = 32 << 20;
 /// Time after which a write without an answer is sent again. It keeps its number, so it is carried out only once.
 const RESEND_AFTER: Duration = Duration::from_secs(2);
 
-/// Pause before a returned write is sent to the same holder again. This node may need some time to learn of the next
+/// Backoff before a returned write is sent to the same holder again. This node may need some time to learn of the next
 /// holder.
-const RETURNED_PAUSE: Duration = Duration::from_millis(100);
+const RETURNED_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Time after which a write fails if no holder answered it.
-const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time without a quorum after which writes are refused instead of waiting.
 const NO_QUORUM_AFTER: Duration = Duration::from_secs(5);
@@ -46,7 +46,7 @@ pub(crate) struct Requests {
     me: NodeId,
     incarnation: u64,
     last: u64,
-    waiting: BTreeMap<u64, Waiting>,
+    waiting: BTreeMap<u64, PendingWrite>,
     /// The time since which this node has reached no majority of the voters.
     quorum_lost: Option<Time>,
     /// Number of writes that were returned by managers that do not hold the lease. It selects the manager to try next.
@@ -54,27 +54,27 @@ pub(crate) struct Requests {
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingWrite {
     /// The number that the shells gave the write; `None` for a write of the node itself.
     request: Option<RequestId>,
     write: Write,
     since: Time,
-    sent: Option<Sent>,
+    sent: Option<Attempt>,
     /// The last time that the write was sent and then returned.
-    returned: Option<Sent>,
+    returned: Option<Attempt>,
     /// True if a holder that is gone may have carried the write out or left it to its successor.
-    is_open: bool,
+    is_in_doubt: bool,
 }
 
 /// The last time that a write was sent: the holder and its epoch, the node that it was sent to, and the time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Sent {
+struct Attempt {
     holder: (NodeId, u64),
     via: NodeId,
     at: Time,
 }
 
-impl Sent {
+impl Attempt {
     fn is_to(&self, via: NodeId, epoch: u64) -> bool {
         (self.via, self.holder.1) == (via, epoch)
     }
@@ -86,11 +86,12 @@ impl Requests {
         Self { me, incarnation, last: 0, waiting: BTreeMap::new(), quorum_lost: None, returned_by_others: 0 }
     }
 
-    /// Gives the requests numbers of a later start, because those of this one were used before.
-    pub(crate) fn renumber(&mut self, incarnation: u64) {
+    /// Sets a higher incarnation after a disk rollback, because the current request numbers were used before.
+    pub(crate) fn set_incarnation(&mut self, incarnation: u64) {
         self.incarnation = incarnation;
         for waiting in self.waiting.values_mut() {
-            (waiting.sent, waiting.returned) = (None, None);
+            waiting.sent = None;
+            waiting.returned = None;
         }
     }
 
@@ -106,8 +107,8 @@ impl Requests {
 
     /// Adds a write of the node itself, unless the same write is waiting already. The node asks again until it sees the
     /// change, so nothing waits for the answer.
-    pub(crate) fn add_own(&mut self, write: Write, now: Time) {
-        let is_same = |waiting: &Waiting| waiting.request.is_none() && waiting.write == write;
+    pub(crate) fn add_internal(&mut self, write: Write, now: Time) {
+        let is_same = |waiting: &PendingWrite| waiting.request.is_none() && waiting.write == write;
         if !self.waiting.values().any(is_same) && self.waiting.len() < WAITING_MAX {
             self.insert(None, write, now);
         }
@@ -117,7 +118,7 @@ impl Requests {
         self.last += 1;
         let sent = None;
         let returned = None;
-        let waiting = Waiting { request, write, since: now, sent, returned, is_open: false };
+        let waiting = PendingWrite { request, write, since: now, sent, returned, is_in_doubt: false };
         self.waiting.insert(self.last, waiting);
     }
 
@@ -129,8 +130,8 @@ impl Requests {
         if direct.is_some_and(is_alive) {
             return direct;
         }
-        let is_fit = |node: &NodeId| *node != holder && roles.is_manager(*node) && is_alive(*node);
-        let others: Vec<NodeId> = nodes.connected().keys().copied().filter(is_fit).collect();
+        let is_eligible = |node: &NodeId| *node != holder && roles.is_manager(*node) && is_alive(*node);
+        let others: Vec<NodeId> = nodes.connected().keys().copied().filter(is_eligible).collect();
         others.get(self.returned_by_others % others.len().max(1)).copied().or(direct)
     }
 
@@ -141,15 +142,15 @@ impl Requests {
         let mut due = Vec::new();
         let waits_from = self.waiting.keys().next().copied().unwrap_or(self.last);
         for (&number, waiting) in &mut self.waiting {
-            let is_under_way =
-                |sent: Sent| (sent.holder, sent.via) == (holder, via) && now.since(sent.at) < RESEND_AFTER;
-            let rests = |sent: Sent| sent.holder == holder && now.since(sent.at) < RETURNED_PAUSE;
-            if waiting.sent.is_some_and(is_under_way) || waiting.returned.is_some_and(rests) {
+            let is_in_flight =
+                |sent: Attempt| (sent.holder, sent.via) == (holder, via) && now.since(sent.at) < RESEND_AFTER;
+            let is_backing_off = |sent: Attempt| sent.holder == holder && now.since(sent.at) < RETURNED_BACKOFF;
+            if waiting.sent.is_some_and(is_in_flight) || waiting.returned.is_some_and(is_backing_off) {
                 continue;
             }
             // If a write was sent twice, one copy may have been begun although the other one is returned.
-            waiting.is_open |= waiting.sent.is_some();
-            waiting.sent = Some(Sent { holder, via, at: now });
+            waiting.is_in_doubt |= waiting.sent.is_some();
+            waiting.sent = Some(Attempt { holder, via, at: now });
             due.push((RequestNumber { incarnation, number, waits_from }, waiting.write.clone()));
         }
         due
@@ -160,7 +161,7 @@ impl Requests {
     pub(crate) fn answer(&mut self, origin: Origin, result: Option<Result<Written, WriteError>>, outbox: &mut Outbox) {
         let Origin { node, via, request, epoch } = origin;
         if node == self.me {
-            self.take_answer(node, epoch, request, result, outbox);
+            self.handle_answer(node, epoch, request, result, outbox);
         } else {
             outbox.send(via, PeerMessage::WriteReply { node, request, epoch, result });
         }
@@ -168,7 +169,7 @@ impl Requests {
 
     /// Handles the answer to a write of this node. It comes from the node to which the write was sent, with the epoch
     /// for which it was sent.
-    fn take_answer(
+    fn handle_answer(
         &mut self,
         from: NodeId,
         epoch: u64,
@@ -205,14 +206,15 @@ impl Requests {
     }
 
     /// Notes that this node began a write as the holder and then lost the lease.
-    fn left_open(&mut self, request: RequestNumber) {
+    fn mark_in_doubt(&mut self, request: RequestNumber) {
         if let Some(waiting) = self.find(request) {
-            (waiting.sent, waiting.is_open) = (None, true);
+            waiting.sent = None;
+            waiting.is_in_doubt = true;
         }
     }
 
     /// Returns the waiting write with this number, unless an earlier start of the daemon gave the number.
-    fn find(&mut self, request: RequestNumber) -> Option<&mut Waiting> {
+    fn find(&mut self, request: RequestNumber) -> Option<&mut PendingWrite> {
         self.waiting.get_mut(&request.number).filter(|_| request.incarnation == self.incarnation)
     }
 
@@ -226,7 +228,7 @@ impl Requests {
         self.quorum_lost.is_some_and(|since| now.since(since) >= NO_QUORUM_AFTER)
     }
 
-    /// Gives up the writes that waited too long. `holder` is the last known holder of the catalog lease.
+    /// Fails the writes that timed out. `holder` is the last known holder of the catalog lease.
     pub(crate) fn expire(
         &mut self,
         holder: Option<NodeId>,
@@ -238,26 +240,26 @@ impl Requests {
         if self.waiting.is_empty() {
             return;
         }
-        let unreached = holder.filter(|holder| *holder != self.me && nodes.health(*holder) != Health::Alive);
-        let unreached = unreached.map(|holder| store.hostname_or_id(holder));
-        for (request, error) in self.expired(unreached.as_deref(), now) {
+        let unreachable = holder.filter(|holder| *holder != self.me && nodes.health(*holder) != Health::Alive);
+        let unreachable = unreachable.map(|holder| store.hostname_or_id(holder));
+        for (request, error) in self.expired(unreachable.as_deref(), now) {
             outbox.push(Action::Reply { request, result: Err(error) });
         }
     }
 
-    /// Removes the writes that waited too long, and returns the errors for users. `unreached` is the name of the holder
-    /// if this node cannot reach it.
-    fn expired(&mut self, unreached: Option<&str>, now: Time) -> Vec<(RequestId, WriteError)> {
-        let is_hopeless = self.are_refused(now);
-        let is_over = |waiting: &Waiting| {
-            let was_begun = waiting.is_open || waiting.sent.is_some();
-            now.since(waiting.since) >= GIVE_UP_AFTER || is_hopeless && !was_begun
+    /// Removes the writes that waited too long, and returns the errors for users. `unreachable` is the name of the
+    /// holder if this node cannot reach it.
+    fn expired(&mut self, unreachable: Option<&str>, now: Time) -> Vec<(RequestId, WriteError)> {
+        let is_quorum_lost = self.are_refused(now);
+        let is_expired = |waiting: &PendingWrite| {
+            let was_begun = waiting.is_in_doubt || waiting.sent.is_some();
+            now.since(waiting.since) >= REQUEST_TIMEOUT || is_quorum_lost && !was_begun
         };
-        let over: Vec<u64> =
-            self.waiting.iter().filter(|(_, waiting)| is_over(waiting)).map(|(&number, _)| number).collect();
-        let over = over.into_iter().filter_map(|number| self.waiting.remove(&number));
-        let answer = |waiting: Waiting| {
-            let why = match unreached {
+        let expired: Vec<u64> =
+            self.waiting.iter().filter(|(_, waiting)| is_expired(waiting)).map(|(&number, _)| number).collect();
+        let expired = expired.into_iter().filter_map(|number| self.waiting.remove(&number));
+        let answer = |waiting: PendingWrite| {
+            let cause = match unreachable {
                 _ if self.quorum_lost.is_some() => {
                     "a majority of the voters cannot be reached; running tasks go on".to_owned()
                 }
@@ -266,14 +268,14 @@ impl Requests {
             };
             // A write is reported as refused only if that is certain. If a holder has begun it, a majority may have
             // stored it.
-            let fate = if waiting.is_open || waiting.sent.is_some() {
+            let outcome = if waiting.is_in_doubt || waiting.sent.is_some() {
                 "the write may still take effect"
             } else {
                 "writes are refused until that changes, and this one will not happen"
             };
-            Some((waiting.request?, WriteError::NoQuorum(format!("{why}; {fate}"))))
+            Some((waiting.request?, WriteError::NoQuorum(format!("{cause}; {outcome}"))))
         };
-        over.filter_map(answer).collect()
+        expired.filter_map(answer).collect()
     }
 }
 
@@ -290,7 +292,7 @@ mod tests {
     const B: (NodeId, u64) = (NodeId(2), 2);
     const FIRST: RequestNumber = RequestNumber { incarnation: 1, number: 1, waits_from: 1 };
 
-    fn asked() -> Requests {
+    fn with_request() -> Requests {
         let mut requests = Requests::new(NodeId(9), 1);
         requests.add(7, Write::RemoveService { id: ServiceId(1) }, Time(0)).unwrap();
         requests
@@ -298,7 +300,7 @@ mod tests {
 
     #[test]
     fn a_write_follows_the_holder() {
-        let mut requests = asked();
+        let mut requests = with_request();
         assert_eq!(requests.take_due(A, A.0, Time(0)).len(), 1);
         assert!(requests.take_due(A, A.0, Time(100)).is_empty(), "it is under way");
         assert_eq!(requests.take_due(B, B.0, Time(200)).len(), 1, "the holder changed");
@@ -325,11 +327,11 @@ mod tests {
         let voters = VoterSet::default();
         let manager = RoleGrant::first(Role::Manager);
         let mut nodes = Nodes::new(NodeId(9), manager, BTreeMap::new(), Time(0));
-        nodes.tell_view(view::Event::Members((1..=4).map(NodeId).collect()), Time(0));
+        nodes.handle_view_event(view::Event::Members((1..=4).map(NodeId).collect()), Time(0));
         let next_hop = |requests: &Requests, nodes: &Nodes| {
             requests.next_hop(A.0, nodes, Roles::new(&store, nodes, &voters)).map(|node| node.0)
         };
-        let mut requests = asked();
+        let mut requests = with_request();
         assert_eq!(next_hop(&requests, &nodes), None, "nobody is connected");
         for (node, role) in [(2, Role::Worker), (3, Role::Manager), (4, Role::Manager)] {
             nodes.connect(NodeId(node), RoleGrant::first(role), Time(0));
@@ -343,14 +345,14 @@ mod tests {
     }
 
     #[test]
-    fn waiting_ends_with_a_reason() {
+    fn a_write_expires_after_its_timeout_or_a_lasting_loss_of_quorum() {
         for (name, lost, now, refused) in [
             ("a holder is being replaced", None, 4_000, false),
             ("nobody answers", None, 10_000, true),
             ("the quorum is just gone", Some(1_000), 1_000, false),
             ("the quorum is gone for good", Some(6_000), 6_000, true),
         ] {
-            let mut requests = asked();
+            let mut requests = with_request();
             lost.into_iter().for_each(|ms| requests.set_quorum(false, Time(now - ms)));
             let expired = requests.expired(None, Time(now));
             assert_eq!(!expired.is_empty(), refused, "{name}");
@@ -358,32 +360,32 @@ mod tests {
     }
 
     #[test]
-    fn refused_is_said_only_of_what_nobody_began() {
-        let fate = |prepare: &dyn Fn(&mut Requests)| {
-            let mut requests = asked();
+    fn only_a_write_that_no_holder_started_is_reported_as_refused() {
+        let outcome = |prepare: &dyn Fn(&mut Requests)| {
+            let mut requests = with_request();
             requests.set_quorum(false, Time(0));
             prepare(&mut requests);
             let expired = requests.expired(None, Time(10_000));
             let text = expired[0].1.to_string();
             (text.contains("writes are refused"), text.contains("may still take effect"))
         };
-        assert_eq!(fate(&|_| {}), (true, false));
-        assert_eq!(fate(&|requests| drop(requests.take_due(A, A.0, Time(0)))), (false, true));
+        assert_eq!(outcome(&|_| {}), (true, false));
+        assert_eq!(outcome(&|requests| drop(requests.take_due(A, A.0, Time(0)))), (false, true));
         let returned = |requests: &mut Requests| {
             requests.take_due(A, A.0, Time(0));
             requests.returned(A.0, A.1, FIRST);
         };
-        assert_eq!(fate(&returned), (true, false));
+        assert_eq!(outcome(&returned), (true, false));
         let replaced = |requests: &mut Requests| {
             requests.take_due(A, A.0, Time(0));
             requests.take_due(B, B.0, Time(1));
             requests.returned(B.0, B.1, FIRST);
         };
-        assert_eq!(fate(&replaced), (false, true), "the first one may have begun");
+        assert_eq!(outcome(&replaced), (false, true), "the first one may have begun");
         let own = |requests: &mut Requests| {
             requests.take_due(A, A.0, Time(0));
-            requests.left_open(FIRST);
+            requests.mark_in_doubt(FIRST);
         };
-        assert_eq!(fate(&own), (false, true));
+        assert_eq!(outcome(&own), (false, true));
     }
 }

@@ -13,17 +13,17 @@ impl Control {
     pub(in crate::core) fn mark_dependents(&mut self, now: Now) -> bool {
         let changed = self.replica.take_changes();
         for key in &changed {
-            self.outbox.news.changes.record(*key, self.me);
+            self.outbox.telemetry.changes.record(*key, self.me);
             self.mark_dependents_on(*key);
             if key.status_of().is_some_and(|node| node != self.me) {
                 self.relay.mark_status(*key);
             }
         }
         if changed.contains(&Key::NodeStatus(self.me)) {
-            self.hear_of_self(now);
+            self.detect_rollback(now);
         }
         if changed.contains(&Key::LEVEL) {
-            self.report_status(); // earlier versions do not know all of its fields
+            self.publish_status(); // earlier versions do not know all of its fields
             self.topology.mark_members();
         }
         !changed.is_empty()
@@ -32,10 +32,10 @@ impl Control {
     fn mark_dependents_on(&mut self, key: Key) {
         match key {
             Key::Requests(_) => {}
-            // Tasks may be waiting for their template. No plan is: what a slot names is stored with it.
+            // Tasks may be waiting for their template. Plans are not: a holder writes templates before their slots.
             Key::Other { .. } if key.template_of().is_some() => {
-                self.tasks.mark();
-                self.traffic.mark();
+                self.tasks.mark_stale();
+                self.traffic.mark_stale();
             }
             // The nodes to admit depend on the cluster's level.
             Key::Other { .. } => self.topology.mark_links(),
@@ -43,18 +43,18 @@ impl Control {
             Key::Lineage => self.leadership.mark_all_claims(),
             // A task that waits for a secret or config asks for it again by itself.
             Key::Object(..) => {
-                self.keys.mark();
+                self.key_rotation.mark_stale();
                 self.proposer.mark_shares();
             }
             Key::Demand(_) => {
                 self.proposer.mark_shares();
                 // The names of standalone containers may have changed.
-                self.traffic.mark();
+                self.traffic.mark_stale();
             }
             // Tasks may be waiting for an address.
             Key::Shares(_) => {
-                self.tasks.mark();
-                self.traffic.mark();
+                self.tasks.mark_stale();
+                self.traffic.mark_stale();
             }
             Key::Voters => {
                 self.leadership.mark_voters();
@@ -64,7 +64,7 @@ impl Control {
             Key::Cluster | Key::Node(_) => {
                 // The length of task histories may have changed as well.
                 self.planner.mark_all();
-                self.keys.mark();
+                self.key_rotation.mark_stale();
                 self.topology.mark_links();
                 self.leadership.mark_candidates();
                 if key != Key::Cluster {
@@ -74,22 +74,22 @@ impl Control {
             }
             Key::Service(service) => {
                 // Its credentials may be encrypted with an earlier managers' key.
-                self.keys.mark();
+                self.key_rotation.mark_stale();
                 self.proposer.mark_shares();
                 self.planner.mark(service);
                 // Tasks may be waiting for this record.
-                self.tasks.mark();
-                self.traffic.mark();
+                self.tasks.mark_stale();
+                self.traffic.mark_stale();
             }
             Key::Progress(service) => {
                 self.planner.mark(service);
-                self.traffic.mark();
+                self.traffic.mark_stale();
             }
             Key::Slot(service, _) => {
                 self.proposer.mark_tasks();
                 self.planner.mark(service);
-                self.tasks.mark();
-                self.traffic.mark();
+                self.tasks.mark_stale();
+                self.traffic.mark_stale();
             }
             Key::NodeStatus(node) => {
                 self.planner.mark_all();
@@ -106,28 +106,29 @@ impl Control {
                 if let Some(report) = self.replica.store().report(node, task) {
                     self.planner.mark(report.service);
                 }
-                self.traffic.mark();
+                self.traffic.mark_stale();
             }
         }
     }
 
     /// Checks this node's replicated status for a disk rollback. After one, republishes this node's records with a
     /// higher incarnation.
-    pub(in crate::core) fn hear_of_self(&mut self, now: Now) {
+    pub(in crate::core) fn detect_rollback(&mut self, now: Now) {
         let is_synced = self.catch_up.is_synced();
-        let detected = self.past.detect(self.replica.store(), self.own.written(), self.leadership.voters(), is_synced);
-        let Some(DetectedRollback { memory, incarnation }) = detected else { return };
-        self.leadership.tell_leases(lease::Event::Recollection(memory), now.time);
-        if let Some(warning) = self.past.trouble() {
+        let detected =
+            self.rollback.detect(self.replica.store(), self.status.written(), self.leadership.voters(), is_synced);
+        let Some(DetectedRollback { trust, incarnation }) = detected else { return };
+        self.leadership.handle_lease_event(lease::Event::Recollection(trust), now.time);
+        if let Some(warning) = self.rollback.warning() {
             self.outbox.notify(Notice::Trouble(warning));
         }
         let Some(incarnation) = incarnation else { return };
-        self.own.renumber(incarnation);
-        self.requests.renumber(incarnation);
-        self.report_status();
+        self.status.set_incarnation(incarnation);
+        self.requests.set_incarnation(incarnation);
+        self.publish_status();
         self.tasks.report_again();
         if let Some(demand) = self.replica.store().demand(self.me).cloned() {
-            self.write_own(Key::Demand(self.me), Value::Demand(demand));
+            self.write_local_record(Key::Demand(self.me), Value::Demand(demand));
         }
     }
 }

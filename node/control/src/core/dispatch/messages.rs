@@ -15,7 +15,7 @@ use crate::core::replication::anti_entropy::{self, PeerSummary};
 use crate::core::shard::lease_handover;
 use crate::{lease, view};
 
-/// Returns whether a message counts only if a manager sends it.
+/// Returns whether a message is accepted only if a manager sends it.
 fn needs_manager(message: &PeerMessage) -> bool {
     match message {
         PeerMessage::Lease(_)
@@ -30,7 +30,7 @@ fn needs_manager(message: &PeerMessage) -> bool {
         // Each record is checked for itself, because workers may send their own statuses.
         | PeerMessage::Delta(_)
         | PeerMessage::Sync(_)
-        // These answer a question of this node, which chose whom to ask.
+        // These are replies from peers that this node chose to query.
         | PeerMessage::Appended(_)
         | PeerMessage::Reported { .. }
         | PeerMessage::WriteReply { .. }
@@ -56,7 +56,7 @@ impl Control {
         if !self.nodes.is_connected(from) {
             return;
         }
-        self.nodes.tell_view(view::Event::Heard { node: from }, now.time);
+        self.nodes.handle_view_event(view::Event::Heard { node: from }, now.time);
         if needs_manager(&message) && !self.roles().is_manager(from) || self.strays.is_ignored(from, &message) {
             return;
         }
@@ -73,15 +73,15 @@ impl Control {
             PeerMessage::Lease(LeaseMessage::StaleVoters { current: set } | LeaseMessage::Decided(set))
                 if set.lineage() > self.replica.store().lineage_id() =>
             {
-                self.repair.want(from);
+                self.sessions.request(from);
             }
             PeerMessage::Lease(message) => {
-                self.leadership.tell_leases(lease::Event::Message { from, message }, now.time);
+                self.leadership.handle_lease_event(lease::Event::Message { from, message }, now.time);
             }
             PeerMessage::Delta(records) => self.handle_delta(from, &records, now),
             PeerMessage::Sync(message) => self.handle_sync(from, message, now),
             PeerMessage::Append(append) => self.handle_append(from, append),
-            PeerMessage::Appended(answer) => self.proposer.answered(from, answer),
+            PeerMessage::Appended(answer) => self.proposer.handle_appended(from, answer),
             PeerMessage::Decided { at, .. } if at.stamp.lineage != self.replica.store().lineage_id() => {}
             PeerMessage::Decided { after, at, records } => self.replica.apply(after, at, records, &mut self.outbox),
             PeerMessage::ReportWanted { round } => {
@@ -89,8 +89,8 @@ impl Control {
                 self.outbox.send(from, PeerMessage::Reported { round, report });
             }
             PeerMessage::Reported { round, report } => {
-                self.proposer.reported(from, round, &report);
-                self.catch_up.reported(from, round, &report);
+                self.proposer.handle_report(from, round, &report);
+                self.catch_up.handle_report(from, round, &report);
             }
             PeerMessage::Write { node, request, epoch, write } => {
                 self.handle_write(Origin { node, via: from, request, epoch }, write, now);
@@ -104,35 +104,45 @@ impl Control {
             }
             PeerMessage::Probed { request, target, alive } => {
                 let event = view::Event::Probed { by: from, node: target, request, alive };
-                self.nodes.tell_view(event, now.time);
+                self.nodes.handle_view_event(event, now.time);
             }
-            PeerMessage::Silent { node } => self.nodes.tell_view(view::Event::Silent { by: from, node }, now.time),
+            PeerMessage::Silent { node } => {
+                self.nodes.handle_view_event(view::Event::Silent { by: from, node }, now.time)
+            }
             PeerMessage::Follow { .. } if !self.roles().is_manager(self.me) => {}
-            PeerMessage::Follow { seen } => self.relay.follows(from, seen, now.time),
+            PeerMessage::Follow { seen } => self.relay.subscribe(from, seen, now.time),
             PeerMessage::Absent { number, nodes } => {
-                self.following.handle_absent(from, number, nodes, &mut self.nodes, now.time)
+                self.follower.handle_absent(from, number, nodes, &mut self.nodes, now.time)
             }
             PeerMessage::Inherited { lease, stamp, digest } => self.handle_claim(from, lease, stamp, digest),
             PeerMessage::Tombstones { asked } => self.replica.confirm_tombstones(from, &asked, &mut self.outbox),
-            PeerMessage::TombstonesHeld { held } => self.sweeper.handle_confirmation(from, &held),
+            PeerMessage::TombstonesHeld { held } => self.garbage_collector.handle_confirmation(from, &held),
             PeerMessage::Farewell { restarting } => {
-                self.nodes.tell_view(view::Event::Farewell { node: from, restarting }, now.time);
+                self.nodes.handle_view_event(view::Event::Farewell { node: from, restarting }, now.time);
             }
             // Only a record can remove this node. If there is one, anti-entropy brings it; otherwise the message was a
             // mistake.
-            PeerMessage::Removed => self.repair.want(from),
+            PeerMessage::Removed => self.sessions.request(from),
         }
     }
 
     fn handle_digest(&mut self, from: NodeId, digest: u128, now: Now) {
         if !self.strays.ignores(from) {
             let store = self.replica.store();
-            anti_entropy::handle_digest(from, digest, store, &self.nodes, &mut self.repair, &mut self.outbox, now.time);
+            anti_entropy::handle_digest(
+                from,
+                digest,
+                store,
+                &self.nodes,
+                &mut self.sessions,
+                &mut self.outbox,
+                now.time,
+            );
         }
     }
 
     fn handle_delta(&mut self, from: NodeId, records: &[Record], now: Now) {
-        if self.declines(from, records, now) {
+        if self.rejects_lineage(from, records, now) {
             return;
         }
         let voters = self.leadership.voters();
@@ -157,7 +167,7 @@ impl Control {
             }
             SyncMessage::Records(records) => {
                 self.handle_records(from, records, now);
-                self.repair.records(from);
+                self.sessions.handle_records(from);
             }
         }
     }
@@ -167,18 +177,18 @@ impl Control {
         let voters = self.leadership.voters();
         let is_complete =
             anti_entropy::handle_summary(from, summary, &mut self.replica, &self.nodes, voters, &mut self.outbox, now);
-        if let Some(serial) = self.repair.summary(from, !is_complete) {
+        if let Some(session_id) = self.sessions.handle_summary(from, !is_complete) {
             let is_manager = self.roles().is_manager(from);
-            self.catch_up.merged(from, serial, is_manager, self.replica.store().voters());
-            self.leadership.merged(from, serial);
+            self.catch_up.handle_synced(from, session_id, is_manager, self.replica.store().voters());
+            self.leadership.handle_synced(from, session_id);
         }
     }
 
     fn handle_records(&mut self, from: NodeId, mut records: Vec<Record>, now: Now) {
         // The record of the lineage comes first, because it decides which of the others are accepted.
         records.sort_by_key(|record| record.key != Key::Lineage);
-        if self.declines(from, &records, now) {
-            return self.repair.forget(from);
+        if self.rejects_lineage(from, &records, now) {
+            return self.sessions.forget(from);
         }
         anti_entropy::merge_records(
             from,
@@ -192,11 +202,11 @@ impl Control {
     }
 
     /// Returns whether a peer's records belong to a lineage that this node does not follow.
-    fn declines(&mut self, from: NodeId, records: &[Record], now: Now) -> bool {
+    fn rejects_lineage(&mut self, from: NodeId, records: &[Record], now: Now) -> bool {
         let roles = Roles::new(self.replica.store(), &self.nodes, self.leadership.voters());
         // The replica refuses a lineage from a worker anyway.
         roles.is_manager(from)
-            && self.strays.declines(from, records, self.replica.store(), &self.clocks, roles.local_role(), now)
+            && self.strays.rejects_lineage(from, records, self.replica.store(), &self.clocks, roles.local_role(), now)
     }
 
     /// Passes a proposal to the acceptor. The holder that sent it may be this node.
@@ -204,7 +214,7 @@ impl Control {
         let role = self.roles().role_of(from);
         let leases = self.leadership.leases();
         let refusal =
-            acceptor::append(from, role, append, leases, &mut self.replica, &mut self.repair, &mut self.outbox);
+            acceptor::append(from, role, append, leases, &mut self.replica, &mut self.sessions, &mut self.outbox);
         if let Some(refusal) = refusal {
             self.answer_append(from, refusal);
         }
@@ -213,7 +223,7 @@ impl Control {
     /// Sends a voter's answer to the holder, which may be this node.
     pub(in crate::core) fn answer_append(&mut self, to: NodeId, answer: Appended) {
         if to == self.me {
-            self.proposer.answered(to, answer);
+            self.proposer.handle_appended(to, answer);
         } else {
             self.outbox.send(to, PeerMessage::Appended(answer));
         }
@@ -234,7 +244,14 @@ impl Control {
 
     fn handle_write_reply(&mut self, origin: Origin, result: Option<Answer>) {
         let roles = Roles::new(self.replica.store(), &self.nodes, self.leadership.voters());
-        self.requests.handle_reply(origin, result, self.leadership.leases(), roles, &mut self.repair, &mut self.outbox);
+        self.requests.handle_reply(
+            origin,
+            result,
+            self.leadership.leases(),
+            roles,
+            &mut self.sessions,
+            &mut self.outbox,
+        );
     }
 
     fn handle_claim(&mut self, holder: NodeId, lease: LeaseId, stamp: Stamp, digest: u128) {
@@ -244,7 +261,7 @@ impl Control {
             stamp,
             digest,
             &mut self.replica,
-            &mut self.repair,
+            &mut self.sessions,
             &mut self.outbox,
         );
     }

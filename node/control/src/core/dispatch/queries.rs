@@ -1,4 +1,4 @@
-//! Read-only access to a node's decisions.
+//! The public queries of [`Control`], each answered by the part that owns the data.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -40,7 +40,7 @@ impl Control {
 
     /// Returns the status that this node reports of itself.
     pub fn own_status(&self) -> &NodeStatus {
-        self.own.get()
+        self.status.get()
     }
 
     /// Returns the roles in which nodes act.
@@ -60,7 +60,7 @@ impl Control {
 
     /// Returns the changes that this node had and that were lost in recoveries.
     pub fn left_behind(&self) -> Option<&LeftBehind> {
-        self.replica.lineage_switch().left_behind()
+        self.replica.lineage_switch().lost_changes()
     }
 
     /// Returns whether this node was removed from its cluster.
@@ -84,7 +84,7 @@ impl Control {
 
     /// Returns the epoch of a lease if this node holds it and has caught up, so that it may write under the lease.
     pub fn uses(&self, lease: LeaseId, now: Time) -> Option<u64> {
-        self.leadership.uses(lease, self.replica.store(), now)
+        self.leadership.writable_epoch(lease, self.replica.store(), now)
     }
 
     /// Returns the position up to which this node has every write of the catalog.
@@ -94,12 +94,12 @@ impl Control {
 
     /// Returns the last digest that a node sent, or this node's current digest for this node itself.
     pub fn digest_of(&self, node: NodeId) -> Option<u128> {
-        if node == self.me { Some(self.replica.store().digest()) } else { self.repair.digest_of(node) }
+        if node == self.me { Some(self.replica.store().digest()) } else { self.sessions.digest_of(node) }
     }
 
     /// Returns the longest time for which the replicated state of a connected node has differed from this node's state.
     pub fn disagrees_for(&self, now: Time) -> Duration {
-        self.repair.disagrees_for(now)
+        self.sessions.disagrees_for(now)
     }
 
     /// Returns the reason why this node's disk accepts no records, or `None` if it accepts them.
@@ -129,7 +129,9 @@ impl Control {
     pub fn succeed(&self, now: Now, random: u64) -> Result<Recovered, WriteError> {
         let strays = self.strays.to_supersede();
         if strays.is_empty() || !self.leadership.decides_alone(self.store(), now.time) {
-            return Err(WriteError::NoQuorum("this node does not order writes alone any more".to_owned()));
+            return Err(WriteError::NoQuorum(
+                "failed to start a new lineage: this node no longer orders writes alone".to_owned(),
+            ));
         }
         recovery::begin_lineage(&self.replica, self.leases(), &self.clocks, strays.clone(), now, random)
     }
@@ -151,23 +153,24 @@ impl Control {
         keys::is_rotation_under_way(self.store(), &self.nodes)
     }
 
-    /// Returns the message for operators if keys were to be replaced and are not.
+    /// Returns the message for operators if a key rotation is overdue.
     pub fn overdue_rotation(&self, now: Time) -> Option<String> {
-        self.keys.overdue_rotation(self.store(), self.leases(), now)
+        self.key_rotation.overdue_rotation(self.store(), self.leases(), now)
     }
 
     /// Returns what happened since the last call.
     pub fn take_news(&mut self) -> News {
-        let mut news = std::mem::take(&mut self.outbox.news);
-        (news.counts.renewals, news.counts.suspicions_refuted) =
-            (self.leadership.take_renewals(), self.nodes.take_refuted());
-        news
+        let mut telemetry = std::mem::take(&mut self.outbox.telemetry);
+        telemetry.counts.renewals = self.leadership.take_renewals();
+        telemetry.counts.suspicions_refuted = self.nodes.take_refuted();
+        telemetry
     }
 
     /// Returns a warning for each current problem of this node.
     pub fn troubles(&self) -> Vec<String> {
         let store = self.store();
-        let mut warnings = Vec::from_iter(self.past.trouble().or_else(|| diagnostics::lagging_voter(self.leases())));
+        let mut warnings =
+            Vec::from_iter(self.rollback.warning().or_else(|| diagnostics::lagging_voter(self.leases())));
         warnings.extend(self.outbox.disk_errors().warning());
         warnings.extend(self.replica.refused_values());
         warnings.extend(diagnostics::unreadable_records(store));

@@ -12,8 +12,8 @@ use crate::core::Control;
 use crate::core::bootstrap::voters_stamp;
 use crate::core::event::{Action, PersistBatch};
 use crate::core::membership::roles::Roles;
-use crate::core::node::tasks::hurry_if_alone;
-use crate::core::outbox::Promise;
+use crate::core::node::tasks::skip_drain_if_last;
+use crate::core::outbox::AfterPersist;
 use crate::core::shard::lease_handover;
 use crate::core::shard::planner::Reconciled;
 use crate::core::telemetry::Notice;
@@ -22,12 +22,11 @@ use crate::stale_state::disk_trust::Recollection;
 use crate::task::AgentAction;
 use crate::view::{self, Health};
 
-/// Upper bound on the rounds in which the consequences of one event are passed on. The next event continues what is
-/// left.
+/// Upper bound on the rounds for one event. The next event continues the remaining work.
 const ROUNDS_MAX: usize = 8;
 
 impl Control {
-    /// Passes on what follows from an event, from part to part, until nothing changes any more.
+    /// Runs rounds until nothing changes, then flushes the outgoing records.
     pub(in crate::core) fn settle(&mut self, now: Now) {
         // This ends, because each round uses up its causes and the replicated state only moves forward.
         let is_settled = (0..ROUNDS_MAX).any(|_| !self.run_round(now));
@@ -37,63 +36,70 @@ impl Control {
         }
         let roles = Roles::new(self.replica.store(), &self.nodes, self.leadership.voters());
         let is_trusted = |node| roles.is_manager(node) && !self.strays.ignores(node);
-        self.following.update(&self.nodes, is_trusted, &mut self.random, &mut self.repair, &mut self.outbox, now.time);
+        self.follower.update(&self.nodes, is_trusted, &mut self.random, &mut self.sessions, &mut self.outbox, now.time);
         self.update_shells(now);
         self.outbox.flush(self.nodes.connected(), now.time);
         self.relay.flush(self.replica.store(), &self.nodes, &mut self.outbox, now.time);
     }
 
-    /// Lets each part look once at what has changed for it. Returns whether that changed anything for other parts.
+    /// Updates each stale part once. Returns whether that changed the inputs of other parts.
     fn run_round(&mut self, now: Now) -> bool {
-        let mut has_changed = self.carry_out_view(now) | self.prove_memory(now);
+        let mut has_changed = self.drain_view_actions(now) | self.verify_disk(now);
         has_changed |= self.leadership.update_candidates(self.replica.store(), &self.nodes, now.time);
-        has_changed |= self.carry_out_leases(now);
-        has_changed |= self.use_leases();
+        has_changed |= self.drain_lease_actions(now);
+        has_changed |= self.claim_ready_shards();
         let version = self.leadership.voters().version;
-        self.catch_up.become_voter(version, &mut self.replica, &mut self.repair, &mut self.outbox, now.time);
+        self.catch_up.become_voter(version, &mut self.replica, &mut self.sessions, &mut self.outbox, now.time);
         self.send_requests(now);
         has_changed |= self.run_proposer(now);
-        if self.leadership.ready_voter_set() != self.own.votes() {
-            self.report_status();
+        if self.leadership.ready_voter_set() != self.status.votes() {
+            self.publish_status();
             has_changed = true;
         }
         has_changed |= self.mark_dependents(now);
         has_changed |= self.leadership.update_voters(self.replica.store(), now.time);
         if self.leadership.update_holders(self.replica.store(), now.time) {
             // Tasks that an earlier holder assigned may be out of date.
-            self.tasks.mark();
+            self.tasks.mark_stale();
             has_changed = true;
         }
         if self.topology.update_members(self.replica.store(), &mut self.nodes, self.leadership.voters(), now.time) {
             self.relay.mark_health();
             if self.replica.store().is_banned(self.me) {
-                self.end();
+                self.handle_removal();
             }
             has_changed = true;
         }
         has_changed |= self.reconcile(now);
-        has_changed |= self.carry_out_tasks(now);
-        self.keys.update(self.me, self.replica.store(), &self.leadership, &mut self.requests, &mut self.outbox, now);
+        has_changed |= self.run_agent(now);
+        self.key_rotation.update(
+            self.me,
+            self.replica.store(),
+            &self.leadership,
+            &mut self.requests,
+            &mut self.outbox,
+            now,
+        );
         has_changed
     }
 
     /// Tells the shells where traffic goes and which nodes to connect to, if that may have changed.
     fn update_shells(&mut self, now: Now) {
         let is_stale = self.traffic.is_stale() || self.topology.are_links_stale();
-        self.is_look_due = is_stale && now.time < self.pace.until();
-        if !is_stale || self.is_look_due {
+        self.is_update_deferred = is_stale && now.time < self.throttle.until();
+        if !is_stale || self.is_update_deferred {
             return;
         }
         let store = self.replica.store();
-        self.pace.rest(store.len(), now.time);
+        self.throttle.delay_after_scan(store.len(), now.time);
         let overlay = self.traffic.update_overlay(store, &self.nodes, &self.tasks, now);
         let routes = self.traffic.update_routes(store, &self.nodes);
         overlay.into_iter().chain(routes).for_each(|action| self.outbox.push(action));
         self.topology.update_links(store, &self.nodes, self.leadership.voters(), &mut self.outbox);
     }
 
-    /// Carries out the actions of the view. Returns whether the health of any node changed.
-    fn carry_out_view(&mut self, now: Now) -> bool {
+    /// Executes the actions of the view. Returns whether the health of any node changed.
+    fn drain_view_actions(&mut self, now: Now) -> bool {
         let mut has_changed = false;
         while let Some(action) = self.nodes.poll_action(now) {
             match action {
@@ -109,23 +115,23 @@ impl Control {
                     self.outbox.send(via, PeerMessage::Probe { request, target: node });
                 }
                 view::Action::TellManagers { node } => {
-                    self.outbox.send_all(self.nodes.managers(), PeerMessage::Silent { node });
+                    self.outbox.broadcast(self.nodes.managers(), PeerMessage::Silent { node });
                 }
                 view::Action::Health { node, health } => {
                     has_changed = true;
-                    self.health_changed(node, health, now);
+                    self.handle_health_change(node, health, now);
                 }
             }
         }
         has_changed
     }
 
-    fn health_changed(&mut self, node: NodeId, health: Health, now: Now) {
+    fn handle_health_change(&mut self, node: NodeId, health: Health, now: Now) {
         debug!(%node, ?health, "health changed");
-        self.outbox.news.changes.record(Key::Node(node), self.me);
+        self.outbox.telemetry.changes.record(Key::Node(node), self.me);
         self.outbox.notify(Notice::Health { node, health });
         self.leadership.mark_candidates();
-        self.traffic.mark();
+        self.traffic.mark_stale();
         self.relay.mark_health();
         // A suspected node keeps its tasks, and gets new ones only if no other node fits, so no service has to be
         // planned.
@@ -133,37 +139,37 @@ impl Control {
             self.planner.mark_all();
         }
         if health.is_gone() {
-            self.repair.forget(node);
+            self.sessions.forget(node);
         }
         let wiring = self.nodes.wiring();
         if health == Health::Failed && wiring.is_hub(node) && wiring.is_hub(self.me) {
             // The spokes that follow that manager would hear of it only when their own links time out.
-            self.outbox.send_all(self.nodes.connected().keys().copied(), PeerMessage::Silent { node });
+            self.outbox.broadcast(self.nodes.connected().keys().copied(), PeerMessage::Silent { node });
         }
         self.requests.set_quorum(self.has_quorum(now.time), now.time);
     }
 
     /// Lets this node vote and send writes once its disk is known to be current. Returns whether that just happened.
-    fn prove_memory(&mut self, now: Now) -> bool {
-        let is_verified = self.past.verify(self.leadership.voters(), self.catch_up.is_synced());
+    fn verify_disk(&mut self, now: Now) -> bool {
+        let is_verified = self.rollback.verify(self.leadership.voters(), self.catch_up.is_synced());
         if is_verified {
-            self.leadership.tell_leases(lease::Event::Recollection(Recollection::Whole), now.time);
+            self.leadership.handle_lease_event(lease::Event::Recollection(Recollection::Whole), now.time);
             // The new stamp distinguishes this start from a forgotten one with the same incarnation.
-            self.report_status();
+            self.publish_status();
         }
         is_verified
     }
 
-    /// Carries out the actions of the lease module. Returns whether there were any.
-    fn carry_out_leases(&mut self, now: Now) -> bool {
+    /// Executes the actions of the lease module. Returns whether there were any.
+    fn drain_lease_actions(&mut self, now: Now) -> bool {
         let mut has_changed = false;
-        while let Some(action) = self.leadership.poll_action(self.repair.next_serial()) {
+        while let Some(action) = self.leadership.poll_action(self.sessions.next_session_id()) {
             has_changed = true;
             match action {
                 lease::Action::Send { to, message } => self.outbox.send(to, PeerMessage::Lease(message)),
                 lease::Action::Persist { token, durable } => {
                     let batch = PersistBatch { leases: Some(durable), ..PersistBatch::default() };
-                    self.outbox.persist(batch, Promise::Leases(token));
+                    self.outbox.persist(batch, AfterPersist::Leases(token));
                 }
                 lease::Action::Acquired { lease, epoch } => {
                     debug!(%lease, epoch, "lease acquired");
@@ -171,7 +177,7 @@ impl Control {
                         self.proposer.begin_term(epoch);
                     }
                     self.outbox.notify(Notice::LeaseAcquired { lease, epoch });
-                    self.start_comparisons(now);
+                    self.start_sync_sessions(now);
                 }
                 lease::Action::Lost { lease, epoch, expired } => {
                     debug!(%lease, epoch, expired, "lease lost");
@@ -182,15 +188,15 @@ impl Control {
                 }
                 lease::Action::VotersChanged(voters) => {
                     debug!(version = voters.version, members = ?voters.members, "voters changed");
-                    self.proposer.read_again();
+                    self.proposer.restart_read();
                     self.topology.mark_members();
                     let members = voters.members.iter().copied().collect();
-                    self.nodes.tell_view(view::Event::Voters(members), now.time);
+                    self.nodes.handle_view_event(view::Event::Voters(members), now.time);
                     self.publish_voters(voters);
                 }
                 lease::Action::CatchUp { version, from, need } => {
                     let read = self.proposer.new_read();
-                    self.catch_up.join(version, BTreeSet::from_iter(from), need, read, &mut self.repair);
+                    self.catch_up.join(version, BTreeSet::from_iter(from), need, read, &mut self.sessions);
                 }
             }
         }
@@ -203,14 +209,15 @@ impl Control {
         let stamp = voters_stamp(&voters);
         let is_new = self.replica.store().stamp(&Key::Voters).is_none_or(|stored| stored < stamp);
         let Some(&first) = voters.members.first().filter(|_| is_new) else { return };
-        let record = self.replica.add_common(Key::Voters, stamp, first, &Value::Voters(voters), &mut self.outbox);
+        let record =
+            self.replica.put_deterministic(Key::Voters, stamp, first, &Value::Voters(voters), &mut self.outbox);
         if let Some(record) = record.filter(|_| self.roles().is_manager(self.me)) {
-            self.outbox.spread(record);
+            self.outbox.queue_broadcast(record);
         }
     }
 
     /// Starts to use the shard leases for which this node has just caught up. Returns whether there are any.
-    fn use_leases(&mut self) -> bool {
+    fn claim_ready_shards(&mut self) -> bool {
         let ready = self.leadership.become_ready();
         for &(lease, epoch) in &ready {
             self.catch_up.set_synced();
@@ -224,7 +231,7 @@ impl Control {
     /// Sends users' writes to the holder of the catalog lease.
     fn send_requests(&mut self, now: Now) {
         // A forgotten start may have used the same request numbers.
-        if !self.past.is_unproven() {
+        if !self.rollback.is_unverified() {
             let store = self.replica.store();
             self.requests.send_due(
                 &self.leadership,
@@ -245,7 +252,7 @@ impl Control {
             &self.leadership,
             &self.replica,
             &self.nodes,
-            &mut self.repair,
+            &mut self.sessions,
             &mut self.outbox,
             now,
         );
@@ -260,11 +267,11 @@ impl Control {
     fn finish_proposal(&mut self, now: Now) -> bool {
         let Some(decided) = self.proposer.take_decided() else {
             let is_held = self.leases().held(LeaseId::CATALOG, now.time).is_some();
-            return is_held && self.proposer.refuse_without_room(&self.replica);
+            return is_held && self.proposer.abort_if_disks_full(&self.replica);
         };
         if decided.is_claim {
-            self.leadership.catalog_ready();
-            self.keys.mark();
+            self.leadership.set_catalog_ready();
+            self.key_rotation.mark_stale();
         }
         if let Some((origin, answer)) = decided.commit(&mut self.replica, &self.nodes, &mut self.outbox) {
             self.requests.answer(origin, Some(answer), &mut self.outbox);
@@ -294,32 +301,32 @@ impl Control {
             &mut self.outbox,
             now,
         );
-        rollbacks.into_iter().for_each(|write| self.requests.add_own(write, now.time));
+        rollbacks.into_iter().for_each(|write| self.requests.add_internal(write, now.time));
         has_written
     }
 
-    /// Tells the agent which tasks to run, and carries out its actions. Returns whether there were any.
-    fn carry_out_tasks(&mut self, now: Now) -> bool {
+    /// Tells the agent which tasks to run, and executes its actions. Returns whether there were any.
+    fn run_agent(&mut self, now: Now) -> bool {
         let is_synced = self.catch_up.is_synced() && !self.strays.is_undecided();
         let attached = self.tasks.update(self.replica.store(), is_synced, now);
         if attached.is_changed {
-            self.traffic.mark();
+            self.traffic.mark_stale();
         }
         if let Some(demand) = attached.demand {
-            self.write_own(Key::Demand(self.me), Value::Demand(demand));
+            self.write_local_record(Key::Demand(self.me), Value::Demand(demand));
         }
         let mut has_changed = false;
         while let Some(action) = self.tasks.poll_action() {
             has_changed = true;
             match action {
                 AgentAction::Call(task, call) => {
-                    let call = hurry_if_alone(call, self.me, self.replica.store(), |node| self.nodes.health(node));
+                    let call = skip_drain_if_last(call, self.me, self.replica.store(), |node| self.nodes.health(node));
                     self.outbox.push(Action::Driver { task, call });
                 }
                 AgentAction::Adopt(task) => self.outbox.push(Action::Adopt { task }),
                 AgentAction::Report(task, report) => {
                     debug!(task = %task.short(), state = ?report.state, error = report.error, "task reported");
-                    self.write_own(Key::TaskStatus(self.me, task), Value::TaskReport(report));
+                    self.write_local_record(Key::TaskStatus(self.me, task), Value::TaskReport(report));
                 }
                 AgentAction::Forget(_) => {}
             }
@@ -328,8 +335,8 @@ impl Control {
     }
 
     /// Writes a record that only this node writes.
-    pub(in crate::core) fn write_own(&mut self, key: Key, value: Value) {
-        self.replica.write(key, self.own.next_stamp(), Some(&value), &mut self.outbox);
+    pub(in crate::core) fn write_local_record(&mut self, key: Key, value: Value) {
+        self.replica.write(key, self.status.next_stamp(), Some(&value), &mut self.outbox);
     }
 }
 
@@ -340,7 +347,7 @@ mod tests {
     use super::*;
     use crate::core::testing::{ME, at, boot};
 
-    /// A full disk takes the leases alone. Rules for writes go by the record.
+    /// A full disk stores only the lease state, but the write rules read the record.
     #[test]
     fn voters_that_reached_the_disk_without_their_record_get_it_at_the_next_start() {
         let mut boot = boot(NodeStatus::default());

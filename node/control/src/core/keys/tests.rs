@@ -6,7 +6,7 @@ use shoal_protocol::value::{NodeStatus, Value};
 use shoal_protocol::{Key, ObjectId, ServiceId, Stamp};
 
 use super::*;
-use crate::core::testing::{Disk, ME, alone, at, run, watch};
+use crate::core::testing::{Disk, ME, at, run, run_with_actions, single_manager};
 use crate::core::{Control, Event};
 use crate::store::Store;
 
@@ -15,16 +15,16 @@ const SECRET: ObjectId = ObjectId(5);
 
 /// Returns a manager that holds its leases, and its disk.
 fn holder() -> (Control, Disk) {
-    let mut control = alone(NodeStatus::default());
+    let mut control = single_manager(NodeStatus::default());
     let mut disk = Disk::default();
     run(&mut control, &mut disk, 0, 4_000);
     (control, disk)
 }
 
-/// Carries out a write at the given time. Returns all other actions of the next 100 ms.
+/// Executes a write at the given time. Returns all other actions of the next 100 ms.
 fn write(control: &mut Control, disk: &mut Disk, write: Write, ms: u64) -> Vec<Action> {
     control.handle_event(Event::Request { request: ms, write }, at(ms));
-    let (answers, actions) = watch(control, disk, ms, 100);
+    let (answers, actions) = run_with_actions(control, disk, ms, 100);
     assert!(matches!(answers[..], [(_, Ok(_))]), "{answers:?}");
     actions
 }
@@ -47,7 +47,7 @@ fn next_edition(control: &Control) -> Write {
 }
 
 #[test]
-fn a_manager_that_is_none_any_more_has_the_keys_replaced() {
+fn demoting_a_manager_rotates_the_keys() {
     let (mut control, mut disk) = holder();
     let quiet = |actions: &[Action]| !actions.iter().any(|action| matches!(action, Action::Rotate));
     let admitted = write(&mut control, &mut disk, admit(Role::Worker), 4_000);
@@ -63,7 +63,7 @@ fn a_manager_that_is_none_any_more_has_the_keys_replaced() {
     let actions = write(&mut control, &mut disk, demotion, 4_400);
     assert!(!quiet(&actions) && is_rotation_due(control.store()));
     assert!(!may_have_key(control.store(), OTHER));
-    let (_, again) = watch(&mut control, &mut disk, 4_600, 1_200);
+    let (_, again) = run_with_actions(&mut control, &mut disk, 4_600, 1_200);
     assert!(!quiet(&again), "it is asked for until it is done");
 
     let rotation = next_edition(&control);
@@ -113,7 +113,7 @@ fn keys_that_are_not_replaced_cause_a_warning() {
 }
 
 #[test]
-fn a_removed_manager_and_a_user_have_the_keys_replaced() {
+fn keys_rotate_on_request_and_when_a_manager_is_removed() {
     let (mut control, mut disk) = holder();
     write(&mut control, &mut disk, admit(Role::Manager), 4_000);
     assert!(!is_rotation_due(control.store()));
@@ -195,7 +195,7 @@ fn a_secret_that_cannot_be_opened_holds_up_no_other() {
     let rotation = next_edition(&control);
     let mut actions = write(&mut control, &mut disk, rotation, 4_500);
     // No write answers the requests to encrypt the credentials again.
-    actions.extend(watch(&mut control, &mut disk, 4_600, 3_400).1);
+    actions.extend(run_with_actions(&mut control, &mut disk, 4_600, 3_400).1);
     let asked = actions.iter().filter_map(|action| match action {
         Action::ResealCredentials { service } => Some(service.0),
         _ => None,
@@ -204,7 +204,7 @@ fn a_secret_that_cannot_be_opened_holds_up_no_other() {
 }
 
 #[test]
-fn a_manager_that_is_not_noted_is_noted_by_itself() {
+fn an_unlisted_manager_is_added_to_the_key_owners() {
     let (mut control, mut disk) = holder();
     write(&mut control, &mut disk, admit(Role::Manager), 4_000);
     let mut cluster = control.store().cluster().unwrap().clone();
@@ -252,7 +252,7 @@ fn the_shells_learn_which_certificates_to_trust() {
 }
 
 #[test]
-fn a_root_and_its_edition_change_together() {
+fn a_root_and_its_key_generation_change_together() {
     let (mut control, mut disk) = holder();
     let current = control.store().cluster().unwrap().clone();
     let with = |change: &dyn Fn(&mut ClusterSettings)| {
@@ -281,7 +281,7 @@ fn a_root_and_its_edition_change_together() {
 }
 
 #[test]
-fn managers_and_they_alone_are_to_be_locked_with_the_present_key() {
+fn only_managers_are_locked_with_the_current_key() {
     let (mut control, mut disk) = holder();
     assert_eq!(control.roles().wanted_lock(), None);
     let mut lock = |control: &mut Control, auto_lock, lock, ms| {
@@ -314,9 +314,9 @@ fn the_only_manager_with_the_keys_is_not_demoted() {
     write(&mut control, &mut disk, admit(Role::Manager), 4_000);
     control.handle_event(Event::PeerUp { node: OTHER, granted: RoleGrant::first(Role::Manager) }, at(4_200));
     let say = |control: &mut Control, role, seq| {
-        let said = NodeStatus { granted: RoleGrant::first(role), ..NodeStatus::default() };
+        let reported = NodeStatus { granted: RoleGrant::first(role), ..NodeStatus::default() };
         let stamp = Stamp { lineage: 0, epoch: 1, seq };
-        let status = Store::seal(Key::NodeStatus(OTHER), stamp, OTHER, Some(&Value::NodeStatus(said))).unwrap();
+        let status = Store::seal(Key::NodeStatus(OTHER), stamp, OTHER, Some(&Value::NodeStatus(reported))).unwrap();
         control.replica.store_mut().merge(&status);
     };
     assert!(!control.is_key_lost(), "what has said nothing yet may have it");

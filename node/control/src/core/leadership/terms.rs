@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_protocol::NodeId;
 use shoal_protocol::lease::LeaseId;
 
-/// The present terms, by lease.
+/// The current terms, by lease.
 #[derive(Debug, Default)]
 pub(super) struct Terms {
     terms: BTreeMap<LeaseId, Term>,
@@ -18,8 +18,8 @@ pub(super) struct Terms {
 #[derive(Debug)]
 struct Term {
     epoch: u64,
-    /// Comparisons with this number or a higher one began after the lease was acquired.
-    serial: u64,
+    /// Sessions with this ID or a higher one began after the lease was acquired.
+    session_id: u64,
     /// The nodes whose state this node has merged since then.
     merged: BTreeSet<NodeId>,
     /// True once this node may write under the lease.
@@ -35,19 +35,19 @@ impl Term {
 }
 
 impl Terms {
-    /// Begins the term of a lease that was just acquired. `serial` is the number of the next comparison.
-    pub(super) fn begin(&mut self, lease: LeaseId, epoch: u64, serial: u64) {
-        self.terms.insert(lease, Term { epoch, serial, merged: BTreeSet::new(), is_ready: false, seq: 0 });
+    /// Begins the term of a lease that was just acquired. `session_id` is the ID of the next session.
+    pub(super) fn begin(&mut self, lease: LeaseId, epoch: u64, session_id: u64) {
+        self.terms.insert(lease, Term { epoch, session_id, merged: BTreeSet::new(), is_ready: false, seq: 0 });
     }
 
-    /// Ends the term of a lease that this node no longer terms.
+    /// Ends the term of a lease that this node no longer holds.
     pub(super) fn end(&mut self, lease: LeaseId) {
         self.terms.remove(&lease);
     }
 
-    /// Notes that this node has everything that `node` had when the comparison with this number began.
-    pub(super) fn merged(&mut self, node: NodeId, serial: u64) {
-        for term in self.terms.values_mut().filter(|term| term.serial <= serial) {
+    /// Notes that this node has everything that `node` had when the session with this ID began.
+    pub(super) fn merged(&mut self, node: NodeId, session_id: u64) {
+        for term in self.terms.values_mut().filter(|term| term.session_id <= session_id) {
             term.merged.insert(node);
         }
     }
@@ -103,7 +103,7 @@ impl Terms {
     }
 
     /// Returns whether this node holds a lease that is not ready.
-    pub(super) fn are_unready(&self) -> bool {
+    pub(super) fn has_unready(&self) -> bool {
         self.terms.values().any(|term| !term.is_ready)
     }
 

@@ -1,4 +1,4 @@
-//! The nodes as this node sees them: their connections, certificates, addresses and health.
+//! The peer table: each node's connections, certificates, addresses and health.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ const PROBES_MAX: usize = 64;
 pub struct Nodes {
     me: NodeId,
     view: View,
-    own_certificate: RoleGrant,
+    local_certificate: RoleGrant,
     /// The connected nodes, with the certificates that they showed.
     connected: BTreeMap<NodeId, RoleGrant>,
     /// Those of them whose certificates are those of managers.
@@ -36,17 +36,17 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// Starts without connections. `own_certificate` is what this node's certificate proves.
+    /// Starts without connections. `local_certificate` is what this node's certificate proves.
     pub(crate) fn new(
         me: NodeId,
-        own_certificate: RoleGrant,
+        local_certificate: RoleGrant,
         addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
         now: Time,
     ) -> Self {
         Self {
             me,
             view: View::new(me, now),
-            own_certificate,
+            local_certificate,
             connected: BTreeMap::new(),
             managers: BTreeSet::new(),
             addresses,
@@ -63,18 +63,18 @@ impl Nodes {
     }
 
     /// Returns the role and key generation in this node's certificate.
-    pub(crate) fn own_certificate(&self) -> RoleGrant {
-        self.own_certificate
+    pub(crate) fn local_certificate(&self) -> RoleGrant {
+        self.local_certificate
     }
 
     /// Adopts a new certificate of this node.
-    pub(crate) fn set_own_certificate(&mut self, granted: RoleGrant) {
-        self.own_certificate = granted;
+    pub(crate) fn set_local_certificate(&mut self, granted: RoleGrant) {
+        self.local_certificate = granted;
     }
 
     /// Returns the role and key generation in a node's certificate; `None` unless it is connected or this node itself.
     pub(crate) fn certificate(&self, node: NodeId) -> Option<RoleGrant> {
-        if node == self.me { Some(self.own_certificate) } else { self.connected.get(&node).copied() }
+        if node == self.me { Some(self.local_certificate) } else { self.connected.get(&node).copied() }
     }
 
     /// Returns the connected nodes, with the role and key generation in their certificates.
@@ -156,24 +156,24 @@ impl Nodes {
     }
 
     /// Passes an event to the view, which judges the health of the nodes.
-    pub(crate) fn tell_view(&mut self, event: view::Event, now: Time) {
+    pub(crate) fn handle_view_event(&mut self, event: view::Event, now: Time) {
         self.view.handle_event(event, now);
     }
 
-    /// Lets the view do what is overdue. That comes before any other event, because the delay tells the view how far to
-    /// trust the silence of other nodes.
-    pub(crate) fn run_overdue(&mut self, now: Time) {
+    /// Runs the view's timer if it is due. Call this before any other event: from the delay, the view learns whether a
+    /// peer's silence may be caused by a stall of this node.
+    pub(crate) fn handle_timeout(&mut self, now: Time) {
         if self.view.poll_timeout().is_some_and(|due| due <= now) {
             self.view.handle_event(view::Event::Tick, now);
         }
     }
 
-    /// Returns the time at which [`Nodes::run_overdue`] is due.
+    /// Returns the time at which [`Nodes::handle_timeout`] is due.
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
         self.view.poll_timeout()
     }
 
-    /// Returns the present time between two ticks, which is longer while nothing happens.
+    /// Returns the current time between two ticks, which is longer while nothing happens.
     pub(crate) fn tick_period(&self, now: Time) -> Duration {
         self.view.tick_period(now)
     }
@@ -205,7 +205,7 @@ impl Nodes {
     }
 
     /// Notes the address of this node.
-    pub(crate) fn set_own_address(&mut self, address: SocketAddr) {
+    pub(crate) fn set_local_address(&mut self, address: SocketAddr) {
         self.addresses.insert(self.me, BTreeSet::from([address]));
     }
 
@@ -216,12 +216,12 @@ impl Nodes {
 
     /// Returns the address that a node reports of itself, or else one at which it was reached.
     pub(crate) fn address_of(&self, node: NodeId, store: &Store) -> Option<SocketAddr> {
-        let said = store.node_status(node).and_then(|status| status.address);
-        said.or_else(|| self.addresses.get(&node)?.first().copied())
+        let reported = store.node_status(node).and_then(|status| status.address);
+        reported.or_else(|| self.addresses.get(&node)?.first().copied())
     }
 
-    /// Probes a node for another one that cannot reach it. A node that is late itself says nothing, as its answer would
-    /// be worth nothing.
+    /// Starts an indirect probe for a peer that cannot reach `node`. A stalled node declines, as its result would be
+    /// unreliable.
     pub(crate) fn probe_for(
         &mut self,
         asker: NodeId,
@@ -233,7 +233,7 @@ impl Nodes {
         if self.probes.len() >= PROBES_MAX || store.node(node).is_none() || !self.view.judges(now) {
             return None;
         }
-        // Own numbers have the highest bit set, so they never equal numbers of the view.
+        // These probe IDs have the highest bit set, so they never collide with those of the view.
         self.last_probe += 1;
         let own = self.last_probe | 1 << 63;
         self.probes.insert(own, (asker, request));
@@ -250,7 +250,7 @@ impl Nodes {
     }
 
     /// Returns the nodes to connect to and those to refuse, according to the replicated state.
-    pub(super) fn to_connect(&self, store: &Store) -> Action {
+    pub(super) fn peers_action(&self, store: &Store) -> Action {
         let mut listed: BTreeSet<NodeId> = store.listed().collect();
         if listed.is_empty() {
             // No record of a manager has arrived yet, so this node uses the addresses that it got when it joined.
@@ -260,10 +260,10 @@ impl Nodes {
         let wiring = self.wiring();
         let far: BTreeSet<NodeId> = listed.iter().copied().filter(|node| !wiring.are_near(self.me, *node)).collect();
         let known = listed.into_iter().map(|node| {
-            let said = store.node_status(node).and_then(|status| status.address);
+            let reported = store.node_status(node).and_then(|status| status.address);
             // A far node is dialled only once, while a client waits, so an earlier address must not be in the way.
-            let reached = self.addresses.get(&node).filter(|_| said.is_none() || !far.contains(&node));
-            (node, reached.into_iter().flatten().copied().chain(said).collect())
+            let reached = self.addresses.get(&node).filter(|_| reported.is_none() || !far.contains(&node));
+            (node, reached.into_iter().flatten().copied().chain(reported).collect())
         });
         let known = known.collect();
         Action::Peers { known, far, is_star: wiring.is_star(), banned: store.banned().collect() }

@@ -53,7 +53,7 @@ impl<'a> Roles<'a> {
     pub fn is_manager_by(self, node: NodeId, granted: RoleGrant) -> bool {
         granted.role == Role::Manager
             && !self.store.is_banned(node)
-            && (self.given(node, granted) == Role::Manager || self.is_voter(node))
+            && (self.desired_role(node, granted) == Role::Manager || self.is_voter(node))
     }
 
     /// Returns the connected nodes that act as managers.
@@ -73,12 +73,12 @@ impl<'a> Roles<'a> {
 
     /// Returns whether users want a node to be a manager, as far as this node knows.
     pub(crate) fn is_wanted_as_manager(self, node: NodeId) -> bool {
-        self.nodes.certificate(node).is_some_and(|granted| self.given(node, granted) == Role::Manager)
+        self.nodes.certificate(node).is_some_and(|granted| self.desired_role(node, granted) == Role::Manager)
     }
 
     /// Returns the role that users gave a node. Its record tells the role, unless its certificate is newer than the
     /// record.
-    fn given(self, node: NodeId, granted: RoleGrant) -> Role {
+    fn desired_role(self, node: NodeId, granted: RoleGrant) -> Role {
         let is_former = self.store.cluster().is_some_and(|cluster| granted.key_generation < cluster.key_generation);
         match (self.store.node(node), self.store.node_spec(node)) {
             (Some(record), Some(spec)) if is_former || record.index >= granted.index => spec.role,
@@ -95,15 +95,15 @@ impl<'a> Roles<'a> {
     /// Returns whether a majority of the voters has reported that it caught up with the previous voters.
     fn are_voters_in_place(self) -> bool {
         let is_ready = |voter: &&NodeId| {
-            let said = self.store.node_status(**voter).map_or(0, |status| status.votes);
-            said >= self.voters.version
+            let reported = self.store.node_status(**voter).map_or(0, |status| status.votes);
+            reported >= self.voters.version
         };
         self.voters.members.iter().filter(is_ready).count() >= self.voters.majority()
     }
 
     /// Returns whether this node needs another certificate: for another role, or from a later root.
     pub fn is_outdated(self) -> bool {
-        let granted = self.nodes.own_certificate();
+        let granted = self.nodes.local_certificate();
         let key_generation = self.store.cluster().map_or(0, |cluster| cluster.key_generation);
         self.wanted() != granted.role || granted.key_generation < key_generation
     }
@@ -111,9 +111,9 @@ impl<'a> Roles<'a> {
     /// Returns the role that this node's certificate should have.
     pub fn wanted(self) -> Role {
         let me = self.nodes.me();
-        let granted = self.nodes.own_certificate();
+        let granted = self.nodes.local_certificate();
         let is_needed = granted.role == Role::Manager && self.is_voter(me);
-        if is_needed { Role::Manager } else { self.given(me, granted) }
+        if is_needed { Role::Manager } else { self.desired_role(me, granted) }
     }
 
     /// Returns the number of the unlock key with which this node should encrypt its keys on disk, or `None` if it
@@ -148,7 +148,7 @@ impl<'a> Roles<'a> {
 }
 
 /// Returns whether a node that is listed as a manager shows a worker's certificate of an unknown root. It was
-/// demoted while this node was away then, and may be the only one that can vouch for the present root. Believing
+/// demoted while this node was away then, and may be the only one that can vouch for the current root. Believing
 /// it gives it no more power than it has: in a certificate that cannot be verified, it could claim any role.
 pub(crate) fn vouches_for_root(store: &Store, nodes: &Nodes, node: NodeId) -> bool {
     let is_unverified_worker = |granted: RoleGrant| granted.key_generation == 0 && granted.role == Role::Worker;

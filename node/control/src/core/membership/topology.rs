@@ -29,12 +29,12 @@ impl Topology {
         Self { mesh_limit, trust: Trust::default(), are_members_stale: true, are_links_stale: true }
     }
 
-    /// Has the view told of the members, because their records have changed.
+    /// Schedules an update of the view's members, because their records have changed.
     pub(crate) fn mark_members(&mut self) {
         self.are_members_stale = true;
     }
 
-    /// Has the links checked, because records or voters have changed.
+    /// Schedules an update of the links, because records or voters have changed.
     pub(crate) fn mark_links(&mut self) {
         self.are_links_stale = true;
     }
@@ -62,7 +62,7 @@ impl Topology {
         let wiring = Wiring::new(store.listed().chain([nodes.me()]).collect(), self.mesh_limit, is_manager, is_older);
         if wiring != *nodes.wiring() {
             self.are_links_stale = true;
-            nodes.tell_view(view::Event::Members(wiring), now);
+            nodes.handle_view_event(view::Event::Members(wiring), now);
         }
         true
     }
@@ -72,7 +72,7 @@ impl Topology {
         if !std::mem::take(&mut self.are_links_stale) {
             return;
         }
-        outbox.push(nodes.to_connect(store));
+        outbox.push(nodes.peers_action(store));
         let trust = Roles::new(store, nodes, voters).trust();
         if trust != self.trust {
             self.trust.clone_from(&trust);

@@ -1,4 +1,4 @@
-//! Gives this node's tasks their addresses in the cluster's networks, and reports how many more the node needs.
+//! Network attachments: assigns overlay addresses to local containers, and reports how many the node needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -19,16 +19,16 @@ use crate::store::Store;
 use crate::task::{Agent, Wanted};
 use crate::view::Health;
 
-/// Time that the managers have to give this node further addresses. After that, those that rest are used again.
-const GIVEN_WITHIN: Duration = Duration::from_secs(2);
+/// Timeout for the managers to allocate more addresses. After it, addresses in cooldown are reused.
+const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The addresses of this node's containers in the cluster's networks.
 #[derive(Debug)]
 pub(crate) struct Attachments {
     me: NodeId,
-    given: AssignedAddresses,
+    assigned: AssignedAddresses,
     resting: Resting,
-    /// The time since when a container waits for an address although others rest here.
+    /// The time since which a container has waited for an address while others are in cooldown.
     waits_since: Option<Time>,
     standalones: Standalones,
 }
@@ -44,24 +44,24 @@ pub(crate) struct Attached {
 
 impl Attachments {
     pub(crate) fn new(me: NodeId) -> Self {
-        let given = AssignedAddresses::default();
+        let assigned = AssignedAddresses::default();
         let resting = Resting::default();
-        Self { me, given, resting, waits_since: None, standalones: Standalones::default() }
+        Self { me, assigned, resting, waits_since: None, standalones: Standalones::default() }
     }
 
     #[cfg(test)]
-    pub(crate) fn given(&self) -> &AssignedAddresses {
-        &self.given
+    pub(crate) fn assigned(&self) -> &AssignedAddresses {
+        &self.assigned
     }
 
     /// Notes the addresses of a task's container that existed before the daemon was started.
     pub(crate) fn adopt(&mut self, task: TaskId, addresses: &BTreeMap<ObjectId, Ipv4Addr>) {
-        self.given.adopt(task, addresses);
+        self.assigned.adopt(task, addresses);
     }
 
     /// Updates the standalone containers that the engine has. Returns the attachments of those that run.
     pub(crate) fn found_standalone(&mut self, found: BTreeMap<TaskId, Standalone>, store: &Store) -> Vec<Attachment> {
-        self.standalones.found(found, &mut self.given);
+        self.standalones.found(found, &mut self.assigned);
         let running = self.standalones.running();
         running.filter_map(|(network, address)| attachment(store, network, address).ok()).collect()
     }
@@ -76,24 +76,24 @@ impl Attachments {
         self.standalones.reserved(id)
     }
 
-    /// Cancels reservations that have expired. Returns whether there were any, or whether addresses that rest have to
-    /// be used.
+    /// Cancels reservations that have expired. Returns whether there were any, or whether addresses in cooldown have to
+    /// be reused.
     pub(crate) fn expire(&mut self, now: Time) -> bool {
-        self.standalones.expire(now) || self.is_late(now)
+        self.standalones.expire(now) || self.is_allocation_overdue(now)
     }
 
-    fn is_late(&self, now: Time) -> bool {
-        self.waits_since.is_some_and(|since| now >= since + GIVEN_WITHIN)
+    fn is_allocation_overdue(&self, now: Time) -> bool {
+        self.waits_since.is_some_and(|since| now >= since + ALLOCATION_TIMEOUT)
     }
 
     /// Returns whether any task with an address has ended, so that the address is free.
     pub(crate) fn have_ended(&self, agent: &Agent) -> bool {
-        self.given.tasks().any(|task| agent.may_run(task) == Some(false))
+        self.assigned.tasks().any(|task| agent.may_run(task) == Some(false))
     }
 
     /// Returns the plan for this node's part of the overlay networks, in which its tasks run `templates`.
     pub(crate) fn plan(&self, store: &Store, templates: &Templates, health: impl Fn(NodeId) -> Health) -> Plan {
-        overlay::plan::plan(store, self.me, &self.given, templates, &self.standalones, health)
+        overlay::plan::plan(store, self.me, &self.assigned, templates, &self.standalones, health)
     }
 
     /// Gives addresses to the tasks that should run on this node, as far as there are any.
@@ -107,43 +107,44 @@ impl Attachments {
         if !agent.is_listed() {
             return Attached::default(); // the addresses of existing containers are not known yet
         }
-        let before = self.given.clone();
-        self.given.retain(|id| self.standalones.has(id) || agent.may_run(id).unwrap_or(wanted.contains_key(&id)));
-        let is_late = self.is_late(now);
-        self.resting.follow(&self.given, |network| !is_late && may_rest(store, network), now);
+        let before = self.assigned.clone();
+        self.assigned.retain(|id| self.standalones.has(id) || agent.may_run(id).unwrap_or(wanted.contains_key(&id)));
+        let is_allocation_overdue = self.is_allocation_overdue(now);
+        self.resting.follow(&self.assigned, |network| !is_allocation_overdue && may_cool_down(store, network), now);
         let me = self.me;
         let resting = &self.resting;
-        let mut round = Round { store, me, given: &mut self.given, resting, lacking: BTreeMap::new() };
+        let mut assigner = Assigner { store, me, assigned: &mut self.assigned, resting, missing: BTreeMap::new() };
         for (task, wanted) in wanted.iter_mut().filter(|(_, wanted)| wanted.desired <= TaskState::Running) {
             if let Ok(template) = &wanted.template
                 && !wanted.fenced
                 // A task that already has a container keeps its addresses and gets no others.
                 && !agent.is_prepared(*task)
             {
-                wanted.attachments = round.attach(*task, wanted.service, &template.networks);
+                wanted.attachments = assigner.attach(*task, wanted.service, &template.networks);
             }
         }
-        self.standalones.place(|id, network| round.place(id, None, network));
-        let lacking = round.lacking;
-        self.resting.record(&self.given, |task| wanted.get(&task).map(|wanted| wanted.service));
-        let is_kept_waiting = lacking.keys().any(|network| self.resting.count(*network) > 0);
-        self.waits_since = is_kept_waiting.then(|| self.waits_since.unwrap_or(now));
-        let demand = self.demand(&lacking, store);
-        let is_new = store.demand(self.me).map_or(!demand.networks.is_empty(), |said| *said != demand);
-        Attached { is_changed: self.given != before, demand: is_new.then_some(demand) }
+        self.standalones.place(|id, network| assigner.assign(id, None, network));
+        let missing = assigner.missing;
+        self.resting.record(&self.assigned, |task| wanted.get(&task).map(|wanted| wanted.service));
+        let is_blocked_by_cooldown = missing.keys().any(|network| self.resting.count(*network) > 0);
+        self.waits_since = is_blocked_by_cooldown.then(|| self.waits_since.unwrap_or(now));
+        let demand = self.demand(&missing, store);
+        let is_new = store.demand(self.me).map_or(!demand.networks.is_empty(), |reported| *reported != demand);
+        Attached { is_changed: self.assigned != before, demand: is_new.then_some(demand) }
     }
 
-    fn demand(&self, lacking: &BTreeMap<ObjectId, u32>, store: &Store) -> Demand {
-        let said = store.demand(self.me).into_iter().flat_map(|demand| demand.networks.keys());
-        let networks: BTreeSet<ObjectId> = self.given.networks().chain(lacking.keys().chain(said).copied()).collect();
-        let demand = |network| (network, self.demand_in(network, lacking.get(&network).copied().unwrap_or(0), store));
+    fn demand(&self, missing: &BTreeMap<ObjectId, u32>, store: &Store) -> Demand {
+        let reported = store.demand(self.me).into_iter().flat_map(|demand| demand.networks.keys());
+        let networks: BTreeSet<ObjectId> =
+            self.assigned.networks().chain(missing.keys().chain(reported).copied()).collect();
+        let demand = |network| (network, self.demand_in(network, missing.get(&network).copied().unwrap_or(0), store));
         let demands = networks.into_iter().map(demand).filter(|(_, demand)| *demand != NetworkDemand::default());
         Demand { networks: demands.collect() }
     }
 
-    fn demand_in(&self, network: ObjectId, lacking: u32, store: &Store) -> NetworkDemand {
-        let used = self.given.within(network).map_or(0, BTreeMap::len) + self.resting.count(network);
-        let addresses = used as u32 + lacking;
+    fn demand_in(&self, network: ObjectId, missing: u32, store: &Store) -> NetworkDemand {
+        let used = self.assigned.within(network).map_or(0, BTreeMap::len) + self.resting.count(network);
+        let addresses = used as u32 + missing;
         let standalone = self.standalones.within(network);
         let mut demand = NetworkDemand { addresses, standalone, ..NetworkDemand::default() };
         let record = store.shares(network).zip(store.stamp(&Key::Shares(network)));
@@ -153,7 +154,7 @@ impl Attachments {
             // A share that was given back is not used again, because another node may have it already.
             demand.returned = shares.of_node(self.me).iter().filter(|share| !kept.contains(share)).copied().collect();
             if is_tight(&block, shares) {
-                demand.returned.extend(self.given.spare(network, &kept, addresses.into()));
+                demand.returned.extend(self.assigned.spare(network, &kept, addresses.into()));
             }
             if !demand.returned.is_empty() {
                 demand.seen = stamp;
@@ -164,16 +165,16 @@ impl Attachments {
 }
 
 /// Gives addresses to the tasks of a node, one task after the other.
-struct Round<'a> {
+struct Assigner<'a> {
     store: &'a Store,
     me: NodeId,
-    given: &'a mut AssignedAddresses,
+    assigned: &'a mut AssignedAddresses,
     resting: &'a Resting,
     /// The number of addresses that are missing in each network.
-    lacking: BTreeMap<ObjectId, u32>,
+    missing: BTreeMap<ObjectId, u32>,
 }
 
-impl Round<'_> {
+impl Assigner<'_> {
     /// Returns a task's addresses in networks of the cluster, or the reason why it has to wait.
     fn attach(
         &mut self,
@@ -185,18 +186,18 @@ impl Round<'_> {
         // All networks are tried before the first error is returned, so that all missing addresses are requested at
         // once.
         let id = |target: &str| target.parse().map_err(|_| format!("network {target} not found"));
-        let places: Vec<_> = networks.map(|network| self.place(task, Some(service), id(&network.target)?)).collect();
+        let places: Vec<_> = networks.map(|network| self.assign(task, Some(service), id(&network.target)?)).collect();
         places.into_iter().collect()
     }
 
-    /// Returns the place of a container in a network; one without a service is a standalone container.
-    fn place(&mut self, task: TaskId, service: Option<ServiceId>, id: ObjectId) -> Result<Attachment, String> {
+    /// Assigns an address in a network to a container. Without a service, it is a standalone container.
+    fn assign(&mut self, task: TaskId, service: Option<ServiceId>, id: ObjectId) -> Result<Attachment, String> {
         let block = self.store.network(id).and_then(NetworkState::block_in_use);
         let known = self.store.object(Kind::Network, id).zip(block);
         let (head, block) = known.ok_or_else(|| format!("the record of network {id} has not arrived yet"))?;
         let may_have = |address| self.resting.is_free(id, address, service);
-        let Some(address) = self.given.give(id, task, &usable(self.store, self.me, id), may_have) else {
-            *self.lacking.entry(id).or_default() += 1;
+        let Some(address) = self.assigned.give(id, task, &usable(self.store, self.me, id), may_have) else {
+            *self.missing.entry(id).or_default() += 1;
             let shares = self.store.shares(id).cloned().unwrap_or_default();
             let reason = if free(&block, &shares).0 == 0 { "no address is free" } else { "waiting for an address" };
             return Err(format!("{reason} in network {} ({})", head.name, block.subnet));
@@ -205,8 +206,8 @@ impl Round<'_> {
     }
 }
 
-/// Returns whether addresses in a network may rest: there are others, and managers give them.
-fn may_rest(store: &Store, network: ObjectId) -> bool {
+/// Returns whether released addresses may cool down: the network has spare ones, and managers allocate them.
+fn may_cool_down(store: &Store, network: ObjectId) -> bool {
     let block = store.network(network).and_then(NetworkState::block_in_use);
     let shares = store.shares(network);
     store.level() >= Level::NETWORKS && block.zip(shares).is_some_and(|(block, shares)| !is_tight(&block, shares))
@@ -227,9 +228,9 @@ fn attachment(store: &Store, id: ObjectId, address: Ipv4Addr) -> Result<Attachme
 
 /// Returns the address shares of a node that it has not given back.
 fn usable(store: &Store, me: NodeId, network: ObjectId) -> Vec<Share> {
-    let said = store.demand(me).and_then(|demand| demand.networks.get(&network));
-    let said = said.filter(|demand| Some(demand.seen) == store.stamp(&Key::Shares(network)));
-    let is_returned = |share: &Share| said.is_some_and(|demand| demand.returned.contains(share));
+    let reported = store.demand(me).and_then(|demand| demand.networks.get(&network));
+    let reported = reported.filter(|demand| Some(demand.seen) == store.stamp(&Key::Shares(network)));
+    let is_returned = |share: &Share| reported.is_some_and(|demand| demand.returned.contains(share));
     let shares = store.shares(network).map_or(&[][..], |shares| shares.of_node(me));
     shares.iter().filter(|share| !is_returned(share)).copied().collect()
 }
@@ -241,7 +242,7 @@ mod tests {
     use shoal_protocol::write::{Write, WriteError};
 
     use super::*;
-    use crate::core::testing::{Disk, alone, at, run, watch};
+    use crate::core::testing::{Disk, at, run, run_with_actions, single_manager};
     use crate::core::{Action, Control, Event};
     use crate::overlay::Lookup;
     use crate::overlay::resting::REST;
@@ -260,11 +261,15 @@ mod tests {
 
     impl Node {
         fn new() -> Self {
-            let mut node =
-                Self { control: alone(NodeStatus::default()), disk: Disk::default(), time: 0, plan: Plan::default() };
+            let mut node = Self {
+                control: single_manager(NodeStatus::default()),
+                disk: Disk::default(),
+                time: 0,
+                plan: Plan::default(),
+            };
             node.control.handle_event(Event::Standalone(BTreeMap::new()), at(0));
             node.control.handle_event(Event::Found(Vec::new()), at(0));
-            node.pass(100);
+            node.advance(100);
             for (id, spec) in [
                 (NETWORK, r#"{"Name":"ov","Driver":"overlay","Attachable":true}"#),
                 (CLOSED, r#"{"Name":"no","Driver":"overlay"}"#),
@@ -276,8 +281,8 @@ mod tests {
             node
         }
 
-        fn pass(&mut self, ms: u64) {
-            for action in watch(&mut self.control, &mut self.disk, self.time, ms).1 {
+        fn advance(&mut self, ms: u64) {
+            for action in run_with_actions(&mut self.control, &mut self.disk, self.time, ms).1 {
                 if let Action::Overlay(plan) = action {
                     self.plan = *plan;
                 }
@@ -295,7 +300,7 @@ mod tests {
         fn reserve(&mut self, id: u128, networks: &[ObjectId]) -> Option<Result<Vec<Ipv4Addr>, String>> {
             let event = Event::Reserve { id: TaskId(id), networks: networks.iter().copied().collect() };
             self.control.handle_event(event, at(self.time));
-            self.pass(300);
+            self.advance(300);
             let places = self.control.reserved(TaskId(id)).cloned()?;
             Some(places.map(|places| places.iter().map(|place| place.address).collect()))
         }
@@ -309,7 +314,7 @@ mod tests {
             };
             let found = containers.iter().map(container).collect();
             self.control.handle_event(Event::Standalone(found), at(self.time));
-            self.pass(100);
+            self.advance(100);
         }
 
         fn look_up(&self, name: &str) -> Lookup {
@@ -342,9 +347,9 @@ mod tests {
         assert_eq!(node.reserve(3, &[]), None);
         node.find(&[]);
         assert_eq!(node.reserve(4, &[NETWORK]), Some(Ok(vec![address(5)])), "others may remember the address");
-        node.pass(REST.as_millis() as u64);
+        node.advance(REST.as_millis() as u64);
         assert_eq!(node.reserve(5, &[NETWORK]), Some(Ok(vec![address(2)])), "nobody does any more");
-        node.pass(RESERVED_FOR.as_millis() as u64);
+        node.advance(RESERVED_FOR.as_millis() as u64);
         assert_eq!(node.control.reserved(TaskId(2)), None, "no container came");
         assert_eq!(node.plan.networks.len(), 0);
     }
@@ -361,7 +366,7 @@ mod tests {
             node.control
                 .handle_event(Event::Reserve { id: TaskId(*id), networks: BTreeSet::from([NETWORK]) }, at(node.time));
         }
-        node.pass(500);
+        node.advance(500);
         node.find(&all);
         let refused = node.reserve(2, &[NETWORK]).unwrap().unwrap_err();
         assert!(refused.contains("may not have more"), "{refused}");

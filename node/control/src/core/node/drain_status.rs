@@ -1,4 +1,4 @@
-//! Tells whether this node can give up its tasks before its daemon stops.
+//! Reports whether this node can be drained before its daemon stops, and how many tasks are left.
 
 use shoal_protocol::TaskState;
 use shoal_protocol::spec::Availability;

@@ -5,11 +5,11 @@ use shoal_protocol::token::RoleGrant;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{Level, Stamp};
 
-use crate::stale_state::stray_lineages::Strays;
+use crate::stale_state::stray_lineages::StrayLineages;
 
 /// This node's own status.
 #[derive(Debug)]
-pub(crate) struct OwnStatus {
+pub(crate) struct LocalStatus {
     status: NodeStatus,
     /// The voter set under which this node last reported that it is ready to vote; 0 if it is not.
     votes: SetVersion,
@@ -19,7 +19,7 @@ pub(crate) struct OwnStatus {
     written: Stamp,
 }
 
-impl OwnStatus {
+impl LocalStatus {
     /// `incarnation` is the number of this start of the daemon.
     pub(crate) fn new(status: NodeStatus, incarnation: u64) -> Self {
         Self { status, votes: 0, incarnation, seq: 0, written: Stamp::default() }
@@ -47,7 +47,7 @@ impl OwnStatus {
         &mut self,
         votes: SetVersion,
         granted: RoleGrant,
-        strays: &Strays,
+        strays: &StrayLineages,
         level: Level,
     ) -> NodeStatus {
         self.votes = votes;
@@ -62,14 +62,14 @@ impl OwnStatus {
         status
     }
 
-    /// Returns the stamp for the next status. Until this node `is_unproven` no more, it writes its status only once,
-    /// with the lowest stamp of this start.
-    pub(crate) fn status_stamp(&mut self, is_unproven: bool) -> Option<Stamp> {
+    /// Returns the stamp for the next status. While the disk `is_unverified`, the status is written only once, with the
+    /// lowest stamp of this incarnation.
+    pub(crate) fn status_stamp(&mut self, is_unverified: bool) -> Option<Stamp> {
         let lowest = Stamp { lineage: 0, epoch: self.incarnation, seq: 0 };
-        if is_unproven && self.written == lowest {
+        if is_unverified && self.written == lowest {
             return None;
         }
-        self.written = if is_unproven { lowest } else { self.next_stamp() };
+        self.written = if is_unverified { lowest } else { self.next_stamp() };
         Some(self.written)
     }
 
@@ -78,13 +78,13 @@ impl OwnStatus {
         self.written
     }
 
-    /// Returns the number in the stamps of this node's records.
+    /// Returns the incarnation in the stamps of this node's records.
     pub(crate) fn incarnation(&self) -> u64 {
         self.incarnation
     }
 
-    /// Writes further records with a higher number.
-    pub(crate) fn renumber(&mut self, incarnation: u64) {
+    /// Sets a higher incarnation for the stamps of further records.
+    pub(crate) fn set_incarnation(&mut self, incarnation: u64) {
         self.incarnation = incarnation;
     }
 

@@ -27,11 +27,11 @@ pub(crate) struct Tasks {
     attachments: Attachments,
     /// The templates of the tasks that slots assign to this node.
     templates: overlay::plan::Templates,
-    /// True if other tasks may have to run than the agent knows.
+    /// True if the agent's list of desired tasks may be out of date.
     is_stale: bool,
     is_synced: bool,
     /// Starts tasks even if their records may be out of date: see [`crate::core::Faults`].
-    has_no_fencing: bool,
+    is_fencing_disabled: bool,
 }
 
 impl Tasks {
@@ -47,37 +47,37 @@ impl Tasks {
             templates: BTreeMap::new(),
             is_stale: true,
             is_synced: false,
-            has_no_fencing: boot.faults.no_fencing,
+            is_fencing_disabled: boot.faults.no_fencing,
         }
     }
 
     /// Notes that records have changed on which the wanted tasks depend.
-    pub(crate) fn mark(&mut self) {
+    pub(crate) fn mark_stale(&mut self) {
         self.is_stale = true;
     }
 
     /// Takes the containers that the driver found when the daemon started.
-    pub(crate) fn found(&mut self, found: Vec<Found>, now: Now) {
+    pub(crate) fn handle_found(&mut self, found: Vec<Found>, now: Now) {
         // Addresses of ended containers may belong to others by now, so ended containers are left out. Running
         // containers come last: their addresses count, not those of containers that never started.
         let created = found.iter().filter(|found| matches!(found.state, FoundState::Created));
         let running = found.iter().filter(|found| matches!(found.state, FoundState::Running(_)));
         created.chain(running).for_each(|found| self.attachments.adopt(found.task, &found.networks));
         self.agent.found(found, now);
-        self.mark();
+        self.mark_stale();
     }
 
     /// Takes the standalone containers that the engine has. Returns the networks to prepare for those that run, because
     /// they may have been started before this daemon.
     pub(crate) fn found_standalone(&mut self, found: BTreeMap<TaskId, Standalone>, store: &Store) -> Vec<Attachment> {
-        self.mark();
+        self.mark_stale();
         self.attachments.found_standalone(found, store)
     }
 
     /// Reserves an address in each of `networks` for a standalone container.
     pub(crate) fn reserve(&mut self, id: TaskId, networks: BTreeSet<ObjectId>, now: Time) {
         self.attachments.reserve(id, networks, now);
-        self.mark();
+        self.mark_stale();
     }
 
     /// Returns the addresses that are reserved for a standalone container, or the reason why it has to wait.
@@ -112,8 +112,8 @@ impl Tasks {
         self.attachments.plan(store, &self.templates, health)
     }
 
-    /// Tells the agent which tasks to run, if that may have changed. `is_synced` tells whether this node has heard
-    /// enough of the managers since it started: before that, no task is started or removed.
+    /// Tells the agent which tasks to run, if that may have changed. `is_synced` tells whether this node has synced
+    /// with a majority of the voters since it started: before that, no task is started or removed.
     pub(crate) fn update(&mut self, store: &Store, is_synced: bool, now: Now) -> Attached {
         if is_synced && !self.is_synced {
             self.is_synced = true;
@@ -131,7 +131,7 @@ impl Tasks {
         attached
     }
 
-    /// Has all tasks reported again, because reports of this node were not accepted.
+    /// Republishes all task reports, because the earlier ones lost against those of a forgotten start.
     pub(crate) fn report_again(&mut self) {
         self.agent.report_again();
     }
@@ -160,7 +160,7 @@ impl Tasks {
             };
             // After a reboot, the disk may have old tasks that were replaced or are complete by now. So the node starts
             // no task before it has heard from the managers. Containers that still run keep running.
-            let fenced = (fenced || !self.is_synced) && !self.has_no_fencing || template.is_none();
+            let fenced = (fenced || !self.is_synced) && !self.is_fencing_disabled || template.is_none();
             let template = template.unwrap_or_else(|| Err("the task's template has not arrived yet".to_owned()));
             let ports = task.ports.clone();
             let generic = task.generic.clone();
@@ -192,9 +192,9 @@ fn annotations(store: &Store, service: ServiceId, index: u64) -> Result<ServiceA
 /// Removes the delays before a task of the node `me` stops if no other task of its service is there to get connections.
 /// Waiting would only lengthen the outage.
 ///
-/// A task that runs may not have been heard of yet: the manager that ends this one can know before this node does. So
-/// another one counts unless it is known to have ended.
-pub(crate) fn hurry_if_alone(
+/// A replacement may be running before its report arrives here, so another task counts unless it is known to have
+/// exited.
+pub(crate) fn skip_drain_if_last(
     call: DriverCall,
     me: NodeId,
     store: &Store,

@@ -15,7 +15,7 @@ use crate::routes::{self, RouteTable};
 use crate::store::Store;
 
 /// Time for which a node that was just started waits for the task reports of other nodes.
-const REPORTS_WAIT: Duration = Duration::from_secs(2);
+const REPORTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The tables that the shells have, and whether they may be out of date.
 #[derive(Debug)]
@@ -48,8 +48,9 @@ impl Traffic {
     }
 
     /// Notes that records, the health of a node or the addresses of containers have changed.
-    pub(crate) fn mark(&mut self) {
-        (self.are_routes_stale, self.is_overlay_stale) = (true, true);
+    pub(crate) fn mark_stale(&mut self) {
+        self.are_routes_stale = true;
+        self.is_overlay_stale = true;
     }
 
     /// Returns whether a table may be out of date.
@@ -79,7 +80,7 @@ impl Traffic {
             let mut tasks = store.slots_on(node).filter(|(_, _, task)| task.desired == TaskState::Running);
             !nodes.health(node).is_gone() && tasks.any(|(_, _, task)| store.report(node, task.id).is_none())
         };
-        !tasks.are_listed() || now.time.since(self.started) < REPORTS_WAIT && store.listed().any(is_awaited)
+        !tasks.are_listed() || now.time.since(self.started) < REPORTS_TIMEOUT && store.listed().any(is_awaited)
     }
 
     /// Updates the routes of published ports. Returns them if they changed.
@@ -123,7 +124,7 @@ mod tests {
     use shoal_protocol::{Key, ServiceId, Stamp, TaskId, WallTime};
 
     use super::*;
-    use crate::core::testing::{Disk, ME, alone, at, watch};
+    use crate::core::testing::{Disk, ME, at, run_with_actions, single_manager};
     use crate::core::{Control, Event};
     use crate::task::life::Life;
     use crate::view;
@@ -136,7 +137,7 @@ mod tests {
 
     #[test]
     fn a_node_that_starts_leaves_its_networks_until_it_has_heard_of_all_tasks() {
-        let mut control = alone(NodeStatus::default());
+        let mut control = single_manager(NodeStatus::default());
         assert!(waits(&control, 1), "its own containers are not known yet");
         control.handle_event(Event::Found(Vec::new()), at(1));
         assert!(!waits(&control, 1), "there is nobody else");
@@ -152,8 +153,8 @@ mod tests {
         control.replica.store_mut().put(Key::Slot(ServiceId(1), SlotName::Replica(1)), stamp, ME, Some(&slot)).unwrap();
         assert!(waits(&control, 1));
         assert!(!waits(&control, 2_000), "it does not wait for ever");
-        watch(&mut control, &mut Disk::default(), 2, 100);
-        control.nodes.tell_view(view::Event::Heard { node: OTHER }, Time(102));
+        run_with_actions(&mut control, &mut Disk::default(), 2, 100);
+        control.nodes.handle_view_event(view::Event::Heard { node: OTHER }, Time(102));
         assert!(waits(&control, 102), "it has not said yet how its task is");
         let life = Life::assigned(ServiceId(1), SlotName::Replica(1), at(102));
         let report = Value::TaskReport(life.status);

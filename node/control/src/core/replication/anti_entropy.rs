@@ -1,6 +1,6 @@
 //! Anti-entropy: compares this node's replicated state with that of others, and merges what either of them lacks.
 //!
-//! One comparison is up to four messages: the digests of the node that begins, a summary of the records in all parts
+//! One session is up to four messages: the digests of the node that begins, a summary of the records in all parts
 //! that differ, then in both directions the records that the other one lacks.
 
 use rand::RngExt;
@@ -15,7 +15,7 @@ use shoal_protocol::{Key, NodeId, Now, Time};
 
 use super::catch_up::CatchUp;
 use super::replica::Replica;
-use super::sync_sessions::Repair;
+use super::sync_sessions::SyncSessions;
 use crate::core::leadership::Leadership;
 use crate::core::membership::nodes::Nodes;
 use crate::core::membership::roles::{self, Roles};
@@ -38,14 +38,14 @@ pub(crate) fn handle_digest(
     theirs: u128,
     store: &Store,
     nodes: &Nodes,
-    repair: &mut Repair,
+    sessions: &mut SyncSessions,
     outbox: &mut Outbox,
     now: Time,
 ) {
     let mine = store.digest();
-    repair.heard(from, theirs, mine, now, &mut outbox.news.counts);
+    sessions.handle_digest(from, theirs, mine, now, &mut outbox.telemetry.counts);
     if nodes.is_spoke() || nodes.wiring().is_spoke(from) {
-        repair.wait_for_calm(from, (theirs, mine), now);
+        sessions.debounce_difference(from, (theirs, mine), now);
     }
     if theirs != mine && roles::vouches_for_root(store, nodes, from) {
         outbox.send_sync(from, SyncMessage::Exchange { records: Vec::new(), wanted: vec![Key::Cluster] });
@@ -54,7 +54,7 @@ pub(crate) fn handle_digest(
 
 /// Starts the sessions that are due by sending the digests of all buckets.
 pub(crate) fn start_sessions(
-    repair: &mut Repair,
+    sessions: &mut SyncSessions,
     store: &Store,
     nodes: &Nodes,
     roles: Roles<'_>,
@@ -69,7 +69,7 @@ pub(crate) fn start_sessions(
         roles.connected_managers()
     };
     let random = random.random::<u32>() as usize;
-    for node in repair.due(&eligible, nodes.is_spoke(), now, |count| random % count.max(1)) {
+    for node in sessions.start_due(&eligible, nodes.is_spoke(), now, |count| random % count.max(1)) {
         if nodes.is_connected(node) {
             outbox.send_sync(node, SyncMessage::Digest(store.buckets()));
         }
@@ -91,7 +91,7 @@ pub(crate) fn handle_summary(
     let role = Roles::new(replica.store(), nodes, voters).role_of(from);
     replica.drop_collected(role, applied, &buckets, &mut records, outbox);
     if role == Role::Manager && !Roles::new(replica.store(), nodes, voters).is_manager(nodes.me()) {
-        replica.give_up_refused(&buckets, &records, |node| nodes.health(node).is_gone(), now, outbox);
+        replica.drop_rejected(&buckets, &records, |node| nodes.health(node).is_gone(), now, outbox);
     }
     let exchange = replica.answer_summary(&buckets, &records, (from, role));
     // A spoke gets the statuses of others a moment later than managers, so it always lacks some.
@@ -138,7 +138,7 @@ pub(crate) fn merge_records(
 ) {
     // The current holder of a shard has rewritten all of its records except removed ones, so older records are refused.
     // A node that is catching up accepts them, in case that holder is gone.
-    let is_catching_up = !catch_up.is_over() || leadership.is_catching_up();
+    let is_catching_up = !catch_up.is_complete() || leadership.is_catching_up();
     for record in records {
         let is_shard_value = matches!(record.key, Key::Slot(..) | Key::Progress(_)) && record.body.is_some();
         if is_shard_value && !is_catching_up && replica.is_fenced(record) {
@@ -150,8 +150,8 @@ pub(crate) fn merge_records(
         let vouches = record.key == Key::Cluster && roles::vouches_for_root(store, nodes, from);
         let role = if vouches { Role::Manager } else { Roles::new(store, nodes, leadership.voters()).role_of(from) };
         let is_new = replica.receive(record, from, role, outbox);
-        outbox.news.counts.repair_records_received += 1;
-        outbox.news.counts.repair_records_new += u64::from(is_new);
+        outbox.telemetry.counts.repair_records_received += 1;
+        outbox.telemetry.counts.repair_records_new += u64::from(is_new);
     }
 }
 
@@ -161,7 +161,7 @@ fn replace_fenced(key: Key, leadership: &mut Leadership, replica: &mut Replica, 
     let store = replica.store();
     let Some(lease) = lease_of(&key) else { return };
     let is_holder = store.claim(lease).is_some_and(|(_, claim)| claim.holder == replica.me());
-    let Some(epoch) = leadership.ready(lease).filter(|_| is_holder) else { return };
+    let Some(epoch) = leadership.ready_epoch(lease).filter(|_| is_holder) else { return };
     if store.stamp(&key).is_some_and(|stamp| stamp.epoch >= epoch) {
         return; // this node's record is newer and replaces theirs anyway
     }

@@ -1,5 +1,5 @@
-//! The states that this node has to merge before it may act: after a start that of a majority of the voters, and before
-//! it votes under a new voter set that of the previous voters.
+//! Catch-up: tracks whose state this node has to merge before it may act. After a start that is a majority of the
+//! voters; before it votes in a new voter set, the previous voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,11 +8,11 @@ use shoal_protocol::lease::{SetVersion, VoterSet};
 use shoal_protocol::{NodeId, Time};
 
 use super::replica::Replica;
-use super::sync_sessions::Repair;
+use super::sync_sessions::SyncSessions;
 use crate::catalog::Next;
 use crate::core::catalog::quorum_read::QuorumRead;
 use crate::core::event::Room;
-use crate::core::outbox::{Outbox, Promise};
+use crate::core::outbox::{AfterPersist, Outbox};
 
 /// The node's progress in merging the states that it needs.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub(crate) struct CatchUp {
 #[derive(Debug)]
 struct Joining {
     /// Rounds of anti-entropy with this number or a higher one count.
-    serial: u64,
+    session_id: u64,
     from: BTreeSet<NodeId>,
     need: usize,
     done: BTreeSet<NodeId>,
@@ -60,7 +60,7 @@ impl CatchUp {
     }
 
     /// Returns whether nothing is left to merge.
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.is_synced && self.joining.is_empty()
     }
 
@@ -69,10 +69,10 @@ impl CatchUp {
         &mut self,
         managers: &BTreeSet<NodeId>,
         voters: Option<&VoterSet>,
-        repair: &mut Repair,
+        sessions: &mut SyncSessions,
     ) {
         if !self.is_synced {
-            managers.difference(&self.compared).for_each(|manager| repair.want(*manager));
+            managers.difference(&self.compared).for_each(|manager| sessions.request(*manager));
         }
         self.check(voters);
     }
@@ -93,12 +93,12 @@ impl CatchUp {
     }
 
     /// Notes that this node has everything that another node had when the round of anti-entropy with this number began.
-    pub(crate) fn merged(&mut self, node: NodeId, serial: u64, is_manager: bool, voters: Option<&VoterSet>) {
+    pub(crate) fn handle_synced(&mut self, node: NodeId, session_id: u64, is_manager: bool, voters: Option<&VoterSet>) {
         if !self.is_synced && is_manager {
             self.compared.insert(node);
             self.check(voters);
         }
-        for joining in self.joining.values_mut().filter(|joining| joining.serial <= serial) {
+        for joining in self.joining.values_mut().filter(|joining| joining.session_id <= session_id) {
             joining.done.insert(node);
         }
     }
@@ -111,24 +111,24 @@ impl CatchUp {
         from: BTreeSet<NodeId>,
         need: usize,
         read: QuorumRead,
-        repair: &mut Repair,
+        sessions: &mut SyncSessions,
     ) {
-        let serial = repair.next_serial();
-        from.iter().filter(|node| **node != self.me).for_each(|node| repair.want(*node));
+        let session_id = sessions.next_session_id();
+        from.iter().filter(|node| **node != self.me).for_each(|node| sessions.request(*node));
         match self.joining.get_mut(&version) {
-            // Earlier comparisons count only for the same `need` and while all nodes asked before are still in the
+            // Earlier sessions count only for the same `need` and while all nodes asked before are still in the
             // list. A single voter that is enough alone may have learned of more since.
             Some(joining) if joining.need == need && joining.from.is_subset(&from) => joining.from = from,
             Some(_) | None => {
                 let done = BTreeSet::from([self.me]);
-                self.joining.insert(version, Joining { serial, from, need, done, read });
+                self.joining.insert(version, Joining { session_id, from, need, done, read });
             }
         }
     }
 
     /// Adds a node's report if it belongs to one of the quorum reads.
-    pub(crate) fn reported(&mut self, from: NodeId, number: u64, report: &Report) {
-        self.joining.values_mut().for_each(|joining| joining.read.reported(from, number, report));
+    pub(crate) fn handle_report(&mut self, from: NodeId, number: u64, report: &Report) {
+        self.joining.values_mut().for_each(|joining| joining.read.handle_report(from, number, report));
     }
 
     /// Makes this node a voter of a new set once it has everything that the previous voters had, and that is on its
@@ -137,7 +137,7 @@ impl CatchUp {
         &mut self,
         current: SetVersion,
         replica: &mut Replica,
-        repair: &mut Repair,
+        sessions: &mut SyncSessions,
         outbox: &mut Outbox,
         now: Time,
     ) {
@@ -145,10 +145,10 @@ impl CatchUp {
             // This node's own report counts in addition to the `need` others, because it may have been a voter before.
             let from: Vec<NodeId> = joining.from.iter().copied().chain([self.me]).collect();
             let asked = (&from[..], joining.need + 1);
-            let next = joining.read.advance(asked, replica, repair, outbox, now);
+            let next = joining.read.advance(asked, replica, sessions, outbox, now);
             if let (true, Next::Finish(candidate)) = (joining.is_complete(), next) {
                 replica.inherit(candidate, outbox);
-                outbox.persist_now(Promise::Vote { version }, Room::ForRecords);
+                outbox.persist_now(AfterPersist::Vote { version }, Room::ForRecords);
             } else {
                 self.joining.insert(version, joining);
             }

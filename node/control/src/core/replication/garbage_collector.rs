@@ -1,5 +1,5 @@
-//! Removes records that are not needed any more: tombstones that every node has on disk, reports of tasks without a
-//! slot, and templates without a task.
+//! Garbage collection of tombstones that every node has on disk, reports of tasks without a slot, and templates without
+//! a task.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,20 +17,20 @@ use crate::store::Tombstones;
 use crate::store::key_kinds::{is_catalog, lease_of};
 
 /// Interval at which records that are not needed any more are removed.
-const SWEEP_EVERY: Duration = Duration::from_secs(60);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The time of the next sweep, and the nodes that have confirmed tombstones since the last one.
 #[derive(Debug)]
-pub(crate) struct Sweeper {
+pub(crate) struct GarbageCollector {
     next: Time,
     tombstones: Tombstones,
     /// The templates that no slot named at the last sweep.
-    unnamed: BTreeSet<Key>,
+    unreferenced: BTreeSet<Key>,
 }
 
-impl Sweeper {
+impl GarbageCollector {
     pub(crate) fn new(now: Time) -> Self {
-        Self { next: now + SWEEP_EVERY, tombstones: Tombstones::new(), unnamed: BTreeSet::new() }
+        Self { next: now + SWEEP_INTERVAL, tombstones: Tombstones::new(), unreferenced: BTreeSet::new() }
     }
 
     /// Records that a peer has these tombstones on disk.
@@ -51,7 +51,7 @@ impl Sweeper {
         if now.time < self.next {
             return;
         }
-        self.next = now.time + SWEEP_EVERY;
+        self.next = now.time + SWEEP_INTERVAL;
         replica.prune(outbox);
         self.remove_templates(leadership, replica, outbox, now.time);
         self.collect_tombstones(leadership, replica, proposer, nodes, outbox, now);
@@ -60,10 +60,10 @@ impl Sweeper {
 
     /// Removes the templates of this node's shards that were unreferenced in two consecutive sweeps.
     fn remove_templates(&mut self, leadership: &mut Leadership, replica: &mut Replica, outbox: &mut Outbox, now: Time) {
-        let previous = std::mem::replace(&mut self.unnamed, replica.store().unnamed_templates());
-        for key in previous.intersection(&self.unnamed) {
+        let previous = std::mem::replace(&mut self.unreferenced, replica.store().unreferenced_templates());
+        for key in previous.intersection(&self.unreferenced) {
             let Some(lease) = lease_of(key) else { continue };
-            let Some(epoch) = leadership.uses(lease, replica.store(), now) else { continue };
+            let Some(epoch) = leadership.writable_epoch(lease, replica.store(), now) else { continue };
             ShardWriter::new(lease, epoch, leadership, replica).write(*key, None, outbox);
         }
     }
@@ -80,12 +80,12 @@ impl Sweeper {
         now: Now,
     ) {
         let store = replica.store();
-        let uses = |key: &Key| leadership.uses(lease_of(key)?, store, now.time);
+        let uses = |key: &Key| leadership.writable_epoch(lease_of(key)?, store, now.time);
         let mine: Vec<(Key, Stamp)> = store.tombstones().filter(|(key, _)| uses(key).is_some()).collect();
         let others: BTreeSet<NodeId> = store.listed().filter(|node| *node != nodes.me()).collect();
         for key in self.tombstones.ready(&others) {
             let Some(lease) = lease_of(&key) else { continue };
-            let Some(epoch) = leadership.uses(lease, replica.store(), now.time) else { continue };
+            let Some(epoch) = leadership.writable_epoch(lease, replica.store(), now.time) else { continue };
             if !mine.iter().any(|(tombstone, _)| *tombstone == key) {
                 continue;
             }

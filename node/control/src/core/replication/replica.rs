@@ -1,5 +1,4 @@
-//! This node's copy of the replicated state. Every change goes to the disk as well, and what this node writes also to
-//! the other nodes.
+//! The local replica of the state. It queues every change for the disk, and local writes for other nodes too.
 
 use std::collections::BTreeSet;
 
@@ -15,24 +14,24 @@ use crate::core::boot::Boot;
 use crate::core::catalog::disk_full;
 use crate::core::diagnostics::RefusedValues;
 use crate::core::event::{PersistBatch, Room};
-use crate::core::outbox::{Outbox, Promise};
+use crate::core::outbox::{AfterPersist, Outbox};
 use crate::stale_state::collected_records;
 use crate::stale_state::lineage_switch::{self, LineageCheck, LineageSwitch};
-use crate::stale_state::rejected_records::StaleRecords;
+use crate::stale_state::rejected_records::RejectedRecords;
 use crate::store::key_kinds::lease_of;
 use crate::store::{Merged, PutError, Store, authority};
 
-/// The replicated state, with this node's place in the history of the catalog.
+/// The replicated state, with this node's position in the history of the catalog.
 #[derive(Debug)]
 pub(crate) struct Replica {
     me: NodeId,
     store: Store,
     history: History,
     lineage: LineageSwitch,
-    stale: StaleRecords,
+    rejected: RejectedRecords,
     refused: RefusedValues,
     /// Accepts records of replaced lease holders: see [`crate::core::Faults`].
-    has_no_fencing: bool,
+    is_fencing_disabled: bool,
 }
 
 impl Replica {
@@ -50,9 +49,9 @@ impl Replica {
             store,
             history: History::new(boot.catalog.clone().unwrap_or_default()),
             lineage: LineageSwitch::new(boot.left_behind.clone()),
-            stale: StaleRecords::default(),
+            rejected: RejectedRecords::default(),
             refused: RefusedValues::default(),
-            has_no_fencing: boot.faults.no_fencing,
+            is_fencing_disabled: boot.faults.no_fencing,
         }
     }
 
@@ -70,7 +69,7 @@ impl Replica {
         &mut self.store
     }
 
-    /// Returns this node's place in the history of the catalog.
+    /// Returns this node's position in the history of the catalog.
     pub(crate) fn report(&self) -> &Report {
         self.history.report()
     }
@@ -90,14 +89,14 @@ impl Replica {
         match self.store.put(key, stamp, self.me, value) {
             Ok(record) => {
                 self.refused.written(&key);
-                outbox.save(record.clone());
-                outbox.spread(record);
+                outbox.queue_for_disk(record.clone());
+                outbox.queue_broadcast(record);
             }
             // Another node has written a newer value than this node knew of. That value stays.
             Err(PutError::Superseded { .. }) => {}
             // The old value stays. Usually the new one is too large for a record.
             Err(error @ (PutError::Value(_) | PutError::Codec(_) | PutError::Record(_))) => {
-                outbox.news.notices.extend(self.refused.record_refusal(key, error.to_string(), &self.store));
+                outbox.telemetry.notices.extend(self.refused.record_refusal(key, error.to_string(), &self.store));
             }
         }
     }
@@ -108,7 +107,7 @@ impl Replica {
     }
 
     /// Adds a value that all nodes write alike, with the same `author`. Returns the record if it is new.
-    pub(crate) fn add_common(
+    pub(crate) fn put_deterministic(
         &mut self,
         key: Key,
         stamp: Stamp,
@@ -117,13 +116,13 @@ impl Replica {
         outbox: &mut Outbox,
     ) -> Option<Record> {
         let record = self.store.put(key, stamp, author, Some(value)).ok()?;
-        outbox.save(record.clone());
+        outbox.queue_for_disk(record.clone());
         Some(record)
     }
 
     /// Returns whether a record was written by a lease holder that was replaced, as far as this node knows.
     pub(crate) fn is_fenced(&self, record: &Record) -> bool {
-        if self.has_no_fencing {
+        if self.is_fencing_disabled {
             return false;
         }
         let Some(lease) = lease_of(&record.key) else { return false };
@@ -142,12 +141,12 @@ impl Replica {
         {
             return false;
         }
-        let is_replaced = role == Role::Manager && self.stale.take_abandoned(&key);
+        let is_replaced = role == Role::Manager && self.rejected.take_abandoned(&key);
         let merged = if is_replaced { self.store.replace(record) } else { self.store.merge(record) };
         match merged {
             Merged::New { .. } => {
                 if let Some(record) = self.store.record(&key).filter(|_| key.is_durable()) {
-                    outbox.save(record);
+                    outbox.queue_for_disk(record);
                 }
                 true
             }
@@ -167,13 +166,13 @@ impl Replica {
 
     fn apply_record(&mut self, record: Record, outbox: &mut Outbox) {
         if matches!(self.store.merge(&record), Merged::New { .. }) {
-            outbox.save(record);
+            outbox.queue_for_disk(record);
         }
     }
 
-    /// Takes a proposal that this node stores as a voter. Returns the room that its records need on disk.
+    /// Stores a proposal as a voter. Returns the disk space that it needs.
     pub(crate) fn append(&mut self, proposal: Proposal, outbox: &mut Outbox) -> Result<Room, AppendError> {
-        let is_growth = proposal.records.iter().any(|record| disk_full::is_taken_by(record, &self.store));
+        let is_growth = proposal.records.iter().any(|record| disk_full::record_needs_space(record, &self.store));
         let (decided, result) = self.history.append(proposal);
         for record in decided {
             self.apply_record(record, outbox);
@@ -196,9 +195,9 @@ impl Replica {
     }
 
     /// Queues records for the disk again that it failed to store, as they will not arrive again.
-    pub(crate) fn save_again(&self, keys: BTreeSet<Key>, outbox: &mut Outbox) {
+    pub(crate) fn requeue_for_disk(&self, keys: BTreeSet<Key>, outbox: &mut Outbox) {
         outbox.save_report(self.history.report());
-        keys.iter().filter_map(|key| self.store.record(key)).for_each(|record| outbox.save(record));
+        keys.iter().filter_map(|key| self.store.record(key)).for_each(|record| outbox.queue_for_disk(record));
     }
 
     /// Returns the answer to the digests of another node.
@@ -215,7 +214,7 @@ impl Replica {
         records: &[Summary],
         from: (NodeId, Role),
     ) -> Option<SyncMessage> {
-        self.store.answer_summary(buckets, records, from, self.stale.given_up())
+        self.store.answer_summary(buckets, records, from, self.rejected.abandoned())
     }
 
     /// Returns the records that another node wants, or `None` if there are none.
@@ -223,8 +222,8 @@ impl Replica {
         self.store.answer_exchange(wanted)
     }
 
-    /// Gives up records that a manager has refused for long: see `stale_records.rs`.
-    pub(crate) fn give_up_refused(
+    /// Drops records that a manager keeps rejecting: see [`RejectedRecords`].
+    pub(crate) fn drop_rejected(
         &mut self,
         buckets: &[u16],
         records: &[Summary],
@@ -232,14 +231,14 @@ impl Replica {
         now: Now,
         outbox: &mut Outbox,
     ) {
-        let removed = self.stale.compare(&self.store, buckets, records, is_gone, now.time);
+        let removed = self.rejected.compare(&self.store, buckets, records, is_gone, now.time);
         removed.iter().for_each(|key| self.store.forget(key));
         remove(removed, outbox);
     }
 
     /// Keeps all records, because this node is a manager now.
-    pub(crate) fn keep_refused(&mut self) {
-        self.stale.clear();
+    pub(crate) fn keep_rejected(&mut self) {
+        self.rejected.clear();
     }
 
     /// Removes tombstones that every node has on disk, and reports of tasks without a slot.
@@ -252,8 +251,8 @@ impl Replica {
     /// Marks a tombstone as collected that every node has on disk.
     pub(crate) fn collect(&mut self, key: Key, stamp: Stamp, outbox: &mut Outbox) {
         if let Ok(record) = self.store.put_collected(key, stamp, self.me) {
-            outbox.save(record.clone());
-            outbox.spread(record);
+            outbox.queue_for_disk(record.clone());
+            outbox.queue_broadcast(record);
         }
     }
 
@@ -264,15 +263,15 @@ impl Replica {
             // The records are written again even if they were written before, because the answer promises that they are
             // on disk.
             let records = held.iter().filter_map(|(key, _)| self.store.record(key)).collect();
-            outbox.persist(PersistBatch { records, ..PersistBatch::default() }, Promise::Tombstones { to, held });
+            outbox.persist(PersistBatch { records, ..PersistBatch::default() }, AfterPersist::Tombstones { to, held });
         }
     }
 
     /// Sends a node that just connected all records that only this node can write.
-    pub(crate) fn say_own_to(&self, node: NodeId, outbox: &mut Outbox) {
+    pub(crate) fn send_local_records(&self, node: NodeId, outbox: &mut Outbox) {
         let own = self.store.reports_of(self.me).map(|(task, _)| Key::TaskStatus(self.me, task));
         let keys = [Key::NodeStatus(self.me), Key::Demand(self.me)].into_iter().chain(own);
-        outbox.say(node, keys.filter_map(|key| self.store.record(&key)).collect());
+        outbox.send_records(node, keys.filter_map(|key| self.store.record(&key)).collect());
     }
 
     /// Returns whether a service that still has slots was removed.
@@ -331,14 +330,17 @@ impl Replica {
     }
 
     fn persist_lineage_switch(&self, removed: Vec<Key>, outbox: &mut Outbox) {
-        let left_behind = self.lineage.left_behind().cloned();
-        outbox.persist(PersistBatch { removed, left_behind, ..PersistBatch::default() }, Promise::Background);
+        let lost_changes = self.lineage.lost_changes().cloned();
+        outbox.persist(
+            PersistBatch { removed, left_behind: lost_changes, ..PersistBatch::default() },
+            AfterPersist::Background,
+        );
     }
 }
 
 /// Removes records from the disk.
 fn remove(removed: Vec<Key>, outbox: &mut Outbox) {
     if !removed.is_empty() {
-        outbox.persist(PersistBatch { removed, ..PersistBatch::default() }, Promise::Background);
+        outbox.persist(PersistBatch { removed, ..PersistBatch::default() }, AfterPersist::Background);
     }
 }

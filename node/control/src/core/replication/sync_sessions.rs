@@ -1,4 +1,4 @@
-//! Decides when to compare the replicated state with which node, and which nodes this one has caught up with.
+//! Schedules anti-entropy sessions: when to sync with which peer, and when a sync is complete.
 //!
 //! Anti-entropy finds records whose messages were lost, because the digests of two nodes then differ. A new holder of a
 //! lease uses the same messages to merge the state of the voters that granted the lease, before it writes anything.
@@ -13,26 +13,26 @@ use crate::core::telemetry::Counts;
 
 /// Time for which two states have to differ before they are compared. Records on their way make them differ for
 /// moments.
-const DIFFERS_FOR: Duration = Duration::from_secs(2);
+const DIFFERENCE_DEBOUNCE: Duration = Duration::from_secs(2);
 
 /// Time for which the states of a spoke and a manager may differ while they keep changing. A busy star always has
 /// records on their way, and a manager could not compare its state with all workers every few seconds.
-const RESTLESS_MAX: Duration = Duration::from_secs(30);
+const DEBOUNCE_MAX: Duration = Duration::from_secs(30);
 
-/// Interval of the comparisons that this node starts because of a difference.
-const REPAIR_EVERY: Duration = Duration::from_secs(1);
+/// Interval of the sessions that this node starts because of a difference.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time after which a comparison without an answer is started again.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+/// Time after which a session without an answer is started again.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The comparisons with other nodes.
+/// The sessions with other nodes.
 #[derive(Debug, Default)]
-pub(crate) struct Repair {
+pub(crate) struct SyncSessions {
     /// Compares states only where a decision waits for it: see [`crate::core::Faults`].
-    has_no_repair: bool,
+    is_repair_disabled: bool,
     peers: BTreeMap<NodeId, Peer>,
-    next: Time,
-    sessions: u64,
+    next_repair: Time,
+    last_session_id: u64,
 }
 
 #[derive(Debug, Default)]
@@ -40,65 +40,66 @@ struct Peer {
     /// The digest of its last ping; `None` until one has arrived.
     digest: Option<u128>,
     differs_since: Option<Time>,
-    /// Like `differs_since`, but a comparison does not reset it. It is only reported in metrics.
-    apart_since: Option<Time>,
+    /// Like `differs_since`, but a session does not reset it. It is only reported in metrics.
+    diverged_since: Option<Time>,
     session: Option<Session>,
-    wanted: bool,
-    /// Its last digest and this node's at that time, and since when both are the same.
-    calm: Option<((u128, u128), Time)>,
-    /// The time of the last comparison.
-    compared: Time,
+    is_requested: bool,
+    /// The last pair of its digest and the local one, and the time since which neither has changed.
+    stable: Option<((u128, u128), Time)>,
+    /// The time of the last session.
+    last_session_at: Time,
     /// True if the next difference counts at once.
-    is_doubted: bool,
+    skips_debounce: bool,
 }
 
-/// A comparison that this node started.
+/// A session that this node started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Session {
-    serial: u64,
+    session_id: u64,
     since: Time,
 }
 
-impl Repair {
+impl SyncSessions {
     pub(crate) fn new(faults: Faults) -> Self {
-        Self { has_no_repair: faults.no_repair, ..Self::default() }
+        Self { is_repair_disabled: faults.no_repair, ..Self::default() }
     }
 
     /// Notes the digest of another node, which comes with a ping, and counts it.
-    pub(crate) fn heard(&mut self, node: NodeId, theirs: u128, mine: u128, now: Time, counts: &mut Counts) {
+    pub(crate) fn handle_digest(&mut self, node: NodeId, theirs: u128, mine: u128, now: Time, counts: &mut Counts) {
         let peer = self.peers.entry(node).or_default();
         peer.digest = Some(theirs);
         if theirs == mine {
             counts.digests_equal += 1;
-            (peer.differs_since, peer.apart_since) = (None, None);
+            peer.differs_since = None;
+            peer.diverged_since = None;
         } else {
             counts.digests_different += 1;
             peer.differs_since.get_or_insert(now);
-            peer.apart_since.get_or_insert(now);
+            peer.diverged_since.get_or_insert(now);
         }
     }
 
-    /// Lets a difference that was just heard of count only if neither state is changing, or if it has lasted for long.
-    pub(crate) fn wait_for_calm(&mut self, node: NodeId, digests: (u128, u128), now: Time) {
+    /// Debounces a difference: it starts a session only if both digests are stable, or after [`DEBOUNCE_MAX`].
+    pub(crate) fn debounce_difference(&mut self, node: NodeId, digests: (u128, u128), now: Time) {
         let peer = self.peers.entry(node).or_default();
-        let is_doubted = std::mem::take(&mut peer.is_doubted);
-        let (_, calm_since) =
-            *peer.calm.insert(peer.calm.filter(|(last, _)| *last == digests).unwrap_or((digests, now)));
-        let Some(since) = peer.apart_since.map(|since| since.max(peer.compared)) else { return };
-        peer.differs_since = match is_doubted || now.since(since) >= RESTLESS_MAX {
-            true => Some(now - DIFFERS_FOR),
-            false => (now.since(calm_since) >= DIFFERS_FOR / 2).then_some(calm_since.max(since)),
+        let skips_debounce = std::mem::take(&mut peer.skips_debounce);
+        let (_, stable_since) =
+            *peer.stable.insert(peer.stable.filter(|(last, _)| *last == digests).unwrap_or((digests, now)));
+        let Some(since) = peer.diverged_since.map(|since| since.max(peer.last_session_at)) else { return };
+        peer.differs_since = match skips_debounce || now.since(since) >= DEBOUNCE_MAX {
+            true => Some(now - DIFFERENCE_DEBOUNCE),
+            false => (now.since(stable_since) >= DIFFERENCE_DEBOUNCE / 2).then_some(stable_since.max(since)),
         };
     }
 
-    /// Has the next difference from a node's state count at once, because records may have been lost.
-    pub(crate) fn doubt(&mut self, node: NodeId) {
-        self.peers.entry(node).or_default().is_doubted = true;
+    /// Makes the next difference from a peer start a session at once, because records may have been lost.
+    pub(crate) fn skip_next_debounce(&mut self, node: NodeId) {
+        self.peers.entry(node).or_default().skips_debounce = true;
     }
 
     /// Returns the longest time for which the state of any node has differed from this node's.
     pub(crate) fn disagrees_for(&self, now: Time) -> Duration {
-        let since = self.peers.values().filter_map(|peer| peer.apart_since).min();
+        let since = self.peers.values().filter_map(|peer| peer.diverged_since).min();
         since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
@@ -107,11 +108,11 @@ impl Repair {
         self.peers.get(&node)?.digest
     }
 
-    /// Requests a comparison with a manager that has just connected. Both nodes may have missed records of each other
+    /// Requests a session with a manager that has just connected. Both nodes may have missed records of each other
     /// while they were not connected.
     pub(crate) fn manager_connected(&mut self, node: NodeId) {
-        if !self.has_no_repair {
-            self.want(node);
+        if !self.is_repair_disabled {
+            self.request(node);
         }
     }
 
@@ -120,45 +121,45 @@ impl Repair {
         self.peers.remove(&node);
     }
 
-    /// Requests a comparison with a node as soon as possible.
-    pub(crate) fn want(&mut self, node: NodeId) {
-        self.peers.entry(node).or_default().wanted = true;
+    /// Requests a session with a node as soon as possible.
+    pub(crate) fn request(&mut self, node: NodeId) {
+        self.peers.entry(node).or_default().is_requested = true;
     }
 
-    /// Returns the number of the next comparison. Comparisons that began before now have lower numbers.
-    pub(crate) fn next_serial(&self) -> u64 {
-        self.sessions + 1
+    /// Returns the ID of the next session. Sessions that began before now have lower numbers.
+    pub(crate) fn next_session_id(&self) -> u64 {
+        self.last_session_id + 1
     }
 
     /// Returns the nodes to which to send this node's digests now. `eligible` are connected nodes whose records this
-    /// node accepts; `pick` chooses among them. With `is_serial`, one requested comparison waits for the other, so that
-    /// a node which lacks much gets it only once.
-    pub(crate) fn due(
+    /// node accepts; `pick` chooses among them. With `is_sequential`, one requested session runs at a time, so that a
+    /// node that is far behind downloads each record only once.
+    pub(crate) fn start_due(
         &mut self,
         eligible: &BTreeSet<NodeId>,
-        is_serial: bool,
+        is_sequential: bool,
         now: Time,
         pick: impl Fn(usize) -> usize,
     ) -> Vec<NodeId> {
         let mut due: Vec<NodeId> = Vec::new();
         for (&node, peer) in &mut self.peers {
-            let idle = peer.session.is_none_or(|session| now.since(session.since) >= ANSWER_WITHIN);
-            if peer.wanted && idle {
+            let idle = peer.session.is_none_or(|session| now.since(session.since) >= SESSION_TIMEOUT);
+            if peer.is_requested && idle {
                 due.push(node);
             }
         }
-        if is_serial {
-            let wanted = self.peers.values().filter(|peer| peer.wanted).count();
+        if is_sequential {
+            let wanted = self.peers.values().filter(|peer| peer.is_requested).count();
             due = if due.len() == wanted && wanted > 0 { vec![due[pick(wanted) % wanted]] } else { Vec::new() };
         }
-        if due.is_empty() && self.next <= now && !self.has_no_repair {
-            self.next = now + REPAIR_EVERY;
+        if due.is_empty() && self.next_repair <= now && !self.is_repair_disabled {
+            self.next_repair = now + REPAIR_INTERVAL;
             let differing: Vec<NodeId> = eligible
                 .iter()
                 .filter(|node| {
                     self.peers.get(node).is_some_and(|peer| {
-                        peer.differs_since.is_some_and(|since| now.since(since) >= DIFFERS_FOR)
-                            && peer.session.is_none_or(|session| now.since(session.since) >= ANSWER_WITHIN)
+                        peer.differs_since.is_some_and(|since| now.since(since) >= DIFFERENCE_DEBOUNCE)
+                            && peer.session.is_none_or(|session| now.since(session.since) >= SESSION_TIMEOUT)
                     })
                 })
                 .copied()
@@ -168,31 +169,32 @@ impl Repair {
             }
         }
         for node in &due {
-            self.sessions += 1;
-            let session = Session { serial: self.sessions, since: now };
+            self.last_session_id += 1;
+            let session = Session { session_id: self.last_session_id, since: now };
             let peer = self.peers.entry(*node).or_default();
-            (peer.session, peer.compared) = (Some(session), now);
+            peer.session = Some(session);
+            peer.last_session_at = now;
         }
         due
     }
 
-    /// Notes the summary of another node. `lacking` tells whether this node still lacks any of its records. If not,
-    /// returns the number of the comparison: this node has everything that the other one had when it began.
-    pub(crate) fn summary(&mut self, node: NodeId, lacking: bool) -> Option<u64> {
+    /// Notes the summary of another node. `missing` tells whether this node still lacks any of its records. If not,
+    /// returns the number of the session: this node has everything that the other one had when it began.
+    pub(crate) fn handle_summary(&mut self, node: NodeId, missing: bool) -> Option<u64> {
         let peer = self.peers.get_mut(&node)?;
         let session = peer.session?;
-        if lacking {
+        if missing {
             return None;
         }
         peer.session = None;
-        peer.wanted = false;
+        peer.is_requested = false;
         peer.differs_since = None;
-        Some(session.serial)
+        Some(session.session_id)
     }
 
-    /// Notes that requested records have arrived. If the comparison was requested with [`Repair::want`], it is repeated
-    /// until nothing is missing.
-    pub(crate) fn records(&mut self, node: NodeId) {
+    /// Notes that requested records have arrived. If the session was requested with [`SyncSessions::request`], it is
+    /// repeated until nothing is missing.
+    pub(crate) fn handle_records(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.session = None;
             peer.differs_since = None;
@@ -208,67 +210,67 @@ mod tests {
 
     #[test]
     fn only_lasting_differences_are_repaired() {
-        let mut repair = Repair::default();
+        let mut sessions = SyncSessions::default();
         let eligible = BTreeSet::from([PEER]);
-        repair.heard(PEER, 1, 2, Time(0), &mut Counts::default());
-        assert!(repair.due(&eligible, false, Time(1_000), |_| 0).is_empty());
-        assert_eq!(repair.due(&eligible, false, Time(2_000), |_| 0), [PEER]);
-        assert!(repair.due(&eligible, false, Time(2_500), |_| 0).is_empty(), "one comparison at a time");
-        repair.heard(PEER, 2, 2, Time(2_600), &mut Counts::default());
-        assert!(repair.due(&eligible, false, Time(9_000), |_| 0).is_empty(), "they agree");
+        sessions.handle_digest(PEER, 1, 2, Time(0), &mut Counts::default());
+        assert!(sessions.start_due(&eligible, false, Time(1_000), |_| 0).is_empty());
+        assert_eq!(sessions.start_due(&eligible, false, Time(2_000), |_| 0), [PEER]);
+        assert!(sessions.start_due(&eligible, false, Time(2_500), |_| 0).is_empty(), "one comparison at a time");
+        sessions.handle_digest(PEER, 2, 2, Time(2_600), &mut Counts::default());
+        assert!(sessions.start_due(&eligible, false, Time(9_000), |_| 0).is_empty(), "they agree");
     }
 
     #[test]
     fn catching_up_lasts_until_nothing_is_lacking() {
-        let mut repair = Repair::default();
-        repair.want(PEER);
-        let serial = repair.next_serial();
-        assert_eq!(repair.due(&BTreeSet::new(), false, Time(0), |_| 0), [PEER]);
-        assert_eq!(repair.summary(PEER, true), None);
-        repair.heard(PEER, 1, 2, Time(5), &mut Counts::default());
-        repair.records(PEER);
-        assert_eq!(repair.disagrees_for(Time(1_005)), Duration::from_secs(1), "until the digests are equal");
-        assert_eq!(repair.due(&BTreeSet::new(), false, Time(10), |_| 0), [PEER], "compared again at once");
-        assert!(repair.summary(PEER, false) >= Some(serial));
-        assert!(repair.due(&BTreeSet::new(), false, Time(20), |_| 0).is_empty());
+        let mut sessions = SyncSessions::default();
+        sessions.request(PEER);
+        let session_id = sessions.next_session_id();
+        assert_eq!(sessions.start_due(&BTreeSet::new(), false, Time(0), |_| 0), [PEER]);
+        assert_eq!(sessions.handle_summary(PEER, true), None);
+        sessions.handle_digest(PEER, 1, 2, Time(5), &mut Counts::default());
+        sessions.handle_records(PEER);
+        assert_eq!(sessions.disagrees_for(Time(1_005)), Duration::from_secs(1), "until the digests are equal");
+        assert_eq!(sessions.start_due(&BTreeSet::new(), false, Time(10), |_| 0), [PEER], "compared again at once");
+        assert!(sessions.handle_summary(PEER, false) >= Some(session_id));
+        assert!(sessions.start_due(&BTreeSet::new(), false, Time(20), |_| 0).is_empty());
     }
 
     #[test]
     fn a_lost_answer_is_asked_for_again() {
-        let mut repair = Repair::default();
-        repair.want(PEER);
-        assert_eq!(repair.due(&BTreeSet::new(), false, Time(0), |_| 0), [PEER]);
-        assert!(repair.due(&BTreeSet::new(), false, Time(500), |_| 0).is_empty());
-        assert_eq!(repair.due(&BTreeSet::new(), false, Time(1_000), |_| 0), [PEER]);
+        let mut sessions = SyncSessions::default();
+        sessions.request(PEER);
+        assert_eq!(sessions.start_due(&BTreeSet::new(), false, Time(0), |_| 0), [PEER]);
+        assert!(sessions.start_due(&BTreeSet::new(), false, Time(500), |_| 0).is_empty());
+        assert_eq!(sessions.start_due(&BTreeSet::new(), false, Time(1_000), |_| 0), [PEER]);
     }
 
     #[test]
-    fn a_spoke_compares_once_both_states_are_calm_or_after_long() {
+    fn a_spoke_syncs_when_both_digests_are_stable_or_the_debounce_ends() {
         // The manager's digest changes with each ping until the given time.
-        for (restless_until, is_doubted, want) in [(0, false, 2), (6, false, 8), (99, false, 30), (99, true, 0)] {
-            let mut repair = Repair::default();
-            if is_doubted {
-                repair.doubt(PEER);
+        for (changing_until, skips_debounce, want) in [(0, false, 2), (6, false, 8), (99, false, 30), (99, true, 0)] {
+            let mut sessions = SyncSessions::default();
+            if skips_debounce {
+                sessions.skip_next_debounce(PEER);
             }
-            let compared = (0..60).step_by(2).find(|second| {
-                let theirs = u128::from(100 + second.min(&restless_until));
+            let last_session_at = (0..60).step_by(2).find(|second| {
+                let theirs = u128::from(100 + second.min(&changing_until));
                 let now = Time(10_000 + second * 1_000);
-                repair.heard(PEER, theirs, 1, now, &mut Counts::default());
-                repair.wait_for_calm(PEER, (theirs, 1), now);
-                !repair.due(&[PEER].into(), true, now, |_| 0).is_empty()
+                sessions.handle_digest(PEER, theirs, 1, now, &mut Counts::default());
+                sessions.debounce_difference(PEER, (theirs, 1), now);
+                !sessions.start_due(&[PEER].into(), true, now, |_| 0).is_empty()
             });
-            assert_eq!(compared, Some(want), "{restless_until} {is_doubted}");
+            assert_eq!(last_session_at, Some(want), "{changing_until} {skips_debounce}");
         }
     }
 
     #[test]
     fn a_spoke_catches_up_with_one_manager_at_a_time() {
-        let mut repair = Repair::default();
+        let mut sessions = SyncSessions::default();
         let other = NodeId(8);
-        [PEER, other].into_iter().for_each(|node| repair.want(node));
-        assert_eq!(repair.due(&BTreeSet::new(), true, Time(0), |_| 0), [PEER]);
-        assert!(repair.due(&BTreeSet::new(), true, Time(100), |_| 0).is_empty());
-        repair.summary(PEER, false);
-        assert_eq!(repair.due(&BTreeSet::new(), true, Time(200), |_| 0), [other]);
+        [PEER, other].into_iter().for_each(|node| sessions.request(node));
+        assert_eq!(sessions.start_due(&BTreeSet::new(), true, Time(0), |_| 0), [PEER]);
+        assert!(sessions.start_due(&BTreeSet::new(), true, Time(100), |_| 0).is_empty());
+        sessions.handle_summary(PEER, false);
+        assert_eq!(sessions.start_due(&BTreeSet::new(), true, Time(200), |_| 0), [other]);
     }
 }

@@ -1,6 +1,6 @@
-//! Begins the term of a shard's new holder.
+//! Lease handover: restamps the records of a shard with the epoch of its new holder.
 //!
-//! The records of a shard have to carry the epoch of its present holder. Writing them again would send all
+//! The records of a shard have to carry the epoch of its current holder. Writing them again would send all
 //! tasks to all nodes, as version 0.1 does with its first plans. So the holder sends the digest of the records,
 //! and each node that has the same ones gives them the new stamp itself. Equal digests mean equal bodies, so there are
 //! never two different records under one stamp. A node with another digest compares its state with the holder's.
@@ -15,7 +15,7 @@ use shoal_protocol::{Key, Level, NodeId, Stamp};
 use crate::core::membership::nodes::Nodes;
 use crate::core::outbox::Outbox;
 use crate::core::replication::replica::Replica;
-use crate::core::replication::sync_sessions::Repair;
+use crate::core::replication::sync_sessions::SyncSessions;
 use crate::store::Store;
 use crate::store::key_kinds::lease_of;
 
@@ -27,9 +27,9 @@ pub(crate) fn claim_shard(lease: LeaseId, epoch: u64, replica: &mut Replica, nod
         let claim = Value::Claim(Claim { lease, holder: replica.me() });
         return replica.write(Key::Claim(lease), stamp, Some(&claim), outbox);
     }
-    let (keys, digest) = heritage(store, lease, stamp);
+    let (keys, digest) = inherited_records(store, lease, stamp);
     restamp(replica.me(), lease, stamp, &keys, replica, outbox);
-    outbox.send_all(nodes.connected().keys().copied(), PeerMessage::Inherited { lease, stamp, digest });
+    outbox.broadcast(nodes.connected().keys().copied(), PeerMessage::Inherited { lease, stamp, digest });
 }
 
 /// Handles the claim of another manager.
@@ -39,7 +39,7 @@ pub(crate) fn handle_claim(
     stamp: Stamp,
     digest: u128,
     replica: &mut Replica,
-    repair: &mut Repair,
+    sessions: &mut SyncSessions,
     outbox: &mut Outbox,
 ) {
     let store = replica.store();
@@ -47,10 +47,10 @@ pub(crate) fn handle_claim(
     if lease == LeaseId::CATALOG || stamp.lineage != store.lineage_id() || is_outdated {
         return;
     }
-    let (mut keys, own) = heritage(store, lease, stamp);
+    let (mut keys, own) = inherited_records(store, lease, stamp);
     if own != digest {
         keys.clear();
-        repair.want(holder);
+        sessions.request(holder);
     }
     restamp(holder, lease, stamp, &keys, replica, outbox);
 }
@@ -66,7 +66,7 @@ fn restamp(holder: NodeId, lease: LeaseId, stamp: Stamp, keys: &[Key], replica: 
 }
 
 /// Returns the keys of a shard's values that were written before `stamp`, and the digest of their records.
-fn heritage(store: &Store, lease: LeaseId, stamp: Stamp) -> (Vec<Key>, u128) {
+fn inherited_records(store: &Store, lease: LeaseId, stamp: Stamp) -> (Vec<Key>, u128) {
     let is_earlier = |written: Stamp| written.lineage == stamp.lineage && written.epoch < stamp.epoch;
     let keys = store.keys().filter(|key| lease_of(key) == Some(lease) && !store.is_removed(key));
     let keys = keys.filter(|key| is_complete(store, key));

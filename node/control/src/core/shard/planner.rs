@@ -20,7 +20,7 @@ use crate::core::membership::nodes::Nodes;
 use crate::core::outbox::Outbox;
 use crate::core::replication::replica::Replica;
 use crate::core::telemetry::Notice;
-use crate::core::throttle::Pace;
+use crate::core::throttle::Throttle;
 use crate::orchestrator::{self, Desired, Input, Plan, Sharers};
 use crate::scheduler::{Cluster, Node};
 use crate::store::Store;
@@ -28,7 +28,7 @@ use crate::updater;
 use crate::view::Health;
 
 /// Interval at which a rollback is requested until it is carried out.
-const TAKE_BACK_EVERY: Duration = Duration::from_secs(1);
+const ROLLBACK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The services to plan, and what is remembered about them between two plans.
 #[derive(Debug)]
@@ -36,9 +36,9 @@ pub(crate) struct Planner {
     marked: BTreeSet<ServiceId>,
     is_all_marked: bool,
     /// The times at which services have to be planned even if no record changes.
-    wakes: BTreeMap<ServiceId, Time>,
+    deadlines: BTreeMap<ServiceId, Time>,
     memory: BTreeMap<ServiceId, orchestrator::Memory>,
-    pace: Pace,
+    throttle: Throttle,
     /// The cluster's rule for tasks with data, which is parsed once for all services that are due.
     waits_for_data: bool,
 }
@@ -58,9 +58,9 @@ impl Planner {
         Self {
             marked: BTreeSet::new(),
             is_all_marked: true,
-            wakes: BTreeMap::new(),
+            deadlines: BTreeMap::new(),
             memory: BTreeMap::new(),
-            pace: Pace::default(),
+            throttle: Throttle::default(),
             waits_for_data: true,
         }
     }
@@ -78,8 +78,8 @@ impl Planner {
     /// Returns the time at which the next service is due.
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
         let is_marked = self.is_all_marked || !self.marked.is_empty();
-        let due = if is_marked { Some(Time(0)) } else { self.wakes.values().min().copied() };
-        due.map(|due| due.max(self.pace.until()))
+        let due = if is_marked { Some(Time(0)) } else { self.deadlines.values().min().copied() };
+        due.map(|due| due.max(self.throttle.until()))
     }
 
     /// Plans the services of this node's shards that are marked or due, and writes the plans.
@@ -95,26 +95,28 @@ impl Planner {
         let mut reconciled = Reconciled::default();
         // Without a majority, this node may be partitioned and would treat unreachable nodes as dead. The services stay
         // marked.
-        if !nodes.hears_majority() || now.time < self.pace.until() {
+        if !nodes.hears_majority() || now.time < self.throttle.until() {
             return reconciled;
         }
         let store = replica.store();
-        let held = LeaseId::all().filter_map(|lease| Some((lease, leadership.uses(lease, store, now.time)?))).collect();
+        let held = LeaseId::all()
+            .filter_map(|lease| Some((lease, leadership.writable_epoch(lease, store, now.time)?)))
+            .collect();
         let services = self.take_due(store, &held, now.time);
         if services.is_empty() {
             return reconciled;
         }
-        self.pace.rest(store.len(), now.time);
+        self.throttle.delay_after_scan(store.len(), now.time);
         self.waits_for_data = store.waits_for_data();
         let mut cluster = cluster(store, nodes);
         for (service, epoch) in services {
             let plan = self.plan(service, replica.is_service_gone(service), replica.store(), &mut cluster, random, now);
-            outbox.news.counts.services_planned += 1;
+            outbox.telemetry.counts.services_planned += 1;
             let mut writer = ShardWriter::new(LeaseId::of_service(service), epoch, leadership, replica);
             let writes = writer.write_plan(service, plan, outbox);
             if writes > 0 {
                 reconciled.has_written = true;
-                outbox.news.counts.plan_writes += writes as u64;
+                outbox.telemetry.counts.plan_writes += writes as u64;
                 outbox.notify(Notice::Planned { service, epoch, writes });
             }
             let store = replica.store();
@@ -123,7 +125,7 @@ impl Planner {
             }
             if let Some(rollback) = rollback_request(store, service) {
                 reconciled.rollbacks.push(rollback);
-                self.wakes.insert(service, now.time + TAKE_BACK_EVERY);
+                self.deadlines.insert(service, now.time + ROLLBACK_RETRY_INTERVAL);
             }
         }
         reconciled
@@ -132,21 +134,21 @@ impl Planner {
     /// Forgets a service that is gone with all of its tasks.
     fn forget(&mut self, service: ServiceId) {
         self.memory.remove(&service);
-        self.wakes.remove(&service);
+        self.deadlines.remove(&service);
     }
 
     /// Returns the services that are marked or due, with the epoch of the lease under which they are planned. Removes
     /// all marks. `held` are the leases that this node uses; other nodes plan the services of other shards.
     fn take_due(&mut self, store: &Store, held: &BTreeMap<LeaseId, u64>, now: Time) -> Vec<(ServiceId, u64)> {
         let mut services = std::mem::take(&mut self.marked);
-        services.extend(self.wakes.extract_if(.., |_, at| *at <= now).map(|(service, _)| service));
+        services.extend(self.deadlines.extract_if(.., |_, at| *at <= now).map(|(service, _)| service));
         if std::mem::take(&mut self.is_all_marked) && !held.is_empty() {
             services.extend(store.services().map(|(service, _, _)| service));
             // Removed services are planned until their last task is gone.
             services.extend(store.all_slots().map(|(service, _, _)| service));
         }
         self.memory.retain(|service, _| held.contains_key(&LeaseId::of_service(*service)));
-        self.wakes.retain(|service, _| held.contains_key(&LeaseId::of_service(*service)));
+        self.deadlines.retain(|service, _| held.contains_key(&LeaseId::of_service(*service)));
         let mine = |service: ServiceId| Some((service, *held.get(&LeaseId::of_service(service))?));
         services.into_iter().filter_map(mine).collect()
     }
@@ -172,9 +174,10 @@ impl Planner {
             None => return Plan::default(),
         };
         // Templates are compared by their content, so each task has its own here.
-        let whole =
+        let with_templates =
             |slot: &Slot| Slot { tasks: slot.tasks.iter().map(|task| store.with_template(service, task)).collect() };
-        let slots: BTreeMap<SlotName, Slot> = store.slots(service).map(|(name, slot)| (name, whole(slot))).collect();
+        let slots: BTreeMap<SlotName, Slot> =
+            store.slots(service).map(|(name, slot)| (name, with_templates(slot))).collect();
         let report = |node, task| store.report(node, task);
         // Without the cluster's settings, the history keeps as many tasks as any setting allows.
         let history = store.cluster().map_or(TASK_HISTORY_MAX, |cluster| cluster.settings.task_history);
@@ -188,7 +191,7 @@ impl Planner {
             Input { service, desired, slots, report, progress, history, prepares, waits_for_data, sharers, now };
         let memory = self.memory.entry(service).or_default();
         let plan = orchestrator::reconcile(input, cluster, memory, &mut || TaskId(random.random()));
-        self.wakes.extend(plan.wake.map(|wake| (service, wake)));
+        self.deadlines.extend(plan.wake.map(|wake| (service, wake)));
         plan
     }
 }
@@ -202,7 +205,7 @@ fn cluster(store: &Store, nodes: &Nodes) -> Cluster {
             ready: status.is_some() && nodes.is_alive(id),
             suspect: matches!(health, Health::Suspect),
             failed: health.is_gone(),
-            failed_since: found_dead(nodes, id),
+            failed_since: failed_since(nodes, id),
             joined: object.created,
             ..Node::new(spec, status)
         };
@@ -211,7 +214,7 @@ fn cluster(store: &Store, nodes: &Nodes) -> Cluster {
     // Nothing is known about a node whose record cannot be read. It keeps its tasks and gets no new ones.
     let unreadable = store.listed().filter(|id| store.node(*id).is_none()).map(|id| {
         let failed = nodes.health(id).is_gone();
-        (id, Node { ready: false, failed, failed_since: found_dead(nodes, id), ..Node::default() })
+        (id, Node { ready: false, failed, failed_since: failed_since(nodes, id), ..Node::default() })
     });
     let mut cluster = Cluster::new(known.chain(unreadable).collect());
     let mut templates: BTreeMap<(ServiceId, &TemplateRef), Reservations> = BTreeMap::new();
@@ -234,7 +237,7 @@ fn cluster(store: &Store, nodes: &Nodes) -> Cluster {
 }
 
 /// Returns the time since which a node has been failed. `None` if it has not failed, or has left.
-fn found_dead(nodes: &Nodes, node: NodeId) -> Option<Time> {
+fn failed_since(nodes: &Nodes, node: NodeId) -> Option<Time> {
     nodes.gone_since(node).filter(|_| nodes.health(node) == Health::Failed)
 }
 
@@ -258,7 +261,7 @@ mod tests {
     use shoal_protocol::{Key, TaskState};
 
     use super::*;
-    use crate::core::testing::{Answers, Disk, alone, at, run};
+    use crate::core::testing::{Answers, Disk, at, run, single_manager};
     use crate::core::{Control, Event};
 
     const ID: ServiceId = ServiceId(7);
@@ -274,7 +277,7 @@ mod tests {
 
     #[test]
     fn a_service_that_cannot_be_read_keeps_its_tasks_until_it_is_removed() {
-        let mut control = alone(NodeStatus::default());
+        let mut control = single_manager(NodeStatus::default());
         let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 4_000);
         let spec = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"x"}}}"#.to_owned();
@@ -283,7 +286,8 @@ mod tests {
         assert_eq!(desired(&control), [TaskState::Running]);
 
         let mut record = control.store().record(&Key::Service(ID)).unwrap();
-        (record.schema, record.stamp.seq) = (SCHEMA + 1, record.stamp.seq + 1);
+        record.schema = SCHEMA + 1;
+        record.stamp.seq += 1;
         control.replica.store_mut().merge(&record);
         run(&mut control, &mut disk, 5_000, 2_000);
         assert_eq!(desired(&control), [TaskState::Running], "a newer version's service is nobody's to stop");

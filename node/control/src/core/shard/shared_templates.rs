@@ -1,8 +1,8 @@
-//! Stores each template that tasks of a service share, in a record of its own.
+//! Deduplicates task templates: each template of a service is stored once, in a record of its own.
 //!
-//! A template is written just before a slot that names it, and only if that slot will be: so no template is there
-//! without a task, and no slot of this node lacks one. Like slots, templates are written again under each epoch. They
-//! go a while after the last slot that names them.
+//! A template is written just before a slot that refers to it, and only if that slot will be accepted. So no template
+//! is written without a task, and no local slot lacks its template. Like slots, templates are rewritten in each epoch.
+//! The garbage collector removes those that no slot refers to.
 //!
 //! Tasks name a template by its hash, so 1,000 tasks with a template of 430 bytes take 75 kB, not 475 kB.
 
@@ -14,12 +14,12 @@ use shoal_protocol::{Key, Level, ServiceId, Stamp};
 
 use crate::store::Store;
 
-/// Has the tasks of a slot name their templates. Returns also the JSON of those that have to be written before the
-/// slot.
+/// Replaces the templates in a slot with references. Also returns the JSON of the templates that have to be written
+/// before the slot.
 pub(super) fn share(store: &Store, service: ServiceId, mut slot: Slot, stamp: Stamp) -> (Slot, BTreeMap<Key, String>) {
-    let mut lacking = BTreeMap::new();
+    let mut missing = BTreeMap::new();
     if store.level() < Level::TEMPLATES {
-        return (slot, lacking);
+        return (slot, missing);
     }
     for task in &mut slot.tasks {
         let hash = match &task.template {
@@ -29,18 +29,18 @@ pub(super) fn share(store: &Store, service: ServiceId, mut slot: Slot, stamp: St
         let key = Key::template(service, hash);
         let known = store.shared_template(service, hash);
         let written = store.stamp(&key);
-        let is_there = known.is_some() && written >= Some(Stamp { seq: 0, ..stamp });
-        if !is_there && !lacking.contains_key(&key) {
+        let exists = known.is_some() && written >= Some(Stamp { seq: 0, ..stamp });
+        if !exists && !missing.contains_key(&key) {
             let json = task.template.json().or(known).map(str::to_owned).or_else(|| derive(store, service, hash));
-            // What cannot be written stays as it is: the slot may be too large then, or is not this node's to write.
+            // A template that is too large, or that a later holder has written, is left as it is in the slot.
             let Some(json) = json.filter(|json| json.len() <= SPEC_BYTES_MAX && written < Some(stamp)) else {
                 continue;
             };
-            lacking.insert(key, json);
+            missing.insert(key, json);
         }
         task.template = TemplateRef::Named(hash);
     }
-    (slot, lacking)
+    (slot, missing)
 }
 
 /// Returns the JSON of a template whose record was lost with an earlier holder, if the service still has it.

@@ -1,8 +1,8 @@
-//! The part of a spoke in a star: it follows one manager, its *home*, which passes on the statuses and the health of
-//! the other nodes. `relay.rs` is the manager's part.
+//! A spoke's subscription to one manager, its *upstream*, which relays the statuses and the health of other nodes.
+//! `relay.rs` is the manager's side.
 //!
-//! The spoke chooses its home and asks again and again, so the two need not agree on who is linked to whom, and a lost
-//! message costs seconds only. It keeps its home for as long as that answers.
+//! The spoke chooses its upstream and renews the subscription periodically, so the two need not agree on the topology
+//! and a lost message costs only seconds. It keeps its upstream for as long as that is alive.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,22 +14,22 @@ use shoal_protocol::{NodeId, Time};
 
 use crate::core::membership::nodes::Nodes;
 use crate::core::outbox::Outbox;
-use crate::core::replication::sync_sessions::Repair;
+use crate::core::replication::sync_sessions::SyncSessions;
 use crate::view::{self, Health};
 
-/// Interval at which a spoke tells its home that it follows.
-pub(crate) const FOLLOW_EVERY: Duration = Duration::from_secs(3);
+/// Interval at which a spoke renews its subscription.
+pub(crate) const FOLLOW_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The manager that this node follows.
 #[derive(Debug, Default)]
-pub(crate) struct Following {
-    home: Option<NodeId>,
-    /// Number of the home's last list of absent nodes; 0 if none has arrived.
+pub(crate) struct Follower {
+    upstream: Option<NodeId>,
+    /// Number of the upstream's last list of absent nodes; 0 if none has arrived.
     seen: u64,
-    ask_at: Time,
+    renew_at: Time,
 }
 
-impl Following {
+impl Follower {
     /// Chooses an upstream among the live managers for which `is_trusted` holds, if this node is a spoke without one.
     /// Renews the subscription when that is due.
     pub(crate) fn update(
@@ -37,7 +37,7 @@ impl Following {
         nodes: &Nodes,
         is_trusted: impl Fn(NodeId) -> bool,
         random: &mut StdRng,
-        repair: &mut Repair,
+        sessions: &mut SyncSessions,
         outbox: &mut Outbox,
         now: Time,
     ) {
@@ -45,16 +45,16 @@ impl Following {
             *self = Self::default();
             return;
         }
-        let is_fit = |node: &NodeId| is_trusted(*node) && nodes.health(*node) == Health::Alive;
-        if !self.home.as_ref().is_some_and(is_fit) {
-            let eligible: Vec<NodeId> = nodes.managers().filter(is_fit).collect();
-            *self = Self { home: eligible.into_iter().choose(random), ..Self::default() };
+        let is_eligible = |node: &NodeId| is_trusted(*node) && nodes.health(*node) == Health::Alive;
+        if !self.upstream.as_ref().is_some_and(is_eligible) {
+            let eligible: Vec<NodeId> = nodes.managers().filter(is_eligible).collect();
+            *self = Self { upstream: eligible.into_iter().choose(random), ..Self::default() };
             // Statuses may have been lost during the change.
-            self.home.into_iter().for_each(|home| repair.doubt(home));
+            self.upstream.into_iter().for_each(|upstream| sessions.skip_next_debounce(upstream));
         }
-        if let Some(home) = self.home.filter(|_| self.ask_at <= now) {
-            self.ask_at = now + FOLLOW_EVERY;
-            outbox.send(home, PeerMessage::Follow { seen: self.seen });
+        if let Some(upstream) = self.upstream.filter(|_| self.renew_at <= now) {
+            self.renew_at = now + FOLLOW_INTERVAL;
+            outbox.send(upstream, PeerMessage::Follow { seen: self.seen });
         }
     }
 
@@ -67,9 +67,9 @@ impl Following {
         nodes: &mut Nodes,
         now: Time,
     ) {
-        if self.home == Some(from) {
+        if self.upstream == Some(from) {
             self.seen = number;
-            nodes.tell_view(view::Event::Reported(absent), now);
+            nodes.handle_view_event(view::Event::Reported(absent), now);
         }
     }
 }

@@ -1,7 +1,6 @@
-//! The part of a manager in a star: it passes the statuses and the health of all nodes on to the spokes that follow
-//! it. `following.rs` is the spoke's part.
+//! A manager's relay of statuses and health to the spokes that follow it. `follower.rs` is the spoke's side.
 //!
-//! The first news after a quiet moment is sent at once, further news in batches.
+//! The first update after an idle period is sent at once, further ones in batches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,15 +8,15 @@ use std::time::Duration;
 use shoal_protocol::message::{Absence, PeerMessage};
 use shoal_protocol::{Key, NodeId, Time};
 
-use super::follower::FOLLOW_EVERY;
+use super::follower::FOLLOW_INTERVAL;
 use crate::core::membership::nodes::Nodes;
-use crate::core::outbox::{Outbox, STATUS_EVERY};
+use crate::core::outbox::{Outbox, STATUS_BATCH_INTERVAL};
 use crate::store::Store;
 
-/// Time after which a spoke that does not ask again gets nothing more.
-const FOLLOWS_FOR: Duration = FOLLOW_EVERY.saturating_mul(3);
+/// Time after which a subscription expires unless it is renewed.
+const FOLLOWER_TIMEOUT: Duration = FOLLOW_INTERVAL.saturating_mul(3);
 
-/// The spokes that follow this node, and what they have yet to hear.
+/// The spokes that follow this node, and the updates that are queued for them.
 #[derive(Debug, Default)]
 pub(crate) struct Relay {
     /// The followers, each with the time at which it last asked.
@@ -35,7 +34,7 @@ pub(crate) struct Relay {
 
 impl Relay {
     /// Notes that a spoke follows this node, and has the list of absent nodes with the number `seen`.
-    pub(crate) fn follows(&mut self, node: NodeId, seen: u64, now: Time) {
+    pub(crate) fn subscribe(&mut self, node: NodeId, seen: u64, now: Time) {
         // The list is not kept up to date while there is no follower.
         self.is_absent_stale |= self.followers.is_empty();
         if self.followers.insert(node, now).is_none() || seen != self.number {
@@ -51,7 +50,7 @@ impl Relay {
 
     /// Forgets the followers that have gone to another manager.
     pub(crate) fn expire(&mut self, now: Time) {
-        self.followers.retain(|_, asked| now.since(*asked) <= FOLLOWS_FOR);
+        self.followers.retain(|_, asked| now.since(*asked) <= FOLLOWER_TIMEOUT);
     }
 
     /// Notes that the status of another node has changed.
@@ -76,19 +75,20 @@ impl Relay {
         if self.poll_timeout().is_none_or(|due| now < due) {
             return;
         }
-        self.next_batch = now + STATUS_EVERY;
+        self.next_batch = now + STATUS_BATCH_INTERVAL;
         let followers: Vec<NodeId> = self.followers.keys().copied().collect();
         if std::mem::take(&mut self.is_absent_stale) {
             let absent = nodes.absent();
             if absent != self.absent || self.number == 0 {
-                (self.absent, self.number) = (absent, self.number + 1);
+                self.absent = absent;
+                self.number += 1;
                 self.behind.extend(&followers);
             }
         }
         let message = PeerMessage::Absent { number: self.number, nodes: self.absent.clone() };
-        outbox.send_all(std::mem::take(&mut self.behind), message);
+        outbox.broadcast(std::mem::take(&mut self.behind), message);
         let records = std::mem::take(&mut self.statuses).into_iter().filter_map(|key| store.record(&key));
-        outbox.say_all(&followers, records.collect());
+        outbox.broadcast_records(&followers, records.collect());
     }
 }
 
@@ -97,7 +97,7 @@ mod tests {
     use shoal_protocol::value::NodeStatus;
 
     use super::*;
-    use crate::core::testing::{ME, alone};
+    use crate::core::testing::{ME, single_manager};
     use crate::core::{Action, Control};
 
     const SPOKE: NodeId = NodeId(2);
@@ -118,14 +118,14 @@ mod tests {
     #[test]
     fn a_follower_gets_batches_for_as_long_as_it_asks() {
         let mut relay = Relay::default();
-        let control = alone(NodeStatus::default());
-        relay.follows(SPOKE, 0, Time(0));
+        let control = single_manager(NodeStatus::default());
+        relay.subscribe(SPOKE, 0, Time(0));
         assert_eq!(batch(&mut relay, &control, 0), ["absent"]);
         relay.mark_status(Key::NodeStatus(ME));
-        relay.follows(SPOKE, 0, Time(10));
+        relay.subscribe(SPOKE, 0, Time(10));
         assert!(batch(&mut relay, &control, 10).is_empty(), "asking often brings no more batches");
         assert_eq!(batch(&mut relay, &control, 200), ["absent", "statuses"]);
-        relay.follows(SPOKE, 1, Time(1_000));
+        relay.subscribe(SPOKE, 1, Time(1_000));
         relay.mark_health();
         assert!(batch(&mut relay, &control, 1_000).is_empty(), "it has the list");
         relay.mark_status(Key::NodeStatus(ME));

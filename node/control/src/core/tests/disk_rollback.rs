@@ -8,7 +8,7 @@ use shoal_protocol::{Key, NodeId, Stamp};
 
 use crate::core::testing::{Disk, ME, at, boot, run};
 use crate::core::{Control, Event};
-use crate::stale_state::disk_rollback::RENUMBER_EVERY;
+use crate::stale_state::disk_rollback::INCARNATION_INTERVAL;
 use crate::stale_state::disk_trust::Recollection;
 use crate::store::Store;
 
@@ -17,7 +17,8 @@ const OTHER: NodeId = NodeId(2);
 /// Returns one of three voters, started for the fifth time and connected to another one.
 fn voter() -> Control {
     let mut boot = boot(NodeStatus::default());
-    (boot.restarted, boot.incarnation) = (true, 5);
+    boot.restarted = true;
+    boot.incarnation = 5;
     let leases = boot.leases.as_mut().unwrap();
     leases.voters = VoterSet { version: 2, members: vec![ME, OTHER, NodeId(3)], previous: vec![ME] };
     leases.ready = 2;
@@ -27,7 +28,7 @@ fn voter() -> Control {
 }
 
 /// Has the other voter send a status of this node.
-fn hear(control: &mut Control, epoch: u64, seq: u64) {
+fn receive_status(control: &mut Control, epoch: u64, seq: u64) {
     let status = NodeStatus { hostname: "copy".to_owned(), ..NodeStatus::default() };
     let stamp = Stamp { lineage: 0, epoch, seq };
     let record = Store::seal(Key::NodeStatus(ME), stamp, ME, Some(&Value::NodeStatus(status))).unwrap();
@@ -35,8 +36,8 @@ fn hear(control: &mut Control, epoch: u64, seq: u64) {
 }
 
 fn state(control: &Control) -> (Recollection, u64, u64) {
-    let said = control.store().stamp(&Key::NodeStatus(ME)).unwrap();
-    (control.leadership.leases().recollection(), control.own.incarnation(), said.epoch)
+    let reported = control.store().stamp(&Key::NodeStatus(ME)).unwrap();
+    (control.leadership.leases().recollection(), control.status.incarnation(), reported.epoch)
 }
 
 #[test]
@@ -44,7 +45,7 @@ fn a_restarted_voter_votes_once_it_knows_that_it_forgot_nothing() {
     let mut control = voter();
     assert_eq!(state(&control), (Recollection::Unproven, 5, 5));
     assert!(!control.leadership.leases().is_ready());
-    hear(&mut control, 4, 99);
+    receive_status(&mut control, 4, 99);
     assert_eq!(state(&control), (Recollection::Unproven, 5, 5), "that was an earlier start");
     control.catch_up.set_synced();
     run(&mut control, &mut Disk::default(), 20, 200);
@@ -56,9 +57,9 @@ fn a_restarted_voter_votes_once_it_knows_that_it_forgot_nothing() {
 fn a_start_that_was_forgotten_is_noticed_even_if_it_had_the_same_number() {
     for (epoch, seq, want) in [(5, 1, 6), (5, 700, 6), (9, 1, 10)] {
         let mut control = voter();
-        hear(&mut control, epoch, seq);
+        receive_status(&mut control, epoch, seq);
         assert_eq!(state(&control), (Recollection::Partial, want, want), "{epoch}.{seq}");
-        hear(&mut control, epoch + 3, seq);
+        receive_status(&mut control, epoch + 3, seq);
         assert_eq!(state(&control), (Recollection::Partial, epoch + 4, epoch + 4), "another node knew of a later one");
         control.catch_up.set_synced();
         run(&mut control, &mut Disk::default(), 20, 200);
@@ -72,22 +73,22 @@ fn another_machine_with_the_same_identity_is_named() {
     let mut control = voter();
     control.catch_up.set_synced();
     run(&mut control, &mut Disk::default(), 20, 200);
-    hear(&mut control, 6, 0);
+    receive_status(&mut control, 6, 0);
     assert_eq!(state(&control), (Recollection::Partial, 7, 7), "a copy was started");
-    hear(&mut control, 8, 1);
+    receive_status(&mut control, 8, 1);
     assert_eq!(state(&control), (Recollection::Shared, 7, 8), "it answers, so it runs");
     assert!(control.troubles().join(" ").contains("on copy:"), "{:?}", control.troubles());
-    hear(&mut control, 9, 1);
+    receive_status(&mut control, 9, 1);
     assert_eq!(state(&control), (Recollection::Shared, 7, 9), "it has the last word");
 }
 
 #[test]
-fn a_voter_takes_the_next_number_now_and_then() {
-    let mut control = crate::core::testing::alone(NodeStatus::default());
+fn a_voter_increments_its_incarnation_periodically() {
+    let mut control = crate::core::testing::single_manager(NodeStatus::default());
     let mut disk = Disk::default();
     run(&mut control, &mut disk, 0, 4_000);
     assert_eq!(state(&control).1, 1);
-    let later = RENUMBER_EVERY.as_millis() as u64;
+    let later = INCARNATION_INTERVAL.as_millis() as u64;
     run(&mut control, &mut disk, later, 300);
     assert_eq!(state(&control), (Recollection::Whole, 2, 2));
 }

@@ -10,7 +10,7 @@ use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::{ClusterId, NodeId, WallTime};
 
-use crate::core::testing::{Disk, ME, alone, at, boot, run, watch};
+use crate::core::testing::{Disk, ME, at, boot, run, run_with_actions, single_manager};
 use crate::core::{Action, Control, Event, recovery};
 use crate::lease::Durable;
 
@@ -23,27 +23,27 @@ fn restored() -> Vec<Record> {
     let records = recovery::admitted(records, OTHER, Availability::Active, WallTime(5)).unwrap();
     let now = WallTime(5);
     let strays = BTreeSet::new();
-    let beginning = recovery::Beginning { now, latest: now, random: 7, strays };
-    recovery::recover(OTHER, records, &Durable::default(), Report::default(), &beginning).unwrap().records
+    let start = recovery::Beginning { now, latest: now, random: 7, strays };
+    recovery::recover(OTHER, records, &Durable::default(), Report::default(), &start).unwrap().records
 }
 
 /// Connects that machine, which sends its state.
-fn meet(control: &mut Control, ms: u64) {
+fn connect_restored(control: &mut Control, ms: u64) {
     control.handle_event(Event::PeerUp { node: OTHER, granted: RoleGrant::first(Role::Manager) }, at(ms));
     let message = PeerMessage::Sync(SyncMessage::Records(restored()));
     control.handle_event(Event::Message { from: OTHER, message }, at(ms));
 }
 
 #[test]
-fn a_cluster_that_lives_keeps_its_state() {
-    let mut control = alone(NodeStatus::default());
+fn a_live_cluster_ignores_a_restored_backup() {
+    let mut control = single_manager(NodeStatus::default());
     let mut disk = Disk::default();
     run(&mut control, &mut disk, 0, 5_000);
-    meet(&mut control, 5_000);
+    connect_restored(&mut control, 5_000);
     assert_eq!((control.store().lineage_id(), control.store().nodes().count()), (0, 1));
     assert!(control.troubles()[0].contains("a backup of this cluster was restored"), "{:?}", control.troubles());
     run(&mut control, &mut disk, 5_001, 100);
-    let (_, actions) = watch(&mut control, &mut disk, 5_101, 20_000);
+    let (_, actions) = run_with_actions(&mut control, &mut disk, 5_101, 20_000);
     let talks = |action: &Action| {
         matches!(action, Action::Send { to: OTHER, message: PeerMessage::Sync(_) | PeerMessage::Lease(_), .. })
     };
@@ -54,17 +54,19 @@ fn a_cluster_that_lives_keeps_its_state() {
 }
 
 #[test]
-fn the_rest_of_a_lost_cluster_follows() {
+fn a_worker_without_managers_follows_a_restored_backup() {
     // A worker that hears no manager any more.
     let mut boot = boot(NodeStatus::default());
-    (boot.me, boot.leases, boot.granted) = (NodeId(2), None, RoleGrant::first(Role::Worker));
+    boot.me = NodeId(2);
+    boot.leases = None;
+    boot.granted = RoleGrant::first(Role::Worker);
     let mut control = Control::new(boot, at(0));
     let mut disk = Disk::default();
     run(&mut control, &mut disk, 0, 1_000);
-    meet(&mut control, 1_000);
+    connect_restored(&mut control, 1_000);
     assert_eq!(control.store().lineage_id(), 0, "it may hear the others in a moment");
     run(&mut control, &mut disk, 1_001, 12_000);
-    meet(&mut control, 13_100);
+    connect_restored(&mut control, 13_100);
     assert_ne!(control.store().lineage_id(), 0);
     assert_eq!(control.store().cluster().map(|cluster| cluster.id), Some(ClusterId(1)));
 }

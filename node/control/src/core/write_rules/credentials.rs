@@ -64,7 +64,7 @@ pub(super) fn reseal(
         old.as_ref().zip(new.as_ref()).is_some_and(|(old, new)| old.key_generation < new.key_generation)
     };
     if !pairs.iter().any(is_older) {
-        return Ok(PlannedWrite::done(version));
+        return Ok(PlannedWrite::unchanged(version));
     }
     let service =
         ServiceObject { credentials: credentials.clone(), previous_credentials: previous.clone(), ..current.clone() };

@@ -10,7 +10,7 @@ use crate::store::Store;
 pub(super) fn raise(to: Level, store: &Store, at: Moment) -> Result<PlannedWrite, WriteError> {
     check(to, store)?;
     if to <= store.level() {
-        return Ok(PlannedWrite::done(0));
+        return Ok(PlannedWrite::unchanged(0));
     }
     Ok(PlannedWrite::one(Key::LEVEL, Some(Value::Level(to)), at.index))
 }
@@ -44,7 +44,7 @@ mod tests {
     use shoal_protocol::write::Write;
     use shoal_protocol::{NodeId, Stamp};
 
-    use super::super::tests::carry_out;
+    use super::super::tests::apply_write;
     use super::*;
 
     const RAISE: Write = Write::RaiseLevel { to: Level(3) };
@@ -63,11 +63,11 @@ mod tests {
         let mut store = Store::new();
         for id in [1, 2, 3].map(NodeId) {
             let admit = Write::AdmitNode { id, role: Role::Manager, availability: Availability::Active };
-            carry_out(&mut store, &admit).unwrap();
+            apply_write(&mut store, &admit).unwrap();
         }
         report(&mut store, 1, "0.2.0");
         report(&mut store, 2, "0.1.0");
-        let refused = carry_out(&mut store, &RAISE).unwrap_err();
+        let refused = apply_write(&mut store, &RAISE).unwrap_err();
         let unknown = NodeId(3);
         let want = format!(
             "failed to finish the upgrade to 0.2: n2 runs 0.1.0, the version of {unknown} is not known; upgrade these \
@@ -77,9 +77,9 @@ mod tests {
         assert_eq!(store.level(), Level::FIRST);
         report(&mut store, 2, "0.2.1");
         report(&mut store, 3, "0.3.0");
-        carry_out(&mut store, &RAISE).unwrap();
+        apply_write(&mut store, &RAISE).unwrap();
         assert_eq!(store.level(), Level(3));
-        assert_eq!(carry_out(&mut store, &RAISE), Ok(0), "it stays as it is");
-        assert!(carry_out(&mut store, &Write::RaiseLevel { to: Level(4) }).is_err());
+        assert_eq!(apply_write(&mut store, &RAISE), Ok(0), "it stays as it is");
+        assert!(apply_write(&mut store, &Write::RaiseLevel { to: Level(4) }).is_err());
     }
 }

@@ -17,7 +17,7 @@ use shoal_protocol::value::Value;
 use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, ObjectId};
 
-use super::{Moment, PlannedWrite, absent, not_found};
+use super::{Moment, PlannedWrite, missing_object, not_found};
 use crate::allocator;
 use crate::overlay::standalone;
 use crate::store::Store;
@@ -52,7 +52,7 @@ pub(super) fn create(
         }
     };
     if store.stamp(&key).is_some() {
-        return Err(WriteError::Conflict(format!("{} {id} already exists, or did", kind.name())));
+        return Err(WriteError::Conflict(format!("{} {id} already exists or was removed", kind.name())));
     }
     if store.objects(kind).any(|(_, other, _)| other.name == name) || is_reserved(kind, &name) {
         return Err(WriteError::Conflict(match kind {
@@ -60,12 +60,12 @@ pub(super) fn create(
             Kind::Network => format!("network with name {name} already exists"),
         }));
     }
-    let warnings = network.as_ref().map(|spec| hidden_machines(spec, store)).unwrap_or_default();
+    let warnings = network.as_ref().map(|spec| host_overlap_warnings(spec, store)).unwrap_or_default();
     let data = match network {
         None => data.to_vec(),
         Some(spec) => allocate(&spec, id, store)?,
     };
-    check_room(kind, data.len(), store)?;
+    check_limits(kind, data.len(), store)?;
     let key_generation = if kind == Kind::Secret { key_generation } else { 0 };
     let head =
         ObjectHead { index: at.index, created: at.wall, updated: at.wall, key_generation, name, spec: spec.to_owned() };
@@ -85,24 +85,24 @@ fn allocate(spec: &NetworkSpec, id: ObjectId, store: &Store) -> Result<Vec<u8>, 
     let taken = taken(id, store)?;
     let allocate =
         |taken: &[Subnet]| allocator::allocate_blocks(&spec.blocks, &pools.0, pools.1, taken, &in_use(store));
-    let beside_machines: Vec<Subnet> =
-        taken.iter().copied().chain(of_machines(store).map(|(range, _)| range)).collect();
-    // A pool may lie where the machines are. Then containers do not reach machines with the same addresses.
-    let blocks = allocate(&beside_machines).or_else(|_| allocate(&taken));
+    let with_host_subnets: Vec<Subnet> =
+        taken.iter().copied().chain(host_subnets(store).map(|(range, _)| range)).collect();
+    // If the pools have no space outside the hosts' subnets, overlap them. Containers then cannot reach those hosts.
+    let blocks = allocate(&with_host_subnets).or_else(|_| allocate(&taken));
     let blocks = blocks.map_err(|error| WriteError::Precondition(error.to_string()))?;
     codec::encode(&NetworkState { blocks }).map_err(|error| WriteError::Invalid(error.to_string()))
 }
 
 /// Returns the ranges of addresses that the nodes' machines use, each with the node's host name.
-fn of_machines(store: &Store) -> impl Iterator<Item = (Subnet, &str)> {
+fn host_subnets(store: &Store) -> impl Iterator<Item = (Subnet, &str)> {
     let statuses = store.listed().filter_map(|node| store.node_status(node));
     statuses.flat_map(|status| status.ranges.iter().map(|range| (*range, status.hostname.as_str())))
 }
 
-/// Returns a warning for each block that a user wants for a network where a machine has its own addresses.
-fn hidden_machines(spec: &NetworkSpec, store: &Store) -> Vec<String> {
+/// Returns a warning for each requested subnet that overlaps a subnet of a host.
+fn host_overlap_warnings(spec: &NetworkSpec, store: &Store) -> Vec<String> {
     let warn = |Block { subnet, .. }: &Block| {
-        let (range, hostname) = of_machines(store).find(|(range, _)| range.overlaps(*subnet))?;
+        let (range, hostname) = host_subnets(store).find(|(range, _)| range.overlaps(*subnet))?;
         Some(format!(
             "{subnet} overlaps with {range}, which the machine of node {hostname} uses: containers in the network do \
              not reach machines with addresses in {subnet}"
@@ -115,7 +115,7 @@ fn hidden_machines(spec: &NetworkSpec, store: &Store) -> Vec<String> {
 fn taken(id: ObjectId, store: &Store) -> Result<Vec<Subnet>, WriteError> {
     let mut taken = vec![settings(store)?.ingress()];
     for (other, head, _) in store.objects(Kind::Network).filter(|(other, ..)| *other != id) {
-        let unknown = || WriteError::Precondition(format!("the addresses of network {} cannot be read", head.name));
+        let unknown = || WriteError::Precondition(format!("failed to read the addresses of network {}", head.name));
         taken.extend(store.network(other).ok_or_else(unknown)?.blocks.into_iter().map(|block| block.subnet));
     }
     Ok(taken)
@@ -133,7 +133,7 @@ fn settings(store: &Store) -> Result<&ClusterSettings, WriteError> {
     store.cluster().map(|cluster| &cluster.settings).ok_or_else(unknown)
 }
 
-fn check_room(kind: Kind, bytes: usize, store: &Store) -> Result<(), WriteError> {
+fn check_limits(kind: Kind, bytes: usize, store: &Store) -> Result<(), WriteError> {
     if store.objects(kind).count() >= OBJECTS_MAX {
         let kind = kind.name();
         return Err(WriteError::Precondition(format!("the cluster has {OBJECTS_MAX} {kind}s, which is the limit")));
@@ -141,7 +141,8 @@ fn check_room(kind: Kind, bytes: usize, store: &Store) -> Result<(), WriteError>
     let used: usize = Kind::ALL.iter().flat_map(|kind| store.objects(*kind)).map(|(_, _, bytes)| bytes).sum();
     if used.saturating_add(bytes) > DATA_BYTES_TOTAL_MAX {
         return Err(WriteError::Precondition(format!(
-            "secrets and configs have {used} bytes together, and with {bytes} more they would exceed the limit of {DATA_BYTES_TOTAL_MAX}: remove some"
+            "secrets and configs have {used} bytes together, and with {bytes} more they would exceed the limit of \
+             {DATA_BYTES_TOTAL_MAX}: remove some"
         )));
     }
     Ok(())
@@ -157,7 +158,7 @@ pub(super) fn update(
     at: Moment,
 ) -> Result<PlannedWrite, WriteError> {
     let key = Key::Object(kind, id);
-    let current = store.object_with_data(kind, id).ok_or_else(|| absent(&key, kind.name(), id, store))?;
+    let current = store.object_with_data(kind, id).ok_or_else(|| missing_object(&key, kind.name(), id, store))?;
     if current.head.index != version {
         return Err(WriteError::OutOfSequence);
     }
@@ -187,7 +188,7 @@ pub(super) fn reseal(
     let current = store.object_with_data(kind, id).ok_or_else(|| not_found(kind.name(), id))?;
     let index = current.head.index;
     if current.head.key_generation >= key_generation {
-        return Ok(PlannedWrite::done(index));
+        return Ok(PlannedWrite::unchanged(index));
     }
     if current.data.len() != data.len() {
         return Err(WriteError::Invalid(format!("the resealed data of secret {id} does not match the present data")));
@@ -243,13 +244,13 @@ fn used(spec: &ServiceSpec) -> impl Iterator<Item = (Kind, &str, Option<&str>)> 
 
 /// Checks that all objects that a service uses exist, under the names that its spec has for them.
 pub(super) fn check_used(spec: &ServiceSpec, store: &Store) -> Result<(), WriteError> {
-    let is_there = |kind: Kind, text: &str, name: Option<&str>| {
+    let exists = |kind: Kind, text: &str, name: Option<&str>| {
         let object = text.parse().ok().and_then(|id| store.object(kind, id));
         object.is_some_and(|object| name.is_none_or(|name| object.name == name))
     };
     for kind in [Kind::Secret, Kind::Config] {
         let missing: Vec<&str> = used(spec)
-            .filter(|(used, text, name)| *used == kind && !is_there(kind, text, *name))
+            .filter(|(used, text, name)| *used == kind && !exists(kind, text, *name))
             .filter_map(|(_, _, name)| name)
             .collect();
         if !missing.is_empty() {
@@ -263,7 +264,7 @@ pub(super) fn check_used(spec: &ServiceSpec, store: &Store) -> Result<(), WriteE
         let text = "Service cannot be explicitly attached to the ingress network \"ingress\"";
         return Err(WriteError::Invalid(text.to_owned()));
     }
-    match networks.iter().find(|text| !is_there(Kind::Network, text, None)) {
+    match networks.iter().find(|text| !exists(Kind::Network, text, None)) {
         Some(missing) => Err(not_found("network", missing)),
         None => Ok(()),
     }

@@ -11,12 +11,12 @@ const TWO: NodeId = NodeId(2);
 /// The index of the first node of a cluster.
 const FIRST: u64 = 2;
 
-/// Carries out a write while all nodes are up. Returns the index that the object got.
-pub(super) fn carry_out(store: &mut Store, write: &Write) -> Result<u64, String> {
+/// Executes a write while all nodes are up. Returns the index that the object got.
+pub(super) fn apply_write(store: &mut Store, write: &Write) -> Result<u64, String> {
     carry_out_without(&[], store, write)
 }
 
-/// Carries out a write while these nodes are down.
+/// Executes a write while these nodes are down.
 fn carry_out_without(down: &[NodeId], store: &mut Store, write: &Write) -> Result<u64, String> {
     let at = Moment { index: store.last_index() + 1, wall: WallTime(7) };
     let is_down = |node: NodeId| down.contains(&node);
@@ -39,7 +39,7 @@ fn cluster() -> Store {
 }
 
 fn admit(store: &mut Store, id: NodeId, role: Role) {
-    carry_out(store, &Write::AdmitNode { id, role, availability: Availability::Active }).unwrap();
+    apply_write(store, &Write::AdmitNode { id, role, availability: Availability::Active }).unwrap();
 }
 
 #[test]
@@ -48,11 +48,11 @@ fn the_last_manager_is_not_removed_even_by_force() {
     let mut store = Store::new();
     admit(&mut store, ONE, Role::Manager);
     admit(&mut store, TWO, Role::Worker);
-    let refused = carry_out(&mut store, &remove(ONE, true)).unwrap_err();
+    let refused = apply_write(&mut store, &remove(ONE, true)).unwrap_err();
     assert!(refused.contains("attempting to remove the last manager of the swarm"), "{refused}");
-    let refused = carry_out(&mut store, &remove(TWO, false)).unwrap_err();
+    let refused = apply_write(&mut store, &remove(TWO, false)).unwrap_err();
     assert!(refused.contains("is not down and can't be removed"), "{refused}");
-    carry_out(&mut store, &remove(TWO, true)).unwrap();
+    apply_write(&mut store, &remove(TWO, true)).unwrap();
 
     let mut store = Store::new();
     admit(&mut store, ONE, Role::Manager);
@@ -128,7 +128,7 @@ proptest! {
         let mut spec = specs()[kind].clone();
         changes.into_iter().for_each(|(place, new)| change(&mut spec, place, &values[new]));
         let mut store = cluster();
-        if carry_out(&mut store, &write_of(kind, spec.to_string())).is_ok() {
+        if apply_write(&mut store, &write_of(kind, spec.to_string())).is_ok() {
             let unreadable: Vec<_> = store.quarantined().collect();
             prop_assert!(unreadable.is_empty(), "{unreadable:?}: {spec}");
             let head = |kind| store.object(kind, ObjectId(5)).map(|head| head.spec.as_str()).unwrap_or_default();
@@ -148,7 +148,7 @@ proptest! {
 fn full_specs_are_accepted() {
     for (kind, spec) in specs().into_iter().enumerate() {
         let mut store = cluster();
-        assert_eq!(carry_out(&mut store, &write_of(kind, spec.to_string())).map(drop), Ok(()), "{spec}");
+        assert_eq!(apply_write(&mut store, &write_of(kind, spec.to_string())).map(drop), Ok(()), "{spec}");
     }
 }
 
@@ -156,7 +156,7 @@ fn full_specs_are_accepted() {
 fn labels_without_a_role_change_no_role() {
     let mut store = cluster();
     let mut update = |version, spec: &str| {
-        let result = carry_out(&mut store, &Write::UpdateNode { id: ONE, version, spec: spec.to_owned() });
+        let result = apply_write(&mut store, &Write::UpdateNode { id: ONE, version, spec: spec.to_owned() });
         (result.map(drop), store.node_spec(ONE).unwrap().clone())
     };
     let (refused, spec) = update(FIRST, r#"{"Labels":{"disk":"ssd"}}"#);
@@ -203,13 +203,13 @@ fn keys_that_only_a_demoted_manager_would_get_are_refused() {
         Write::UpdateCluster { cluster: Box::new(cluster) }
     };
     let for_both = ClusterObject { keys: [(ONE, vec![1]), (TWO, vec![1])].into(), ..store.cluster().unwrap().clone() };
-    carry_out(&mut store, &Write::UpdateCluster { cluster: Box::new(for_both) }).unwrap();
+    apply_write(&mut store, &Write::UpdateCluster { cluster: Box::new(for_both) }).unwrap();
     let for_one = rotation(&store, [(ONE, vec![2]), (TWO, Vec::new())]);
     let for_two = rotation(&store, [(ONE, Vec::new()), (TWO, vec![2])]);
 
     let spec = serde_json::to_string(&NodeSpec { role: Role::Worker, ..NodeSpec::default() }).unwrap();
-    carry_out(&mut store, &Write::UpdateNode { id: ONE, version: FIRST, spec }).unwrap();
-    let refused = carry_out(&mut store, &for_one).unwrap_err();
+    apply_write(&mut store, &Write::UpdateNode { id: ONE, version: FIRST, spec }).unwrap();
+    let refused = apply_write(&mut store, &for_one).unwrap_err();
     assert!(refused.contains("demoted meanwhile"), "{refused}");
-    carry_out(&mut store, &for_two).unwrap();
+    apply_write(&mut store, &for_two).unwrap();
 }

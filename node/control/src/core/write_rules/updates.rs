@@ -1,9 +1,8 @@
-//! Decides what a write of a service makes of the update before it: whether that goes on, and which version a rollback
-//! returns to.
+//! Decides whether a write of a service continues its rolling update, and which version a rollback restores.
 //!
 //! Tasks are replaced only if their spec changes. A write that changes something else, such as the number of replicas,
-//! must neither end the watch over a new version nor make that version the one to roll back to. That one is always a
-//! version that ran well, so a version whose update has not come to a good end is never kept for later.
+//! must neither end the monitoring of a new version nor make it the rollback target. That target is always a known good
+//! version, never one whose update did not complete.
 
 use shoal_protocol::ServiceId;
 use shoal_protocol::object::Sealed;
@@ -12,7 +11,7 @@ use shoal_protocol::value::{ServiceObject, UpdateState};
 
 use crate::store::Store;
 
-/// The part of a service's record that tells how it came to its present version, and how it goes back.
+/// The fields of a service's record that describe its last update and its rollback target.
 pub(super) struct History {
     /// Same as [`ServiceObject::previous_spec`].
     pub(super) previous_spec: Option<String>,
@@ -41,7 +40,7 @@ pub(super) fn history(
         };
     }
     let credentials = current.credentials.clone();
-    let (previous_spec, previous_credentials) = match (ran_well(id, current, store), rollback) {
+    let (previous_spec, previous_credentials) = match (is_known_good(id, current, store), rollback) {
         (true, _) => (Some(current.spec.clone()), credentials),
         // The tasks that the rollback replaces may still need their credentials.
         (false, true) => (None, credentials),
@@ -53,9 +52,9 @@ pub(super) fn history(
     History { previous_spec, previous_credentials, rolled_back: rollback, update: None }
 }
 
-/// Returns whether a service's present version is one to go back to: its update was completed, or it replaced no tasks.
-/// A rollback restores only what ran well, so that counts as soon as it begins.
-fn ran_well(id: ServiceId, current: &ServiceObject, store: &Store) -> bool {
+/// Returns whether a service's current version is a valid rollback target: its update completed or replaced no tasks. A
+/// rollback only restores such a version, so it counts as soon as it starts.
+fn is_known_good(id: ServiceId, current: &ServiceObject, store: &Store) -> bool {
     let Some(spec) = store.service_spec(id).filter(|spec| !spec.mode.is_job()) else { return true };
     match current.progress_of_update(store.progress(id)).map(|progress| progress.state) {
         Some(UpdateState::Completed | UpdateState::RollbackCompleted) => true,
@@ -77,7 +76,7 @@ struct Unfinished {
 }
 
 /// Returns the unfinished update of a service if `spec`, which is about to be written, describes the same tasks. A
-/// write that comes before the news of the update's end is treated as one from before that end.
+/// write that arrives before the record of the update's completion is treated as part of the update.
 fn unfinished(id: ServiceId, current: &ServiceObject, spec: &ServiceSpec, store: &Store) -> Option<Unfinished> {
     if spec.mode.is_job() || !spec.has_same_tasks(store.service_spec(id)?) {
         return None;

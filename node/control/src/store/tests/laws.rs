@@ -68,7 +68,7 @@ proptest! {
     }
 
     #[test]
-    fn any_order_of_arrival_gives_the_same_document(
+    fn any_order_of_arrival_gives_the_same_state(
         (there, elsewhere) in proptest::collection::vec(records(), 0..24)
             .prop_flat_map(|records| (Just(records.clone()), Just(records).prop_shuffle()))
     ) {

@@ -90,7 +90,7 @@ proptest! {
     }
 
     #[test]
-    fn strange_sync_messages_do_no_harm(
+    fn malformed_sync_messages_do_no_harm(
         digests in proptest::collection::vec(any::<u64>(), 0..300),
         buckets in proptest::collection::vec(any::<u16>(), 0..20),
         hashes in proptest::collection::vec((records(), any::<u64>()), 0..20),
@@ -109,7 +109,7 @@ proptest! {
 }
 
 #[test]
-fn equal_documents_have_nothing_to_say() {
+fn equal_states_exchange_no_records() {
     let mut one = Store::new();
     one.merge(&base(slot_key(1, 1), stamp(1, 1), 1, None));
     let mut two = one.clone();
@@ -118,7 +118,7 @@ fn equal_documents_have_nothing_to_say() {
 }
 
 #[test]
-fn large_documents_take_several_rounds_of_bounded_frames() {
+fn large_states_take_several_rounds_of_bounded_frames() {
     let mut full = Store::new();
     let spec = format!(r#"{{"Name":"{}"}}"#, "x".repeat(100 * 1024));
     for service in 0..100 {
@@ -159,7 +159,7 @@ fn a_worker_is_not_asked_for_records_that_it_has_no_authority_for() {
 }
 
 /// The life of a tombstone: all nodes confirm it, the holder marks it, and the nodes drop it at different times. Then a
-/// node that only has the tombstone must neither bring back the service nor differ for ever.
+/// node that only has the tombstone must neither bring back the service nor differ forever.
 #[test]
 fn a_collected_tombstone_does_not_resurrect() {
     let key = Key::Service(ServiceId(1));

@@ -26,7 +26,7 @@ fn malformed_envelopes_are_refused() {
 }
 
 #[test]
-fn workers_are_believed_about_themselves_alone() {
+fn workers_may_send_only_their_own_statuses() {
     let status = |node| Record { key: Key::NodeStatus(NodeId(node)), ..base(Key::Voters, stamp(1, 1), node, None) };
     let task = Record { key: Key::TaskStatus(NodeId(1), TaskId(1)), ..status(1) };
     let service = base(Key::Service(ServiceId(1)), stamp(1, 1), 1, None);

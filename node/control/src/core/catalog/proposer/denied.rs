@@ -10,14 +10,14 @@ use crate::core::catalog::origin::Origin;
 /// Requests that this holder denied. A request that arrives again gets the same answer, even if it would succeed by
 /// now.
 #[derive(Debug, Default)]
-pub(super) struct Denied {
+pub(super) struct DeniedRequests {
     /// The answers, by node, incarnation and request number.
     answers: BTreeMap<(NodeId, u64, u64), WriteError>,
     /// For each node, its incarnation and the lowest request number that it still waits for.
     waits_from: BTreeMap<NodeId, (u64, u64)>,
 }
 
-impl Denied {
+impl DeniedRequests {
     pub(super) fn remember(&mut self, origin: Origin, error: WriteError) {
         let Origin { node, request, .. } = origin;
         let waits_from = self.waits_from.entry(node).or_default();
@@ -51,7 +51,7 @@ mod tests {
             let request = RequestNumber { incarnation, number, waits_from };
             Origin { node: NodeId(1), via: NodeId(2), request, epoch: 3 }
         };
-        let mut denied = Denied::default();
+        let mut denied = DeniedRequests::default();
         denied.remember(origin(1, 7, 5), WriteError::OutOfSequence);
         assert_eq!(denied.get(&origin(1, 7, 5)), Some(&WriteError::OutOfSequence), "it may still be waited for");
         assert!(!denied.is_no_longer_awaited(&origin(1, 6, 5)), "nothing was said about it");

@@ -21,7 +21,7 @@ pub(super) enum Purpose {
     Request(Origin, Written),
     /// A change that has to be decided before a write, such as the demotion of a manager before its removal.
     FirstStep(Origin, Write),
-    /// Refuses a request because too few voters have room for it. An empty proposal replaces the request. Once that is
+    /// Refuses a request because too few voters have space for it. An empty proposal replaces the request. Once that is
     /// decided, the request can never be carried out.
     Refusal(Origin, String),
     /// A proposal of an earlier holder, which may have been decided.
@@ -29,14 +29,14 @@ pub(super) enum Purpose {
     /// The first write of this holder, which claims the lease. It takes requests only after this is decided.
     Claim,
     /// A change that the holder makes by itself, such as new address shares.
-    Upkeep,
+    Maintenance,
 }
 
 impl Purpose {
     pub(super) fn origin(&self) -> Option<Origin> {
         match *self {
             Self::Request(origin, _) | Self::FirstStep(origin, _) | Self::Refusal(origin, _) => Some(origin),
-            Self::Inherited | Self::Claim | Self::Upkeep => None,
+            Self::Inherited | Self::Claim | Self::Maintenance => None,
         }
     }
 }
@@ -50,7 +50,7 @@ pub(super) struct InFlight {
     stored: BTreeSet<NodeId>,
     /// The voters whose disks refused it, with their errors.
     refused: BTreeMap<NodeId, String>,
-    asked: Option<Time>,
+    sent_at: Option<Time>,
 }
 
 /// The state of a proposal.
@@ -60,24 +60,24 @@ pub(super) enum Outcome {
     Waiting,
     /// A majority of the voters has it on disk.
     Decided,
-    /// So many voters have no room that there is no majority at present. The text is the error of one of them.
-    NoRoom(String),
+    /// So many voters have no space that there is no majority at present. The text is the error of one of them.
+    DisksFull(String),
 }
 
 impl InFlight {
     pub(super) fn new(purpose: Purpose, proposal: Proposal) -> Self {
-        Self { purpose, proposal, stored: BTreeSet::new(), refused: BTreeMap::new(), asked: None }
+        Self { purpose, proposal, stored: BTreeSet::new(), refused: BTreeMap::new(), sent_at: None }
     }
 
     /// Forgets all answers, because other voters decide now.
     pub(super) fn restart(&mut self) {
         self.stored.clear();
         self.refused.clear();
-        self.asked = None;
+        self.sent_at = None;
     }
 
     /// Notes a voter's answer.
-    pub(super) fn answered(&mut self, from: NodeId, answer: Appended) {
+    pub(super) fn handle_appended(&mut self, from: NodeId, answer: Appended) {
         match answer.result {
             Ok(()) => {
                 self.stored.insert(from);
@@ -100,17 +100,17 @@ impl InFlight {
         // An inherited proposal is never replaced, because a user may have been told that it is done.
         let is_replaceable = matches!(self.purpose, Purpose::Request(..) | Purpose::FirstStep(..));
         match self.refused.values().next() {
-            Some(error) if possible < voters.majority() && is_replaceable => Outcome::NoRoom(error.clone()),
+            Some(error) if possible < voters.majority() && is_replaceable => Outcome::DisksFull(error.clone()),
             Some(_) | None => Outcome::Waiting,
         }
     }
 
     /// Returns the voters to ask now: those that have not stored the proposal, if it is time to ask them.
     pub(super) fn due(&mut self, voters: &VoterSet, now: Time) -> Vec<NodeId> {
-        if self.asked.is_some_and(|asked| now.since(asked) < RESEND_AFTER) {
+        if self.sent_at.is_some_and(|asked| now.since(asked) < RESEND_AFTER) {
             return Vec::new();
         }
-        self.asked = Some(now);
+        self.sent_at = Some(now);
         voters.members.iter().filter(|voter| !self.stored.contains(voter)).copied().collect()
     }
 }

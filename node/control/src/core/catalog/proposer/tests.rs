@@ -29,7 +29,7 @@ impl Holder {
 
     fn take_over(&mut self) -> bool {
         let granters = [ME, OTHERS[0], OTHERS[1]];
-        self.proposer.take_over(&granters, &self.replica, &mut Repair::default(), &mut self.outbox, Time(0))
+        self.proposer.take_over(&granters, &self.replica, &mut SyncSessions::default(), &mut self.outbox, Time(0))
     }
 
     /// Returns the proposal that is sent to the voters at this time, which have not answered yet.
@@ -39,30 +39,30 @@ impl Holder {
         append.proposal
     }
 
-    /// Has the voters answer that they have stored a proposal. Returns what is decided after the second answer.
+    /// Delivers the voters' acknowledgements of a proposal. Returns what is decided after the second answer.
     fn store(&mut self, proposal: &Proposal) -> Decided {
         let answer = || Appended { voters: 2, ballot: proposal.ballot, result: Ok(()) };
-        self.proposer.answered(ME, answer());
+        self.proposer.handle_appended(ME, answer());
         assert_eq!(self.proposer.take_decided(), None, "one of three is no majority");
-        self.proposer.answered(OTHERS[0], answer());
+        self.proposer.handle_appended(OTHERS[0], answer());
         let decided = self.proposer.take_decided().expect("two of three have it");
         let Proposal { after, at, records, .. } = decided.proposal.clone();
         self.replica.apply(after, at, records, &mut self.outbox);
         decided
     }
 
-    /// Has the claim of the lease decided, so that requests are taken.
+    /// Decides the claim of the lease, so that the holder accepts requests.
     fn began() -> Self {
         let mut holder = Self::new();
         holder.take_over();
-        holder.proposer.reported(OTHERS[0], 1, &Report::default());
+        holder.proposer.handle_report(OTHERS[0], 1, &Report::default());
         assert!(holder.take_over());
         let claim = holder.proposed(0);
         assert!(holder.store(&claim).is_claim);
         holder
     }
 
-    fn propose_write(&mut self) -> Option<Taken> {
+    fn propose_write(&mut self) -> Option<Dequeued> {
         self.proposer.propose_write(&self.replica, |_| false, |_| false, WallTime(0))
     }
 }
@@ -90,9 +90,9 @@ fn a_new_holder_finishes_what_may_be_decided_before_it_writes_itself() {
     let at = Position { stamp: Stamp { lineage: 0, epoch: 4, seq: 7 }, index: 9 };
     let ballot = Ballot { epoch: 4, seq: 7 };
     let begun = Proposal { ballot, after: Position::default(), at, records: Vec::new() };
-    holder.proposer.reported(OTHERS[1], 0, &Report::default());
+    holder.proposer.handle_report(OTHERS[1], 0, &Report::default());
     assert!(!holder.take_over(), "that report was for an earlier read");
-    holder.proposer.reported(OTHERS[1], 1, &Report { applied: Position::default(), pending: Some(begun.clone()) });
+    holder.proposer.handle_report(OTHERS[1], 1, &Report { applied: Position::default(), pending: Some(begun.clone()) });
     assert!(holder.take_over());
     let finished = holder.proposed(0);
     assert_eq!(finished, Proposal { ballot: Ballot { epoch: 5, seq: 1 }, ..begun }, "in its old place");
@@ -110,13 +110,13 @@ fn each_copy_of_a_request_gets_the_same_answer() {
     assert!(holder.proposer.enqueue(origin(1), create(1, "web")));
     assert!(holder.proposer.enqueue(origin(1), create(1, "web")), "one copy is enough");
     assert!(holder.proposer.enqueue(origin(2), create(2, "web")));
-    assert_eq!(holder.propose_write(), Some(Taken::Proposed));
+    assert_eq!(holder.propose_write(), Some(Dequeued::Proposed));
     assert_eq!(holder.propose_write(), None, "one after the other");
     let proposal = holder.proposed(0);
     let (to, done) = holder.store(&proposal).answer.unwrap();
     assert!(to == origin(1) && done.is_ok(), "{done:?}");
 
-    let Some(Taken::Answered(_, refused)) = holder.propose_write() else { panic!("the name is taken") };
+    let Some(Dequeued::Answered(_, refused)) = holder.propose_write() else { panic!("the name is taken") };
     assert!(refused.is_err());
     let remove = Write::RemoveService { id: ServiceId(1) };
     for (number, write, want) in
@@ -124,11 +124,11 @@ fn each_copy_of_a_request_gets_the_same_answer() {
     {
         holder.proposer.enqueue(origin(number), write);
         match (holder.propose_write(), want) {
-            (Some(Taken::Proposed), None) => {
+            (Some(Dequeued::Proposed), None) => {
                 let proposal = holder.proposed(0);
                 holder.store(&proposal);
             }
-            (taken, want) => assert_eq!(taken, want.map(|answer| Taken::Answered(origin(number), answer))),
+            (taken, want) => assert_eq!(taken, want.map(|answer| Dequeued::Answered(origin(number), answer))),
         }
     }
 }
@@ -137,21 +137,21 @@ fn each_copy_of_a_request_gets_the_same_answer() {
 fn a_write_without_room_is_refused_once_that_is_certain() {
     let mut holder = Holder::began();
     holder.proposer.enqueue(origin(1), create(1, "web"));
-    assert_eq!(holder.propose_write(), Some(Taken::Proposed));
+    assert_eq!(holder.propose_write(), Some(Dequeued::Proposed));
     let proposal = holder.proposed(0);
     let full = |ballot| Appended { voters: 2, ballot, result: Err(AppendError::Storage("full".to_owned())) };
-    holder.proposer.answered(OTHERS[0], full(proposal.ballot));
-    assert!(!holder.proposer.refuse_without_room(&holder.replica), "the two others may have room");
-    holder.proposer.answered(OTHERS[1], full(proposal.ballot));
-    assert!(holder.proposer.refuse_without_room(&holder.replica));
+    holder.proposer.handle_appended(OTHERS[0], full(proposal.ballot));
+    assert!(!holder.proposer.abort_if_disks_full(&holder.replica), "the two others may have room");
+    holder.proposer.handle_appended(OTHERS[1], full(proposal.ballot));
+    assert!(holder.proposer.abort_if_disks_full(&holder.replica));
 
     let empty = holder.proposed(0);
     assert!(empty.records.is_empty() && empty.ballot > proposal.ballot && empty.after == proposal.after);
-    holder.proposer.answered(ME, Appended { voters: 2, ballot: proposal.ballot, result: Ok(()) });
+    holder.proposer.handle_appended(ME, Appended { voters: 2, ballot: proposal.ballot, result: Ok(()) });
     let refused = Err(WriteError::Storage("full".to_owned()));
     assert_eq!(holder.store(&empty).answer, Some((origin(1), refused.clone())));
     holder.proposer.enqueue(origin(1), create(1, "web"));
-    assert_eq!(holder.propose_write(), Some(Taken::Answered(origin(1), refused)), "also when there is room again");
+    assert_eq!(holder.propose_write(), Some(Dequeued::Answered(origin(1), refused)), "also when there is room again");
 }
 
 #[test]
@@ -163,12 +163,12 @@ fn new_voters_decide_what_the_previous_ones_began() {
     holder.propose_write();
     let proposal = holder.proposed(0);
     let stored = |voters| Appended { voters, ballot: proposal.ballot, result: Ok(()) };
-    holder.proposer.answered(ME, stored(2));
+    holder.proposer.handle_appended(ME, stored(2));
     holder.proposer.set_voters(&VoterSet { version: 3, members: OTHERS.to_vec(), previous: vec![ME] });
-    holder.proposer.answered(OTHERS[0], stored(2));
-    holder.proposer.answered(OTHERS[1], stored(3));
+    holder.proposer.handle_appended(OTHERS[0], stored(2));
+    holder.proposer.handle_appended(OTHERS[1], stored(3));
     assert_eq!(holder.proposer.take_decided(), None, "answers under the previous set do not count");
-    holder.proposer.answered(OTHERS[0], stored(3));
+    holder.proposer.handle_appended(OTHERS[0], stored(3));
     assert!(holder.proposer.take_decided().is_some());
 
     assert_eq!(holder.proposer.end_term(), (None, vec![origin(2)]), "the second request was not begun");

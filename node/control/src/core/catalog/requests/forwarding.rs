@@ -1,4 +1,4 @@
-//! How a user's write travels: from the manager that took it to the holder of the catalog lease, and the answer back.
+//! Forwards write requests to the holder of the catalog lease, and routes the replies back.
 
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::message::PeerMessage;
@@ -16,13 +16,13 @@ use crate::core::leadership::Leadership;
 use crate::core::membership::nodes::Nodes;
 use crate::core::membership::roles::Roles;
 use crate::core::outbox::Outbox;
-use crate::core::replication::sync_sessions::Repair;
+use crate::core::replication::sync_sessions::SyncSessions;
 use crate::core::write_rules::level;
 use crate::lease::Leases;
 use crate::store::Store;
 
 impl Requests {
-    /// Handles a write of a user of this node.
+    /// Validates and queues a write of a local user.
     pub(crate) fn submit(
         &mut self,
         request: RequestId,
@@ -35,7 +35,7 @@ impl Requests {
         let full = outbox.disk_errors().full();
         let refused = if !roles.is_manager(self.me) {
             Some(roles.not_manager())
-        } else if let Some(refusal) = full.filter(|_| disk_full::is_needed_for(&write, store)) {
+        } else if let Some(refusal) = full.filter(|_| disk_full::write_needs_space(&write, store)) {
             // The other voters could store the write. But users of this node should learn of the full disk now, not
             // when this is the last voter left.
             Some(WriteError::Storage(refusal.to_owned()))
@@ -65,7 +65,7 @@ impl Requests {
         if self.waiting.is_empty() {
             return;
         }
-        let here = leadership.uses(LeaseId::CATALOG, store, now).map(|epoch| (self.me, epoch));
+        let here = leadership.writable_epoch(LeaseId::CATALOG, store, now).map(|epoch| (self.me, epoch));
         let Some((holder, epoch)) = here.or_else(|| leadership.leases().holder(LeaseId::CATALOG)) else { return };
         let roles = Roles::new(store, nodes, leadership.voters());
         let via = if here.is_some() { Some(self.me) } else { self.next_hop(holder, nodes, roles) };
@@ -110,7 +110,7 @@ impl Requests {
     pub(crate) fn handle_lease_lost(&mut self, proposer: &mut Proposer, outbox: &mut Outbox) {
         let (in_flight, queued) = proposer.end_term();
         if let Some(origin) = in_flight.filter(|origin| origin.node == self.me) {
-            self.left_open(origin.request);
+            self.mark_in_doubt(origin.request);
         }
         for origin in queued {
             self.answer(origin, None, outbox);
@@ -124,7 +124,7 @@ impl Requests {
         result: Option<Result<Written, WriteError>>,
         leases: &Leases,
         roles: Roles<'_>,
-        repair: &mut Repair,
+        sessions: &mut SyncSessions,
         outbox: &mut Outbox,
     ) {
         let Origin { node, via: from, request, epoch } = origin;
@@ -138,15 +138,15 @@ impl Requests {
         if result.is_some() && holder.is_some_and(|(holder, _)| holder != from) {
             // The holder cannot reach this node, so the written records have to come from the manager that sent the
             // answer.
-            repair.want(from);
+            sessions.request(from);
         }
-        self.take_answer(from, epoch, request, result, outbox);
+        self.handle_answer(from, epoch, request, result, outbox);
     }
 
     /// Adds members again that have a valid certificate but are missing in the state. That happens after a recovery
     /// from an older state.
     pub(crate) fn readmit_members(&mut self, leadership: &Leadership, store: &Store, nodes: &Nodes, now: Time) {
-        if store.lineage_id() == 0 || leadership.uses(LeaseId::CATALOG, store, now).is_none() {
+        if store.lineage_id() == 0 || leadership.writable_epoch(LeaseId::CATALOG, store, now).is_none() {
             return;
         }
         let key_generation = store.cluster().map_or(0, |cluster| cluster.key_generation);
@@ -156,7 +156,7 @@ impl Requests {
             (is_unknown(id) && proved == key_generation).then_some(write)
         };
         for write in nodes.connected().iter().filter_map(admit) {
-            self.add_own(write, now);
+            self.add_internal(write, now);
         }
     }
 }
@@ -172,14 +172,14 @@ mod tests {
 
     const SPEC: &str = r#"{"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "x"}}}"#;
 
-    fn alone() -> Control {
-        crate::core::testing::alone(NodeStatus::default())
+    fn single_manager() -> Control {
+        crate::core::testing::single_manager(NodeStatus::default())
     }
 
     #[test]
     fn a_write_that_a_disk_refused_is_stored_later_for_every_waiting_caller() {
         let mut disk = Disk { is_full: true, ..Disk::default() };
-        let mut control = alone();
+        let mut control = single_manager();
         run(&mut control, &mut disk, 0, 4_000);
         let shards = || LeaseId::all().filter(|lease| *lease != LeaseId::CATALOG);
         let claimed = |control: &Control| shards().all(|lease| control.store().claim(lease).is_some());
@@ -188,14 +188,14 @@ mod tests {
         disk.is_full = false;
         run(&mut control, &mut disk, 4_000, 1_500);
         let durable = LeaseId::all().map(Key::Claim).filter(Key::is_durable);
-        let lacking: Vec<Key> = durable.filter(|key| !disk.keys.contains(key)).collect();
-        assert!(lacking.is_empty(), "{lacking:?}");
+        let missing: Vec<Key> = durable.filter(|key| !disk.keys.contains(key)).collect();
+        assert!(missing.is_empty(), "{missing:?}");
         assert!(!disk.keys.is_empty());
     }
 
     #[test]
     fn a_node_without_room_refuses_writes_until_it_has_some() {
-        let mut control = alone();
+        let mut control = single_manager();
         let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 4_000);
         let write = || Write::CreateService { id: ServiceId(7), spec: SPEC.to_owned(), credentials: None };

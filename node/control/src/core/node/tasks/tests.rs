@@ -8,14 +8,14 @@ use shoal_protocol::value::{NodeStatus, ServiceObject, Slot, SlotTask, TemplateR
 use shoal_protocol::{Stamp, WallTime};
 
 use super::*;
-use crate::core::testing::{Disk, ME, alone, at, watch};
+use crate::core::testing::{Disk, ME, at, run_with_actions, single_manager};
 use crate::core::{Action, Control, Event};
 use crate::task::Running;
 use crate::task::life::Life;
 
 /// Returns the names of the containers that the driver has to prepare within one second.
 fn prepared(control: &mut Control, disk: &mut Disk, from: u64) -> Vec<String> {
-    let (_, actions) = watch(control, disk, from, 1_000);
+    let (_, actions) = run_with_actions(control, disk, from, 1_000);
     let plans = actions.into_iter().filter_map(|action| match action {
         Action::Driver { call: DriverCall::Prepare(plan), .. } => Some(plan.name),
         _ => None,
@@ -55,16 +55,17 @@ fn a_running_container_keeps_its_address_from_one_that_was_only_created() {
         health: None,
         keeps_data: false,
     };
-    let mut control = alone(NodeStatus::default());
+    let mut control = single_manager(NodeStatus::default());
     let all = vec![found(1, FoundState::Running(running)), found(2, FoundState::Created)];
     control.handle_event(Event::Found(all), at(0));
-    let given = control.tasks.attachments.given().within(ObjectId(5)).into_iter().flatten().map(|(_, task)| *task);
-    assert_eq!(given.collect::<Vec<_>>(), [TaskId(1)]);
+    let assigned =
+        control.tasks.attachments.assigned().within(ObjectId(5)).into_iter().flatten().map(|(_, task)| *task);
+    assert_eq!(assigned.collect::<Vec<_>>(), [TaskId(1)]);
 }
 
 #[test]
 fn a_task_that_failed_to_start_keeps_its_address_until_it_has_surely_ended() {
-    let mut control = alone(NodeStatus::default());
+    let mut control = single_manager(NodeStatus::default());
     let mut disk = Disk::default();
     let networks = BTreeMap::from([(ObjectId(5), Ipv4Addr::new(10, 0, 1, 2))]);
     let task = TaskId(1);
@@ -82,7 +83,7 @@ fn a_task_that_failed_to_start_keeps_its_address_until_it_has_surely_ended() {
     let stamp = Stamp { seq: 2, ..stamp };
     let record = Store::seal(Key::Service(service), stamp, ME, Some(&Value::Service(object))).unwrap();
     control.replica.store_mut().merge(&record);
-    watch(&mut control, &mut disk, 0, 4_000);
+    run_with_actions(&mut control, &mut disk, 0, 4_000);
     let reports = [
         (DriverReport::Prepared { container_id: "c".to_owned() }, 1),
         (DriverReport::Failed { error: "no answer".to_owned() }, 1),
@@ -90,17 +91,17 @@ fn a_task_that_failed_to_start_keeps_its_address_until_it_has_surely_ended() {
     ];
     for (number, (report, want)) in (4..).zip(reports) {
         control.handle_event(Event::Driver { task, report: report.clone() }, at(number * 1_000));
-        watch(&mut control, &mut disk, number * 1_000, 1_000);
-        assert_eq!(control.tasks.attachments.given().networks().count(), want, "{report:?}");
+        run_with_actions(&mut control, &mut disk, number * 1_000, 1_000);
+        assert_eq!(control.tasks.attachments.assigned().networks().count(), want, "{report:?}");
     }
 }
 
 #[test]
 fn a_task_is_prepared_once_the_record_of_its_service_is_here() {
-    let mut control = alone(NodeStatus::default());
+    let mut control = single_manager(NodeStatus::default());
     let mut disk = Disk::default();
     control.handle_event(Event::Found(Vec::new()), at(0));
-    watch(&mut control, &mut disk, 0, 4_000);
+    run_with_actions(&mut control, &mut disk, 0, 4_000);
     let service = ServiceId(7);
     let created = WallTime(0);
     let spec = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"x"}}}"#.to_owned();
@@ -139,13 +140,13 @@ fn records() -> [(Key, Value); 3] {
     ]
 }
 
-/// Has a node that has just started learn of [`records`], of which each comes some seconds after the one before.
-/// Returns the containers that it prepares in between.
+/// Delivers [`records`] to a node that has just started, a few seconds apart. Returns the containers that it prepares
+/// in between.
 fn prepared_with(order: [usize; 3], seconds: [u64; 3]) -> Vec<Vec<String>> {
-    let mut control = alone(NodeStatus::default());
+    let mut control = single_manager(NodeStatus::default());
     let mut disk = Disk::default();
     control.handle_event(Event::Found(Vec::new()), at(0));
-    watch(&mut control, &mut disk, 0, 4_000);
+    run_with_actions(&mut control, &mut disk, 0, 4_000);
     let mut time = 4_000;
     let learn = |(record, seconds): (usize, u64)| {
         time += seconds * 1_000;
@@ -168,15 +169,15 @@ fn records_in_any_order_end_in_the_same_container() {
 
 #[test]
 fn a_nodes_own_status_is_on_disk() {
-    let mut control = alone(NodeStatus::default());
+    let mut control = single_manager(NodeStatus::default());
     let mut disk = Disk::default();
-    watch(&mut control, &mut disk, 0, 4_000);
+    run_with_actions(&mut control, &mut disk, 0, 4_000);
     assert!(disk.keys.contains(&Key::NodeStatus(ME)), "after an outage it tells which node is missing");
 }
 
 #[test]
-fn a_task_takes_its_time_to_end_while_others_serve() {
-    let mut control = alone(NodeStatus::default());
+fn a_task_drains_only_while_other_tasks_serve() {
+    let mut control = single_manager(NodeStatus::default());
     let service = ServiceId(7);
     let stamp = |seq| Stamp { lineage: 0, epoch: 99, seq };
     let task = |id, desired| SlotTask { id: TaskId(id), node: Some(ME), desired, ..SlotTask::default() };
@@ -184,19 +185,20 @@ fn a_task_takes_its_time_to_end_while_others_serve() {
     let key = Key::Slot(service, SlotName::Replica(1));
     control.replica.store_mut().put(key, stamp(1), ME, Some(&Value::Slot(slot))).unwrap();
     let farewell = Farewell { drain: Duration::from_secs(5), ..Farewell::default() };
-    let mut given = |state, seq| {
+    let mut assigned = |state, seq| {
         for id in [1, 2] {
             let mut report = Life::assigned(service, SlotName::Replica(1), at(0)).status;
-            (report.state, report.address) = (state, Some(Ipv4Addr::LOCALHOST.into()));
+            report.state = state;
+            report.address = Some(Ipv4Addr::LOCALHOST.into());
             let key = Key::TaskStatus(ME, TaskId(id));
             control.replica.store_mut().put(key, stamp(seq + id as u64), ME, Some(&Value::TaskReport(report))).unwrap();
         }
         let call = DriverCall::Stop { task: TaskId(1), grace: Duration::ZERO, farewell };
-        hurry_if_alone(call, ME, control.store(), |node| control.nodes.health(node))
+        skip_drain_if_last(call, ME, control.store(), |node| control.nodes.health(node))
     };
     // The manager has heard that the other one runs, and this node has not.
     let cases = [(TaskState::Starting, 10, farewell), (TaskState::Running, 20, farewell)];
     for (state, seq, want) in cases.into_iter().chain([(TaskState::Failed, 30, Farewell::default())]) {
-        assert_eq!(given(state, seq), DriverCall::Stop { task: TaskId(1), grace: Duration::ZERO, farewell: want });
+        assert_eq!(assigned(state, seq), DriverCall::Stop { task: TaskId(1), grace: Duration::ZERO, farewell: want });
     }
 }

@@ -5,7 +5,7 @@ use shoal_protocol::value::{NodeStatus, Value};
 use shoal_protocol::write::{CredentialsChange, Write};
 
 use super::*;
-use crate::core::testing::{Disk, ME, alone, at, boot, run, watch};
+use crate::core::testing::{Disk, ME, at, boot, run, run_with_actions, single_manager};
 use crate::core::{Control, Event};
 
 const ID: ServiceId = ServiceId(7);
@@ -54,7 +54,7 @@ fn next_holder(control: &Control, is_kept: impl Fn(&Key) -> bool) -> Control {
     Control::new(next, at(0))
 }
 
-/// Returns the number of shared templates, and of tasks that have a name and a copy.
+/// Returns the number of shared templates, and of tasks that have a reference and an inline copy.
 fn forms(control: &Control) -> (usize, usize, usize) {
     let store = control.store();
     let templates = store.keys().filter(|key| key.template_of().is_some() && !store.is_removed(key)).count();
@@ -77,7 +77,7 @@ fn bytes(control: &Control) -> (usize, usize) {
 fn a_task_takes_few_bytes_whatever_its_template_is() {
     let mut earlier = boot(status());
     earlier.records.retain(|record| record.key != Key::LEVEL);
-    let sizes = [Control::new(earlier, at(0)), alone(status())].map(|mut control| {
+    let sizes = [Control::new(earlier, at(0)), single_manager(status())].map(|mut control| {
         let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 4_000);
         create(&mut control, &mut disk, spec("shoal/whoami:latest", 1_000, false), 4_000);
@@ -109,15 +109,16 @@ fn templates_are_shared_once_all_nodes_know_them() {
 }
 
 #[test]
-fn a_template_goes_after_the_last_task_that_had_it() {
-    let mut control = alone(status());
+fn a_template_is_removed_after_its_last_task() {
+    let mut control = single_manager(status());
     let mut disk = Disk::default();
     run(&mut control, &mut disk, 0, 4_000);
     create(&mut control, &mut disk, spec("a", 2, true), 4_000);
     update(&mut control, &mut disk, spec("b", 2, true), 5_000);
     assert_eq!(forms(&control), (2, 2, 0));
     let mut pass = |control: &mut Control, seconds: std::ops::Range<u64>| {
-        (seconds.start * 10..seconds.end * 10).for_each(|tenth| drop(watch(control, &mut disk, tenth * 100, 1)));
+        (seconds.start * 10..seconds.end * 10)
+            .for_each(|tenth| drop(run_with_actions(control, &mut disk, tenth * 100, 1)));
     };
     pass(&mut control, 6..130);
     assert_eq!(forms(&control), (1, 2, 0), "the tasks had not started, so they have the new one");
@@ -129,7 +130,7 @@ fn a_template_goes_after_the_last_task_that_had_it() {
 /// The holder of a later epoch wrote the slot, and this node has not heard of it yet.
 #[test]
 fn a_template_is_not_written_for_a_slot_that_is_refused() {
-    let mut control = alone(status());
+    let mut control = single_manager(status());
     let mut disk = Disk::default();
     run(&mut control, &mut disk, 0, 4_000);
     create(&mut control, &mut disk, spec("a", 1, true), 4_000);
@@ -147,7 +148,7 @@ fn a_template_is_not_written_for_a_slot_that_is_refused() {
 /// The earlier holder's disk is gone, and no other node got the template.
 #[test]
 fn a_new_holder_writes_a_lost_template_again() {
-    let mut control = alone(status());
+    let mut control = single_manager(status());
     let mut disk = Disk::default();
     run(&mut control, &mut disk, 0, 4_000);
     create(&mut control, &mut disk, spec("a", 1, true), 4_000);

@@ -19,7 +19,7 @@ fn put(store: &mut Store, key: Key, value: &Value) {
     store.put(key, Stamp { lineage: 0, epoch: 1, seq }, NodeId(1), Some(value)).unwrap();
 }
 
-fn carry_out(store: &mut Store, write: &Write) {
+fn apply_write(store: &mut Store, write: &Write) {
     let at = Moment { index: store.last_index() + 1, wall: WallTime(7) };
     for (key, value) in plan_write(write, store, |_| false, at).unwrap().changes {
         put(store, key, &value.unwrap());
@@ -30,13 +30,13 @@ fn update(store: &mut Store, image: &str, replicas: u64, rollback: bool) {
     let version = store.service(WEB).unwrap().index;
     let spec = spec(image, replicas);
     let credentials = CredentialsChange::Keep;
-    carry_out(store, &Write::UpdateService { id: WEB, version, spec, rollback, credentials });
+    apply_write(store, &Write::UpdateService { id: WEB, version, spec, rollback, credentials });
 }
 
 /// Returns a service that was created with image `a` and index 1, and has one task of that time.
 fn created() -> Store {
     let mut store = Store::new();
-    carry_out(&mut store, &Write::CreateService { id: WEB, spec: spec("a", 3), credentials: None });
+    apply_write(&mut store, &Write::CreateService { id: WEB, spec: spec("a", 3), credentials: None });
     let task = SlotTask { index: 1, desired: TaskState::Running, ..SlotTask::default() };
     put(&mut store, Key::Slot(WEB, SlotName::Replica(1)), &Value::Slot(Slot { tasks: vec![task] }));
     store
@@ -80,7 +80,7 @@ fn a_service_that_is_scaled_goes_on_with_its_update() {
 }
 
 #[test]
-fn only_other_tasks_begin_an_update() {
+fn only_a_changed_task_spec_starts_an_update() {
     let mut store = created();
     update(&mut store, "a", 4, false);
     assert_eq!(stand(&store), (2, "a".to_owned(), 3), "there was none");
@@ -94,7 +94,7 @@ fn only_other_tasks_begin_an_update() {
 }
 
 #[test]
-fn a_rollback_returns_to_what_ran_well() {
+fn a_rollback_restores_the_last_good_version() {
     use UpdateState::{Completed, Paused, RollbackCompleted, RollbackStarted, Updating};
     for (name, state, other, again) in [
         ("completed", Some(Completed), "b", Some("b")),
@@ -138,7 +138,7 @@ fn a_rollback_returns_to_what_ran_well() {
 }
 
 #[test]
-fn a_rollback_stays_one_when_the_service_is_scaled() {
+fn scaling_does_not_end_a_rollback() {
     let mut store = created();
     update(&mut store, "b", 3, false);
     report(&mut store, 2, UpdateState::Completed);

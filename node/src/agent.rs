@@ -24,9 +24,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::connection_tracker::ConnectionTracker;
 
-mod checking;
-mod fetching;
-mod lingering;
+mod connection_drain;
+mod image_pull;
+mod preflight;
 
 /// Time limits for calls. A call that takes longer is answered as failed.
 #[derive(Debug, Clone, Copy)]
@@ -256,7 +256,7 @@ impl Shared {
             DriverCall::Stop { task, grace, farewell: farewell @ Farewell { drain, .. } } => {
                 // `retired` is kept until the container has ended. Nodes that have not heard of the stop are refused
                 // meanwhile, and try another task.
-                let (retired, ()) = tokio::join!(self.serving.retire(task, drain), lingering::wait(farewell));
+                let (retired, ()) = tokio::join!(self.serving.retire(task, drain), connection_drain::wait(farewell));
                 if retired.left > 0 && !drain.is_zero() {
                     tracing::info!(%task, connections = retired.left, ?drain, "stopping task although it still has connections");
                 }

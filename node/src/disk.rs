@@ -28,10 +28,10 @@ use tokio::sync::{mpsc, oneshot};
 
 mod database_file;
 mod failure;
-mod former;
+mod file_io;
 mod layout;
-mod medium;
 mod metrics;
+mod migration_backup;
 mod rewrite;
 #[cfg(test)]
 mod tests;
@@ -40,10 +40,10 @@ mod writer;
 pub use failure::Failure;
 pub use metrics::DiskMetrics;
 
+use self::file_io::Mount;
 use database_file::Backend;
 use failure::LastFailure;
 use layout::LayoutError;
-use medium::Mount;
 use writer::{Job, Writer};
 
 /// The database, within the data directory.
@@ -209,7 +209,7 @@ struct Opened {
 
 /// Opens the store in `data_dir`, creates both if they are missing, and increments the incarnation. Blocks.
 pub fn open(data_dir: &Path) -> Result<(Disk, Loaded), DiskError> {
-    open_on(&medium::plain(), data_dir)
+    open_on(&file_io::plain(), data_dir)
 }
 
 fn open_on(mount: &Mount, data_dir: &Path) -> Result<(Disk, Loaded), DiskError> {
@@ -225,7 +225,7 @@ fn open_on(mount: &Mount, data_dir: &Path) -> Result<(Disk, Loaded), DiskError> 
     let (opened, (mut loaded, version)) = open_store(mount, &path, true, |database| {
         let (loaded, version) = layout::load(database)?;
         if version < layout::VERSION_MIN {
-            former::keep(data_dir, &path, &loaded.records).map_err(LayoutError::Keep)?;
+            migration_backup::keep(data_dir, &path, &loaded.records).map_err(LayoutError::Keep)?;
         }
         Ok((loaded, version))
     })?;

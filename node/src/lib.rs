@@ -5,14 +5,14 @@ pub mod addresses;
 pub mod agent;
 pub mod config;
 pub mod connection_tracker;
+pub mod dedicated_runtime;
 pub mod discovery;
 pub mod disk;
 pub mod gossip;
-#[cfg(test)]
-mod handshakes;
 pub mod ingress;
 pub mod log_targets;
 pub mod main_thread;
-pub mod own_thread;
 pub mod runtime;
 pub mod transport;
+#[cfg(test)]
+mod wire_compat;

@@ -25,50 +25,37 @@ use tracing::Instrument;
 
 use crate::addresses::{Addresses, Machine};
 use crate::config::Config;
+use crate::dedicated_runtime::OwnThread;
 use crate::disk::{self, Disk, Loaded};
 use crate::ingress::Forwarders;
 use crate::main_thread;
-use crate::own_thread::OwnThread;
 
+mod addresses;
+mod api_server;
 pub mod backend;
-mod choice;
 pub mod clock;
 pub mod command;
-mod draining;
-mod files;
-mod finding;
-mod housekeeping;
-mod issuing;
-mod joining;
+mod driver_choice;
+mod image_gc;
+mod keys;
 mod layer_sources;
-mod linking;
-mod locating;
-mod locking;
 pub mod machine;
 mod member;
 mod membership;
 mod metrics;
-mod moving;
-mod node_health;
-mod parting;
 mod peer_api;
-mod persist;
-mod port_errors;
 mod readiness;
-mod recovering;
-mod renewing;
-mod reporting;
-mod serving;
 mod shells;
 mod standalone;
+mod volume_sources;
 
+use self::membership::autolock::Locked;
+use self::membership::join::{Joined, Joining};
+use self::membership::leave::{PARTING_MAX, Parting};
 use command::{Asked, Command, Loop, Reply};
-use joining::{Joined, Joining};
-use locking::Locked;
 use member::{Ending, Member, MemberEvent};
 use membership::Stored;
 use metrics::ShellMetrics;
-use parting::{PARTING_MAX, Parting};
 use readiness::Waiting;
 
 /// Time that the daemon keeps running after SIGTERM, so that its last messages are sent.
@@ -130,7 +117,7 @@ enum Input {
 /// Runs the daemon until it is told to end. Needs [`main_thread::run`].
 pub async fn run(config: Config) -> anyhow::Result<()> {
     let (disk, loaded) = disk::open(&config.data_dir)?;
-    let addresses = locating::for_now(&config, &loaded.settings);
+    let addresses = addresses::for_now(&config, &loaded.settings);
     let mut signals = Signals::new()?;
     let (api_loop, mut commands) = Loop::new();
     let tls = open_tls(&config)?;
@@ -155,11 +142,11 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let missing = waiting.missing();
     let is_output_open = config.workers_read_all_logs;
     let own = backend::Own { status, is_locked, missing, storage: storage.clone(), is_output_open };
-    housekeeping::begin(api_loop.clone(), config.image_rules());
+    image_gc::begin(api_loop.clone(), config.image_rules());
     let backend = backend::NodeBackend::new(api_loop, own, engine.clone(), events.clone());
     let router = shoal_api::router(Arc::new(backend), metrics);
     let ended = CancellationToken::new();
-    let serving = serving::serve(&config, tls, &router, &ended).await?;
+    let serving = api_server::serve(&config, tls, &router, &ended).await?;
     std::fs::write(config.data_dir.join("shoald.pid"), format!("{}\n", std::process::id()))
         .context("failed to write shoald.pid")?;
 
@@ -168,7 +155,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let mut daemon = Daemon {
         config,
         addresses,
-        machine: locating::watch(),
+        machine: addresses::watch(),
         disk,
         incarnation: loaded.incarnation,
         settings: loaded.settings.clone(),
@@ -273,7 +260,7 @@ impl Daemon {
     /// Begins or resumes the membership that the configuration or the disk asks for.
     async fn take_part(&mut self, loaded: Loaded) -> anyhow::Result<()> {
         let is_member = loaded.cluster.is_some();
-        self.addresses = locating::choose(&self.config, &self.settings, is_member).map_err(anyhow::Error::msg)?;
+        self.addresses = addresses::choose(&self.config, &self.settings, is_member).map_err(anyhow::Error::msg)?;
         if is_member {
             self.come_back(Stored::read(loaded, None)?).await
         } else if self.config.init {
@@ -386,8 +373,8 @@ impl Daemon {
         tokio::select! {
             () = signals.terminate() => Input::Terminate,
             event = next_event(&mut self.member) => Input::Member(event),
-            joined = joining::next_joined(&mut self.joining) => Input::Joined(Box::new(joined)),
-            () = parting::ended(&mut self.parting) => Input::Parted,
+            joined = membership::join::next_joined(&mut self.joining) => Input::Joined(Box::new(joined)),
+            () = membership::leave::ended(&mut self.parting) => Input::Parted,
             loaded = self.waiting.over() => Input::MachineReady(Box::new(loaded)),
             Some(asked) = commands.recv() => Input::Command(asked),
             Ok(()) = self.machine.changed() => Input::Moved,
@@ -437,7 +424,7 @@ impl Daemon {
 
 /// Creates the client of the Docker Engine once the driver that uses it is chosen.
 fn note_engine(engine: &OnceLock<Arc<Engine>>, config: &Config, settings: &BTreeMap<String, String>) {
-    if !choice::is_docker(config, settings) {
+    if !driver_choice::is_docker(config, settings) {
         return;
     }
     match config.docker_host.parse() {

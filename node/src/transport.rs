@@ -32,29 +32,29 @@ use zeroize::Zeroizing;
 use shoal_identity::{Membership, NodeKey};
 
 mod behaviour;
-mod enrolment;
 mod event_loop;
 mod framing;
 mod handshake;
+mod handshake_limits;
 mod join;
-mod limiter;
+mod join_messages;
 mod link;
 mod multiaddr;
-mod pending;
 mod protocols;
+mod rate_limiter;
 mod secret;
-mod shared;
+mod state;
 mod stream;
 pub(crate) mod wire;
 
-pub use enrolment::{JOIN_PEERS_MAX, JoinRefusal, JoinReply, JoinRequest, Renewed};
+pub use self::join_messages::{JOIN_PEERS_MAX, JoinRefusal, JoinReply, JoinRequest, Renewed};
 pub(crate) use event_loop::outdated;
 pub use join::{DECISION_TIMEOUT, JoinError, RenewError};
 pub use secret::{Hidden, SecretError};
 pub use stream::PeerStream;
 
+use self::state::Shared;
 use event_loop::Command;
-use shared::Shared;
 
 /// Port of an address that names none.
 pub const PORT_DEFAULT: u16 = 2377;
@@ -282,12 +282,12 @@ impl TransportHandle {
 
     /// Returns a node if it is linked.
     pub fn peer(&self, node: NodeId) -> Option<PeerInfo> {
-        self.shared.link(node).map(|link| shared::info(&link))
+        self.shared.link(node).map(|link| state::info(&link))
     }
 
     /// Returns the linked nodes.
     pub fn peers(&self) -> Vec<PeerInfo> {
-        self.shared.links().iter().map(|link| shared::info(link)).collect()
+        self.shared.links().iter().map(|link| state::info(link)).collect()
     }
 
     /// Records the time in which a linked node answered a ping, for [`PeerInfo::round_trip`].
@@ -317,7 +317,7 @@ impl TransportHandle {
     pub fn dial(&self, address: SocketAddr) {
         self.shared.change(|wanted| {
             wanted.dials.insert(address);
-            while wanted.dials.len() > shared::DIALS_MAX {
+            while wanted.dials.len() > state::DIALS_MAX {
                 wanted.dials.pop_last();
             }
         });

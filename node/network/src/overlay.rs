@@ -25,21 +25,21 @@ use tokio::time::timeout;
 pub mod bridge;
 mod conntrack;
 mod dns;
-mod local;
+mod egress;
 mod metrics;
 mod namespace;
-mod outside;
-mod packets;
-mod reach;
+mod nftables;
+mod plan_merge;
+mod reachability;
 pub mod router;
 mod router_thread;
-mod rules;
 mod tun;
+mod tunnel;
 
+pub use self::egress::WayOut;
+use self::plan_merge::Parts;
 pub use dns::{Answering, RESOLVER, answer_outsider};
-use local::Parts;
 pub use metrics::OverlayMetrics;
-pub use outside::WayOut;
 use router::Container;
 use router_thread::{Request, Rewiring, UNUSED};
 

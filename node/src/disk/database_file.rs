@@ -14,7 +14,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use redb::StorageBackend;
 
-use super::medium::Medium;
+use super::file_io::Medium;
 
 const PAGE_BYTES: u64 = 4096;
 

@@ -15,8 +15,8 @@ use std::path::Path;
 
 use redb::Database;
 
+use super::file_io::Mount;
 use super::layout;
-use super::medium::Mount;
 use super::{Batch, DiskError, io_error, make_store, put_in_place, recall_store, reload, remove_new};
 
 /// Number of bytes that are overwritten in one write.

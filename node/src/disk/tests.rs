@@ -1,7 +1,7 @@
 //! Tests that acknowledged writes survive, that a damaged store is not altered, and that a full disk works again once
 //! it has space.
 
-mod forgetful;
+mod faulty_disk;
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -218,7 +218,7 @@ fn refused(dir: &Path) -> DiskError {
 
 /// Opens the store without the thread that owns it.
 fn store_in(dir: &Path) -> Opened {
-    open_store(&medium::plain(), &dir.join(STORE_FILE), false, |_| Ok(())).unwrap().0
+    open_store(&file_io::plain(), &dir.join(STORE_FILE), false, |_| Ok(())).unwrap().0
 }
 
 async fn filled(dir: &Path) -> Vec<Record> {
@@ -370,7 +370,7 @@ async fn the_layout_rises_with_what_is_stored() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         reopened(dir.path(), batches).await;
-        let (_, version) = open_store(&medium::plain(), &dir.path().join(STORE_FILE), false, layout::load).unwrap().1;
+        let (_, version) = open_store(&file_io::plain(), &dir.path().join(STORE_FILE), false, layout::load).unwrap().1;
         assert_eq!(version, want, "{name}");
     }
 }

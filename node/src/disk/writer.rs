@@ -15,8 +15,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 
 use super::failure::{Failure, LastFailure};
-use super::medium::Mount;
-use super::{Batch, DiskError, DiskMetrics, Opened, disk_error, former, guarded, io_error, layout, recall_store};
+use super::file_io::Mount;
+use super::{
+    Batch, DiskError, DiskMetrics, Opened, disk_error, guarded, io_error, layout, migration_backup, recall_store,
+};
 use super::{refusal, rewrite};
 
 /// Pause after a failed attempt to write a new file. Until then batches are refused.
@@ -203,7 +205,7 @@ impl Writer {
     /// Removes the copy of the store from before an upgrade, if nobody should open that any more.
     fn end_former(&self, batches: &[&Batch]) {
         if batches.iter().any(|batch| batch.ends_former()) {
-            former::remove(&self.path);
+            migration_backup::remove(&self.path);
         }
     }
 }

@@ -16,7 +16,7 @@ use std::thread;
 use tokio::runtime::Handle;
 use tracing::debug;
 
-use crate::own_thread::OwnThread;
+use crate::dedicated_runtime::OwnThread;
 
 /// Maximum number of forwarders, however many processors there are.
 const FORWARDERS_MAX: usize = 16;

@@ -10,12 +10,12 @@ use tokio::time::{Instant, timeout};
 
 use super::*;
 
-mod counted;
+mod fairness;
 mod forwarders;
+mod ipv6;
 mod limit;
-mod shares;
+mod metrics;
 mod udp;
-mod v6;
 
 const HERE: NodeId = NodeId(1);
 const THERE: NodeId = NodeId(2);

@@ -1,5 +1,12 @@
 //! A node's membership in a cluster: its decisions, and the shells that perform them.
 
+pub(super) mod drain;
+pub(super) mod event_publisher;
+pub(super) mod peer_discovery;
+pub(super) mod persist;
+pub(super) mod port_errors;
+pub(super) mod transport_events;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -17,14 +24,14 @@ use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, ObjectId, TaskId, Time};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use self::drain::Draining;
+use self::event_publisher::Reporter;
+use self::peer_discovery::Finder;
+use self::port_errors::by_number;
 use super::clock;
-use super::draining::Draining;
-use super::files::FileAsk;
-use super::finding::Finder;
+use super::keys::renewal::{Outcome, Renewing};
+use super::keys::secrets::FileAsk;
 use super::metrics::Notes;
-use super::port_errors::by_number;
-use super::renewing::{Outcome, Renewing};
-use super::reporting::Reporter;
 use super::shells::Shells;
 use super::standalone;
 use crate::agent::AgentHandle;

@@ -1,5 +1,10 @@
 //! The begin, the resumption and the end of a node's membership in a cluster.
 
+pub(super) mod autolock;
+pub(super) mod join;
+pub(super) mod leave;
+pub(super) mod recovery;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,14 +32,16 @@ use shoal_protocol::{ClusterId, NodeId, TaskId, WallTime};
 use tokio::sync::{mpsc, watch};
 
 use super::command::MembershipError;
-use super::draining::Draining;
-use super::finding::Finder;
+use super::keys::renewal::Renewing;
+use super::keys::secrets;
+use super::member::drain::Draining;
+use super::member::event_publisher::Reporter;
+use super::member::peer_discovery::Finder;
+use super::member::persist;
 use super::member::{EVENTS_MAX, Member, Waiters};
-use super::moving::TransportSources;
-use super::renewing::Renewing;
-use super::reporting::Reporter;
 use super::shells::{Shells, TransportTunnels};
-use super::{Daemon, choice, clock, files, persist, standalone};
+use super::volume_sources::TransportSources;
+use super::{Daemon, clock, driver_choice, standalone};
 use crate::agent::{Agent, AgentHandle};
 use crate::config::DriverChoice;
 use crate::connection_tracker::ConnectionTracker;
@@ -180,7 +187,7 @@ impl Daemon {
         let finder = Finder::start(&self.config, node, cluster, transport.clone(), start.seeds, seed, now.time);
         let renewing = Renewing::start(start.key, expires, self.disk.clone(), seed, now);
         let ingress = self.start_ingress(node, seed, driver.returns_answers(), &transport);
-        let (files, file_asks) = files::start(node, transport.clone(), self.config.socket());
+        let (files, file_asks) = secrets::start(node, transport.clone(), self.config.socket());
         let (reports, driver_reports) = mpsc::channel(EVENTS_MAX);
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         let (agent, moves) = self.start_agent(node, &driver, &transport, files, ingress.serving(), reports)?;
@@ -250,7 +257,8 @@ impl Daemon {
             .context("failed to start the thread for the cluster's networks")?;
         overlay.begin(plan::first(records));
         let hostname = self.hostname();
-        let opened = choice::open(&self.config, &hostname, &self.settings, node, cluster, &self.storage, &overlay);
+        let opened =
+            driver_choice::open(&self.config, &hostname, &self.settings, node, cluster, &self.storage, &overlay);
         let opened = opened.await?;
         if let Some(chosen) = opened.chosen {
             self.keep_choice(chosen).await?;
@@ -275,7 +283,7 @@ impl Daemon {
     }
 
     async fn keep_choice(&mut self, chosen: &str) -> anyhow::Result<()> {
-        self.settings.insert(choice::SETTING.to_owned(), chosen.to_owned());
+        self.settings.insert(driver_choice::SETTING.to_owned(), chosen.to_owned());
         let batch = Batch { settings: self.settings.clone(), ..Batch::default() };
         self.disk.write(batch).await.context("failed to note which driver was chosen")?;
         super::note_engine(&self.engine, &self.config, &self.settings);
@@ -285,10 +293,10 @@ impl Daemon {
     /// Chooses the Docker Engine before there is a cluster, if the driver is not configured and an engine answers. So
     /// images that users load now are stored where tasks look for them.
     pub(super) async fn find_engine(&mut self) -> anyhow::Result<()> {
-        let is_open = self.config.driver == DriverChoice::Auto && !self.settings.contains_key(choice::SETTING);
+        let is_open = self.config.driver == DriverChoice::Auto && !self.settings.contains_key(driver_choice::SETTING);
         let address = self.config.docker_host.parse().ok().filter(|_| is_open && !self.config.is_in_place_of_engine());
         let Some(address) = address else { return Ok(()) };
-        if Engine::new(address).answers().await { self.keep_choice(choice::DOCKER).await } else { Ok(()) }
+        if Engine::new(address).answers().await { self.keep_choice(driver_choice::DOCKER).await } else { Ok(()) }
     }
 
     /// Returns the transport with which the node joined, or starts one.

@@ -1,6 +1,8 @@
 //! Metrics and log messages about a member's decisions and connections, over all clusters that this daemon joins one
 //! after another. `control` makes the decisions.
 
+pub(super) mod node_health;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -19,7 +21,7 @@ use shoal_protocol::lease::LeaseId;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::{NodeId, Time};
 
-use super::node_health::HealthMetrics;
+use self::node_health::HealthMetrics;
 use crate::disk::Disk;
 use crate::ingress::metrics::IngressMetrics;
 

@@ -14,8 +14,8 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::choice;
-use super::{Daemon, locating, machine};
+use super::driver_choice;
+use super::{Daemon, addresses, machine};
 use crate::config::Config;
 use crate::disk::Loaded;
 
@@ -87,14 +87,15 @@ struct Needs {
 
 impl Needs {
     async fn check(&self) -> Result<(), String> {
-        let addresses = locating::choose(&self.config, &self.settings, self.is_member)?;
+        let addresses = addresses::choose(&self.config, &self.settings, self.is_member)?;
         if let Err(error) = TcpListener::bind(addresses.listen).await {
             return Err(format!(
                 "failed to listen on {}: {error}; listen-addr in /etc/shoal/shoald.toml names the address",
                 addresses.listen
             ));
         }
-        let address = self.config.docker_host.parse().ok().filter(|_| choice::is_docker(&self.config, &self.settings));
+        let address =
+            self.config.docker_host.parse().ok().filter(|_| driver_choice::is_docker(&self.config, &self.settings));
         let Some(engine) = address.map(Engine::new) else { return Ok(()) };
         match engine.answers().await {
             true => Ok(()),

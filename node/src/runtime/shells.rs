@@ -13,7 +13,7 @@ use shoal_protocol::{NodeId, WallTime};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use super::renewing::Renewing;
+use super::keys::renewal::Renewing;
 use super::standalone;
 use crate::disk::Disk;
 use crate::ingress::{TunnelStream, Tunnels};

@@ -24,24 +24,24 @@ use tokio::time::Instant as TokioInstant;
 
 use super::behaviour::{OpenReply, Streams};
 use super::handshake::Outcome;
-use super::limiter::Limiter;
+use super::handshake_limits::Handshakes;
 use super::link::{Link, Peer};
 use super::multiaddr::{multiaddr, public_key, socket_address};
-use super::pending::Handshakes;
 use super::protocols::{API, CONTROL, DATAGRAMS, FRAMED, HELLO, JOIN, PACKETS, RENEW, SECRET, TUNNEL, names};
-use super::shared::{Admission, Shared};
+use super::rate_limiter::Limiter;
+use super::state::{Admission, Shared};
 use super::stream::PeerStream;
 use super::wire::Purpose;
 use super::{Refusal, TransportConfig, TransportError, TransportEvent};
 
 mod admission;
-mod attempts;
+mod dial;
 mod link_streams;
 mod on_demand;
 
+use self::dial::Dial;
 pub(crate) use admission::outdated;
 use admission::{Connection, State};
-use attempts::Dial;
 
 /// Time that a connecting node has to complete the handshake or to begin to join.
 const UNADMITTED_MAX: Duration = HANDSHAKE_MAX;
@@ -205,7 +205,7 @@ pub(super) fn build(key: &NodeKey) -> Result<Swarm<Behaviour>, TransportError> {
     yamux.set_max_num_streams(YAMUX_STREAMS_MAX);
     let tcp = tcp::tokio::Transport::new(tcp::Config::new().nodelay(true));
     let transport = TransportTimeout::with_outgoing_timeout(tcp, REACH_MAX)
-        .and_then(attempts::first_bytes)
+        .and_then(dial::first_bytes)
         .upgrade(Version::V1Lazy)
         .authenticate(noise)
         .multiplex(yamux)

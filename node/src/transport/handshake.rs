@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::Refusal;
 use super::link::Peer;
-use super::shared::Shared;
+use super::state::Shared;
 use super::stream::PeerStream;
 use super::wire::{self, Hello, HelloReply, Purpose};
 

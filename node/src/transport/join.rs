@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::event_loop::Command;
 use super::multiaddr::public_key;
 use super::protocols;
-use super::shared::{self, Shared};
+use super::state::{self, Shared};
 use super::stream::PeerStream;
 use super::wire::{self, HELLO_TIMEOUT, JoinAnswer, JoinAsk, RenewAnswer};
 use super::{JoinRefusal, JoinReply, JoinRequest, PORT_DEFAULT, Renewed, TransportEvent, TransportHandle, decide};
@@ -335,7 +335,7 @@ fn introduction(shared: &Shared) -> (JoinAnswer, Option<Role>) {
         Role::Manager => Vec::new(),
         Role::Worker => links
             .iter()
-            .map(|link| shared::info(link))
+            .map(|link| state::info(link))
             .filter(|peer| peer.granted.role == Role::Manager)
             .map(|peer| peer.address)
             .take(MANAGERS_MAX)

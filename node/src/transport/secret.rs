@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use super::protocols;
-use super::shared::Shared;
+use super::state::Shared;
 use super::stream::PeerStream;
 use super::wire::{self, HELLO_TIMEOUT, SecretAnswer, SecretAsk};
 use super::{TransportEvent, TransportHandle, decide};

@@ -1,11 +1,11 @@
 //! Tests with several nodes' transports in one process, on loopback addresses.
 
 mod admission;
-mod endings;
 mod hostile;
-mod joining;
+mod join;
 mod levels;
 mod links;
+mod stream_resets;
 mod throughput;
 
 use shoal_identity::{ClusterSecrets, ManagerKey, Root, create_cluster};

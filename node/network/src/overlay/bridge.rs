@@ -85,7 +85,7 @@ impl Machine {
         if self.rules.is_empty() {
             return Ok(());
         }
-        let listed = self.run(super::rules::listing_bridges(node)).await.unwrap_or_default();
+        let listed = self.run(super::nftables::listing_bridges(node)).await.unwrap_or_default();
         if listed.contains("ether daddr set") || !self.rules.contains("ether daddr set") {
             return Ok(());
         }
@@ -185,7 +185,7 @@ impl Machine {
             delete_link(router.handle(), port).await?;
         }
         set_proxies(router, proxies(node, plan, &ports, &router.connected())).await?;
-        let rules = super::rules::of_bridges(node, plan);
+        let rules = super::nftables::of_bridges(node, plan);
         if is_thorough || rules != self.rules {
             self.rules.clear();
             self.run(rules.clone()).await?;
@@ -197,7 +197,7 @@ impl Machine {
     /// Removes the rules and the router's interface to the machine, which the kernel would remove only some time after
     /// the router.
     pub(super) async fn close(&self, node: NodeId) -> io::Result<()> {
-        let rules = self.run(super::rules::without_bridges(node)).await;
+        let rules = self.run(super::nftables::without_bridges(node)).await;
         delete_link(&self.handle, &way_out(node)).await.and(rules).map(drop)
     }
 

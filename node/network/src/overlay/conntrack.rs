@@ -15,7 +15,7 @@ use std::os::fd::OwnedFd;
 use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, sendto, socket_with};
 
-use super::rules::mark;
+use super::nftables::mark;
 
 /// Message types for deleting and for listing tracked connections. Source: `linux/netfilter/nfnetlink_conntrack.h`, as
 /// for the attributes.

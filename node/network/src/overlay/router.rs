@@ -27,8 +27,8 @@ use shoal_protocol::{NodeId, TaskId};
 use tokio::task::JoinHandle;
 
 use super::bridge::Machine;
-use super::outside::{self, WayOut};
-use super::rules::Rules;
+use super::egress::{self, WayOut};
+use super::nftables::Rules;
 use super::{conntrack, ipv6_of, namespace, tun};
 use crate::interfaces::{disable_ipv6, enable_ipv6};
 use crate::kernel::{self, ESRCH, link_index, name_of_link, nft, unless};
@@ -162,7 +162,7 @@ impl Router {
         let away = plan.away.keys().flat_map(|share| blocks(share.subnet(), plan.ipv6_beside(share.first)));
         ways.extend(away.map(|block| (block, Way::Tunnel)));
         self.set_addresses(LOOPBACK, addresses).await?;
-        if let Some(machine) = link_index(&self.handle, outside::INTERFACE).await? {
+        if let Some(machine) = link_index(&self.handle, egress::INTERFACE).await? {
             self.set_addresses(machine, self.ways.values().map(|way| way.outside.into()).collect()).await?;
         }
         self.set_ways(ways).await?;

@@ -16,9 +16,9 @@ use tokio::time::{Instant, sleep_until};
 
 use super::bridge::Machine;
 use super::dns::Names;
-use super::packets::Packets;
 use super::router::{Container, Router};
-use super::{Incoming, LinksCell, OverlayMetrics, WayOut, namespace, reach};
+use super::tunnel::Packets;
+use super::{Incoming, LinksCell, OverlayMetrics, WayOut, namespace, reachability};
 
 /// Pause after a change, so that further changes are applied together with it.
 const SETTLE: Duration = Duration::from_millis(10);
@@ -244,7 +244,7 @@ impl Worker {
                 // Runs beside other requests. The sockets belong to the namespace of this thread.
                 tokio::spawn(async move {
                     tokio::select! {
-                        found = reach::all(neighbours) => drop(reply.send(Ok(found))),
+                        found = reachability::all(neighbours) => drop(reply.send(Ok(found))),
                         () = reply.closed() => {}
                     }
                 });

@@ -12,14 +12,14 @@ use shoal_control::dialer;
 use shoal_protocol::{Level, NodeId};
 use tokio::sync::oneshot;
 
-use super::attempts::{self, Dial};
+use super::dial::{self, Dial};
 use super::{Note, Service, UNADMITTED_MAX};
 use crate::transport::behaviour::Inbound;
 use crate::transport::handshake::{self, Outcome};
+use crate::transport::handshake_limits::{self, Stranger};
 use crate::transport::link::{Link, Peer};
-use crate::transport::pending::{self, Stranger};
 use crate::transport::protocols::{CONTROL, HELLO, JOIN, level_of, names};
-use crate::transport::shared::Shared;
+use crate::transport::state::Shared;
 use crate::transport::stream::PeerStream;
 use crate::transport::wire::Purpose;
 use crate::transport::{Refusal, TransportEvent, join};
@@ -92,7 +92,7 @@ impl Service {
             })
             .collect();
         let handshakes = &self.swarm.behaviour().handshakes;
-        if let Some(surplus) = pending::surplus(&strangers, |source| handshakes.is_member(source)) {
+        if let Some(surplus) = handshake_limits::surplus(&strangers, |source| handshakes.is_member(source)) {
             self.close(surplus);
         }
     }
@@ -112,7 +112,7 @@ impl Service {
                 let _ = reply.send(Ok((peer, id)));
             }
             Dial::Probe(wanted, replies) if wanted != node => {
-                attempts::answer(replies, false);
+                dial::answer(replies, false);
                 self.close(id);
             }
             // If the node is missed, this becomes its link.
@@ -126,7 +126,7 @@ impl Service {
                 let notes = self.notes.clone();
                 tokio::spawn(async move {
                     let outcome = greet(&shared, &public_key, Purpose::Probe, stream).await;
-                    attempts::answer(replies, matches!(outcome, Outcome::Admitted(_)));
+                    dial::answer(replies, matches!(outcome, Outcome::Admitted(_)));
                     let _ = notes.send(Note::Close(id)).await;
                 });
             }
@@ -165,7 +165,7 @@ impl Service {
         tokio::spawn(async move {
             let outcome = greet(&shared, &public_key, Purpose::Link, stream).await;
             let is_there = matches!(outcome, Outcome::Admitted(_) | Outcome::Refused(Refusal::Duplicate, _));
-            attempts::answer(probes, is_there);
+            dial::answer(probes, is_there);
             let _ = notes.send(Note::Introduced { connection: id, member, address, outcome }).await;
         });
     }

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use super::Service;
 use crate::transport::link::Link;
 use crate::transport::protocols::{self, API, DATAGRAMS, HELLO, PACKETS, RENEW, SECRET, TUNNEL};
-use crate::transport::shared::Shared;
+use crate::transport::state::Shared;
 use crate::transport::stream::PeerStream;
 use crate::transport::wire::Purpose;
 use crate::transport::{Refusal, TransportEvent, handshake, join, secret};

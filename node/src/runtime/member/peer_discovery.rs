@@ -13,7 +13,7 @@ use crate::discovery::{self, Beacon, BeaconConfig};
 use crate::transport::TransportHandle;
 
 /// The discovery decisions with the means to perform them.
-pub(super) struct Finder {
+pub(in crate::runtime) struct Finder {
     decisions: Discovery,
     beacon: Option<Beacon>,
     heard: mpsc::Receiver<(NodeId, SocketAddr)>,
@@ -27,7 +27,7 @@ pub(super) struct Finder {
 }
 
 impl Finder {
-    pub(super) fn start(
+    pub(in crate::runtime) fn start(
         config: &Config,
         me: NodeId,
         cluster: ClusterId,
@@ -60,12 +60,12 @@ impl Finder {
         }
     }
 
-    pub(super) fn timeout(&self) -> Time {
+    pub(in crate::runtime) fn timeout(&self) -> Time {
         self.decisions.poll_timeout()
     }
 
     /// Waits for an announcement on the local link. Cancel safe.
-    pub(super) async fn next(&mut self) -> (NodeId, SocketAddr) {
+    pub(in crate::runtime) async fn next(&mut self) -> (NodeId, SocketAddr) {
         match self.heard.recv().await {
             Some(heard) => heard,
             None => std::future::pending().await,
@@ -73,7 +73,7 @@ impl Finder {
     }
 
     /// Passes an event to the decisions and performs the resulting actions.
-    pub(super) fn handle(&mut self, event: Event, now: Time) {
+    pub(in crate::runtime) fn handle(&mut self, event: Event, now: Time) {
         self.decisions.handle_event(event, now);
         while let Some(action) = self.decisions.poll_action() {
             match action {

@@ -14,14 +14,14 @@ use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, Time};
 use tokio::sync::{mpsc, oneshot};
 
-use super::peer_api;
+use crate::runtime::peer_api;
 use crate::transport::TransportHandle;
 
 /// Timeout for a manager to write the change.
 const ASK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of this node's departure or return.
-pub(super) struct Draining {
+pub(in crate::runtime) struct Draining {
     me: NodeId,
     decisions: Drain,
     /// Number of requests so far; each goes to the next manager.
@@ -31,23 +31,23 @@ pub(super) struct Draining {
 }
 
 impl Draining {
-    pub(super) fn new(me: NodeId, now: Time) -> Self {
+    pub(in crate::runtime) fn new(me: NodeId, now: Time) -> Self {
         // There is one request at a time.
         let (sender, answers) = mpsc::channel(1);
         Self { me, decisions: Drain::new(now), asked: 0, answers, sender }
     }
 
     /// Starts to drain the node; `wait` is the upper bound on the time for that.
-    pub(super) fn leave(&mut self, wait: Duration, now: Time) {
+    pub(in crate::runtime) fn leave(&mut self, wait: Duration, now: Time) {
         self.decisions.leave(wait, now);
     }
 
     /// Returns why the daemon may end; `None` while it has to wait.
-    pub(super) fn end(&self, control: &Control, now: Time) -> Option<End> {
+    pub(in crate::runtime) fn end(&self, control: &Control, now: Time) -> Option<End> {
         self.decisions.end(self.drain_status(control), now)
     }
 
-    pub(super) fn timeout(&self, control: &Control) -> Option<Time> {
+    pub(in crate::runtime) fn timeout(&self, control: &Control) -> Option<Time> {
         self.decisions.poll_timeout(self.drain_status(control))
     }
 
@@ -56,7 +56,7 @@ impl Draining {
     }
 
     /// Waits for the result of a request. Cancel safe.
-    pub(super) async fn next(&mut self) -> Result<Ask, String> {
+    pub(in crate::runtime) async fn next(&mut self) -> Result<Ask, String> {
         match self.answers.recv().await {
             Some(answer) => answer,
             None => std::future::pending().await,
@@ -64,7 +64,7 @@ impl Draining {
     }
 
     /// Handles the result of a request.
-    pub(super) fn answered(&mut self, answer: Result<Ask, String>, now: Time) {
+    pub(in crate::runtime) fn answered(&mut self, answer: Result<Ask, String>, now: Time) {
         match answer {
             Ok(Ask::Drain) => tracing::info!("this node is drained until its daemon starts again"),
             Ok(Ask::Resume) => tracing::info!("this node takes tasks again"),
@@ -75,7 +75,7 @@ impl Draining {
 
     /// Has this node's availability changed if that is due. A worker asks a manager. On a manager, this returns the
     /// write to make.
-    pub(super) fn ask_if_due(
+    pub(in crate::runtime) fn ask_if_due(
         &mut self,
         control: &Control,
         transport: &TransportHandle,

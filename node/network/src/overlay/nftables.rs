@@ -21,7 +21,7 @@ use shoal_protocol::NodeId;
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::subnet::Subnet;
 
-use super::outside::{self, LEAVING, WayOut};
+use super::egress::{self, LEAVING, WayOut};
 use super::router::own_address;
 use super::tun;
 
@@ -165,7 +165,7 @@ impl Table {
             let _ = writeln!(text, "{declaration}{elements} }}");
         }
         self.draws.iter().for_each(|count| text.push_str(&format!("chain draw{count} {{ {}; }}\n", draw(*count))));
-        let machine = outside::INTERFACE;
+        let machine = egress::INTERFACE;
         let tunnel = tun::NAME;
         // Each packet passes the first rules of `leave` and `forward`. Comparisons there cost less than sets. A
         // connection that has kept its addresses stays within its network.

@@ -14,13 +14,13 @@ struct HealthLabels {
 
 /// Counts the changes of other nodes' health since the daemon started. Clones share the counters.
 #[derive(Debug, Clone, Default)]
-pub(super) struct HealthMetrics {
+pub(in crate::runtime) struct HealthMetrics {
     changes: Family<HealthLabels, Counter>,
 }
 
 impl HealthMetrics {
     /// Creates the counters and registers them.
-    pub(super) fn register(registry: &mut Registry) -> Self {
+    pub(in crate::runtime) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let help = "Changes in the health of other nodes as seen by this node, by new health";
         registry.register("shoal_health_changes", help, metrics.changes.clone());
@@ -28,7 +28,7 @@ impl HealthMetrics {
     }
 
     /// Records that a node has a new health.
-    pub(super) fn record(&self, node: NodeId, health: Health) {
+    pub(in crate::runtime) fn record(&self, node: NodeId, health: Health) {
         let name = match health {
             Health::Unknown => "unknown",
             Health::Alive => "alive",

@@ -4,6 +4,7 @@ use prometheus_client::encoding::text;
 use prometheus_client::registry::Registry;
 
 use super::*;
+use crate::ingress::metrics::{BACKENDS_MAX, Reached};
 
 fn text_of(ingress: &IngressHandle) -> String {
     let mut registry = Registry::default();
@@ -155,7 +156,7 @@ fn tasks_beyond_the_bound_are_counted_together() {
     let second = metrics.port(tcp(81));
     for port in [&first, &second] {
         for counts in port.backends(&route(&tasks).backends).values() {
-            drop(metrics::Reached::new(counts.clone()));
+            drop(Reached::new(counts.clone()));
         }
     }
     let shown = || {
@@ -167,13 +168,13 @@ fn tasks_beyond_the_bound_are_counted_together() {
     };
     let text = shown();
     let family = "shoal_ingress_backend_connections_total";
-    assert_eq!(text.matches(&format!("{family}{{")).count(), metrics::BACKENDS_MAX + 1);
+    assert_eq!(text.matches(&format!("{family}{{")).count(), BACKENDS_MAX + 1);
     let others = format!("{family}{{port=\"81\",protocol=\"tcp\",name=\"other\",task=\"other\"}} 176");
     assert!(text.contains(&others), "{others}");
     // A task gets counters of its own as soon as there is room, and is not counted as `other` for ever.
     first.backends(&BTreeMap::new());
     let counts = second.backends(&route(&tasks).backends);
-    drop(metrics::Reached::new(counts[&TaskId(600)].clone()));
+    drop(Reached::new(counts[&TaskId(600)].clone()));
     let own = format!("{family}{{port=\"81\",protocol=\"tcp\",name=\"web.1\",task=\"{}\"}} 1\n", TaskId(600));
     assert!(shown().contains(&own));
 }

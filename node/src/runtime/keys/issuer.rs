@@ -14,14 +14,14 @@ use shoal_protocol::write::{Write, WriteError, Written};
 use tokio::sync::oneshot;
 use zeroize::Zeroizing;
 
-use super::clock;
-use super::member::{Member, Waiting};
-use super::renewing::{Issuer, Wanted};
+use super::renewal::{Issuer, Wanted};
+use crate::runtime::clock;
+use crate::runtime::member::{Member, Waiting};
 use crate::transport::{self, JOIN_PEERS_MAX, JoinRefusal, JoinReply, JoinRequest, Renewed};
 
 impl Member {
     /// Returns the managers' key of the present key generation, and the cluster object.
-    pub(super) fn managers_key(&self) -> Result<(ManagerKey, &ClusterObject), WriteError> {
+    pub(in crate::runtime) fn managers_key(&self) -> Result<(ManagerKey, &ClusterObject), WriteError> {
         let cluster = self
             .control
             .store()
@@ -42,7 +42,7 @@ impl Member {
         }
     }
 
-    pub(super) fn secrets(&self) -> Result<(ClusterSecrets, Root), WriteError> {
+    pub(in crate::runtime) fn secrets(&self) -> Result<(ClusterSecrets, Root), WriteError> {
         let (key, cluster) = self.managers_key()?;
         let open = || {
             let root = Root::from_pem(&cluster.root_pem)?;
@@ -52,21 +52,21 @@ impl Member {
     }
 
     /// Returns the join tokens of both roles.
-    pub(super) fn tokens(&self) -> Result<JoinTokens, WriteError> {
+    pub(in crate::runtime) fn tokens(&self) -> Result<JoinTokens, WriteError> {
         let (secrets, root) = self.secrets()?;
         let token = |role| secrets.token(&root, role).to_string();
         Ok(JoinTokens { worker: token(Role::Worker), manager: token(Role::Manager) })
     }
 
     /// Returns the unlock key; `None` if autolock is off.
-    pub(super) fn unlock_key(&self) -> Result<Option<Zeroizing<String>>, WriteError> {
+    pub(in crate::runtime) fn unlock_key(&self) -> Result<Option<Zeroizing<String>>, WriteError> {
         let (secrets, _) = self.secrets()?;
         let (_, cluster) = self.managers_key()?;
         Ok(secrets.lock(cluster).map(|lock| lock.key.to_text()))
     }
 
     /// Rotates tokens and the unlock key and changes settings. All other keys are rotated by a later write.
-    pub(super) fn rotate(
+    pub(in crate::runtime) fn rotate(
         &mut self,
         what: &Rotation,
         version: u64,
@@ -109,7 +109,7 @@ impl Member {
 
     /// Creates the next key generation and requests the write of it. The key is encrypted for the connected managers;
     /// the others fetch it from a manager later.
-    pub(super) fn rotate_keys(&mut self) {
+    pub(in crate::runtime) fn rotate_keys(&mut self) {
         match self.next_edition() {
             Ok(cluster) => {
                 tracing::info!(
@@ -147,7 +147,7 @@ impl Member {
     }
 
     /// Applies a change of the replicated state to the nodes that the transport admits.
-    pub(super) fn trust(&self, trust: Trust) {
+    pub(in crate::runtime) fn trust(&self, trust: Trust) {
         if let Err(error) = self.transport.set_trust(trust) {
             tracing::error!(%error, "failed to parse this node's own root certificate");
         }
@@ -155,7 +155,7 @@ impl Member {
 
     /// Handles a node's request to join. The token's secret determines the role. The node is admitted once that is
     /// written.
-    pub(super) fn join_request(
+    pub(in crate::runtime) fn join_request(
         &mut self,
         request: JoinRequest,
         reply: oneshot::Sender<Result<JoinReply, JoinRefusal>>,
@@ -183,7 +183,12 @@ impl Member {
         }
     }
 
-    pub(super) fn admitted(&self, request: &JoinRequest, role: Role, index: u64) -> Result<JoinReply, JoinRefusal> {
+    pub(in crate::runtime) fn admitted(
+        &self,
+        request: &JoinRequest,
+        role: Role,
+        index: u64,
+    ) -> Result<JoinReply, JoinRefusal> {
         let unavailable = |error: String| JoinRefusal::Unavailable(error);
         let (secrets, root) = self.secrets().map_err(|error| unavailable(error.to_string()))?;
         let (key, cluster) = self.managers_key().map_err(|error| unavailable(error.to_string()))?;
@@ -209,7 +214,7 @@ impl Member {
     }
 
     /// Renews this node's own certificate if that is due.
-    pub(super) fn renew_if_due(&mut self) {
+    pub(in crate::runtime) fn renew_if_due(&mut self) {
         let now = clock::now();
         let lock = self.control.roles().wanted_lock();
         let is_locked_right = self.membership.lock.as_ref().map(|lock| lock.number) == lock;
@@ -243,7 +248,7 @@ impl Member {
     }
 
     /// Issues a member's next certificate, for the role in which the cluster lists it.
-    pub(super) fn renew(&self, node: NodeId, public_key: &[u8; 32]) -> Result<Renewed, String> {
+    pub(in crate::runtime) fn renew(&self, node: NodeId, public_key: &[u8; 32]) -> Result<Renewed, String> {
         let store = self.control.store();
         let (Some(record), Some(spec)) = (store.node(node), store.node_spec(node)) else {
             return Err("the cluster does not list this node".to_owned());

@@ -12,14 +12,14 @@ use shoal_identity::{AtRest, IdentityError, UnlockKey};
 use shoal_protocol::value::Value;
 use shoal_protocol::{ClusterId, Key};
 
-use super::command::MembershipError;
-use super::membership::Stored;
-use super::{Daemon, shells};
+use super::Stored;
 use crate::disk::Loaded;
+use crate::runtime::command::MembershipError;
+use crate::runtime::{Daemon, shells};
 
 /// The stored state of a node that waits for its unlock key; empty if the node is not locked.
 #[derive(Default)]
-pub(super) struct Locked {
+pub(in crate::runtime) struct Locked {
     loaded: Option<Loaded>,
     /// True while the node is locked. Shared with the API.
     flag: Arc<AtomicBool>,
@@ -27,16 +27,16 @@ pub(super) struct Locked {
 
 impl Locked {
     /// Returns the flag that tells the API if this node is locked.
-    pub(super) fn flag(&self) -> Arc<AtomicBool> {
+    pub(in crate::runtime) fn flag(&self) -> Arc<AtomicBool> {
         self.flag.clone()
     }
 
-    pub(super) fn is_locked(&self) -> bool {
+    pub(in crate::runtime) fn is_locked(&self) -> bool {
         self.loaded.is_some()
     }
 
     /// Keeps the stored state if its keys are sealed; returns it otherwise.
-    pub(super) fn hold(&mut self, loaded: Loaded) -> Option<Loaded> {
+    pub(in crate::runtime) fn hold(&mut self, loaded: Loaded) -> Option<Loaded> {
         if loaded.identity.as_deref().and_then(AtRest::sealed_of).is_none() {
             return Some(loaded);
         }
@@ -78,7 +78,7 @@ impl Locked {
 
 impl Daemon {
     /// Unlocks the node's keys and resumes its membership. The node stays locked if that fails.
-    pub(super) async fn unlock(&mut self, key: &UnlockKey) -> Result<(), MembershipError> {
+    pub(in crate::runtime) async fn unlock(&mut self, key: &UnlockKey) -> Result<(), MembershipError> {
         if !self.locked.is_locked() && self.member.is_none() {
             return Err(MembershipError::NotMember);
         }
@@ -90,7 +90,7 @@ impl Daemon {
     }
 
     /// Leaves the cluster while the node is locked. The other nodes are not told, as it cannot connect to them.
-    pub(super) async fn leave_locked(&mut self, force: bool) -> Result<(), MembershipError> {
+    pub(in crate::runtime) async fn leave_locked(&mut self, force: bool) -> Result<(), MembershipError> {
         let identity = self.locked.loaded.as_ref().and_then(|loaded| loaded.identity.as_deref());
         let Some(node) = identity.and_then(AtRest::sealed_of) else { return Err(MembershipError::NotMember) };
         if !force {

@@ -21,7 +21,7 @@ use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId, TaskId};
 use tokio::sync::{mpsc, oneshot};
 use zeroize::Zeroizing;
 
-use super::member::{Member, Waiting};
+use crate::runtime::member::{Member, Waiting};
 use crate::transport::{Hidden, SecretError, TransportHandle};
 
 /// Upper bound on requests that wait for the event loop; then senders wait.
@@ -34,7 +34,7 @@ const MANAGERS_ASKED_MAX: usize = 3;
 type Content = Zeroizing<Vec<u8>>;
 
 /// A request of one of this node's tasks.
-pub(super) struct FileAsk {
+pub(in crate::runtime) struct FileAsk {
     task: TaskId,
     what: Asked,
     reply: oneshot::Sender<Result<Have, Withheld>>,
@@ -68,7 +68,7 @@ struct Fetcher {
 }
 
 /// Returns the source of files for a node's tasks, and the receiver of its requests, which the member answers.
-pub(super) fn start(
+pub(in crate::runtime) fn start(
     node: NodeId,
     transport: TransportHandle,
     socket: Option<PathBuf>,
@@ -127,7 +127,7 @@ impl Fetcher {
 
 impl Member {
     /// Answers a request of one of this node's tasks.
-    pub(super) fn answer_file(&self, ask: FileAsk) {
+    pub(in crate::runtime) fn answer_file(&self, ask: FileAsk) {
         let FileAsk { task, what, reply } = ask;
         // The task may have given up meanwhile.
         let _ = reply.send(match what {
@@ -147,7 +147,7 @@ impl Member {
     }
 
     /// Decrypts data for a task if it may have them. The caller has authenticated `node`, or it is this node.
-    pub(super) fn hidden_for(&self, node: NodeId, task: TaskId, what: Hidden) -> Result<Content, Withheld> {
+    pub(in crate::runtime) fn hidden_for(&self, node: NodeId, task: TaskId, what: Hidden) -> Result<Content, Withheld> {
         match what {
             Hidden::Secret(id) => self.secret_for(node, task, id),
             Hidden::Credentials => self.credentials_of(node, task),
@@ -215,7 +215,7 @@ impl Member {
     }
 
     /// Encrypts the data of a secret, or registry credentials.
-    pub(super) fn seal(&self, purpose: Purpose, data: &[u8]) -> Result<Sealed, WriteError> {
+    pub(in crate::runtime) fn seal(&self, purpose: Purpose, data: &[u8]) -> Result<Sealed, WriteError> {
         self.check_opens_secrets()?;
         let (key, cluster) = self.managers_key()?;
         let data =
@@ -224,7 +224,7 @@ impl Member {
     }
 
     /// Encrypts a secret again with the present key, and requests the write of it.
-    pub(super) fn reseal(&mut self, id: ObjectId) {
+    pub(in crate::runtime) fn reseal(&mut self, id: ObjectId) {
         let sealed =
             self.open_secret(id).and_then(|content| self.seal(id.into(), &content).map_err(|error| error.to_string()));
         match sealed {
@@ -236,7 +236,7 @@ impl Member {
     }
 
     /// Encrypts a service's registry credentials again with the present key, and requests the write of them.
-    pub(super) fn reseal_credentials(&mut self, id: ServiceId) {
+    pub(in crate::runtime) fn reseal_credentials(&mut self, id: ServiceId) {
         let Some(service) = self.control.store().service(id) else { return };
         let purpose = Purpose::Credentials(id);
         let again = |sealed: &Sealed| {
@@ -257,7 +257,7 @@ impl Member {
     }
 
     /// Returns true if a secret has exactly this data.
-    pub(super) fn holds(&self, id: ObjectId, data: &[u8]) -> Result<bool, WriteError> {
+    pub(in crate::runtime) fn holds(&self, id: ObjectId, data: &[u8]) -> Result<bool, WriteError> {
         self.check_opens_secrets()?;
         let opened = self.open_secret(id).map_err(WriteError::Precondition)?;
         Ok(opened.as_slice() == data)

@@ -9,17 +9,17 @@ use shoal_protocol::spec::Availability;
 use shoal_protocol::token::{InvalidToken, JoinToken};
 use tokio::sync::{mpsc, oneshot};
 
-use super::Daemon;
-use super::command::{MembershipError, Reply};
-use super::member::EVENTS_MAX;
-use super::membership::{Start, Stored, wall};
+use super::{Start, Stored, wall};
+use crate::runtime::Daemon;
+use crate::runtime::command::{MembershipError, Reply};
+use crate::runtime::member::EVENTS_MAX;
 use crate::transport::{self, JoinError, JoinRefusal, JoinReply, TransportConfig, TransportEvent, TransportHandle};
 
 /// Pause between two attempts to join with `--join`.
 const JOIN_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// An attempt to join that is in progress.
-pub(super) struct Joining {
+pub(in crate::runtime) struct Joining {
     result: oneshot::Receiver<Joined>,
     reply: Option<Reply>,
 }
@@ -40,7 +40,7 @@ struct Attempt {
 }
 
 /// The result of an attempt to join.
-pub(super) struct Joined {
+pub(in crate::runtime) struct Joined {
     attempt: Attempt,
     outcome: Result<(TransportHandle, mpsc::Receiver<TransportEvent>, JoinReply), Failure>,
     reply: Option<Reply>,
@@ -66,7 +66,7 @@ impl Failure {
 }
 
 /// Waits for the result of the attempt in progress.
-pub(super) async fn next_joined(joining: &mut Option<Joining>) -> Joined {
+pub(in crate::runtime) async fn next_joined(joining: &mut Option<Joining>) -> Joined {
     let Some(attempt) = joining else { return std::future::pending().await };
     match (&mut attempt.result).await {
         Ok(mut joined) => {
@@ -83,7 +83,7 @@ pub(super) async fn next_joined(joining: &mut Option<Joining>) -> Joined {
 
 impl Daemon {
     /// Starts to join for a user who waits for the result.
-    pub(super) fn join_for(
+    pub(in crate::runtime) fn join_for(
         &mut self,
         wanted: shoal_api::Joining,
         reply: Reply,
@@ -108,7 +108,7 @@ impl Daemon {
 
     /// Starts to join for the flag `--join`, and retries until that succeeds. With `stored`, the node returns as the
     /// same member.
-    pub(super) fn join(&mut self, token: &str, stored: Option<Stored>) -> Result<(), InvalidToken> {
+    pub(in crate::runtime) fn join(&mut self, token: &str, stored: Option<Stored>) -> Result<(), InvalidToken> {
         let seeds = self.config.join.clone();
         let token = token.parse()?;
         let key = stored.as_ref().map_or_else(NodeKey::generate, |stored| stored.key.clone());
@@ -143,7 +143,7 @@ impl Daemon {
     }
 
     /// Handles the result of an attempt to join.
-    pub(super) async fn joined(&mut self, joined: Joined) {
+    pub(in crate::runtime) async fn joined(&mut self, joined: Joined) {
         let Joined { mut attempt, outcome, reply } = joined;
         let result = match outcome {
             Ok((handle, receiver, answer)) => {

@@ -8,11 +8,11 @@ use shoal_protocol::NodeId;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::token::Role;
 
-use super::member::Member;
+use super::Member;
 use crate::transport::{PeerStream, Refusal, TransportEvent};
 
 impl Member {
-    pub(super) fn transport_event(&mut self, event: TransportEvent) {
+    pub(in crate::runtime) fn transport_event(&mut self, event: TransportEvent) {
         match event {
             TransportEvent::Up { node, granted, address, incarnation } => {
                 tracing::info!(%node, role = %granted.role, %address, "connected");
@@ -88,7 +88,7 @@ impl Member {
         let peer = self.transport.peer(from);
         let is_manager = peer.is_some_and(|peer| self.control.roles().is_manager_by(from, peer.granted));
         let role = if is_manager { Role::Manager } else { Role::Worker };
-        tokio::spawn(super::peer_api::serve_peer(stream, self.router.clone(), from, role));
+        tokio::spawn(crate::runtime::peer_api::serve_peer(stream, self.router.clone(), from, role));
     }
 
     fn refused(&mut self, address: SocketAddr, reason: &Refusal, by: Option<(NodeId, Role)>) {

@@ -22,10 +22,10 @@ use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, NodeId};
 use tokio::sync::mpsc;
 
-use super::command::MembershipError;
-use super::member::{EVENTS_MAX, Member};
-use super::membership::{Start, wall};
-use super::{Daemon, FAREWELL, clock};
+use super::{Start, wall};
+use crate::runtime::command::MembershipError;
+use crate::runtime::member::{EVENTS_MAX, Member};
+use crate::runtime::{Daemon, FAREWELL, clock};
 use crate::transport::{self, Priority, TransportConfig, TransportEvent, TransportHandle};
 
 /// Timeout for managers to prove that they are still running, before a cluster goes on without them.
@@ -42,7 +42,7 @@ impl Daemon {
     /// Lets the cluster continue from this node's state alone, after a majority of the voters was lost for good. The
     /// node resumes its membership as after a restart, with all its tasks. Returns the changes in the state that may
     /// never have been acknowledged.
-    pub(super) async fn recover(&mut self) -> Result<Vec<String>, MembershipError> {
+    pub(in crate::runtime) async fn recover(&mut self) -> Result<Vec<String>, MembershipError> {
         let Some(member) = &self.member else { return Err(MembershipError::NotMember) };
         let refused = |error| match error {
             WriteError::Precondition(text) => MembershipError::Invalid(text),
@@ -62,7 +62,7 @@ impl Daemon {
     }
 
     /// Lets the cluster go on in a new lineage, because a manager was recovered while a majority lived without it.
-    pub(super) async fn succeed(&mut self) -> anyhow::Result<()> {
+    pub(in crate::runtime) async fn succeed(&mut self) -> anyhow::Result<()> {
         let Some(member) = &self.member else { return Ok(()) };
         match member.control.succeed(clock::now(), rand::random()) {
             Ok(recovered) => {
@@ -106,7 +106,7 @@ impl Daemon {
     }
 
     /// Restores a cluster from a backup, with this node as its only manager. The cluster's remaining members follow it.
-    pub(super) async fn restore(
+    pub(in crate::runtime) async fn restore(
         &mut self,
         backup: Backup,
         availability: Availability,
@@ -267,7 +267,7 @@ impl Member {
     }
 
     /// Returns a backup of the cluster as this node knows it.
-    pub(super) fn backup(&self) -> Result<Backup, WriteError> {
+    pub(in crate::runtime) fn backup(&self) -> Result<Backup, WriteError> {
         let (key, _) = self.managers_key()?;
         let store = self.control.store();
         let keys = store.keys().filter(|key| key.is_durable());

@@ -10,8 +10,8 @@ use std::sync::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::super::medium::Medium;
 use super::*;
+use crate::disk::file_io::Medium;
 
 const SEEDS: u64 = 40;
 

@@ -7,24 +7,24 @@ use shoal_containers::driver::files;
 use shoal_protocol::token::Role;
 use tokio::task::JoinHandle;
 
-use super::command::{MembershipError, Reply};
-use super::{Daemon, shells};
+use crate::runtime::command::{MembershipError, Reply};
+use crate::runtime::{Daemon, shells};
 
 /// Time that a leaving node waits for its tasks to move. It is shorter than the timeout of the API's clients.
 const QUIT_WAIT: Duration = Duration::from_secs(30);
 
 /// Upper bound on the time in which a former member's containers end: one may still be being created.
-pub(super) const PARTING_MAX: Duration = Duration::from_secs(8 * 60);
+pub(in crate::runtime) const PARTING_MAX: Duration = Duration::from_secs(8 * 60);
 
 /// A membership whose containers are ending.
-pub(super) struct Parting {
+pub(in crate::runtime) struct Parting {
     containers: JoinHandle<()>,
     /// The user who waits for the end.
     reply: Option<Reply>,
 }
 
 /// Waits until the containers of a former membership have ended. Cancel safe.
-pub(super) async fn ended(parting: &mut Option<Parting>) {
+pub(in crate::runtime) async fn ended(parting: &mut Option<Parting>) {
     match parting {
         // An error is a panic, which is logged; the rest has to be done all the same.
         Some(parting) => drop((&mut parting.containers).await),
@@ -34,7 +34,7 @@ pub(super) async fn ended(parting: &mut Option<Parting>) {
 
 impl Daemon {
     /// Fails unless this node may begin a membership.
-    pub(super) fn may_begin(&self) -> Result<(), MembershipError> {
+    pub(in crate::runtime) fn may_begin(&self) -> Result<(), MembershipError> {
         if self.parting.is_some() {
             let text = "this node has just left a cluster, and its containers are ending: try again in a moment";
             return Err(MembershipError::Failed(text.to_owned()));
@@ -44,7 +44,7 @@ impl Daemon {
     }
 
     /// Starts to leave the cluster at a user's request. The node is drained first.
-    pub(super) async fn begin_to_quit(&mut self, force: bool, reply: Reply) {
+    pub(in crate::runtime) async fn begin_to_quit(&mut self, force: bool, reply: Reply) {
         let refusal = match &mut self.member {
             _ if self.quitting.is_some() || self.parting.is_some() => {
                 Err(MembershipError::Failed("this node is leaving already".to_owned()))
@@ -61,20 +61,20 @@ impl Daemon {
     }
 
     /// Leaves the cluster if a user asked for it and the node is drained.
-    pub(super) async fn quit_if_due(&mut self) {
+    pub(in crate::runtime) async fn quit_if_due(&mut self) {
         let is_due = self.member.as_ref().is_none_or(|member| member.may_end().is_some());
         let Some(reply) = self.quitting.take_if(|_| is_due) else { return };
         if let Some(member) = &mut self.member {
             member.leave(false);
             member.perform().await;
             // The released leases have to be sent before the connections close.
-            let _ = tokio::time::timeout(super::FAREWELL, member.settle()).await;
+            let _ = tokio::time::timeout(crate::runtime::FAREWELL, member.settle()).await;
         }
         self.part(Some(reply));
     }
 
     /// Ends the membership. All tasks are stopped and removed in the background.
-    pub(super) fn part(&mut self, reply: Option<Reply>) {
+    pub(in crate::runtime) fn part(&mut self, reply: Option<Reply>) {
         let Some(mut member) = self.member.take() else {
             reply.map(|reply| reply.send(Ok(())));
             return;
@@ -90,7 +90,7 @@ impl Daemon {
     }
 
     /// Deletes the cluster's data from the disk, now that nothing of it runs.
-    pub(super) async fn parted(&mut self) {
+    pub(in crate::runtime) async fn parted(&mut self) {
         let Some(Parting { reply, .. }) = self.parting.take() else { return };
         if let Err(error) = self.forget().await {
             tracing::error!(%error, "failed to remove the cluster's data from the disk");

@@ -17,7 +17,7 @@ use crate::transport::{RenewError, Renewed, TransportError, TransportHandle};
 
 /// The reason why a certificate was not renewed. The present one stays in use.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum RenewalError {
+pub(in crate::runtime) enum RenewalError {
     /// This node failed to sign its own certificate.
     #[error("{0}")]
     Unsigned(String),
@@ -49,13 +49,13 @@ pub(super) enum RenewalError {
 }
 
 /// The result of an attempt to renew the certificate.
-pub(super) type Outcome = Result<(Membership, WallTime), RenewalError>;
+pub(in crate::runtime) type Outcome = Result<(Membership, WallTime), RenewalError>;
 
 /// The state of this node's certificate and its renewal.
-pub(super) struct Renewing {
+pub(in crate::runtime) struct Renewing {
     decisions: Renewal,
-    pub(super) key: NodeKey,
-    pub(super) disk: Disk,
+    pub(in crate::runtime) key: NodeKey,
+    pub(in crate::runtime) disk: Disk,
     results: mpsc::Receiver<Outcome>,
     sender: mpsc::Sender<Outcome>,
     /// The end of the certificate, for the API.
@@ -63,23 +63,23 @@ pub(super) struct Renewing {
 }
 
 impl Renewing {
-    pub(super) fn start(key: NodeKey, expires: WallTime, disk: Disk, seed: u64, now: Now) -> Self {
+    pub(in crate::runtime) fn start(key: NodeKey, expires: WallTime, disk: Disk, seed: u64, now: Now) -> Self {
         // There is one attempt at a time.
         let (sender, results) = mpsc::channel(1);
         let decisions = Renewal::new(Validity { expires, lifetime: CERTIFICATE_DEFAULT }, seed, now);
         Self { decisions, key, disk, results, sender, expires: watch::Sender::new(expires) }
     }
 
-    pub(super) fn expires(&self) -> watch::Receiver<WallTime> {
+    pub(in crate::runtime) fn expires(&self) -> watch::Receiver<WallTime> {
         self.expires.subscribe()
     }
 
-    pub(super) fn timeout(&self) -> Option<Time> {
+    pub(in crate::runtime) fn timeout(&self) -> Option<Time> {
         self.decisions.poll_timeout()
     }
 
     /// Waits for the end of an attempt. Cancel safe.
-    pub(super) async fn next(&mut self) -> Outcome {
+    pub(in crate::runtime) async fn next(&mut self) -> Outcome {
         match self.results.recv().await {
             Some(renewed) => renewed,
             None => std::future::pending().await,
@@ -88,19 +88,19 @@ impl Renewing {
 
     /// Returns true if a renewal is due. `outdated` tells that the certificate no longer matches the cluster's state,
     /// and `lifetime` how long new ones last.
-    pub(super) fn is_due(&mut self, outdated: bool, lifetime: Duration, now: Now) -> bool {
+    pub(in crate::runtime) fn is_due(&mut self, outdated: bool, lifetime: Duration, now: Now) -> bool {
         self.decisions.observe(outdated, lifetime, now);
         self.decisions.poll_timeout().is_some_and(|due| due <= now.time)
     }
 
     /// Returns the source of the next certificate if a renewal is due. `managers` are connected; `signs` is true if
     /// this node can sign its own.
-    pub(super) fn due(&mut self, managers: &BTreeSet<NodeId>, signs: bool, now: Now) -> Option<Source> {
+    pub(in crate::runtime) fn due(&mut self, managers: &BTreeSet<NodeId>, signs: bool, now: Now) -> Option<Source> {
         self.decisions.poll(managers, signs, now)
     }
 
     /// Starts to obtain and store a certificate, in a task beside the event loop.
-    pub(super) fn begin(&self, transport: TransportHandle, wanted: Wanted, from: Issuer, wall: WallTime) {
+    pub(in crate::runtime) fn begin(&self, transport: TransportHandle, wanted: Wanted, from: Issuer, wall: WallTime) {
         let sender = self.sender.clone();
         let disk = self.disk.clone();
         let key = self.key.clone();
@@ -112,7 +112,7 @@ impl Renewing {
     }
 
     /// Handles the result of an attempt. Returns the membership to use from now on.
-    pub(super) fn ended(&mut self, renewed: Outcome, now: Now) -> Option<Membership> {
+    pub(in crate::runtime) fn ended(&mut self, renewed: Outcome, now: Now) -> Option<Membership> {
         match renewed {
             Ok((membership, expires)) => {
                 tracing::info!(%expires, "renewed this node's certificate");
@@ -131,21 +131,21 @@ impl Renewing {
 
 /// The properties that the next certificate has to have.
 #[derive(Debug, Clone)]
-pub(super) struct Wanted {
+pub(in crate::runtime) struct Wanted {
     /// The role of this node.
-    pub(super) role: Role,
+    pub(in crate::runtime) role: Role,
     /// The root under which the certificate has to be issued.
-    pub(super) root: Root,
+    pub(in crate::runtime) root: Root,
     /// Number of the unlock key for a manager's disk; `None` if managers are not locked.
-    pub(super) lock: Option<u64>,
+    pub(in crate::runtime) lock: Option<u64>,
     /// The unlock key that seals this node's keys on its disk at present.
-    pub(super) present: Option<Lock>,
+    pub(in crate::runtime) present: Option<Lock>,
     /// The end of the present certificate.
-    pub(super) expires: WallTime,
+    pub(in crate::runtime) expires: WallTime,
 }
 
 /// The source of the next certificate.
-pub(super) enum Issuer {
+pub(in crate::runtime) enum Issuer {
     /// This node has signed it, or has failed to.
     Itself(Result<Renewed, String>),
     /// A connected manager issues it.

@@ -17,10 +17,10 @@ use shoal_protocol::token::Role;
 use shoal_protocol::value::TaskReport;
 use shoal_protocol::{Key, NodeId, ObjectId, ServiceId, TaskId, TaskState, WallTime};
 
-use super::backend::node_state;
+use crate::runtime::backend::node_state;
 
 /// The last known state of all objects, from which events are derived.
-pub(super) struct Reporter {
+pub(in crate::runtime) struct Reporter {
     hub: Arc<Hub>,
     /// Time at which this node began to watch.
     started: WallTime,
@@ -85,7 +85,7 @@ impl Object {
 
 impl Reporter {
     /// Starts from the present state, which gives no events.
-    pub(super) fn new(hub: Arc<Hub>, control: &Control, tells_containers: bool, now: WallTime) -> Self {
+    pub(in crate::runtime) fn new(hub: Arc<Hub>, control: &Control, tells_containers: bool, now: WallTime) -> Self {
         let found = objects(control).into_iter().filter_map(|object| Some((object, object.facts(control)?)));
         let objects = found.collect();
         let containers = BTreeMap::new();
@@ -93,7 +93,7 @@ impl Reporter {
     }
 
     /// Publishes events for everything that changed.
-    pub(super) fn publish(&mut self, control: &Control, news: &ChangeFeed, now: WallTime) {
+    pub(in crate::runtime) fn publish(&mut self, control: &Control, news: &ChangeFeed, now: WallTime) {
         let mut changed: BTreeSet<Object> = news.keys.iter().filter_map(Object::from_key).collect();
         let mut tasks: BTreeSet<TaskId> = news.keys.iter().filter_map(task).collect();
         if news.missed {

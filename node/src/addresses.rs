@@ -27,8 +27,8 @@ pub struct Machine {
     pub interfaces: Vec<(String, IpAddr)>,
     /// Source address of packets to other machines; `None` without a route.
     pub route: Option<IpAddr>,
-    /// The ranges of IPv4 addresses that interfaces and routes use. Wide ones are left out, such as that of a company's
-    /// whole network: they have room for other networks.
+    /// The IPv4 ranges that interfaces and routes use. Wide ranges, such as a company's whole network, are left out
+    /// because they are mostly unused.
     pub ranges: Vec<Subnet>,
 }
 

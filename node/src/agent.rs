@@ -1,8 +1,8 @@
-//! Makes the driver calls that the agent of `shoal-control` decides on: one worker per task, in order, with time
-//! limits.
+//! The task agent's I/O: calls the container driver as `shoal-control` decides, with one worker per task and a timeout
+//! per call.
 //!
-//! This decides nothing. Every call is answered by one report. The end of a container is reported when it happens, so
-//! before the answer to the stop that caused it.
+//! Calls for one task run in order, and each gets exactly one report. A container's exit is reported when it happens,
+//! which is before the report of the stop that caused it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -28,7 +28,7 @@ mod connection_drain;
 mod image_pull;
 mod preflight;
 
-/// Time limits for calls. A call that takes longer is answered as failed.
+/// Timeouts for driver calls. A call that takes longer is reported as failed.
 #[derive(Debug, Clone, Copy)]
 struct Deadlines {
     /// Preparing may copy an image's files into volumes.
@@ -56,16 +56,16 @@ pub const AT_ONCE_MAX: usize = 4;
 /// an error of the caller, and the call is answered as failed.
 pub const CALLS_MAX: usize = 4;
 
-/// Time limit for the end of a container to be reported before its stop is answered.
+/// How long the report of a stop waits for the container's exit to be reported first.
 const END_SEEN_MAX: Duration = Duration::from_secs(5);
 
-/// Bounds of the backoff between two requests for a container's end or health after the engine dropped the first one.
+/// Backoff for watching a container's exit or health again after the engine dropped the request.
 const WAIT_AGAIN_MIN: Duration = Duration::from_millis(100);
 const WAIT_AGAIN_MAX: Duration = Duration::from_millis(500);
-/// Interval at which the processes of containers are looked at while their engine does not answer.
+/// Interval for polling a container's process while its engine is unreachable.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// Interval at which a pull is looked at. Quicker ones are not reported.
+/// Interval for polling the progress of a pull. Faster pulls report no progress.
 const PULL_LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Exit code of a container that disappeared. It was probably killed.
@@ -75,9 +75,9 @@ const VANISHED_CODE: i32 = 137;
 pub struct Agent;
 
 impl Agent {
-    /// Starts the shell and returns a handle for calls. Before a task is stopped, its connections in `serving` get time
-    /// to end. Before it is prepared, `moves` brings its volumes. Reports go to `reports`; while that is full, workers
-    /// wait. When the last handle is dropped, all work ends, and containers continue to run.
+    /// Starts the agent and returns its handle. A task's connections in `tracker` are drained before it is stopped, and
+    /// `moves` fetches its volumes before it is prepared. Workers wait while `reports` is full. Dropping the last
+    /// handle cancels all work and leaves the containers running.
     pub fn spawn(
         driver: Arc<dyn Driver>,
         files: TaskFiles,
@@ -123,7 +123,7 @@ pub struct AgentHandle {
 struct Shared {
     driver: Arc<dyn Driver>,
     files: TaskFiles,
-    /// Moves of the node's volumes, if its driver has any. Tasks wait for volumes that are on their way.
+    /// Volume migration, if the driver supports volumes. A task waits for volumes that are still being transferred.
     moves: Option<Arc<Moves>>,
     serving: Arc<ConnectionTracker>,
     deadlines: Deadlines,
@@ -138,7 +138,7 @@ struct Shared {
 struct Tasks {
     /// The tasks that have a worker.
     workers: BTreeMap<TaskId, Worker>,
-    /// Containers that are watched. Their `ended` becomes true when their end was reported.
+    /// The containers whose exit is awaited.
     watched: BTreeMap<TaskId, Watched>,
 }
 
@@ -146,7 +146,7 @@ struct Tasks {
 struct Worker {
     /// Waiting calls, without the one in progress.
     calls: VecDeque<DriverCall>,
-    /// Cancelled when nobody wants the task any more.
+    /// Cancelled when the task is no longer wanted, which aborts its pull.
     unwanted: CancellationToken,
 }
 
@@ -181,8 +181,8 @@ impl AgentHandle {
         }
     }
 
-    /// Lets no further containers be created or started, and waits until those in progress are done. A call that is
-    /// merely cancelled may still be carried out by the engine, which would then have a container that nobody removes.
+    /// Refuses further creates and starts, and waits for those in progress. Cancelling them is not enough: the engine
+    /// might still complete the call and leak a container.
     pub async fn finish(&self) {
         let Shared { prepares, starts, deadlines, .. } = &*self.shared;
         for (running, deadline) in [(prepares, deadlines.prepare), (starts, deadlines.start)] {
@@ -254,8 +254,8 @@ impl Shared {
                 }
             }
             DriverCall::Stop { task, grace, farewell: farewell @ Farewell { drain, .. } } => {
-                // `retired` is kept until the container has ended. Nodes that have not heard of the stop are refused
-                // meanwhile, and try another task.
+                // `retired` is held until the container has exited. Meanwhile, connections from nodes that do not know
+                // of the stop yet are refused, and those nodes try another task.
                 let (retired, ()) = tokio::join!(self.serving.retire(task, drain), connection_drain::wait(farewell));
                 if retired.left > 0 && !drain.is_zero() {
                     tracing::info!(%task, connections = retired.left, ?drain, "stopping task although it still has connections");
@@ -376,15 +376,14 @@ impl Shared {
         }
     }
 
-    /// Waits until a container has surely ended, whatever its engine knows of it.
+    /// Waits until a container's process has exited, without asking its engine.
     async fn lost(&self, task: TaskId) {
         while !self.driver.has_ended(task) {
             tokio::time::sleep(LOOK_EVERY).await;
         }
     }
 
-    /// Waits for the end of a container. If the engine restarts meanwhile, asks again, because the engine still knows
-    /// how the container ended.
+    /// Waits for a container's exit. Retries across engine restarts, because the engine remembers the exit code.
     async fn wait(&self, task: TaskId) -> Exit {
         let mut retries = 0;
         loop {
@@ -404,7 +403,7 @@ impl Shared {
                 ) => {
                     tracing::debug!(%task, error = chain(&error), "failed to wait for a container; retrying");
                     let delay = backoff::exponential(WAIT_AGAIN_MIN, WAIT_AGAIN_MAX, retries);
-                    // Most containers end with their engine, which takes seconds to be back and tell.
+                    // Most containers die with their engine, which takes seconds to restart and report their exit.
                     if tokio::time::timeout(delay, self.lost(task)).await.is_ok() {
                         self.report(task, DriverReport::Lost).await;
                         tokio::time::sleep(delay).await;

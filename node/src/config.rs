@@ -376,7 +376,7 @@ impl Config {
         })
     }
 
-    /// Returns all sockets of the API, each with true if it only reads.
+    /// Returns all API endpoints, each with true if it is read-only.
     pub fn all_hosts(&self) -> impl Iterator<Item = (&Endpoint, bool)> {
         let readers = self.read_only_hosts.iter().map(|host| (host, true));
         self.hosts.iter().map(|host| (host, false)).chain(readers)
@@ -403,7 +403,7 @@ impl Config {
         self.labels.iter().map(|label| (label.key.clone(), label.value.clone())).collect()
     }
 
-    /// Returns the rules by which images go that nothing needs.
+    /// Returns the rules for garbage collection of unused images.
     pub fn image_rules(&self) -> Rules {
         let Retention(kept) = self.image_retention;
         Rules { kept, free_percent: self.image_min_free, takes_loaded: self.image_remove_loaded }

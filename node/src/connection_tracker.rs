@@ -1,8 +1,8 @@
 //! Counts the connections to this node's tasks, both those that this node forwards itself and those that other nodes
 //! tunnel here.
 //!
-//! A task that is about to be stopped gets no new connections. They are refused here, so a node that has not heard of
-//! the stop yet tries another task.
+//! A task that is about to be stopped gets no new connections. They are refused here, so a node with an outdated route
+//! table tries another task.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// Time for which the last answer of a task that has ended may still be on its way to a slow client.
+/// How long a slow client may take to read the last response of a task that has exited.
 const LAST_ANSWER_MAX: Duration = Duration::from_secs(10);
 
 /// The open connections of this node's tasks.
@@ -40,8 +40,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Completes a while after the task has ended. The connection may not notice that by itself: it does not read from
-    /// the task while its client takes no data.
+    /// Completes a grace period after the task has exited. The relay may not notice the exit itself, because it does
+    /// not read from the task while the client applies backpressure.
     pub async fn task_ended(&self) {
         self.ended.cancelled().await;
         tokio::time::sleep(LAST_ANSWER_MAX).await;
@@ -69,7 +69,7 @@ impl ConnectionTracker {
         Some(Connection { serving: self.clone(), task, ended: served.ended.clone() })
     }
 
-    /// Tells the connections of a task that it has ended.
+    /// Notifies a task's connections that it has exited.
     pub fn end(&self, task: TaskId) {
         self.change(task, |served| std::mem::take(&mut served.ended).cancel());
     }
@@ -85,7 +85,7 @@ impl ConnectionTracker {
         let mut retired = Retired { serving: self.clone(), task, left: 0 };
         let deadline = Instant::now() + limit;
         loop {
-            // Created before the count is read, so that no end is missed in between.
+            // Created before the count is read, so that no notification is missed.
             let ended = self.ended.notified();
             retired.left = self.open(task);
             if retired.left == 0 || timeout_at(deadline, ended).await.is_err() {

@@ -1,8 +1,7 @@
-//! Threads that have a runtime to themselves.
+//! A dedicated thread with a single-threaded tokio runtime.
 //!
-//! Tasks that wake each other often, once for every few packets, are fastest on one thread: waking another one costs
-//! more than what they do. The daemon's other threads are not held up by them either, as the kernel divides the
-//! processors between all.
+//! Tasks that wake each other every few packets are fastest on one thread, because a cross-thread wake-up costs more
+//! than their work. They also cannot starve the daemon's other tasks, since the kernel schedules the threads.
 
 use std::io;
 use std::thread;

@@ -1,5 +1,5 @@
-//! Multicast on the local link: announces the address on which this node listens, and receives the same from other
-//! nodes.
+//! Peer discovery by multicast: announces this node's address on the local link and receives the announcements of
+//! others.
 //!
 //! [`shoal_control::discovery`] decides when to announce and what to do about received announcements. All nodes use one
 //! group and one UDP port, whatever port they listen on for other nodes; any number of nodes may run on one machine.
@@ -34,7 +34,7 @@ const READ_MAX: u32 = 256;
 /// Period for which [`READ_MAX`] counts.
 const WINDOW: Duration = Duration::from_millis(250);
 
-/// Pause between two attempts to open the sockets, as the link may not be up yet.
+/// Delay between attempts to open the sockets, as the link may not be up yet.
 const OPEN_AGAIN_AFTER: Duration = Duration::from_secs(2);
 
 /// Settings of a [`Beacon`].
@@ -73,7 +73,7 @@ impl Beacon {
     }
 }
 
-/// Keeps the sockets open and serves them.
+/// Serves the sockets, and reopens them after a failure.
 async fn keep(config: BeaconConfig, announce: Arc<Notify>, heard: mpsc::Sender<(NodeId, SocketAddr)>) {
     let datagram = match config.announcement.encode(config.cluster) {
         Ok(datagram) => datagram,

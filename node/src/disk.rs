@@ -3,8 +3,7 @@
 //!
 //! One thread owns the database: see [`writer`]. A failed write leaves the store as it was.
 //!
-//! The last of the space is kept for what the node must be able to promise, so records are refused a little earlier
-//! than leases.
+//! On a nearly full disk, records are refused before leases are, so that the node can still vote.
 //!
 //! A damaged store is never altered: see [`database_file`]. One kind of damage looks like a crash, as detecting it
 //! would take a second fsync for each write: if the process was killed and exactly its last write is damaged as well,
@@ -55,7 +54,7 @@ const LOCK_FILE: &str = "store.lock";
 /// Timeout for the lock. A killed daemon holds it until the kernel has closed its files, and so does a child of it that
 /// has not started its own program yet.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
-/// Pause between two attempts to take the lock.
+/// Interval between attempts to take the lock.
 const LOCK_RETRY: Duration = Duration::from_millis(5);
 
 /// Upper bound on batches that wait for the disk. Callers of [`Disk::write`] wait while the queue is full.
@@ -176,7 +175,7 @@ pub struct Batch {
     pub failure: Option<Failure>,
     /// Leaves no trace on disk of data that this or an earlier batch replaced or removed: see [`rewrite`].
     pub scrub: bool,
-    /// The lowest level at which a version can read the encoded parts. That of the records is known without it.
+    /// The lowest level that can read the encoded fields. The level of `records` is derived from the records.
     pub level: Level,
 }
 
@@ -186,7 +185,7 @@ impl Batch {
         self.records.iter().map(Record::level).fold(self.level, Level::max)
     }
 
-    /// Returns true if nobody should open the store again as it was before it was converted.
+    /// Returns true if the backup from before the layout migration must be deleted after this batch.
     fn ends_former(&self) -> bool {
         self.forget_cluster || self.scrub || self.needs() > Level::FIRST
     }
@@ -277,7 +276,7 @@ impl Disk {
 }
 
 fn refusal(path: &Path) -> Option<DiskError> {
-    // If the system does not tell the free space, the write itself will fail or not.
+    // If the free space is unknown, the write is attempted anyway.
     let space = rustix::fs::statvfs(path).ok()?;
     (space.f_bfree.saturating_mul(space.f_frsize) < FREE_BYTES_MIN).then(|| DiskError::Full { path: path.to_owned() })
 }
@@ -352,7 +351,7 @@ fn open_store<T>(
     Ok((opened, content))
 }
 
-/// Opens an existing store without changing the file. What is written stays in memory.
+/// Opens an existing store without changing the file. Writes are buffered in memory.
 fn recall_store<T>(
     mount: &Mount,
     path: &Path,
@@ -381,7 +380,7 @@ fn recall_store<T>(
     Ok((Opened { database, backend }, content))
 }
 
-/// Has later reads of a file show what the disk has of it, and not what the system remembers.
+/// Drops a file from the page cache, so that later reads come from the disk.
 fn reload(mount: &Mount, path: &Path) -> Result<(), DiskError> {
     let file = OpenOptions::new().read(true).write(true).open(path);
     mount(file.map_err(|source| io_error("open", path, source))?).reload();

@@ -1,9 +1,9 @@
-//! Gossip by chitchat: tells the addresses of nodes, also of those to which this one has no link. The caller carries
-//! the messages.
+//! Gossip with chitchat: spreads the addresses of nodes, including those to which this node has no link. The caller
+//! transports the messages.
 //!
-//! Any member could write any node's keys here, so gossip decides only which addresses to dial. Messages come from
-//! admitted nodes only. Each of them lists all nodes, so gossip rests in a cluster that is too large for a mesh. There,
-//! managers have links to all nodes and pass their addresses on.
+//! Any member could write any node's keys here, so gossip only suggests addresses to dial. Only admitted nodes can send
+//! messages. Each message lists all nodes, so gossip is paused in a cluster that is too large for a mesh. There,
+//! managers are linked to all nodes and distribute their addresses.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,8 +20,8 @@ mod shim;
 
 use shim::Shim;
 
-/// Interval at which each node gossips with three others. News does not wait for it: nodes gossip whenever they meet,
-/// and failures are found by pings.
+/// Interval at which each node gossips with three others. It can be long, because nodes also gossip whenever they
+/// connect, and pings detect failures.
 const INTERVAL: Duration = Duration::from_secs(30);
 
 /// Number of heartbeat intervals that the failure detector keeps for each node.
@@ -30,7 +30,7 @@ const PHI_WINDOW: usize = 100;
 /// Time for which a dead node or a removed key is remembered.
 const GRACE: Duration = Duration::from_secs(600);
 
-/// Upper bound on received messages that wait to be decoded, and on addresses to meet. More are dropped, as gossip
+/// Capacity of the queues for received messages and for addresses to gossip with. Overflow is dropped, as gossip
 /// repeats itself.
 const INBOUND_MAX: usize = 64;
 
@@ -90,7 +90,7 @@ impl Gossip {
         Ok(Self { to_meet, inbound, is_resting, _stop: Arc::new(stop.drop_guard()) })
     }
 
-    /// Stops or resumes gossip. While it rests, it sends and takes nothing.
+    /// Pauses or resumes gossip. While paused, it neither sends nor receives.
     pub fn set_resting(&self, is_resting: bool) {
         self.is_resting.store(is_resting, Ordering::Relaxed);
     }
@@ -130,7 +130,7 @@ fn chitchat_config(config: GossipConfig) -> ChitchatConfig {
     }
 }
 
-/// Meets others and reports changes until it is stopped.
+/// Starts requested gossip rounds and publishes address changes until it is stopped.
 async fn attend(
     own: NodeId,
     chitchat: ChitchatHandle,

@@ -1,5 +1,5 @@
-//! Published ports: listens on every port of the route table, and forwards connections and datagrams to healthy tasks
-//! on any node.
+//! The ingress (Docker's routing mesh): listens on published ports and proxies TCP and UDP to healthy tasks on any
+//! node.
 //!
 //! Pure modules make the decisions: [`shoal_control::balance`] chooses the backend, [`shoal_control::connections`]
 //! chooses the connection to end when there are too many, and [`shoal_control::flows`] ends flows of datagrams. This
@@ -50,8 +50,8 @@ use port::Port;
 use tunnel::TunnelError;
 use udp::Upstream;
 
-/// Maximum number of client connections that a node forwards. Beyond that, each new one ends one that exceeds a share
-/// or is idle.
+/// Maximum number of client connections that a node forwards. Beyond that, a new connection evicts one that is idle or
+/// exceeds its source's share.
 pub const CONNECTIONS_MAX: usize = 8192;
 
 /// Maximum number of tunnels that a node serves for others. More are refused as busy, and the other node tries another
@@ -61,7 +61,7 @@ pub const TUNNELS_MAX: usize = 8192;
 /// Maximum number of flows of datagrams that a node serves for others. More are refused as busy.
 pub const FLOWS_SERVED_MAX: usize = 4096;
 
-/// Bytes of datagrams that wait for tunnels: over all flows, and of one client. More are dropped.
+/// Limits on the bytes of datagrams queued for tunnels, in total and per client. Excess datagrams are dropped.
 const QUEUED_BYTES: Limits = Limits::new(16 << 20, 4 << 20);
 
 /// Label of the one task behind a port in host mode, whose name is not known here.
@@ -70,7 +70,7 @@ const HOST_NAME: &str = "host";
 /// Stands for the one task behind a port in host mode, whose identifier is not known here.
 const HOST_TASK: TaskId = TaskId(0);
 
-/// Interval at which idle flows are looked for.
+/// Interval at which idle flows are expired.
 const SWEEP: Duration = Duration::from_secs(1);
 
 /// A byte stream to or from another node.
@@ -111,8 +111,8 @@ pub struct IngressConfig {
     pub forwarders: Forwarders,
     /// Runtime of the links to other nodes, on which tunnels are relayed.
     pub links: Handle,
-    /// The addresses of this node's containers, if tasks with ports in host mode can be connected to from their
-    /// clients' addresses. That does not work for clients that are such containers themselves.
+    /// The subnet of this node's containers, if host-mode ports can be proxied transparently (keeping the client's
+    /// source address). Clients inside this subnet are excluded.
     pub containers: Option<Subnet>,
 }
 
@@ -139,7 +139,7 @@ struct Shared {
     tunnels: Arc<dyn Tunnels>,
     places: Arc<Places>,
     places_of_nodes: Mutex<BTreeMap<NodeId, Arc<Places>>>,
-    /// Limits the clients that wait for a place.
+    /// Limits the clients that wait for a permit.
     waiting: Room<IpAddr>,
     flows: Mutex<Flows<Upstream>>,
     /// The bytes of datagrams that wait for tunnels, by client.
@@ -157,7 +157,7 @@ struct Shared {
 struct Wanted {
     table: RouteTable,
     host: BTreeMap<PublishedPort, SocketAddr>,
-    /// Each with the address to listen on, and that of its container.
+    /// The listen address and the container's address for each port.
     standalone: BTreeMap<PublishedPort, (Option<IpAddr>, SocketAddr)>,
 }
 
@@ -317,7 +317,8 @@ async fn follow(shared: Arc<Shared>, mut changes: watch::Receiver<Wanted>) {
         for (published, route) in routes {
             match listening.get(&published) {
                 Some(open) => {
-                    // Flows stay with a task that is there, and in host mode one identifier stands for all of them.
+                    // A flow sticks to its task while that is in the route. All host-mode tasks share one ID, so their
+                    // flows have to be ended explicitly.
                     if open.port.retarget(route) {
                         let ended = shared.flows().end_port(published.number);
                         drop(ended);
@@ -368,7 +369,7 @@ impl Wanted {
         all.any(|published| published.transport == Transport::Udp)
     }
 
-    /// Returns the ports that services want and standalone containers have.
+    /// Returns the ports that a service publishes but a standalone container already holds.
     fn hidden(&self) -> Vec<PublishedPort> {
         let is_wanted = |port: &PublishedPort| self.table.contains_key(port) || self.host.contains_key(port);
         self.standalone.keys().copied().filter(is_wanted).collect()
@@ -415,8 +416,8 @@ impl Shared {
         self.flows.lock()
     }
 
-    /// Returns the address from which to connect to a task for a client; `None` for this machine's own. Tasks with
-    /// ports in host mode see their clients, as with Docker.
+    /// Returns the source address for a client's connection to a task; `None` for the host's address. As with Docker,
+    /// tasks behind host-mode ports see the client's address.
     fn source(&self, task: TaskId, client: SocketAddr) -> Option<SocketAddr> {
         let containers = self.config.containers.filter(|_| task == HOST_TASK)?;
         match client.ip().to_canonical() {

@@ -153,7 +153,7 @@ fn run(Loaded { config, unknown, .. }: Loaded) -> ExitCode {
         eprintln!("shoald: {error:#}");
         return ExitCode::from(2);
     }
-    // After a return to an older version, the file may still have keys of the later one.
+    // After a downgrade, the file may still have keys of the newer version.
     unknown.iter().for_each(|error| tracing::warn!(%error, "a setting is ignored"));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(THREADS).enable_all().build();
     let result = match runtime {

@@ -1,7 +1,7 @@
-//! Runs the event loop on the thread that calls it, with an alarm of its own.
+//! A minimal executor with its own timer, which runs the event loop on the main thread.
 //!
-//! As a task of the runtime, each message for the loop would wake two workers, and each tick would wake one of them
-//! twice before. The loop's ticks also stay on time while all workers are blocked.
+//! If the loop were a tokio task, each message would wake two workers, and each tick would first wake one of them
+//! twice. On its own thread, its ticks also stay on time while all workers are blocked.
 
 use std::cell::Cell;
 use std::future::poll_fn;

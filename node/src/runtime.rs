@@ -1,8 +1,8 @@
-//! The event loop: the only module that knows all shells, and the only one that reads the clock.
+//! The daemon's event loop. It connects the pure state machines of `shoal-control` to the shells, and passes them the
+//! time.
 //!
-//! Everything that happens arrives as a command, an event of the transport or an event of the decisions. The decisions
-//! answer with actions, which the loop hands to the shells. The loop never waits for the network: slow work runs in
-//! tasks that report back.
+//! API commands, transport events and reports of the shells go in. `Control` returns actions, which the loop dispatches
+//! to the shells. The loop never waits for the network: slow work runs in tasks that report back.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -58,16 +58,16 @@ use membership::Stored;
 use metrics::ShellMetrics;
 use readiness::Waiting;
 
-/// Time that the daemon keeps running after SIGTERM, so that its last messages are sent.
+/// Time allowed for sending the last messages before connections are closed.
 const FAREWELL: Duration = Duration::from_millis(300);
 
 /// Upper bound on the time for the shutdown itself, which is announced to the service manager.
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 
-/// The state of the daemon between its start and its end.
+/// The state of the running daemon.
 struct Daemon {
     config: Config,
-    /// The addresses of this node, which it also has ready while it is in no cluster.
+    /// This node's addresses. They are provisional while it is in no cluster.
     addresses: Addresses,
     /// The machine's addresses and routes, which may change at any time.
     machine: watch::Receiver<Machine>,
@@ -93,7 +93,7 @@ struct Daemon {
     parting: Option<Parting>,
     locked: Locked,
     waiting: Waiting,
-    /// True after SIGTERM, while the node is being drained.
+    /// True after SIGTERM, while the daemon waits for a drain or for containers to stop.
     leaving: bool,
     /// The client that waits for this node to leave its cluster, which it does once it is drained.
     quitting: Option<Reply>,
@@ -104,17 +104,17 @@ enum Input {
     Command(Asked),
     Member(MemberEvent),
     Joined(Box<Joined>),
-    /// The containers of the former membership have ended.
+    /// The containers of the cluster that this node has left have stopped.
     Parted,
-    /// The machine has what this node waited for.
+    /// The listen address and the Docker Engine have become available.
     MachineReady(Box<Loaded>),
     Timer,
-    /// The machine has other addresses or routes.
+    /// The machine's addresses or routes have changed.
     Moved,
     Terminate,
 }
 
-/// Runs the daemon until it is told to end. Needs [`main_thread::run`].
+/// Runs the daemon until it receives SIGTERM or SIGINT. Must be polled by [`main_thread::run`].
 pub async fn run(config: Config) -> anyhow::Result<()> {
     let (disk, loaded) = disk::open(&config.data_dir)?;
     let addresses = addresses::for_now(&config, &loaded.settings);
@@ -221,7 +221,7 @@ fn own_status(config: &Config, advertised: SocketAddr) -> NodeStatus {
 }
 
 impl Daemon {
-    /// Handles inputs until the daemon has to end. The service manager hears of the beginning and the end.
+    /// Handles inputs until shutdown. Notifies the service manager when ready and when stopping.
     async fn serve(&mut self, commands: &mut mpsc::Receiver<Asked>, signals: &mut Signals) -> anyhow::Result<()> {
         tracing::info!(advertised = %self.addresses.advertised, data_dir = %self.config.data_dir.display(), "ready");
         if let Err(error) = machine::notify("READY=1") {
@@ -294,7 +294,7 @@ impl Daemon {
         }
     }
 
-    /// Handles one input. Returns false when the daemon has to end.
+    /// Handles one input. Returns false when the daemon has to exit.
     async fn turn(&mut self, commands: &mut mpsc::Receiver<Asked>, signals: &mut Signals) -> anyhow::Result<bool> {
         match self.next(commands, signals).await {
             Input::Command((asker, command)) => self.command(command).instrument(asker).await,
@@ -331,7 +331,7 @@ impl Daemon {
         Ok(!self.leaving || !self.has_left())
     }
 
-    /// Starts to drain the node if that is configured. Returns true if the daemon has to wait for that.
+    /// Starts a graceful shutdown. Returns true if the daemon has to wait for a drain or for containers to stop.
     fn begins_to_leave(&mut self) -> bool {
         if self.parting.is_some() {
             tracing::info!(

@@ -104,7 +104,7 @@ pub enum TransportEvent {
         granted: RoleGrant,
         /// Address that the node advertises.
         address: SocketAddr,
-        /// Tells this run of the node's daemon from others: see [`TransportHandle::send_to_run`].
+        /// Identifies this run of the node's daemon: see [`TransportHandle::send_to_incarnation`].
         incarnation: u64,
     },
     /// The link to a node is gone: the connection broke, fell silent or was closed.
@@ -222,7 +222,7 @@ pub struct PeerInfo {
     pub address: SocketAddr,
     /// Address at the other end of the connection. If that node dialled, the port is one that its system chose.
     pub remote: SocketAddr,
-    /// Time in which the last ping was answered; `None` if none was yet.
+    /// Round-trip time of the last ping; `None` before the first reply.
     pub round_trip: Option<Duration>,
 }
 
@@ -261,9 +261,8 @@ impl TransportHandle {
         self.shared.link(to).is_some_and(|link| send_on(&link, message, priority))
     }
 
-    /// Does the same, unless the node's daemon was restarted since the link with this `incarnation` began. An owner
-    /// that is behind with its events would otherwise answer the new daemon a question of the old one, whose memory
-    /// may have held more than its disk.
+    /// Like [`TransportHandle::send`], but drops the message if the peer has restarted since `incarnation`. Otherwise a
+    /// lagging caller could deliver a reply to a new process that has lost the unsaved state behind the request.
     pub fn send_to_run(&self, to: NodeId, incarnation: u64, message: &PeerMessage, priority: Priority) -> bool {
         let link = self.shared.link(to).filter(|link| link.peer.incarnation == incarnation);
         link.is_some_and(|link| send_on(&link, message, priority))
@@ -290,7 +289,7 @@ impl TransportHandle {
         self.shared.links().iter().map(|link| state::info(link)).collect()
     }
 
-    /// Records the time in which a linked node answered a ping, for [`PeerInfo::round_trip`].
+    /// Records the round-trip time of a ping, for [`PeerInfo::round_trip`].
     pub fn answered_in(&self, node: NodeId, round_trip: Duration) {
         if let Some(link) = self.shared.link(node) {
             link.answered_in(round_trip);

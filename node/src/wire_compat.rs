@@ -1,4 +1,4 @@
-//! Checks that the messages of handshakes and tunnels are still those of released versions.
+//! Wire compatibility test: handshake and tunnel messages must encode as they did in released versions.
 //!
 //! `tests/released/` has them for each released commit, in `handshakes.txt`. With `SHOAL_RELEASE=DIR` the file is
 //! written into that directory: `scripts/record-release` does so.

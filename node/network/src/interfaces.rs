@@ -14,8 +14,8 @@ use crate::kernel::link_index;
 use crate::overlay::ipv6_of;
 use crate::overlay::router::LINK_ADDRESS;
 
-/// Configures a container's interface in one of the cluster's networks again, after it was replaced. Must be called in
-/// the container's network namespace. `leads_out` is true if the container has its default route there.
+/// Reconfigures a container's overlay interface after it was recreated. Must be called in the container's network
+/// namespace.
 pub fn configure_again(interface: &str, place: &Attachment, leads_out: bool) -> io::Result<()> {
     set_ipv6_of(interface, place)?;
     talk(async |handle| {
@@ -30,16 +30,15 @@ pub fn set_ipv6_of(interface: &str, place: &Attachment) -> io::Result<()> {
     set(interface)
 }
 
-/// Makes a container find its network behind the router after its interface was moved there from a bridge, where it saw
-/// its neighbours itself. Must be called in the container's network namespace. `leads_out` is true if it is to have its
-/// default route there.
+/// Points a container's routes at the router and flushes its neighbour cache, after its veth was moved there from a
+/// bridge. Must be called in the container's network namespace.
 pub fn turn_to_router(interface: &str, place: &Attachment, leads_out: bool) -> io::Result<()> {
     talk(async |handle| {
         let Some(index) = link_index(&handle, interface).await.map_err(|_| rtnetlink::Error::RequestFailed)? else {
             return Ok(()); // the container has ended
         };
         if let Some(ipv6) = ipv6_of(place) {
-            // Comes before the engine's own route for the same block.
+            // Takes precedence over the engine's route for the same block.
             handle.route().add(through_router(ipv6, place, index).priority(1).build()).replace().execute().await?;
         }
         if leads_out {
@@ -55,8 +54,8 @@ pub fn turn_to_router(interface: &str, place: &Attachment, leads_out: bool) -> i
     })
 }
 
-/// Runs a function that configures this thread's network namespace. Needs no other thread: the Tokio runtime uses this
-/// one, and ends with the function.
+/// Runs a function with a netlink handle for this thread's network namespace. It spawns no thread: a temporary Tokio
+/// runtime runs on this one.
 pub fn talk<T>(configure: impl AsyncFnOnce(Handle) -> Result<T, rtnetlink::Error>) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     runtime.block_on(async {

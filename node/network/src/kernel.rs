@@ -1,4 +1,4 @@
-//! Helpers for code that sets up networks: names, packet rules, netlink errors, and the daemon's runtime directory.
+//! Helpers for the kernel's network APIs: netlink queries and errors, running `nft`, and the runtime directory.
 
 use std::fs::{self, File};
 use std::io;
@@ -51,7 +51,7 @@ pub fn digest(text: &str) -> String {
     hex::encode(Sha256::digest(text))
 }
 
-/// Treats the netlink error `done` as success, as it says that there was nothing left to do.
+/// Treats the netlink error `errno` as success, which makes an operation idempotent.
 pub fn unless(done: i32, result: Result<(), rtnetlink::Error>) -> io::Result<()> {
     match result {
         Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == done => Ok(()),
@@ -78,7 +78,7 @@ pub fn name_of_link(link: &LinkMessage) -> Option<&str> {
     })
 }
 
-/// Returns the index of the other end of a pair of interfaces, in the namespace where that is.
+/// Returns the index of a veth's peer, which is valid in the peer's namespace.
 pub fn other_end_of(link: &LinkMessage) -> Option<u32> {
     link.attributes.iter().find_map(|attribute| match attribute {
         LinkAttribute::Link(index) => Some(*index),
@@ -86,15 +86,14 @@ pub fn other_end_of(link: &LinkMessage) -> Option<u32> {
     })
 }
 
-/// Returns the index of the other end of the interface with this name; `None` if there is no such pair.
+/// Returns the peer index of the named veth; `None` if there is no such veth.
 pub async fn other_end(handle: &rtnetlink::Handle, name: &str) -> io::Result<Option<u32>> {
     let Some(index) = link_index(handle, name).await? else { return Ok(None) };
     let link = handle.link().get().match_index(index).execute().boxed().try_next().await.map_err(io::Error::other)?;
     Ok(link.as_ref().and_then(other_end_of))
 }
 
-/// Returns the number by which the kernel names a network namespace in what it says of interfaces that lead there;
-/// `None` if none does.
+/// Returns the ID (`netnsid`) by which link messages refer to a network namespace; `None` if no link has a peer there.
 pub async fn namespace_id(handle: &rtnetlink::Handle, namespace: &File) -> io::Result<Option<i32>> {
     let mut message = NsidMessage::default();
     message.attributes.push(NsidAttribute::Fd(namespace.as_raw_fd().cast_unsigned()));

@@ -1,5 +1,5 @@
-//! What the networks of containers need from the kernel: the node's router and its tunnels, DNS, interfaces and packet
-//! rules. Also [`room`], which divides what many callers of the daemon share.
+//! Container networking on Linux: the overlay router and its tunnels, DNS, interfaces and nftables rules. Also a fair
+//! semaphore, which the daemon's servers use to limit each client.
 
 pub mod interfaces;
 pub mod kernel;

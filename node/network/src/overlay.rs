@@ -88,8 +88,8 @@ impl fmt::Debug for Overlay {
 }
 
 impl Overlay {
-    /// Starts the thread. The router is not created before a container needs it. `carrier` carries the packets between
-    /// nodes: the runtime of the links, so that no other thread has to be woken for them.
+    /// Starts the router thread. The router itself is created when a container first needs it. Packets between nodes
+    /// are forwarded on `packet_runtime`, which should be the runtime of the links, to avoid cross-thread wake-ups.
     pub fn start(node: NodeId, carrier: Handle, metrics: OverlayMetrics) -> io::Result<Self> {
         let (plans, planned) = watch::channel(Arc::default());
         let (requests, requested) = mpsc::channel(REQUESTS_MAX);
@@ -98,13 +98,13 @@ impl Overlay {
         Ok(Self { parts: Arc::default(), plans, requests, links })
     }
 
-    /// Sets the way to open streams to other nodes. Only the first call has an effect.
+    /// Sets the provider of streams to other nodes. Only the first call has an effect.
     pub fn use_links(&self, links: impl Links) {
         let _ = self.links.set(Box::new(links)); // a node sets this once
     }
 
-    /// Sets the plan for the containers that the driver finds. What an earlier daemon has set up stays as it is, and
-    /// connections go on, until [`Overlay::apply`] has the plan of the whole state.
+    /// Sets a provisional plan for adopting the containers that the driver finds. The previous daemon's setup and its
+    /// connections stay untouched until [`Overlay::apply`] is called with the full plan.
     pub fn begin(&self, first: Plan) {
         self.plans.send_if_modified(|plan| {
             *plan = Arc::new(first);
@@ -117,12 +117,12 @@ impl Overlay {
         self.change(|parts| parts.cluster = Some(Arc::new(for_this_kernel(plan))));
     }
 
-    /// Does the same for the networks that this node has for itself.
+    /// Changes the router to match the plan for this node's local networks. Returns at once.
     pub fn apply_local(&self, plan: Plan) {
         self.change(|parts| parts.local = for_this_kernel(plan));
     }
 
-    /// Returns a text for the operator if one of the cluster's networks has the addresses of a local one.
+    /// Returns a warning for the operator if a cluster network overlaps a local one.
     pub fn collision(&self) -> Option<String> {
         self.parts().collision()
     }
@@ -139,14 +139,14 @@ impl Overlay {
         self.parts.lock()
     }
 
-    /// Returns true if containers in networks need no interface to the machine, as [`Overlay::lead_out`] is there for
-    /// them.
+    /// Returns true if containers in networks get their egress through the router, and so need no interface to the
+    /// host.
     pub fn leads_out(&self) -> bool {
         !self.plans.borrow().goes_back
     }
 
-    /// Adds interfaces to the network namespace of a process, which has to bring them up itself. `places` has their
-    /// names.
+    /// Adds one named interface per attachment to the network namespace of a process. The process has to bring them up
+    /// itself.
     pub async fn connect(&self, task: TaskId, pid: u32, places: Vec<(String, Attachment)>) -> io::Result<()> {
         if places.is_empty() {
             return Ok(());
@@ -155,8 +155,7 @@ impl Overlay {
         self.ask_router(|reply| Request::Connect { task, container, reply }).await
     }
 
-    /// Changes the interfaces of a running container to `places`, and its way to the machine. `left` is the place that
-    /// it has no longer.
+    /// Replaces the attachments and the egress of a running container. `detached` is the attachment to remove.
     pub async fn rewire(
         &self,
         task: TaskId,
@@ -169,12 +168,12 @@ impl Overlay {
         self.ask_router(|reply| Request::Rewire { task, change, reply }).await
     }
 
-    /// Lets go of a container that has ended, although the plan may still have its addresses.
+    /// Forgets a container that has exited, although the plan may still have its addresses.
     pub async fn release(&self, task: TaskId) -> io::Result<()> {
         self.ask_router(|reply| Request::Release { task, reply }).await
     }
 
-    /// Waits for the plan with a container's addresses, which may still be on its way here.
+    /// Waits until the plan contains a container's addresses.
     async fn planned(&self, task: TaskId, pid: u32, places: Vec<(String, Attachment)>) -> io::Result<Container> {
         let has_addresses =
             |plan: &Arc<Plan>| places.iter().all(|(_, place)| plan.container(place.address) == Some(task));
@@ -182,7 +181,7 @@ impl Overlay {
         Container::new(pid, places)
     }
 
-    /// Leads a container that has a place in the plan to the machine and beyond it, through the router.
+    /// Routes a container's external traffic through the router to the host. The container must be in the plan.
     pub async fn lead_out(&self, task: TaskId, way: WayOut) -> io::Result<()> {
         self.ask_router(|reply| Request::LeadOut { task, way, reply }).await
     }
@@ -214,8 +213,7 @@ impl Overlay {
         let _ = self.requests.try_send(Request::Receive { from, stream });
     }
 
-    /// Returns which tasks answer through the networks, for one service or for all: those that containers on this node
-    /// find by name.
+    /// Checks the reachability of the tasks that containers on this node can resolve, for one service or for all.
     pub async fn reach(&self, service: Option<String>) -> io::Result<Vec<TaskReach>> {
         self.ask_router(|reply| Request::Reach { service, reply }).await
     }
@@ -225,8 +223,8 @@ impl Overlay {
         self.ask_router(|reply| Request::Close { reply }).await
     }
 
-    /// Waits until this node has a plan that fits. The router's thread does not wait, so that it serves other
-    /// containers meanwhile.
+    /// Waits until the plan satisfies `fits`. The caller waits, so that the router thread can serve other containers
+    /// meanwhile.
     async fn wait_for_plan(&self, fits: impl FnMut(&Arc<Plan>) -> bool, otherwise: &str) -> io::Result<()> {
         let mut plans = self.plans.subscribe();
         let planned = timeout(PLAN_WAIT, plans.wait_for(fits)).await;

@@ -1,5 +1,5 @@
-//! The machine's resolv.conf(5), and how that of a container follows from it. The rules are those of Docker Engine.
-//! Source: moby, `daemon/libnetwork/internal/resolvconf`.
+//! Parses the host's resolv.conf(5) and derives a container's from it, by Docker Engine's rules. Source: moby,
+//! `daemon/libnetwork/internal/resolvconf`.
 
 use std::fmt;
 use std::fs::File;
@@ -15,7 +15,7 @@ use shoal_protocol::spec::container::Dns;
 /// The file by which programs on this machine resolve names.
 const OF_MACHINE: &str = "/etc/resolv.conf";
 
-/// The list of the real servers where programs on this machine ask systemd-resolved.
+/// The file in which systemd-resolved lists its upstream servers.
 const OF_SYSTEMD: &str = "/run/systemd/resolve/resolv.conf";
 
 /// Address of systemd-resolved, which containers do not reach.
@@ -55,7 +55,8 @@ impl ResolvConf {
         Self::read(Path::new(OF_MACHINE))
     }
 
-    /// Returns the settings of this machine as far as they are of use in a network of their own.
+    /// Returns the host's settings for use in another network namespace: the stub of systemd-resolved is replaced by
+    /// its upstream servers.
     pub fn beside_machine() -> Self {
         let own = Self::of_machine();
         match &own.servers[..] {
@@ -73,7 +74,7 @@ impl ResolvConf {
             tracing::debug!(path = %path.display(), %error, "found no DNS settings of this machine");
         }
         if bytes.len() as u64 == SIZE_MAX {
-            // Half an address may be another address.
+            // A truncated address could parse as a different one.
             bytes.truncate(bytes.iter().rposition(|byte| *byte == b'\n').unwrap_or_default());
         }
         Self::parse(&String::from_utf8_lossy(&bytes))
@@ -97,7 +98,7 @@ impl ResolvConf {
         conf
     }
 
-    /// Puts the settings of a service in place of the machine's.
+    /// Overrides the host's settings with those of a service.
     pub fn with(mut self, own: &Dns) -> Self {
         if !own.nameservers.is_empty() {
             self.servers = own.nameservers.iter().filter_map(|server| server.parse().ok()).collect();
@@ -124,9 +125,9 @@ impl ResolvConf {
         self.options.len() < before
     }
 
-    /// Makes names of services lead to the services, by asking for them before anything else. Without the option
-    /// `ndots`, names would be searched in the machine's domains first, which may have other hosts of that name, and
-    /// whose servers may not answer. If somebody has set the option, the networks are the first domains.
+    /// Makes service names resolve before anything else. Without `ndots:0`, the host's search domains would be tried
+    /// first, which may have hosts of the same name or unresponsive servers. If `ndots` is set higher, the networks
+    /// become the first search domains instead.
     pub fn find_services<'a>(&mut self, networks: impl Iterator<Item = &'a str>) {
         match self.ndots() {
             None => {
@@ -138,11 +139,11 @@ impl ResolvConf {
         }
     }
 
-    /// Does the same for a container of Docker Engine, with these settings of its own. `self` is the machine's file,
-    /// which the engine reads, too.
+    /// Makes service names resolve first in a Docker Engine container with the given DNS settings. `self` is the host's
+    /// file, which the engine reads too.
     ///
-    /// The engine adds `ndots:0` itself. But where the option is set, even to 0, it passes no names without a dot on to
-    /// the node. Source: moby, `daemon/libnetwork/resolver.go`, `NdotsSet`.
+    /// The engine adds `ndots:0` itself. But if the option is set explicitly, even to 0, it does not forward
+    /// single-label names to the node. Source: moby, `daemon/libnetwork/resolver.go`, `NdotsSet`.
     pub fn find_services_with_engine<'a>(self, own: &Dns, networks: impl Iterator<Item = &'a str>) -> Dns {
         let mut all = self.with(own);
         let mut dns = own.clone();

@@ -1,5 +1,5 @@
-//! Places that many want: a [`Quota`] whose places are free again when they are dropped, and for which a caller can
-//! wait.
+//! A fair semaphore: it limits permits in total and per source, so that one client cannot starve the others. [`Quota`]
+//! does the counting.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -9,12 +9,12 @@ use parking_lot::{Mutex, MutexGuard};
 use shoal_control::quota::{Limits, Quota, Source};
 use tokio::sync::oneshot;
 
-/// The places of one limited thing. Clones share them.
+/// A semaphore with a limit for each source. Clones share the permits.
 pub struct Room<S: Source>(Arc<Mutex<State<S>>>);
 
 struct State<S: Source> {
     quota: Quota<S>,
-    /// Those who wait, in the order in which they came.
+    /// The waiters, oldest first.
     waiting: VecDeque<Waiting<S>>,
 }
 
@@ -23,7 +23,7 @@ struct Waiting<S: Source> {
     reply: oneshot::Sender<Place<S>>,
 }
 
-/// What one source uses of a limited thing. It is free again when this is dropped.
+/// One or more permits of a source, which are released on drop.
 #[must_use = "the place is free again when this is dropped"]
 pub struct Place<S: Source> {
     room: Room<S>,
@@ -50,24 +50,23 @@ impl<S: Source> fmt::Debug for Place<S> {
 }
 
 impl<S: Source> Room<S> {
-    /// Creates the places; all are free.
+    /// Creates a semaphore with all permits available.
     pub fn new(limits: Limits) -> Self {
         Self(Arc::new(Mutex::new(State { quota: Quota::new(limits), waiting: VecDeque::new() })))
     }
 
-    /// Takes a place; `None` if none is left for this source.
+    /// Acquires a permit without waiting; `None` if none is available to this source.
     pub fn try_take(&self, source: S) -> Option<Place<S>> {
         self.try_take_many(source, 1)
     }
 
-    /// Takes several places, or none.
+    /// Acquires `amount` permits without waiting, or none at all.
     pub fn try_take_many(&self, source: S, amount: usize) -> Option<Place<S>> {
         let fits = self.state().quota.take(&source, amount);
         fits.then(|| Place { room: self.clone(), source, amount })
     }
 
-    /// Waits for a place. Callers get places in the order in which they came, but one whose source has its share is in
-    /// no other's way.
+    /// Waits for a permit. Waiters are served in order, but one whose source is at its limit does not block the others.
     pub async fn acquire(&self, source: S) -> Place<S> {
         let granted = {
             let mut state = self.state();
@@ -81,17 +80,17 @@ impl<S: Source> Room<S> {
         granted.await.expect("a waiting caller is removed only with an answer")
     }
 
-    /// Returns how many places are taken.
+    /// Returns the number of permits in use.
     pub fn used(&self) -> usize {
         self.state().quota.total()
     }
 
-    /// Returns whether a source has a place.
+    /// Returns true if a source holds a permit.
     pub fn has(&self, source: &S) -> bool {
         self.state().quota.has(source)
     }
 
-    /// Gives free places to those who wait.
+    /// Hands available permits to the waiters.
     fn grant(&self) {
         loop {
             let mut state = self.state();
@@ -100,7 +99,7 @@ impl<S: Source> Room<S> {
             let Some(next) = waiting.iter().position(|one| quota.take(&one.source, 1)) else { return };
             let Some(Waiting { source, reply }) = waiting.remove(next) else { return };
             drop(state);
-            // If the caller has just given up, its place is dropped here, which grants it to the next one.
+            // If the waiter was just cancelled, the permit is dropped here and goes to the next one.
             let _ = reply.send(Place { room: self.clone(), source, amount: 1 });
         }
     }
@@ -132,7 +131,7 @@ mod tests {
         text.to_owned()
     }
 
-    /// Returns true if a caller still waits after all others had their turn.
+    /// Returns true if a task is still waiting after all other tasks have run.
     async fn waits<T>(task: &tokio::task::JoinHandle<T>) -> bool {
         for _ in 0..50 {
             tokio::task::yield_now().await;

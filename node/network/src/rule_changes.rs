@@ -1,5 +1,5 @@
-//! Tells when any program has changed how the machine passes packets on, for example by a restart of its firewall.
-//! Rules of iptables-legacy are not among the changes.
+//! A netlink monitor that reports changes of nftables rules, routes or addresses, such as those of a firewall restart.
+//! It does not see iptables-legacy rules.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -23,17 +23,17 @@ const ROUTING: u32 = 1 << 6 | 1 << 7 | 1 << 23;
 /// `RTNLGRP_IPV4_IFADDR` and `RTNLGRP_IPV6_IFADDR`.
 const INTERFACES: u32 = 1 | 1 << 4 | 1 << 8;
 
-/// Time for which changes are gathered. Programs make many in a row, and some never stop.
+/// Debounce delay. Programs make many changes in a row, and some never stop.
 const GATHER_FOR: Duration = Duration::from_millis(200);
 
-/// Size of the buffer in bytes. What a message says does not matter, so longer ones are cut.
+/// Size of the receive buffer in bytes. Messages are not parsed, so truncation is harmless.
 const MESSAGE_BYTES: usize = 64;
 
 /// A watch on the network namespace in which it was opened.
 pub struct RuleChanges {
-    /// `None` if the kernel does not tell of changes.
+    /// `None` if subscribing to the notifications failed.
     socket: Option<AsyncFd<OwnedFd>>,
-    /// The time at which the changes that have begun are reported.
+    /// When the pending changes are reported.
     due: Option<Instant>,
 }
 
@@ -71,7 +71,7 @@ impl RuleChanges {
         let Ok(mut ready) = socket.readable().await else { return std::future::pending().await };
         sleep_until(*self.due.get_or_insert_with(|| Instant::now() + GATHER_FOR)).await;
         self.due = None;
-        // The kernel says `NOBUFS` once if it has dropped messages.
+        // The kernel returns `NOBUFS` once after it has dropped messages.
         let mut message = [0; MESSAGE_BYTES];
         while matches!(recv(socket, &mut message, RecvFlags::empty()), Ok(_) | Err(Errno::NOBUFS | Errno::INTR)) {}
         ready.clear_ready();

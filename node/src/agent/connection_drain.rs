@@ -1,5 +1,5 @@
-//! Waits for the connections that a task has accepted from its networks. They do not pass the daemon, so the kernel's
-//! table of the container's sockets is the only place that knows them.
+//! Connection draining for overlay networks: waits for a task's inbound connections to close before it is stopped. They
+//! bypass the daemon, so they are read from the kernel's socket table for the container.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const SYN_RECV: &str = "03";
 const CLOSE_WAIT: &str = "08";
 const LISTEN: &str = "0A";
 
-/// Waits until all nodes had the time to learn that a task ends, and then for the connections that it still has.
+/// Gives all nodes time to learn that the task is stopping, then waits for its remaining connections.
 pub(super) async fn wait(farewell: Farewell) {
     let deadline = Instant::now() + farewell.drain;
     sleep(farewell.notice).await;
@@ -26,7 +26,8 @@ pub(super) async fn wait(farewell: Farewell) {
     }
 }
 
-/// Reads the tables of a process's network namespace. It has none if it has ended, or for a family that is turned off.
+/// Reads the TCP socket tables of a process's network namespace. A table is empty if the process has exited or its
+/// address family is disabled.
 async fn tables(pid: u32) -> String {
     let read =
         async |name: &str| tokio::fs::read_to_string(format!("/proc/{pid}/net/{name}")).await.unwrap_or_default();

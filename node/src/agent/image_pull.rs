@@ -1,4 +1,4 @@
-//! Gets the image of a task: the very one that its service's tag led to, where that is known.
+//! Pulls a task's image. If the service has pinned its tag to an image ID, only that image is accepted.
 
 use std::convert::Infallible;
 
@@ -31,7 +31,8 @@ impl Shared {
         Ok(self.loaded_image(&plan.spec).await?.ok_or(DriverError::Refused(other))?)
     }
 
-    /// Finds the image whose ID the service has. Returns its tag or, if that has moved on, the ID.
+    /// Finds the image that the service has pinned by ID. Returns its tag, or the ID if the tag now names another
+    /// image.
     async fn loaded_image(&self, spec: &ContainerSpec) -> Result<Option<String>, DriverError> {
         let ids = spec.image_ids();
         if ids.is_empty() {
@@ -62,7 +63,7 @@ impl Shared {
         unwanted.run_until_cancelled(pull).await.unwrap_or_else(|| Err(given_up().into()))
     }
 
-    /// Reports each tenth of a pull, and no more, as all nodes hear of it. Never returns.
+    /// Reports progress in steps of 10%, because every report is replicated to all nodes. Never returns.
     async fn follow_pull(&self, task: TaskId, arrived: &Arrived) -> Infallible {
         let mut reported = None;
         loop {

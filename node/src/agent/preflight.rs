@@ -1,5 +1,5 @@
-//! Finds out whether a container can start while the one that it will replace goes on. So what stops the next version
-//! does not stop the present one.
+//! Preflight check for updates: tests whether the new container can start while the old one still runs, so that a
+//! broken version does not take down the working one.
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -15,13 +15,13 @@ use tokio::time::{Instant, sleep};
 
 use super::{Shared, within};
 
-/// Time that a port has to become free: the task that had it last may just have ended.
+/// How long to wait for a host port to become free. Its previous task may have only just exited.
 const PORT_WAIT: Duration = Duration::from_secs(2);
 const PORT_POLL: Duration = Duration::from_millis(50);
 
 impl Shared {
-    /// Prepares a container as far as possible beside its predecessor. If it has named volumes, it is removed again and
-    /// only the image stays.
+    /// Prepares a container as far as possible while its predecessor runs. A container with named volumes is removed
+    /// again, leaving only its image.
     pub(super) async fn check_successor(&self, mut plan: ContainerPlan, new_ports: &[PublishedPort]) -> DriverReport {
         let task = plan.task;
         let name = plan.name.clone();
@@ -68,7 +68,7 @@ impl Shared {
     }
 }
 
-/// Waits until nobody listens on a port of this node. Fails if somebody goes on to.
+/// Waits until a host port is free. Fails if it is still in use after the timeout.
 async fn await_port(port: PublishedPort) -> Result<(), DriverError> {
     let deadline = Instant::now() + PORT_WAIT;
     while is_taken(port) {

@@ -68,7 +68,7 @@ struct Entry {
     line: usize,
     /// The setting as arguments of the command line.
     arguments: Vec<String>,
-    /// True if neither a flag nor an environment variable sets the same.
+    /// True unless a flag or an environment variable overrides the setting.
     counts: bool,
 }
 
@@ -154,7 +154,7 @@ fn find<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
     settings(command).find(|argument| argument.get_long() == Some(key))
 }
 
-/// Returns the key that somebody meant who wrote another one: with an underscore, or as Docker's daemon calls it.
+/// Suggests the correct key for one that is written with underscores or with dockerd's name.
 fn meant_by<'a>(command: &'a Command, key: &str) -> Option<&'a str> {
     let dashed = key.to_lowercase().replace('_', "-");
     let other = |name: &str| {

@@ -1,8 +1,8 @@
-//! The file under the database, with a rehearsal mode for opening it.
+//! redb's storage backend: the database file, with a mode that buffers writes while the store is opened.
 //!
-//! redb repairs a store while it opens it, so a damaged store could be altered before the damage is noticed. In a
-//! rehearsal, writes are kept in memory, in order. Once everything was read and found valid, they are carried out in
-//! that order with their syncs, so a crash in between has the same effect as one during redb's own repair.
+//! redb repairs a store while opening it, so a corrupt store could be modified before the corruption is noticed. Writes
+//! are therefore buffered in memory until the whole store has been read and validated. They are then replayed in order,
+//! syncs included, so a crash during the replay is equivalent to one during redb's own repair.
 //!
 //! Opening a copy instead would keep a node with a full disk from starting.
 
@@ -42,7 +42,7 @@ enum Mode {
     Dead(io::ErrorKind),
 }
 
-/// The changes that a rehearsal has kept back.
+/// Changes that have not been written to the file yet.
 #[derive(Debug)]
 struct Rehearsal {
     len: u64,
@@ -64,14 +64,14 @@ impl Backend {
         Self(Arc::new(Mutex::new(Inner { file, mode: Mode::Live, is_doubtful: false })))
     }
 
-    /// Wraps a file that is not changed until [`Backend::perform`].
+    /// Wraps a file and buffers all writes until [`Backend::replay`].
     pub(super) fn rehearsing(file: Box<dyn Medium>) -> io::Result<Self> {
         let len = file.len()?;
         let mode = Mode::Rehearsing(Rehearsal { len, pages: BTreeMap::new(), script: Vec::new() });
         Ok(Self(Arc::new(Mutex::new(Inner { file, mode, is_doubtful: false }))))
     }
 
-    /// Writes the rehearsed changes to the file. Later writes go there directly.
+    /// Writes the buffered changes to the file. Later writes go to it directly.
     pub(super) fn perform(&self) -> io::Result<()> {
         let mut inner = self.inner();
         let Inner { file, mode, is_doubtful } = &mut *inner;
@@ -94,14 +94,14 @@ impl Backend {
         Ok(())
     }
 
-    /// Syncs the file after its database was closed. Fails also if that could not write.
+    /// Syncs the file after its database was closed. Also fails if a write during the close failed.
     pub(super) fn finish(&self) -> io::Result<()> {
         let inner = self.inner();
         if let Mode::Dead(kind) = inner.mode { Err(dead(kind)) } else { inner.file.sync() }
     }
 
-    /// Returns true if the file may not have what the system says it has. Running out of space is no such failure,
-    /// unless a sync says it: then the system has not taken the data.
+    /// Returns true if the page cache may hold data that never reached the disk. A write that failed for lack of space
+    /// does not count, because the kernel did not accept the data. A failed sync always counts.
     pub(super) fn is_doubtful(&self) -> bool {
         self.inner().is_doubtful
     }
@@ -113,7 +113,7 @@ impl Backend {
 }
 
 impl Inner {
-    /// Changes the file or, in a rehearsal, records the change.
+    /// Applies a change to the file or to the write buffer, depending on the mode.
     fn change(
         &mut self,
         live: impl FnOnce(&dyn Medium) -> io::Result<()>,
@@ -225,7 +225,7 @@ impl Rehearsal {
         Ok(())
     }
 
-    /// Returns a page with the rehearsed changes, to be changed further.
+    /// Returns the buffered copy of a page, reading it from the file first if necessary.
     fn page(&mut self, file: &dyn Medium, page: u64) -> io::Result<&mut [u8]> {
         match self.pages.entry(page) {
             Entry::Occupied(entry) => Ok(entry.into_mut()),
@@ -308,8 +308,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(100))]
 
-        /// Compares a rehearsal with a live backend on a copy: all reads agree, the file stays unchanged, and
-        /// performing the rehearsal makes both files equal.
+        /// Compares a buffered backend with a live one on a copy: all reads agree, the file stays unchanged, and the
+        /// replay makes both files equal.
         #[test]
         fn a_rehearsal_reads_as_if_it_were_done(first in proptest::collection::vec(any::<u8>(), 0..20_000), acts in acts()) {
             let [real, copy] = [tempfile::tempfile().unwrap(), tempfile::tempfile().unwrap()];

@@ -1,4 +1,4 @@
-//! Remembers that the disk has failed, for operators: what fails for a moment often fails again.
+//! Records the last disk failure and warns operators of it, because a disk that failed once often fails again.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use shoal_protocol::WallTime;
 
-/// Time for which operators are told of a failure.
+/// How long the warning is shown after a failure.
 const TOLD_FOR: Duration = Duration::from_secs(7 * 86_400);
 
 /// A failed write or sync of the store.

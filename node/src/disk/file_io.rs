@@ -1,4 +1,4 @@
-//! The operations on files that the store needs. Tests replace them by those of a disk that fails and lies.
+//! The file I/O of the store as a trait, so that tests can inject disk faults.
 
 use std::fmt;
 use std::fs::File;
@@ -25,15 +25,15 @@ pub(super) trait Medium: fmt::Debug + Send + Sync {
     /// full disk.
     fn allocate(&self, len: u64);
 
-    /// Has later reads show what the disk has. After a failed sync Linux takes pages for written that are not, and
-    /// would show them from memory until the next boot.
+    /// Drops the file from the page cache. After a failed sync, Linux marks the unwritten pages as clean and may serve
+    /// them from memory until the next boot.
     fn reload(&self);
 }
 
 /// Wraps the files that the store opens.
 pub(super) type Mount = Arc<dyn Fn(File) -> Box<dyn Medium> + Send + Sync>;
 
-/// Returns what is used outside of tests: the file itself.
+/// Returns the production wrapper, which uses the file directly.
 pub(super) fn plain() -> Mount {
     Arc::new(|file| -> Box<dyn Medium> { Box::new(file) })
 }
@@ -64,7 +64,7 @@ impl Medium for File {
     }
 
     fn reload(&self) {
-        // Only pages that count as written are dropped. An error here is one that the next sync reports too.
+        // Only clean pages are dropped. The next sync reports any error again.
         let _ = self.sync_data();
         let _ = rustix::fs::fadvise(self, 0, None, Advice::DontNeed);
     }

@@ -12,8 +12,8 @@ use super::{Batch, KnownPeer, Loaded};
 
 /// The highest version of the layout that this program reads. A store with a greater version is refused.
 ///
-/// From 2 on, the layout's version is the level of what the store has ([`Level`]). So until an upgrade is finished, the
-/// program from before the upgrade can open the store as well. A store of layout 1 is converted.
+/// From 2 on, the layout version is the [`Level`] of the stored data, so the previous release can open the store until
+/// the upgrade is finished. A store of layout 1 is migrated.
 pub(super) const VERSION: u32 = version_of(Level::OWN);
 
 /// The version of the layout of a store that every program since layout 1 can open.
@@ -25,7 +25,7 @@ const fn version_of(level: Level) -> u32 {
 
 /// Encoded records by [`Key::canonical`].
 const RECORDS: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("records");
-/// Single values, by the names below.
+/// Single values, keyed by the names below.
 const THINGS: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("things");
 const SETTINGS: TableDefinition<'static, &str, &str> = TableDefinition::new("settings");
 
@@ -147,7 +147,7 @@ pub(super) fn load(database: &Database) -> Result<(Loaded, u32), LayoutError> {
     Ok((loaded, version))
 }
 
-/// Sets the incarnation durably. Records that were read from layout 1, the `first` one, are rewritten.
+/// Stores the incarnation durably. `to_migrate` has the records of a layout 1 store, which are rewritten.
 pub(super) fn begin(database: &Database, incarnation: u64, first: Option<&[Record]>) -> Result<(), LayoutError> {
     let transaction = database.begin_write()?;
     {

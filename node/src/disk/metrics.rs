@@ -1,4 +1,4 @@
-//! Metrics of the store, and what they say of its disk.
+//! Commit metrics of the store, and the warning about a slow disk.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,7 @@ pub struct DiskMetrics {
     last_ms: Arc<AtomicU64>,
 }
 
-/// Duration of a commit from which on operators are told. Leases last for three seconds.
+/// Commit latency from which operators are warned. Leases last for three seconds.
 const SLOW: Duration = Duration::from_secs(1);
 
 impl Default for DiskMetrics {

@@ -1,8 +1,7 @@
-//! The copy of a store from before it was converted from layout 1, with which the program from before the upgrade can
-//! start again.
+//! The backup that is taken before a store is migrated from layout 1. It allows a downgrade.
 //!
-//! It has the node's keys as they were then. So there is none if the cluster wants them encrypted, and it is removed
-//! once the keys change, the node leaves its cluster, or the next upgrade is finished.
+//! The backup contains the node's keys, so none is taken if autolock is on. It is deleted when the keys change, the
+//! node leaves its cluster, or the next upgrade is finished.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -17,7 +16,7 @@ fn path_of(store: &Path) -> PathBuf {
     store.with_extension("redb.layout-1")
 }
 
-/// Copies the store, which has these records and was not altered yet.
+/// Backs up the unmodified store. `records` is its content.
 pub(super) fn keep(data_dir: &Path, store: &Path, records: &[Record]) -> io::Result<()> {
     let cluster = records.iter().find(|record| record.key == Key::Cluster).map(Value::open);
     if matches!(cluster, Some(Ok(Some(Value::Cluster(cluster)))) if cluster.wanted_lock().is_some()) {

@@ -1,9 +1,8 @@
-//! Rewrites the store into a new file, which keeps nothing of replaced or removed data and needs nothing of the old
-//! file.
+//! Rewrites the store into a new file, to erase deleted data or to recover from a failed sync.
 //!
-//! A database keeps replaced data in pages that it has not used again yet. That must not happen when keys that were in
-//! the clear are sealed. And after a failed sync nobody knows what the disk has of the old file. But the system still
-//! shows all of it, and checksums tell whether that is so.
+//! A database leaves replaced data in its free pages, which would expose plaintext keys after they are sealed. After a
+//! failed sync, the old file's state on disk is unknown, but the page cache should still hold all of it, and checksums
+//! verify that.
 //!
 //! The new store is written under another name, read again from the disk, and then renamed to that of the old one, so a
 //! crash leaves one of the two. Then the old file is overwritten. Copies that the file system or the medium keeps
@@ -47,8 +46,8 @@ pub(super) fn rewrite(mount: &Mount, path: &Path, database: Database, batches: &
     Ok(())
 }
 
-/// Fails if the disk does not have the store that was written to it. Some disks that are out of room lose data without
-/// an error, such as loop devices.
+/// Verifies a new store by reading it from the disk. Some devices, such as loop devices, silently lose writes when they
+/// are full.
 fn read_back(mount: &Mount, new: &Path) -> Result<(), DiskError> {
     reload(mount, new)?;
     match recall_store(mount, new, true, |_| Ok(())) {

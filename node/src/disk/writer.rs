@@ -1,12 +1,12 @@
-//! The thread that owns the database. It takes all queued batches, writes them in one transaction with one fsync, and
-//! then answers each.
+//! The writer thread, which owns the database. It does group commits: all queued batches share one transaction and one
+//! fsync.
 //!
 //! After an error the database is opened again with the next batch, so a disk that was full works again once it has
 //! space.
 //!
-//! After a failed write or sync, nothing more is written to the file. Linux takes the pages for written that it failed
-//! to write: it shows them until it needs the memory, and never writes them. A store that goes on would refer to pages
-//! that are not on the disk. So all of it is written to a new file.
+//! After a failed write or sync, the file is abandoned and the store is rewritten into a new one. Linux marks pages as
+//! clean even if writing them failed, and never retries, so later commits could refer to pages that are not on the
+//! disk.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use super::{
 };
 use super::{refusal, rewrite};
 
-/// Pause after a failed attempt to write a new file. Until then batches are refused.
+/// Delay before a failed rewrite is retried. Batches are refused meanwhile.
 const RENEW_AGAIN_AFTER: Duration = Duration::from_millis(200);
 
 /// Receives the result of a write.
@@ -39,17 +39,17 @@ pub(super) struct Writer {
     path: PathBuf,
     /// `None` after a failed write, until the store is opened again.
     opened: Option<Opened>,
-    /// Set if the file may lack what the system says it has. It is not written any more.
+    /// Set if writes to the file may have been lost. The file is not written again.
     doubt: Option<Doubt>,
     metrics: DiskMetrics,
     failure: LastFailure,
     _lock: File,
 }
 
-/// A file that is to be replaced.
+/// A rewrite of the store that a disk failure has made necessary.
 struct Doubt {
     failure: Failure,
-    /// The last attempt to replace it, with its error.
+    /// The time and error of the last attempt.
     tried: Option<(Instant, DiskError)>,
 }
 
@@ -119,7 +119,7 @@ impl Writer {
         }
         if self.doubt.is_none() {
             let result = self.store(batches);
-            // What has just failed may work in a new file.
+            // After a disk failure, the same batches may succeed in a new file.
             if result.is_ok() || self.doubt.is_none() {
                 return result;
             }
@@ -185,14 +185,14 @@ impl Writer {
 
     /// Closes the database after an error, and decides whether its file may be used again.
     fn release(&mut self, Opened { database, backend }: Opened, error: &DiskError) {
-        // This may write, and so fail, too.
+        // Closing the database writes to the file, so it may fail too.
         drop(database);
         if backend.is_doubtful() {
             self.doubt(error);
         }
     }
 
-    /// Notes that the file may lack what was written to it.
+    /// Records a disk failure, so that the next commit rewrites the store.
     fn doubt(&mut self, error: &DiskError) {
         if self.doubt.is_none() {
             tracing::error!(%error, "the disk has failed; everything is written to a new file");
@@ -202,7 +202,7 @@ impl Writer {
         }
     }
 
-    /// Removes the copy of the store from before an upgrade, if nobody should open that any more.
+    /// Deletes the migration backup if one of the batches invalidates it.
     fn end_former(&self, batches: &[&Batch]) {
         if batches.iter().any(|batch| batch.ends_former()) {
             migration_backup::remove(&self.path);

@@ -34,7 +34,7 @@ pub(super) struct Shim {
     advertise: SocketAddr,
     channels: Mutex<Option<(mpsc::Receiver<Frame>, mpsc::Sender<Frame>)>>,
     is_resting: Arc<AtomicBool>,
-    /// Notified when chitchat may have learned something.
+    /// Notified after chitchat has processed a message.
     taken_in: Arc<Notify>,
 }
 

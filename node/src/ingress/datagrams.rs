@@ -1,4 +1,4 @@
-//! Carries datagrams between a node and a task: over a socket on the task's own node, over a stream from other nodes.
+//! Sends UDP datagrams to and from a task: over a socket on the task's node, and over a tunnel stream from other nodes.
 //!
 //! A stream begins like a tunnel, with a request for a task and port and the answer. After that, each datagram is
 //! preceded by its length in two bytes, big-endian. A stream carries one flow. It ends when the near node ends the
@@ -41,7 +41,7 @@ pub(super) fn connect(task: SocketAddr, source: Option<SocketAddr>) -> io::Resul
     UdpSocket::from_std(socket.into())
 }
 
-/// Sends a datagram to a task. Returns false if there was no room for it. An error means that the task does not listen,
+/// Sends a datagram to a task. Returns false if the kernel dropped it. An error means that the task does not listen,
 /// which the kernel learns from earlier datagrams.
 pub(super) fn send(socket: &UdpSocket, datagram: &[u8]) -> io::Result<bool> {
     // tokio's own call sends nothing on a socket that the runtime has not polled yet.

@@ -1,4 +1,4 @@
-//! Connects one client to a backend: tries the backends one after another, races slow ones, and then relays.
+//! The TCP proxy for one client connection: tries backends in turn, hedges slow attempts, then relays.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -30,7 +30,7 @@ const ATTEMPT_WAIT: Duration = Duration::from_millis(250);
 /// Time that a client waits for a backend, over all attempts. After that its connection is reset.
 pub(super) const CONNECT_WAIT: Duration = Duration::from_secs(3);
 
-/// Pause before all backends are tried again when none took the connection, as the route may be about to change.
+/// Delay before all backends are retried after none took the connection. The route may be about to change.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 
 enum Upstream {
@@ -53,7 +53,7 @@ pub(super) async fn forward(shared: &Arc<Shared>, port: &Arc<Port>, client: TcpS
     metrics.sub(|port| &port.open, 1);
 }
 
-/// Forwards a connection. It occupies its place on a forwarder only while that forwarder relays its bytes.
+/// Forwards a connection. It counts towards a forwarder's load only while that forwarder relays it.
 async fn forward_permitted(shared: &Shared, port: &Arc<Port>, client: TcpStream, place: Place, mut permit: Permit) {
     let metrics = &port.metrics;
     let Some((counted, mut upstream)) = connect(shared, port, &client, &permit).await else {
@@ -214,8 +214,8 @@ async fn connect_here(shared: &Shared, counted: &Counted, client: &TcpStream) ->
     let connection = connection.ok_or(TunnelError::Answered(Refusal::NoSuchTask))?;
     let address = SocketAddr::new(counted.backend.address, counted.backend.port);
     if let Some(source) = client.peer_addr().ok().and_then(|client| shared.source(counted.task, client)) {
-        // Another program may have changed the rules by which answers return. Then it is better to be unseen than cut
-        // off.
+        // Another program may have broken the routing of replies. Hiding the client's address is then better than
+        // failing the connection.
         match timeout(ATTEMPT_WAIT, relay::dial(address, Some(source))).await {
             Ok(Ok(task)) => return Ok(Upstream::Task(task, connection)),
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => return Err(error.into()),

@@ -1,4 +1,4 @@
-//! The threads that forward connections.
+//! The thread pool that proxies TCP connections, with one thread per processor.
 //!
 //! Each forwarder is one thread with a runtime of its own, and a connection to a task of this node stays on its
 //! forwarder. So forwarding needs no wake-ups or locks across threads, and does not hold up the rest of the daemon, as
@@ -35,7 +35,7 @@ struct Forwarder {
     connections: Arc<AtomicUsize>,
 }
 
-/// A connection's place on a forwarder, which counts until this is dropped.
+/// Counts a connection towards a forwarder's load until it is dropped.
 pub(super) struct Place(Arc<AtomicUsize>);
 
 impl Forwarders {
@@ -65,8 +65,8 @@ impl Forwarders {
 
     /// Runs the future that `forward` returns, which forwards a connection of a port, on one of the forwarders.
     ///
-    /// This is the forwarder that accepted the connection, as that needs no wake-up, unless another forwarder has
-    /// clearly fewer connections. Then it is the one with the fewest.
+    /// The accepting forwarder is preferred because it needs no wake-up. The least loaded one is chosen if it has
+    /// clearly fewer connections.
     pub(super) fn spawn<F>(&self, port: u16, forward: impl FnOnce(Place) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -115,7 +115,7 @@ impl Drop for Place {
 mod tests {
     use super::*;
 
-    /// Gives a connection to a forwarder. Returns its place there and the name of the thread that forwards it.
+    /// Spawns a connection. Returns its load guard and the name of the thread that runs it.
     async fn placed(forwarders: &Forwarders, port: u16) -> (Place, Option<String>) {
         let (sender, receiver) = tokio::sync::oneshot::channel();
         forwarders.spawn(port, |place| async move {

@@ -1,4 +1,4 @@
-//! The listening socket of one published port.
+//! The TCP listener and accept loop of one published port.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -16,10 +16,10 @@ use tracing::{debug, error, info, warn};
 use super::port::{Admitted, Port};
 use super::{Shared, forward, relay};
 
-/// Pause between two attempts to open a port that is taken.
+/// Delay between attempts to bind a port that is in use.
 const BIND_RETRY: Duration = Duration::from_secs(1);
 
-/// Pause after a connection could not be accepted, so that others can end and free descriptors or memory.
+/// Delay after a failed accept, so that other connections can close and free descriptors or memory.
 pub(super) const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
 /// Upper bound on connections that wait in the kernel to be accepted. The kernel lowers it to `net.core.somaxconn` and
@@ -33,8 +33,7 @@ pub(super) async fn listen(shared: Arc<Shared>, port: Arc<Port>, closing: Cancel
     let forwarder = shared.config.forwarders.acceptor(port.published.number).clone();
     let published = port.published;
     let of_acceptor = shared.clone();
-    // Aborted together with this future: an acceptor that was left behind would keep the forwarders alive, and so
-    // itself.
+    // Aborted when this future is dropped. A detached acceptor would keep its own thread alive for ever.
     let accepting = AbortOnDropHandle::new(forwarder.spawn(async move {
         closing.run_until_cancelled(accept(&of_acceptor, &port, listener)).await.unwrap_or(Ok(()))
     }));
@@ -122,7 +121,7 @@ async fn accept(shared: &Arc<Shared>, port: &Arc<Port>, listener: std::net::TcpL
     // dropped.
     let listener = unsafe { AsyncFd::register_with_interest(listener, Interest::READABLE) }.map_err(io::Error::from)?;
     loop {
-        // Lets the thread's other connections have their turn, however many new ones arrive.
+        // Yields to the thread's other connections during a flood of new ones.
         tokio::task::coop::consume_budget().await;
         let mut waiting = listener.readable().await?;
         let admitted = port.admit().await;

@@ -107,7 +107,7 @@ pub struct IngressMetrics {
     pub all: Arc<Connections>,
     /// Connections that had to wait because the node forwards as many as it may.
     pub paused: Counter,
-    /// Connections that were ended to make room for others.
+    /// Connections that were evicted at the connection limit.
     pub connections_evicted: Counter,
     /// Failures to accept a connection, because of missing file descriptors or memory.
     pub accept_errors: Counter,
@@ -117,7 +117,7 @@ pub struct IngressMetrics {
     pub tunnels_refused: Counter,
     /// Datagrams that were dropped because a buffer or queue on the way to the task was full.
     pub datagrams_dropped: Counter,
-    /// Flows that were ended to make room for others.
+    /// Flows that were evicted at the flow limit.
     pub flows_evicted: Counter,
     ports: Mutex<Ports>,
 }

@@ -1,5 +1,6 @@
-//! Permits for forwarding a connection. Each connection needs a place among all that the node forwards, and one among
-//! those that go to the same other node. If none is left, [`shoal_control::connections`] decides who gets a place.
+//! Connection limits of the ingress. Each connection needs a permit from the node's pool, and a tunnelled one also
+//! needs a reservation in the pool for its peer. When a pool is full, [`shoal_control::connections`] chooses a
+//! connection to evict.
 
 use std::future;
 use std::net::IpAddr;
@@ -17,21 +18,20 @@ use tokio::time::{Instant, timeout_at};
 use super::Shared;
 use super::port::Port;
 
-/// Time that a client waits for a place. After that its connection is reset.
+/// How long a client waits for a permit before its connection is reset.
 const PLACE_WAIT: Duration = Duration::from_secs(3);
 
-/// Connections that wait for a place: all, and those of one client. Others are reset.
+/// Limits on the connections that wait for a permit, in total and per client. Others are reset.
 pub(super) const WAITING: Limits = Limits::new(1024, 256);
 
-/// Interval at which waiting clients try again without a notification: a connection that becomes idle makes room, but
-/// sends none.
+/// Interval at which waiting clients retry. No notification is sent when a connection becomes idle and thus evictable.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// Divisor for the share of a node's connections that may go to the same other node. The result is below the number of
 /// streams of a link, so that flows of datagrams and API requests have streams left.
 const NODE_SHARE: usize = 8;
 
-/// The places of connections that share a limit.
+/// A set of connections that share a limit.
 #[derive(Debug)]
 pub(super) struct Places {
     table: Mutex<ConnectionTable<Arc<Handle>>>,
@@ -39,14 +39,14 @@ pub(super) struct Places {
     freed: Notify,
 }
 
-/// The data of a connection that has a place.
+/// A connection's time of last use, and the means to evict it.
 #[derive(Debug)]
 struct Handle {
     used: AtomicU64,
     evict: Mutex<Option<oneshot::Sender<()>>>,
 }
 
-/// A connection's place. It is free again once this is dropped, or when another connection evicts this one.
+/// A connection's entry in a pool. It is released on drop or on eviction.
 #[derive(Debug)]
 pub(super) struct Reservation {
     places: Arc<Places>,
@@ -90,7 +90,7 @@ impl Permit {
         Ok(Self { shared: shared.clone(), source, handle, evicted, _place: place })
     }
 
-    /// Takes a place among the connections to another node.
+    /// Reserves an entry in the pool of connections to another node.
     pub(super) fn tunnel_to(&self, node: NodeId) -> Result<Reservation, Full> {
         let places = {
             let mut tunnels = self.shared.places_of_nodes.lock();
@@ -102,7 +102,7 @@ impl Permit {
         places.take(&self.shared, self.source, &self.handle)
     }
 
-    /// Returns a function to call whenever bytes were sent, and a future that ends when the connection has to end.
+    /// Returns a function that records activity, and a future that completes when the connection is evicted.
     pub(super) fn watch(&mut self) -> (impl Fn(), impl Future<Output = ()>) {
         let Self { shared, handle, evicted, .. } = self;
         let used = move || handle.used.store((shared.config.clock)().0, Ordering::Relaxed);

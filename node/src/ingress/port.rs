@@ -24,7 +24,7 @@ pub(super) struct Port {
     pub(super) metrics: PortMetrics,
     here: NodeId,
     state: Mutex<State>,
-    /// Notified when there may be room for another connection. Only the listener waits for it.
+    /// Wakes the listener when the limit may allow another connection.
     room: Notify,
 }
 

@@ -60,8 +60,8 @@ pub(super) async fn dial(address: SocketAddr, source: Option<SocketAddr>) -> io:
     Ok(stream)
 }
 
-/// Binds a socket to the address of a client, so that a task sees that. The driver leads the answers back to this
-/// machine. Another port is taken if the client's own is in use here.
+/// Binds a socket to a client's address (`IP_TRANSPARENT`), so that the task sees that address. The driver routes the
+/// replies back to this host. Another port is used if the client's is taken here.
 pub(super) fn borrow(socket: &impl AsFd, client: SocketAddr) -> io::Result<()> {
     setsockopt(socket, IpTransparent, &true)?;
     // An earlier connection or flow of the client may still have its port.
@@ -128,9 +128,9 @@ pub(super) async fn relay_tcp(
 /// The program at the other end of a TCP connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Party {
-    /// Its reset ends a relay at once, also after it has finished sending.
+    /// A client's reset ends the relay at once, even after a half-close.
     Client,
-    /// Its answer may have arrived before its reset, and is passed on.
+    /// A task's response is still forwarded if a reset follows it.
     Task,
 }
 
@@ -173,7 +173,7 @@ pub(super) fn reset(stream: TcpStream) {
     let _ = stream.set_zero_linger();
 }
 
-/// Waits for both directions. `there` returns the socket that it has read to its end, of `party`.
+/// Waits for both directions. `from_party` returns the socket of `party` once it has read EOF there.
 async fn both<'a>(
     there: impl Future<Output = io::Result<ReadHalf<'a>>>,
     back: impl Future<Output = io::Result<()>>,
@@ -191,7 +191,7 @@ async fn both<'a>(
                 return there.await.map(drop);
             }
         };
-        // A client that has closed looks like one that waits for its answer, until it refuses data or a keep-alive.
+        // A full close looks like a half-close until the client rejects data or a keep-alive probe.
         tokio::select! {
             biased;
             ended = back => ended,

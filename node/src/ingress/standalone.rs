@@ -1,4 +1,4 @@
-//! The ports of standalone containers, where no engine opens them.
+//! Publishes the ports of standalone containers for the embedded driver.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,4 +1,5 @@
-//! The first messages on a tunnel between two nodes: the requested task and port, and whether the task was reached.
+//! The handshake of a tunnel between two nodes. The near node, which has the client, requests a task and port. The far
+//! node, which runs the task, replies whether it has connected.
 //!
 //! A tunnel counts as connected only once the far node has connected to the task. Until then the near node can try
 //! another backend. Both messages are `protocol::codec` frames after two bytes of length.

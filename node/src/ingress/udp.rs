@@ -1,4 +1,4 @@
-//! The socket of a published UDP port: assigns each datagram to its flow, or begins a new one.
+//! The UDP proxy of a published port: assigns each datagram to an existing or new flow.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ async fn receive(shared: Arc<Shared>, port: Arc<Port>) {
     }
 }
 
-/// Forwards a client's datagram. Never waits: if there is no room, the datagram is dropped.
+/// Forwards a client's datagram without blocking. It is dropped if a queue is full.
 fn forward(shared: &Arc<Shared>, port: &Arc<Port>, socket: &Arc<PortSocket>, key: FlowKey, datagram: &[u8]) {
     let mut tried = BTreeSet::new();
     // The loop ends, because each further round has one backend fewer to try.
@@ -75,7 +75,8 @@ fn forward(shared: &Arc<Shared>, port: &Arc<Port>, socket: &Arc<PortSocket>, key
     }
 }
 
-/// A flow, its task, and the result of sending: false if there was no room, an error if the task does not listen.
+/// A flow, its task, and the result of sending: false if the datagram was dropped, an error if the task does not
+/// listen.
 type Sent = (FlowId, TaskId, std::io::Result<bool>);
 
 /// Begins a flow with its first datagram; `None` if every backend was tried.

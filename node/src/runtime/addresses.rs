@@ -1,5 +1,4 @@
-//! The addresses of this node as a member. What the user gave is on disk; the interfaces are checked at each start and
-//! while the daemon runs.
+//! Stores this node's listen and advertise addresses, and updates them when the machine's interfaces change.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -29,7 +28,7 @@ const FLAGS: &str = "address-flags";
 /// Interval at which the machine's addresses and routes are read even if the kernel reports no change.
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 
-/// Time from a change until they are read, since a DHCP client may remove an address before it adds it again.
+/// Debounce delay after a change, since a DHCP client may remove an address and add it again.
 const SETTLE_FOR: Duration = Duration::from_secs(3);
 
 /// Watches the machine's addresses and routes until the receiver is dropped.
@@ -59,7 +58,7 @@ pub(super) fn choose(
     chosen.or_else(|error| resolved(settings).filter(|_| is_member).ok_or(error))
 }
 
-/// Returns addresses for a node that takes part in no cluster yet, and needs no valid ones.
+/// Returns provisional addresses for a node that is in no cluster yet. They need not be reachable.
 pub(super) fn for_now(config: &Config, settings: &BTreeMap<String, String>) -> Addresses {
     let none = Addresses { listen: config.listen_addr, advertised: config.listen_addr };
     choose(config, settings, true).unwrap_or(none)
@@ -95,11 +94,11 @@ impl Daemon {
         Ok(())
     }
 
-    /// Tells the cluster of the machine's other addresses and routes.
+    /// Reports the machine's changed addresses and routes to the cluster.
     ///
-    /// The node keeps its advertised address as long as the machine has it: when a tunnel comes up, the default route
-    /// may lead there, where no other node is. Links and gossip go by the address from the start, and find each other
-    /// again by themselves.
+    /// The advertised address is kept as long as the machine has it, because a VPN may take over the default route
+    /// without reaching any other node. The transport and gossip keep the address from the daemon's start and reconnect
+    /// by themselves.
     pub(super) async fn moved(&mut self) {
         let machine = self.machine.borrow_and_update().clone();
         if self.member.is_none() {

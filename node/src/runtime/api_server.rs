@@ -1,7 +1,6 @@
 //! Opens the API's sockets and the port for metrics, and serves them until the daemon ends.
 //!
-//! A TCP address may be there later than the daemon, or still be taken by somebody else. It is tried again then, while
-//! the rest is served.
+//! A TCP address that does not exist yet or is still in use is retried in the background while the others are served.
 
 use std::fmt::Display;
 use std::sync::Arc;

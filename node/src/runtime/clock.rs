@@ -1,4 +1,4 @@
-//! Reads the system's clocks for the decisions.
+//! Reads the monotonic clock and the wall clock for `Control`, which has no clock of its own.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

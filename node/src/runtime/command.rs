@@ -14,10 +14,10 @@ use super::member::Member;
 /// Upper bound on commands that wait for the event loop; then senders wait.
 pub const COMMANDS_MAX: usize = 256;
 
-/// A function that reads the state of the decisions on the event loop. It has to be quick, as it blocks the loop.
+/// A closure that reads `Control` on the event loop. It blocks the loop, so it has to be quick.
 pub type Look = Box<dyn FnOnce(Option<&Control>, Now) + Send>;
 
-/// A function that reads or changes this node's membership, as quickly.
+/// A closure that reads or changes the [`Member`] on the event loop. It has to be quick too.
 pub(super) type AskMember = Box<dyn FnOnce(Option<&mut Member>) + Send>;
 
 /// Receives the result of a change of this node's membership.
@@ -25,7 +25,7 @@ pub type Reply = oneshot::Sender<Result<(), MembershipError>>;
 
 /// A request to the event loop.
 pub(super) enum Command {
-    /// Runs a function on the state of the decisions, which is `None` outside a cluster.
+    /// Runs a closure on `Control`, which is `None` outside a cluster.
     Look(Look),
     /// Runs a function on this node's membership, which is `None` outside a cluster.
     Ask(AskMember),
@@ -128,7 +128,7 @@ impl Loop {
         (Self { commands }, receiver)
     }
 
-    /// Runs a function on the state of the decisions and returns its result.
+    /// Runs a closure on `Control` and returns its result.
     pub async fn read_control<T: Send + 'static>(
         &self,
         look: impl FnOnce(Option<&Control>, Now) -> T + Send + 'static,

@@ -1,5 +1,5 @@
-//! Chooses the driver of a node. What `auto` chose is stored, because another driver would not find the node's
-//! containers after a restart.
+//! Selects and opens the container driver. The choice of `auto` is stored, because another driver would not find the
+//! node's containers after a restart.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

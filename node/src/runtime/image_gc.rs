@@ -1,7 +1,7 @@
-//! Lets the driver remove images that nothing needs. [`shoal_control::images`] has the rules.
+//! Garbage collection of unused images, by the rules in [`shoal_control::images`].
 //!
-//! A Docker Engine's images are its own, and so are those of a node outside a cluster: nobody knows there which of them
-//! are needed.
+//! It skips the images of a Docker Engine and those of a node outside a cluster, because there it is unknown which are
+//! needed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use shoal_control::images::{Rules, ServiceImages};
 use super::clock;
 use super::command::Loop;
 
-/// Longest and shortest pause between two looks.
+/// Bounds of the interval between two collections.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// Begins to look after the images, unless the rules keep them all.
+/// Spawns the garbage collector, unless the rules keep all images.
 pub(super) fn begin(event_loop: Loop, rules: Rules) {
     if rules.keep_all() {
         return;
@@ -35,7 +35,7 @@ pub(super) fn begin(event_loop: Loop, rules: Rules) {
     });
 }
 
-/// Returns when pulls fill the disk faster than the looks come.
+/// Completes when pulls have filled the disk, so that the next collection runs early.
 async fn short_of_room(event_loop: &Loop, rules: Rules) {
     match event_loop.read_member(|member| Ok(member.shells().driver.inventory())).await {
         Ok(Some(inventory)) => inventory.short_of_room(rules).await,
@@ -43,8 +43,8 @@ async fn short_of_room(event_loop: &Loop, rules: Rules) {
     }
 }
 
-/// Returns who keeps the images, and which of them services need. `None` if that is another program, or if the node
-/// does not know its cluster's present state.
+/// Returns the image store and the images that services need. Returns `None` if a Docker Engine stores the images, or
+/// if this node's state may be stale.
 async fn needed_images(event_loop: &Loop) -> Option<(Arc<dyn Inventory>, BTreeSet<String>)> {
     let found = event_loop.read_member(|member| {
         let control = member.control();

@@ -1,4 +1,4 @@
-//! Finds the nodes from which a pull takes the layers of an image, and asks them.
+//! Peer-to-peer image sharing: finds the nodes that may have a layer, and downloads it from them.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! Queries of the machine that the daemon runs on, and messages to its service manager.
+//! Reads the host's name, architecture, addresses and routes, and sends notifications to systemd.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};

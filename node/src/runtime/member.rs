@@ -1,4 +1,4 @@
-//! A node's membership in a cluster: its decisions, and the shells that perform them.
+//! A running cluster member: feeds events to `Control` and dispatches its actions to the shells.
 
 pub(super) mod drain;
 pub(super) mod event_publisher;
@@ -51,7 +51,7 @@ pub(super) enum MemberEvent {
     Event(Event),
     Transport(TransportEvent),
     Driver(TaskId, DriverReport),
-    /// Gossip has brought other addresses.
+    /// Gossip has changed the known addresses.
     Gossip,
     /// A node announced itself on the local link. The announcement is not authenticated.
     Heard(NodeId, SocketAddr),
@@ -86,10 +86,10 @@ pub(super) enum Waiting {
     },
 }
 
-/// Receives the places of a standalone container in its networks, or the reason why it has to wait.
+/// Receives a standalone container's network attachments, or the reason why it has to wait.
 pub(super) type Places = watch::Sender<Result<Vec<Attachment>, String>>;
 
-/// The callers that wait for a result of the decisions.
+/// The callers that wait for a result from `Control`.
 #[derive(Default)]
 pub(super) struct Waiters {
     writes: BTreeMap<RequestId, Waiting>,
@@ -97,10 +97,10 @@ pub(super) struct Waiters {
     reservations: BTreeMap<TaskId, Places>,
 }
 
-/// The reason why the decisions of a member end.
+/// The reason why a member has to stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ending {
-    /// The cluster goes on from this node's state in a new lineage.
+    /// The cluster continues from this node's state in a new lineage.
     Succession,
     /// This node was removed from the cluster.
     Removed,
@@ -129,7 +129,7 @@ pub(super) struct Member {
     pub(super) sender: mpsc::Sender<Event>,
     pub(super) events: mpsc::Receiver<Event>,
     pub(super) transport_events: mpsc::Receiver<TransportEvent>,
-    /// The runs of other daemons that the decisions know as connected. The transport may have later ones already.
+    /// The incarnation of each peer that `Control` considers connected. The transport may already have a newer one.
     pub(super) incarnations: BTreeMap<NodeId, u64>,
     pub(super) driver_reports: mpsc::Receiver<(TaskId, DriverReport)>,
     pub(super) file_asks: mpsc::Receiver<FileAsk>,
@@ -157,7 +157,7 @@ impl Member {
 
     /// Waits for the next input. Cancel safe.
     pub(super) async fn next(&mut self) -> MemberEvent {
-        // In no order, so that none of them keeps the others waiting.
+        // Unbiased, so that no input can starve the others.
         tokio::select! {
             event = self.events.recv() => event.map_or(MemberEvent::Ended("store"), MemberEvent::Event),
             event = self.transport_events.recv() => event.map_or(MemberEvent::Ended("transport"), MemberEvent::Transport),
@@ -229,7 +229,7 @@ impl Member {
         Ok(())
     }
 
-    /// Takes the addresses of the nodes that are not connected. A link knows better than gossip.
+    /// Applies the gossiped addresses of nodes that are not connected. An address from a live link takes precedence.
     fn take_gossip(&mut self) {
         let mut advertised = self.gossiped.borrow_and_update().clone();
         advertised.retain(|node, _| !self.control.nodes().connected().contains_key(node));
@@ -260,7 +260,7 @@ impl Member {
         self.handle(Event::Reserve { id, networks });
     }
 
-    /// Performs the actions of the decisions. Returns why they have to end, if they do.
+    /// Performs the pending actions of `Control`. Returns a reason if the member has to stop.
     pub(super) async fn perform(&mut self) -> Option<Ending> {
         self.find(discovery::Event::Tick);
         self.renew_if_due();
@@ -390,7 +390,7 @@ impl Member {
         self.departing.leave(wait, clock::now().time);
     }
 
-    /// Returns why the daemon may end; `None` while it has to wait.
+    /// Returns how the drain has ended; `None` while it is in progress.
     pub(super) fn may_end(&self) -> Option<End> {
         self.departing.end(&self.control, clock::now().time)
     }

@@ -1,4 +1,5 @@
-//! The begin, the resumption and the end of a node's membership in a cluster.
+//! The life cycle of cluster membership. This module initializes a cluster and starts a member; its submodules join,
+//! leave and recover.
 
 pub(super) mod autolock;
 pub(super) mod join;
@@ -170,7 +171,7 @@ impl Daemon {
         if self.config.join.is_empty() { joined_by.collect() } else { self.config.join.clone() }
     }
 
-    /// Starts the shells and the decisions of a member.
+    /// Starts `Control` and the shells of a member.
     pub(super) async fn begin(&mut self, start: Start, is_new: bool) -> anyhow::Result<()> {
         let node = start.key.node_id();
         let cluster = start.membership.cluster()?;
@@ -439,7 +440,7 @@ async fn or_undo<T>(opened: anyhow::Result<T>, driver: &dyn driver::Driver, is_f
     opened
 }
 
-/// Returns the end of a node's certificate. Logs a warning if it has expired.
+/// Returns the expiry time of a node's certificate. Logs a warning if it has passed.
 fn expiry(membership: &Membership, public_key: &[u8; 32]) -> Result<WallTime, IdentityError> {
     let expires = membership.verify(public_key)?.expires;
     if expires <= clock::now().wall {

@@ -1,5 +1,4 @@
-//! Metrics and log messages about a member's decisions and connections, over all clusters that this daemon joins one
-//! after another. `control` makes the decisions.
+//! Prometheus metrics and log messages about `Control` and the links. The counters outlive a membership.
 
 pub(super) mod node_health;
 
@@ -25,7 +24,7 @@ use self::node_health::HealthMetrics;
 use crate::disk::Disk;
 use crate::ingress::metrics::IngressMetrics;
 
-/// The metrics of the shells, over all clusters that this daemon joins one after another.
+/// The metrics of all shells since the daemon started.
 pub(super) struct ShellMetrics {
     pub(super) ingress: Arc<IngressMetrics>,
     pub(super) health: HealthMetrics,
@@ -240,7 +239,7 @@ impl Notes {
         Self { health, metrics, pings: BTreeMap::new() }
     }
 
-    /// Records an event that was handled, with the time that the decisions took.
+    /// Records the counts and the processing time of one event.
     pub(super) fn decided(&self, counts: Counts, took: Duration) {
         self.metrics.decisions.observe(took.as_secs_f64());
         if counts.services_planned > 0 {

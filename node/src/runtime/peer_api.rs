@@ -1,4 +1,4 @@
-//! Requests between the APIs of nodes: sends them, and serves those that other nodes may send.
+//! The node-to-node HTTP API: its client, its server, and the allowlist of routes that peers may call.
 
 use axum::Router;
 use axum::extract::Request;
@@ -30,11 +30,10 @@ pub(super) async fn call_peer(
     Ok(response.map(axum::body::Body::new))
 }
 
-/// Returns true if another node may send this request. All nodes may ask for the output of tasks here, of which a
-/// worker gets only that of its own services, for usage and network checks of tasks, for layers whose digests they
-/// know, for this node's volumes and for those that it offers to them. They may drain and resume themselves. Managers
-/// may also list and upload images, run programs in the containers of tasks, attach to them, copy their files and
-/// manage volumes. For everything else a node has the replicated state, or asks the holder of a lease.
+/// Returns true if a peer may send this request. Any node may drain or resume itself, and read task statistics, network
+/// checks, layers by digest, the list of volumes, volumes offered to it, and task logs (a worker only those of its own
+/// services). Managers may also list and load images, manage volumes, and exec, attach or copy files in task
+/// containers. Everything else goes through the replicated state or a lease holder.
 fn is_open_to_peers(method: &Method, path: &str, is_manager: bool) -> bool {
     let of_task = path.strip_prefix("/tasks/").and_then(|rest| rest.split_once('/')).map(|(_, what)| what);
     let is_exec = of_task.is_some_and(|what| matches!(what, "exec" | "attach" | "resize") || what.starts_with("exec/"));
@@ -74,7 +73,7 @@ pub(super) async fn serve_peer(stream: PeerStream, router: Router, from: NodeId,
 mod tests {
     use super::*;
 
-    /// Guards against CVE-2026-115539: a manager lends a worker its rights.
+    /// Guards against CVE-2026-115539, in which a worker gains a manager's privileges.
     #[test]
     fn other_nodes_may_ask_for_little() {
         for (method, path, manager, want) in [

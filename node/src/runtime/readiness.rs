@@ -1,8 +1,7 @@
-//! What a member needs of its machine before it takes part in its cluster: an address to listen on, and its Docker
-//! Engine.
+//! Delays the start of a member until its prerequisites are ready: the listen address and the Docker Engine.
 //!
-//! Both may be there later than the daemon: at a boot, or while an engine is upgraded. The daemon serves its API
-//! meanwhile, which says what is missing, and goes on by itself once it is there.
+//! Either may come up after the daemon, at boot or during an engine upgrade. Meanwhile the API is served and reports
+//! what is missing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,7 +52,7 @@ impl Complaints {
     }
 }
 
-/// The state with which a node will begin or resume its membership, and the task that waits for the machine.
+/// A delayed start: the loaded state, and the task that waits for the prerequisites.
 #[derive(Default)]
 pub(super) struct Waiting {
     missing: Missing,
@@ -66,7 +65,7 @@ impl Waiting {
         self.missing.clone()
     }
 
-    /// Returns the state to go on with once the machine has everything. Cancel safe.
+    /// Returns the loaded state once all prerequisites are ready. Cancel safe.
     pub(super) async fn over(&mut self) -> Loaded {
         let Some((_, task)) = &mut self.held else { return std::future::pending().await };
         if let Err(error) = task.await {
@@ -78,7 +77,7 @@ impl Waiting {
     }
 }
 
-/// What has to be there.
+/// The configuration from which the prerequisites follow.
 struct Needs {
     config: Config,
     settings: BTreeMap<String, String>,

@@ -1,4 +1,5 @@
-//! The shells of a member that other parts use directly: the API reads logs and images, and the ingress opens tunnels.
+//! Handles to a member's I/O components (its shells) for use outside the event loop, and the adapters that let the
+//! ingress and the overlay open streams on the transport.
 
 use std::io;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::disk::Disk;
 use crate::ingress::{TunnelStream, Tunnels};
 use crate::transport::TransportHandle;
 
-/// Time in which the containers of a node that leaves its cluster may end by themselves.
+/// How long containers may take to stop gracefully when the node leaves its cluster.
 const STOP_MAX: Duration = Duration::from_secs(60);
 
 /// Time limit for removing what a driver has set up.
@@ -38,11 +39,11 @@ pub struct Shells {
     pub transport: TransportHandle,
     /// The store of this node.
     pub disk: Disk,
-    /// The end of this node's certificate.
+    /// The expiry time of this node's certificate.
     pub certificate: watch::Receiver<WallTime>,
-    /// Sends events to the decisions.
+    /// Sends events to `Control`.
     pub events: mpsc::Sender<Event>,
-    /// Tells that the replicated state of this node has changed.
+    /// Signals changes of the replicated state.
     pub changed: watch::Sender<()>,
     /// Keeps the named volumes and moves them between nodes; `None` if the driver supports no volumes.
     pub moves: Option<Arc<Moves>>,

@@ -1,5 +1,5 @@
-//! Standalone containers. Reports those in networks of the cluster to the decisions, reserves addresses for the API,
-//! and gives a driver without an engine what it needs to keep them.
+//! Connects standalone containers (`docker run`) to the cluster: reports their network attachments to `Control`,
+//! reserves their addresses, and gives the embedded driver access to ports, events and volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -32,17 +32,17 @@ use crate::ingress::IngressHandle;
 /// container is connected.
 const LOOK_EVERY: Duration = Duration::from_secs(20);
 
-/// Time that further changes are waited for after a first one.
+/// Debounce delay after a change.
 const SETTLE: Duration = Duration::from_millis(50);
 
-/// Pause before an engine that does not answer is asked again.
+/// Delay before reconnecting to an unreachable engine.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 
-/// Timeout for an address.
+/// Timeout for reserving addresses.
 const ADDRESS_MAX: Duration = Duration::from_secs(10);
 
-/// Returns the first events of a daemon that starts: the containers that exist. Removes the secrets and configs that an
-/// earlier daemon has left for other tasks than those that run, as these are prepared again.
+/// Returns the startup events that list the existing containers. Also removes leftover secret and config files of tasks
+/// that are not running, as those tasks are prepared again.
 pub(super) async fn find_all(node: NodeId, driver: &Arc<dyn Driver>) -> anyhow::Result<[Event; 2]> {
     let tasks = driver.list().await.context("failed to list this node's containers")?;
     let running = tasks.iter().filter(|found| matches!(found.state, FoundState::Running(_)));
@@ -54,7 +54,7 @@ pub(super) async fn find_all(node: NodeId, driver: &Arc<dyn Driver>) -> anyhow::
     Ok([Event::Standalone(standalone), Event::Found(tasks)])
 }
 
-/// Reports the standalone containers to the decisions, as long as those exist.
+/// Reports the standalone containers to `Control` until the member stops.
 pub(super) fn watch(driver: Arc<dyn Driver>, events: mpsc::Sender<Event>) {
     let Some(engine) = driver.standalone() else { return };
     tokio::spawn(async move {
@@ -65,7 +65,7 @@ pub(super) fn watch(driver: Arc<dyn Driver>, events: mpsc::Sender<Event>) {
     });
 }
 
-/// Has a driver without an engine keep its standalone containers, as long as the decisions exist.
+/// Runs the embedded driver's management of standalone containers until the member stops.
 pub(super) fn keep(shells: &Shells, ingress: &IngressHandle, hub: Arc<Hub>, socket: Option<PathBuf>) {
     let Some(keeper) = shells.driver.clone().keeper() else { return };
     let tell = move |LocalEvent { kind, action, id, attributes }| {
@@ -156,7 +156,7 @@ async fn wait_for_places(
         let _ = reply.send(Ok(()));
     };
     event_loop.ask_member(reserve).await?;
-    // Without places, the last reason is the error.
+    // After a timeout, the last reason for waiting becomes the error.
     let _ = timeout(ADDRESS_MAX, places.wait_for(Result::is_ok)).await;
     places.borrow().clone().map_err(ApiError::unavailable)
 }

@@ -1,4 +1,4 @@
-//! Fetches the volumes that other nodes offer to this one, over the transport.
+//! Volume migration: downloads the volumes that other nodes offer to this one.
 
 use std::io;
 use std::time::Duration;

@@ -60,7 +60,7 @@ impl Streams {
     /// Opens a stream on a connection, of the first of these protocols that the peer knows. If the connection ends
     /// first, the sender of the reply is dropped.
     ///
-    /// The last protocol is taken for granted if the peer knows none before it, so that data can follow at once.
+    /// The last protocol is selected optimistically if the peer rejects all others, so that data can follow at once.
     pub(super) fn open(
         &mut self,
         peer: PeerId,

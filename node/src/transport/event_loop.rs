@@ -61,18 +61,16 @@ const CONNECTIONS_MAX: u32 = 4096;
 /// Number of streams on one connection from which yamux ends it; see [`super::link::STREAMS`].
 const YAMUX_STREAMS_MAX: usize = 4096;
 
-/// Joining nodes that are served at the same time: all, and those from one IPv4 address or IPv6 /64 network. More are
-/// told to try again.
+/// Limits on concurrent joins, in total and per IPv4 address or IPv6 /64. Further nodes are told to retry.
 pub(super) const JOINS: Limits = Limits::new(16, 8);
 
-/// Secrets that are handed out at the same time: to all nodes, and to one. More wait a little and are then told to try
-/// again.
+/// Limits on concurrent secret requests, in total and per node. Further ones wait briefly and are then told to retry.
 const SECRETS: Limits = Limits::new(8, 2);
 
-/// Streams and refusals that wait for the owner: of all nodes, and of one. More are dropped.
+/// Limits on the streams and refusals queued for the owner, in total and per node. Further ones are dropped.
 pub(super) const OUTBOX: Limits = Limits::new(1024, 512);
 
-/// Upper bound on notes that wait for the event loop. Tasks wait while there are more.
+/// Capacity of the queue from spawned tasks to the event loop. Tasks wait while it is full.
 const NOTES_MAX: usize = 256;
 
 /// Interval at which links with expired certificates are looked for.
@@ -142,7 +140,7 @@ struct Service {
     joins: Room<IpAddr>,
     secrets: Room<NodeId>,
     refusals: BTreeMap<SocketAddr, (String, Instant)>,
-    /// Members whose processes have no common protocol with this node, with the random number of the process.
+    /// Members that have no protocol in common with this node, each with its incarnation.
     incompatible: BTreeMap<NodeId, u64>,
     complained: Option<Instant>,
     expiry_check: Instant,
@@ -451,7 +449,7 @@ impl Service {
         }
     }
 
-    /// Passes on an event that a node has caused.
+    /// Queues an event for the owner, or drops it if `cause` has exceeded its share of the queue.
     fn emit(&mut self, cause: NodeId, event: TransportEvent) {
         if let Some(place) = self.outbox_room.try_take(cause) {
             self.outbox.push_back((event, place));

@@ -1,8 +1,8 @@
-//! Frames on a stream of Yamux, by which each end learns how the other one has ended.
+//! Length-prefixed framing on a Yamux stream, which distinguishes a half-close from a reset.
 //!
-//! Yamux 0.14 sends no reset for a stream that is dropped after a half-close, so the other end would wait for ever. It
-//! also shows a reset to a reader as an ordinary end, so a stream that broke off would look whole. Here the half-close
-//! is a frame, and Yamux's own is never used: every drop is a reset, and an end without that frame is an error.
+//! Yamux 0.14 sends no reset for a stream that is dropped after a half-close, so the peer would wait for ever. It also
+//! reports a reset as an ordinary EOF, so a truncated stream would look complete. Here the half-close is a frame and
+//! Yamux's own is never used: every drop is a reset, and EOF without that frame is an error.
 //!
 //! A frame is two bytes of length, big-endian, and that many bytes. Length 0 is the half-close.
 
@@ -36,9 +36,9 @@ pub(super) struct Framed<S> {
 #[derive(Default)]
 struct Frame {
     header: [u8; HEADER_BYTES],
-    /// Bytes at the end of the header that have not passed yet.
+    /// Header bytes that remain to be transferred.
     header_left: usize,
-    /// Bytes of the body that have not passed yet.
+    /// Body bytes that remain to be transferred.
     body_left: usize,
 }
 
@@ -89,7 +89,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Framed<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Goes on reading after the half-close, which the stream's owner does not.
+    /// Keeps reading in the background after the half-close, to detect a reset.
     fn watch_for_reset(&mut self) {
         let Some(mut reader) = self.reader.take() else { return };
         let gone = self.gone.clone();
@@ -127,7 +127,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> AsyncRead for Framed<S> {
             let polled = self.poll_frames(cx, buffer);
             match polled {
                 Poll::Ready(Ok(())) if self.reader.is_some() && buffer.remaining() > 0 => {}
-                // An error comes again with the next call.
+                // Return the data first. The next call reports any error again.
                 _ if buffer.filled().len() > start => return Poll::Ready(Ok(())),
                 Poll::Ready(Err(_)) => {
                     self.gone.cancel();

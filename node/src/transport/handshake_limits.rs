@@ -1,8 +1,7 @@
-//! Bounds the connections from nodes that are not admitted yet, and chooses which one to close when there are too many.
+//! Denial-of-service limits on unfinished handshakes and on connections that are not admitted yet.
 //!
-//! Each source address has a limited share, and addresses of members have places of their own. So other hosts cannot
-//! keep members out. Members that connect in vain again and again are held to a pace, so that they cannot take this
-//! node's processor time.
+//! Each source address has a limited share, and members' addresses have a separate pool, so other hosts cannot lock
+//! members out. Members' failed handshakes are rate limited, so that they cannot exhaust this node's processor.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,12 +24,11 @@ use shoal_protocol::Time;
 
 use super::multiaddr::socket_address;
 
-/// Unfinished handshakes from addresses without members, and likewise from addresses with members: all, and those from
-/// one address, or one /64 of IPv6. More are refused.
+/// Limits on unfinished handshakes, in total and per address or IPv6 /64. They apply separately to members and to other
+/// hosts. Further connections are refused.
 const HANDSHAKES: Limits = Limits::new(64, 32);
 
-/// Handshakes from addresses with members that may lead to no link: so many at once, and one more after each such time.
-/// More are refused.
+/// Burst and refill interval for members' handshakes that yield no link. Further ones are refused.
 const IN_VAIN: (u32, Duration) = (256, Duration::from_millis(20));
 
 /// Maximum number of nodes that have proved their key but are not admitted yet. When there are more, one of their
@@ -46,7 +44,7 @@ pub(super) struct Stranger<K> {
     pub(super) joins: bool,
 }
 
-/// Returns the connection to close if there are too many. `strangers` are in the order in which they connected.
+/// Returns the connection to evict if there are too many. `unadmitted` is ordered from oldest to newest.
 ///
 /// It is the oldest connection of the address that has most of them, but those that ask to join go last. Among
 /// addresses with equally many, those of members go last.
@@ -66,9 +64,9 @@ pub(super) struct Handshakes {
     of_strangers: Room<IpAddr>,
     of_members: Room<IpAddr>,
     members: BTreeSet<IpAddr>,
-    /// Handshakes that members may still begin.
+    /// The rate limit for members' handshakes. Successful ones are refunded.
     in_vain: TokenBucket,
-    /// The origin of the allowance's time.
+    /// The origin of the rate limit's clock.
     started: Instant,
 }
 

@@ -1,4 +1,4 @@
-//! What a node asks for when it joins or renews its certificate, and the answers of a manager.
+//! Request and reply types for joining a cluster and for renewing a certificate.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -22,7 +22,7 @@ pub struct JoinRequest {
     pub secret: JoinSecret,
     /// Availability with which the node wants to join.
     pub availability: Availability,
-    /// What the node can read.
+    /// The highest level that the node supports.
     pub level: Level,
 }
 

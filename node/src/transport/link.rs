@@ -29,7 +29,7 @@ use super::{Priority, TransportEvent};
 /// Upper bound on frames in each of a peer's two queues. More are dropped.
 const QUEUE_FRAMES_MAX: usize = 1024;
 
-/// Queued bytes for one peer from which own messages are dropped.
+/// Queued bytes for one peer from which high-priority messages are dropped.
 const QUEUE_BYTES_MAX: usize = 16 << 20;
 
 /// Queued bytes for one peer from which bulk messages are dropped.
@@ -47,18 +47,18 @@ const SIGN_OF_LIFE_EVERY: Duration = Duration::from_secs(1);
 /// Time without received data after which a link is closed and dialled again.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(4);
 
-/// The parts in which that time is measured. Each is longer than [`SIGN_OF_LIFE_EVERY`], so none ends on a sound link.
+/// Silence is measured in steps of this length. It exceeds [`KEEPALIVE_INTERVAL`], so no step elapses on a healthy
+/// link.
 const SILENCE_PART: Duration = Duration::from_millis(1334);
 
-/// A part that ends later than this does not count: this node was not listening, and what has arrived since is yet to
-/// be read.
+/// A step that overruns by more than this is not counted: this node was stalled and may have unread data.
 const PART_LATE_MAX: Duration = Duration::from_millis(500);
 
 /// A link that received data within this time is considered to work.
 const FRESH: Duration = Duration::from_millis(2500);
 
-/// Streams, besides the control stream, that one side may open: to all nodes together, and to one. Both sides of a link
-/// together stay below the limit of yamux, which would end the connection.
+/// Limits on the streams that one side may open besides the control stream, in total and per node. Both sides together
+/// stay below Yamux's limit, which would close the connection.
 pub(super) const STREAMS: Limits = Limits::new(24_576, 1536);
 
 /// The peer of a link, as it presented itself in the handshake.
@@ -83,7 +83,7 @@ pub(super) struct Link {
     pub(super) remote: SocketAddr,
     /// The peer, as it was when the link began.
     pub(super) peer: Peer,
-    /// What both nodes can read.
+    /// The highest level that both nodes support.
     pub(super) level: Level,
     /// The certificate that the peer presented last.
     shown: Mutex<Certificate>,
@@ -92,11 +92,11 @@ pub(super) struct Link {
     queued: Arc<AtomicUsize>,
     closing: CancellationToken,
     replaced: AtomicBool,
-    /// The last time at which the link carried another stream; `None` if it never did.
+    /// When the last stream was opened on the link; `None` if none was.
     carried: Mutex<Option<Instant>>,
     started: Instant,
     heard_ms: AtomicU64,
-    /// Microseconds in which the last ping was answered; 0 if none was yet.
+    /// Round-trip time of the last ping in microseconds; 0 before the first reply.
     round_trip_us: AtomicU64,
 }
 
@@ -160,12 +160,12 @@ impl Link {
         *self.shown.lock() = certificate;
     }
 
-    /// Returns the time in which the last ping was answered; `None` if none was yet.
+    /// Returns the round-trip time of the last ping; `None` before the first reply.
     pub(super) fn round_trip(&self) -> Option<Duration> {
         Some(self.round_trip_us.load(Ordering::Relaxed)).filter(|us| *us > 0).map(Duration::from_micros)
     }
 
-    /// Records the time in which a ping was answered.
+    /// Records the round-trip time of a ping.
     pub(super) fn answered_in(&self, round_trip: Duration) {
         self.round_trip_us.store((round_trip.as_micros() as u64).max(1), Ordering::Relaxed);
     }
@@ -186,13 +186,13 @@ impl Link {
         self.closing.cancel();
     }
 
-    /// Notes that the link carries another stream. Returns a token that is cancelled when the link ends.
+    /// Records that a stream was opened. Returns a token that is cancelled when the link closes.
     pub(super) fn carry(&self) -> CancellationToken {
         *self.carried.lock() = Some(Instant::now());
         self.closing.clone()
     }
 
-    /// Returns whether the link has carried a new stream within this time.
+    /// Returns true if a stream was opened within this time.
     pub(super) fn has_carried_within(&self, time: Duration) -> bool {
         self.carried.lock().is_some_and(|at| at.elapsed() < time)
     }
@@ -332,16 +332,16 @@ impl Link {
     }
 }
 
-/// Returns how much of a wait in vain for [`SILENCE_PART`] was silence of the peer.
+/// Returns how much of a timed-out read counts as silence of the peer.
 fn silence_in(waited: Duration) -> Duration {
     if waited < SILENCE_PART + PART_LATE_MAX { SILENCE_PART } else { Duration::ZERO }
 }
 
-/// A message that has arrived whole.
+/// A complete message.
 #[derive(Debug, PartialEq)]
 enum Received {
     Known(PeerMessage),
-    /// The number of a kind of message that a later version added. The sender can do without it.
+    /// The number of a message kind from a newer version. It is safe to skip.
     Unknown(u32),
 }
 

@@ -1,4 +1,4 @@
-//! The names by which two nodes agree on what a stream carries, and the level that some of these names stand for.
+//! The libp2p protocol IDs of the streams, and the levels that the versioned ones stand for.
 
 use libp2p::swarm::StreamProtocol;
 use shoal_protocol::Level;
@@ -11,9 +11,8 @@ pub(super) const JOIN: [(StreamProtocol, Level); 3] = [
     (StreamProtocol::new("/shoal/join/3"), Level(3)),
     (StreamProtocol::new("/shoal/join/1"), Level::FIRST),
 ];
-/// The protocols of the control stream, in the order in which they are proposed, each with the level that both nodes
-/// know then. The last one is not spoken any more: it is how a node notices that the other one is too old, or has no
-/// protocol in common with it.
+/// The protocols of the control stream in order of preference, each with its level. The last is no longer supported:
+/// negotiating it reveals a peer that is too old or has no protocol in common.
 pub(super) const CONTROL: [(StreamProtocol, Level); 4] = [
     (StreamProtocol::new("/shoal/control/4"), Level(4)),
     (StreamProtocol::new("/shoal/control/3"), Level(3)),
@@ -29,7 +28,7 @@ pub(super) const API: StreamProtocol = StreamProtocol::new("/shoal/api/1");
 pub(super) const RENEW: StreamProtocol = StreamProtocol::new("/shoal/renew/1");
 pub(super) const SECRET: StreamProtocol = StreamProtocol::new("/shoal/secret/2");
 
-/// The protocols of streams that last, each with its successor, which has the same bytes in [frames](super::framing).
+/// The protocols of long-lived streams, each with its [framed](super::framing) version.
 pub(super) const FRAMED: [(StreamProtocol, StreamProtocol); 4] = [
     (TUNNEL, StreamProtocol::new("/shoal/tunnel/2")),
     (DATAGRAMS, StreamProtocol::new("/shoal/datagrams/2")),
@@ -37,13 +36,13 @@ pub(super) const FRAMED: [(StreamProtocol, StreamProtocol); 4] = [
     (API, StreamProtocol::new("/shoal/api/2")),
 ];
 
-/// Returns the successor of a protocol, if it has one and nodes of this level know it.
+/// Returns the framed version of a protocol, if there is one at this level.
 pub(super) fn framed(plain: &StreamProtocol, level: Level) -> Option<StreamProtocol> {
     let pair = FRAMED.into_iter().find(|(name, _)| name == plain);
     pair.map(|(_, framed)| framed).filter(|_| level >= Level::FRAMED_STREAMS)
 }
 
-/// Returns the protocol whose bytes this one has in frames; `None` if it has no frames.
+/// Returns the unframed version of a framed protocol; `None` for any other protocol.
 pub(super) fn plain(framed: &StreamProtocol) -> Option<StreamProtocol> {
     FRAMED.into_iter().find(|(_, name)| name == framed).map(|(plain, _)| plain)
 }

@@ -1,6 +1,6 @@
-//! Limits how often an address may try to join. Pure: time is an argument.
+//! Rate limiter for join attempts, per source address. Pure: time is an argument.
 //!
-//! A /64 network of IPv6 counts as one address, because who has one address of it usually has them all.
+//! An IPv6 /64 counts as one address, because a host usually controls the whole prefix.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,8 +16,8 @@ const BURST: u32 = 20;
 /// Time after which an address gets one more attempt.
 const REFILL: Duration = Duration::from_secs(1);
 
-/// Maximum number of addresses that are remembered. When there are more, the one that has its whole burst again first
-/// is forgotten: who has very many addresses gets more attempts then, but keeps nobody else from joining.
+/// Maximum number of tracked addresses. Beyond that, the fullest bucket is evicted. An attacker with very many
+/// addresses then gets more attempts, but cannot keep others from joining.
 const ADDRESSES_MAX: usize = 1024;
 
 /// A rate limiter with one token bucket for each source address.

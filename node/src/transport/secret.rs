@@ -22,7 +22,7 @@ use super::stream::PeerStream;
 use super::wire::{self, HELLO_TIMEOUT, SecretAnswer, SecretAsk};
 use super::{TransportEvent, TransportHandle, decide};
 
-/// Data that only managers can open.
+/// Identifies data that only managers can decrypt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Hidden {
     /// The data of a user's secret.

@@ -1,4 +1,4 @@
-//! State that the transport's handles, event loop and tasks share.
+//! The transport's shared state: the table of links, the admission policy, and pending changes for the event loop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

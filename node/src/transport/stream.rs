@@ -1,4 +1,4 @@
-//! The stream type for everything that nodes send each other beside messages.
+//! [`PeerStream`], the byte stream to another node that tunnels, packets and API calls use.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -42,9 +42,8 @@ impl PeerStream {
         Self { inner, gone, _place: Some(place) }
     }
 
-    /// Returns a token that is cancelled when a reader has come to the end of the stream and the other node has dropped
-    /// it. Reading alone cannot tell that from a node that has only finished sending. Nodes before version 0.3 give no
-    /// sign of it.
+    /// Returns a token that is cancelled once the stream was read to EOF and the peer has dropped it. EOF alone could
+    /// also be a half-close. Peers before version 0.3 never trigger it.
     pub fn gone(&self) -> CancellationToken {
         self.gone.clone()
     }

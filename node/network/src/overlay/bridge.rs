@@ -1,12 +1,11 @@
 //! The connection between the router and a bridge of Docker Engine.
 //!
-//! Containers on one bridge reach each other without the router. If the client used a virtual address, the reply would
-//! then come from the task's own address, and the client would drop it. And only their own node's router knows where
-//! containers are outside of their networks. So all packets from containers are redirected to it, by its hardware
-//! address.
+//! Containers on one bridge would reach each other without the router. A reply to a client that used a virtual address
+//! would then come from the task's address, and the client would drop it. Also, only the router of a container's own
+//! node knows its egress address. So all packets from containers are redirected to the router's MAC address.
 //!
-//! With IPv6 the kernel answers neighbour requests only for single addresses. So the router has a list of those that
-//! are not on the bridge.
+//! The kernel's NDP proxy works only for single addresses, so the router lists each IPv6 address that is not on the
+//! bridge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -28,7 +27,7 @@ use super::router::{PORT_PREFIX, Router, blocks, own_address, set_up_link};
 use crate::kernel::{self, delete_link, link_index, namespace_id, nft, other_end_of};
 use crate::rule_changes::RuleChanges;
 
-/// The beginning of all names that [`name`] returns.
+/// The prefix of all names that [`name`] returns.
 pub const NAMES_BEGIN: &str = "shn";
 
 /// Returns the name of the bridge for a network. Nodes that use the same engine share the bridge.
@@ -36,13 +35,13 @@ pub fn name(network: ObjectId, subnet: Subnet) -> String {
     format!("{NAMES_BEGIN}{}", &kernel::digest(&format!("{network} {subnet}"))[..10])
 }
 
-/// Returns the interface names of a node's port into a bridge: of the end in the router and of the end on the machine.
+/// Returns the names of the veth pair between a node's router and a bridge: the router's end, then the host's.
 fn port(node: NodeId, bridge: &str) -> (String, String) {
     let digest = &kernel::digest(&format!("{node} {bridge}"))[..12];
     (format!("{PORT_PREFIX}{digest}"), format!("shu{digest}"))
 }
 
-/// The machine's own network namespace, as used by a thread that is in the router's.
+/// The host's network namespace, for use from the router thread.
 pub(super) struct Machine {
     namespace: File,
     pub(super) handle: Handle,
@@ -93,7 +92,7 @@ impl Machine {
         self.run(self.rules.clone()).await.map(drop)
     }
 
-    /// Connects the router to a network's bridge, or finishes and repairs the connection that there is.
+    /// Connects the router to a network's bridge, or repairs the existing connection.
     pub(super) async fn connect(
         &self,
         router: &Router,
@@ -118,7 +117,7 @@ impl Machine {
         self.handle.link().set(attached).execute().await.map_err(io::Error::other)
     }
 
-    /// Creates the pair of interfaces between the router and the machine's own network.
+    /// Creates a veth pair between the router and the host.
     pub(super) async fn add_port(
         &self,
         router: &Router,
@@ -136,13 +135,12 @@ impl Machine {
         router.handle().link().add(message).execute().await.map_err(io::Error::other)
     }
 
-    /// Returns a container's port on the bridge of a network; `None` if there is none. Asks nothing that the container
-    /// could answer wrongly.
+    /// Returns a container's port on a network's bridge, if it has one. Uses only data that the container cannot forge.
     pub(super) async fn port(&self, container: &File, place: &Attachment) -> io::Result<Option<ContainerPort>> {
         let Some(bridge) = link_index(&self.handle, &name(place.network, place.subnet)).await? else { return Ok(None) };
         let links: Vec<LinkMessage> =
             self.handle.link().get().execute().try_collect().await.map_err(io::Error::other)?;
-        // Comes after the list, as the kernel gives namespaces their numbers when it lists interfaces that lead there.
+        // This must follow the link dump, during which the kernel assigns namespace IDs.
         let Some(namespace) = namespace_id(&self.handle, container).await? else { return Ok(None) };
         let is_port = |link: &&LinkMessage| {
             link.attributes.contains(&LinkAttribute::Controller(bridge))
@@ -159,8 +157,8 @@ impl Machine {
         self.handle.link().set(moved).execute().await.map_err(io::Error::other)
     }
 
-    /// Redirects packets from this node's containers to their networks to the router, and removes ports into bridges
-    /// that no network needs. If `is_thorough`, ports and rules are also set up again.
+    /// Redirects the packets of this node's containers to the router, and removes unused bridge ports. If `is_resync`,
+    /// all ports and rules are also set up again.
     pub(super) async fn apply(
         &mut self,
         router: &Router,

@@ -1,10 +1,9 @@
-//! Removes tracked connections, whose packets the kernel would keep sending to a task that is gone, or to the router
+//! Deletes stale conntrack entries, by which the kernel would keep sending packets to a removed task or to the router
 //! itself.
 //!
-//! A client that sends all its datagrams from one port would otherwise be led to the old task for ever. Once the kernel
-//! has forgotten the connection, the next datagram begins another one and gets another task. Source: Linux,
-//! `net/netfilter/nf_conntrack_netlink.c`, where a deletion without an address ends all connections with a mark, and a
-//! listing shows those alone.
+//! A UDP client with a fixed source port would otherwise stick to the old task for ever. Once the entry is deleted, its
+//! next datagram is balanced again. Source: Linux, `net/netfilter/nf_conntrack_netlink.c`, where deletions and dumps
+//! without a tuple are filtered by mark.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,11 +22,11 @@ const DELETE: u16 = 0x0102;
 const LIST: u16 = 0x0101;
 const MARK: u16 = 8;
 const MARK_MASK: u16 = 21;
-/// What the client sends, with its addresses and its ports: numbers of nested attributes.
+/// Nested attributes of the original direction's tuple.
 const ORIGINAL: u16 = 1;
 const ADDRESSES: u16 = 1;
 const PORTS: u16 = 2;
-/// What a protocol says about the connection, and in that the state of TCP: numbers of nested attributes.
+/// Nested attributes that hold the TCP state.
 const ABOUT: u16 = 4;
 const OF_TCP: u16 = 1;
 const STATE: u16 = 1;
@@ -35,11 +34,10 @@ const STATE: u16 = 1;
 /// The first state in which both ends of a TCP connection have closed it. Source: `linux/netfilter/nf_conntrack_tcp.h`.
 const LAST_ACK: u8 = 6;
 
-/// Whether the kernel takes a TCP connection for open of which it sees no beginning.
+/// The sysctl that lets conntrack pick up TCP connections in mid-stream.
 const TAKES_UP: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_loose";
 
-/// Flags of a request that is to be acknowledged, and of one for a list. Source: `linux/netlink.h`, as for the types of
-/// the last message.
+/// Flags for an acknowledged request and for a dump, and the message types that end a reply. Source: `linux/netlink.h`.
 const REQUEST_WITH_ANSWER: u16 = 0x0005;
 const REQUEST_FOR_LIST: u16 = 0x0301;
 const ERROR: u16 = 2;
@@ -48,7 +46,7 @@ const DONE: u16 = 3;
 /// Size of the request in bytes.
 const LENGTH: u16 = 36;
 
-/// Sizes of the headers of messages in bytes: netlink's, and with that of netfilter.
+/// Size in bytes of the netlink header, without and with the netfilter header.
 const HEADER: usize = 16;
 const HEADERS: usize = 20;
 
@@ -56,7 +54,7 @@ const HEADERS: usize = 20;
 /// `Documentation/userspace-api/netlink/intro.rst`.
 const LIST_BYTES: usize = 1 << 15;
 
-/// Number of TCP.
+/// IP protocol number of TCP.
 const TCP: u8 = 6;
 
 /// A tracked TCP connection.
@@ -67,7 +65,7 @@ pub(super) struct Connection {
     pub(super) server: SocketAddr,
 }
 
-/// The marks that a request is about: those that have `value` in the bits of `mask`.
+/// A filter that matches the marks with `value` in the bits of `mask`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Marks {
     value: u32,
@@ -75,7 +73,7 @@ struct Marks {
 }
 
 impl Marks {
-    /// Returns the narrowest choice that includes the marks of these addresses.
+    /// Returns the narrowest filter that matches the marks of these addresses.
     fn like(addresses: &[Ipv4Addr]) -> Self {
         let first = addresses.first().map_or(0, |address| mark(*address));
         let mask = addresses.iter().fold(u32::MAX, |mask, address| mask & !(first ^ mark(*address)));
@@ -83,15 +81,14 @@ impl Marks {
     }
 }
 
-/// Makes the kernel track only TCP connections of which it sees the beginning. Else what a client sends after
-/// [`forget`] is tracked as a new connection to the router itself, and a later connection from the same port is
-/// refused. The setting exists once packet rules need it.
+/// Stops conntrack from picking up TCP connections in mid-stream. Otherwise a client's segments after [`delete`] would
+/// be tracked as a connection to the router itself, and a later connection from the same port would be refused. The
+/// sysctl exists only once a rule has loaded conntrack.
 pub(super) fn take_up_no_open_connections() -> io::Result<()> {
     fs::write(TAKES_UP, "0")
 }
 
-/// Removes the tracked connections to a task that were made through a virtual address, or those to a virtual address
-/// that led to no task.
+/// Deletes the entries for connections to a task through a virtual address, or to a virtual address without tasks.
 pub(super) fn forget(address: Ipv4Addr) -> io::Result<()> {
     let socket = send_request(Marks::like(&[address]), DELETE, REQUEST_WITH_ANSWER)?;
     let mut answer = [0; 1024];
@@ -105,9 +102,8 @@ pub(super) fn forget(address: Ipv4Addr) -> io::Result<()> {
     }
 }
 
-/// Returns those of the addresses for which [`forget`] would remove anything, each with the TCP connections that their
-/// client has not closed. Asks once for all, as the kernel goes through its whole table for each request, which takes
-/// 10 ms even if that is empty.
+/// Returns those of the addresses that have conntrack entries, each with its open TCP connections. It uses one dump for
+/// all, because each request scans the whole table, which takes 10 ms even if that is empty.
 pub(super) fn tracked(addresses: &[Ipv4Addr]) -> io::Result<BTreeMap<Ipv4Addr, Vec<Connection>>> {
     let mut found: BTreeMap<Ipv4Addr, Vec<Connection>> = BTreeMap::new();
     if addresses.is_empty() {
@@ -196,11 +192,11 @@ fn attribute(mut list: &[u8], wanted: u16) -> Option<&[u8]> {
 }
 
 impl Connection {
-    /// Makes the client say something. A client that only reads learns of nothing: what it sends would be reset, but it
-    /// sends nothing. So it gets segments in its server's name that fit nowhere, and has to answer that. Source: RFC
-    /// 9293, 3.10.7.4, "first, check sequence number".
+    /// Provokes an ACK from the client, which the router answers with a reset. A client that only reads would otherwise
+    /// never notice that its server is gone. It is sent out-of-window segments from the server's address, which it must
+    /// acknowledge. Source: RFC 9293, 3.10.7.4, "first, check sequence number".
     pub(super) fn wake(&self) -> io::Result<()> {
-        // One of the two is outside of any window.
+        // At least one of the two is outside the client's window.
         for sequence in [0, 1 << 31] {
             let packet = self.segment(sequence);
             let family = if self.client.is_ipv4() { INET } else { INET6 };
@@ -210,7 +206,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns a packet with an empty segment that acknowledges something.
+    /// Builds an IP packet with an empty ACK segment.
     fn segment(&self, sequence: u32) -> Vec<u8> {
         const ACK: u8 = 0x10;
         const LENGTH: u8 = 20;

@@ -5,8 +5,8 @@
 //! the network's gateway; there the source address identifies the task. Names that are in none of the container's
 //! networks are forwarded to the machine's DNS servers or to those of the service.
 //!
-//! Containers outside the cluster's networks have such a server, too, if the machine's DNS servers are only reached
-//! from the machine itself.
+//! Containers outside the cluster's networks also get a server if the host's DNS servers are reachable only from the
+//! host.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -54,7 +54,7 @@ const CONNECTIONS_MAX: usize = 16;
 /// Timeout for a whole TCP connection.
 const CONNECTION_MAX: Duration = Duration::from_secs(10);
 
-/// Pause after a failure to receive a datagram or to accept a connection.
+/// Delay after a failed receive or accept.
 const AFTER_FAILURE: Duration = Duration::from_millis(10);
 
 /// All DNS servers of this node. They stop when this is dropped.
@@ -78,7 +78,7 @@ struct Server {
     connections: Arc<Semaphore>,
 }
 
-/// Who asks a server.
+/// How a server identifies its client.
 #[derive(Debug, Clone, Copy)]
 enum Asker {
     /// One task of this node.
@@ -99,8 +99,8 @@ impl Drop for Answering {
     }
 }
 
-/// Starts a server in the network namespace of a process, for a container that is in none of the cluster's networks. It
-/// knows no names, and asks the machine's servers from the calling runtime.
+/// Starts a DNS forwarder in the network namespace of a process, for a container outside the cluster's networks. It
+/// sends all queries to the host's servers, from the calling runtime.
 pub async fn answer_outsider(pid: u32) -> io::Result<Answering> {
     let sockets = Sockets::open_within(&namespace::of_process(pid)?).await?;
     let (_, no_plan) = watch::channel(Arc::default());
@@ -141,13 +141,13 @@ impl Names {
         Ok(())
     }
 
-    /// Starts a server in the network namespace of a container. The sockets keep belonging to it.
+    /// Starts a server whose sockets are in a container's network namespace.
     pub(super) async fn answer(&mut self, task: TaskId, namespace: &File) -> io::Result<()> {
         let takes_port = self.plans.borrow().goes_back;
         let simply = || namespace::within(namespace, || Sockets::open(RESOLVER, PORT));
         let sockets = match takes_port.then(simply) {
             Some(Ok(sockets)) => sockets,
-            // Without a plan to go back, or if the container's own program has the port.
+            // Port 53 is bound directly only while a downgrade is possible and the container does not use the port.
             Some(Err(_)) | None => Sockets::open_within(namespace).await?,
         };
         let answering = self.serve(sockets, RESOLVER, Asker::Task(task))?;
@@ -273,8 +273,8 @@ fn answer(question: &Message, plan: &Plan, asker: TaskId) -> Option<Message> {
     Some(answer)
 }
 
-/// Returns an answer as bytes. Records that do not fit are left out, and the client is told so: it asks again over TCP,
-/// or makes do with the others.
+/// Encodes a response. Records that do not fit are dropped and the truncation flag is set, so that the client can retry
+/// over TCP.
 fn write(mut answer: Message, bytes_max: u16) -> Option<Vec<u8>> {
     loop {
         let bytes = answer.to_vec().ok()?;

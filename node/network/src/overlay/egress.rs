@@ -1,10 +1,9 @@
-//! The way between containers and their machine, which leads through the router. So a container has the interfaces of
-//! its networks alone, and each address that its program finds and announces is one that its neighbours reach.
+//! Egress: routes traffic between containers and the host through the router, with one-to-one NAT. A container thus has
+//! only the interfaces of its networks, and every address that it may advertise is reachable by its peers.
 //!
-//! On the node's bridge every such container has an address, by which the machine reaches it and by which others see
-//! it. The router has these addresses, and replaces each by the container's own. What a container sends to others than
-//! its network has a mark, which leads it to the machine: networks elsewhere may have addresses that other networks
-//! have here.
+//! Each such container has an outside address on the node's bridge, by which the host and others see it. The router
+//! owns that address and translates it to the container's. Packets that leave the container's network get a firewall
+//! mark that routes them to the host, because external addresses may overlap other overlay networks.
 //!
 //! The routing rule for that mark costs each packet about 4 % of its time in the kernel.
 
@@ -25,14 +24,14 @@ use crate::kernel::{EEXIST, link_index, unless};
 /// The router's interface to the machine.
 pub(super) const INTERFACE: &str = "machine";
 
-/// Mark of packets that leave the networks, and number of the routing table for them. Nobody else has either in the
-/// router's namespace.
+/// The firewall mark of egress packets, and the number of their routing table. Both are private to the router's
+/// namespace.
 pub(super) const LEAVING: u32 = 1;
 
 /// Maximum size of a packet to the machine in bytes.
 const MTU: u16 = 1500;
 
-/// The way between a container and its machine.
+/// A container's NAT mapping for traffic to and from the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WayOut {
     /// Name of the node's bridge.
@@ -41,12 +40,12 @@ pub struct WayOut {
     pub machine: Ipv4Addr,
     /// Address of the container on the bridge.
     pub outside: Ipv4Addr,
-    /// Address of the container in the network that leads it out.
+    /// Address of the container in the network that has its default route.
     pub inside: Ipv4Addr,
 }
 
 impl Machine {
-    /// Connects the router to the node's bridge, or finishes and repairs the connection that there is.
+    /// Connects the router to the node's bridge, or repairs the existing connection.
     pub(super) async fn lead_out(&self, router: &Router, node: NodeId, way: &WayOut) -> io::Result<()> {
         let outer = way_out(node);
         let bridge = link_index(&self.handle, &way.bridge).await?;
@@ -59,7 +58,7 @@ impl Machine {
         self.runtime.spawn(async move { disable_ipv6(&name) }).await.map_err(io::Error::other)??;
         let attached = LinkUnspec::new_with_name(&outer).controller(bridge).up().build();
         self.handle.link().set(attached).execute().await.map_err(io::Error::other)?;
-        // Containers without networks are on the bridge themselves, and reach the machine alone there.
+        // Containers without networks are attached to this bridge directly, and must reach only the host.
         let port = link_index(&self.handle, &outer).await?.ok_or(io::ErrorKind::NotFound)?;
         let isolated = LinkBridgePort::new(port).isolated(true).build();
         self.handle.link().set_port(isolated).execute().await.map_err(io::Error::other)?;
@@ -68,9 +67,9 @@ impl Machine {
 }
 
 impl Router {
-    /// Sets up the interface to the machine, and leads everything there that has the mark.
+    /// Brings up the interface to the host, and routes marked packets through it.
     async fn face_machine(&self, machine: Ipv4Addr) -> io::Result<()> {
-        // Anybody may answer a container, also from addresses that a network has here.
+        // Replies may come from any address, including one that overlaps an overlay network.
         fs::write(format!("/proc/sys/net/ipv4/conf/{INTERFACE}/rp_filter"), "0")?;
         let up = LinkUnspec::new_with_name(INTERFACE).up().build();
         self.handle().link().set(up).execute().await.map_err(io::Error::other)?;

@@ -1,12 +1,10 @@
-//! The packet rules of the router, as text for nft(8). Pure.
+//! The router's nftables rules: load balancing of virtual addresses, NAT, and isolation between networks. Pure.
 //!
-//! A virtual address is replaced by that of a healthy task, which is drawn at random for each connection. The kernel
-//! does the same for the rest of the connection and for the replies. If a task reaches itself in this way, its
-//! connection comes from the gateway's address. Otherwise it would reply to itself directly. Connections to tasks that
-//! are gone are reset. Networks do not reach each other, whatever a container sends. What is sent to a virtual address
-//! without a task comes to the router itself; the kernel tracks that, too, and has to forget it once there is a task.
-//! Packets of the router itself to tasks on other nodes come from the address of a container here, as all routers have
-//! the same own address.
+//! Each connection to a virtual address is sent to a random healthy task by DNAT. If a task reaches itself that way
+//! (hairpin), the source becomes the gateway's address, or the reply would bypass the router. Connections to removed
+//! tasks are reset. Nothing is forwarded between networks. Packets for a virtual address without tasks reach the router
+//! itself, and their conntrack entries must be deleted once there is a task. The router's own packets to other nodes
+//! use a local container's address as their source, because all routers share the gateway address.
 //!
 //! IPv6 has a table of its own with the same rules, for the IPv6 addresses that belong to the IPv4 ones.
 //!
@@ -64,7 +62,7 @@ struct Table {
 }
 
 impl Rules {
-    /// Derives the rules from the node's plan, and from the ways of its containers to the machine.
+    /// Derives the rules from the node's plan and its containers' egress mappings.
     pub(super) fn new<'a>(plan: &Plan, ways: impl IntoIterator<Item = &'a WayOut>) -> Self {
         let mut rules = Self::default();
         for WayOut { inside, outside, .. } in ways {
@@ -86,8 +84,7 @@ impl Rules {
         self.ipv4.whole() + &self.whole_ipv6()
     }
 
-    /// Returns the text that turns earlier rules into these, empty if they are equal. It is only as long as the
-    /// difference.
+    /// Returns the commands that turn `earlier` into these rules. They cover only the difference, and may be empty.
     pub(super) fn since(&self, earlier: &Self) -> String {
         let is_first = earlier.ipv6 == Table::default();
         let ipv6 = if is_first { self.whole_ipv6() } else { in_ipv6(&self.ipv6.since(&earlier.ipv6)) };
@@ -109,7 +106,7 @@ fn written(address: Ipv4Addr, ipv6: Option<Ipv6Subnet>) -> String {
     ipv6.map_or_else(|| address.to_string(), |ipv6| ipv6.ipv6_of(address).to_string())
 }
 
-/// Returns the pair of addresses within a network, which may reach each other.
+/// Returns the set element that allows traffic within a subnet.
 fn within(subnet: Subnet, ipv6: Option<Ipv6Subnet>) -> String {
     let block = ipv6.map_or_else(|| subnet.to_string(), |ipv6| ipv6.part(subnet).to_string());
     format!("{block} . {block}")
@@ -167,8 +164,8 @@ impl Table {
         self.draws.iter().for_each(|count| text.push_str(&format!("chain draw{count} {{ {}; }}\n", draw(*count))));
         let machine = egress::INTERFACE;
         let tunnel = tun::NAME;
-        // Each packet passes the first rules of `leave` and `forward`. Comparisons there cost less than sets. A
-        // connection that has kept its addresses stays within its network.
+        // Every packet traverses the first rules of `leave` and `forward`, so they use comparisons, which are cheaper
+        // than set lookups. A connection without NAT stays within its network.
         let _ = write!(
             text,
             "chain leave {{ type filter hook prerouting priority -150; ct status & (confirmed | snat | dnat) == confirmed accept;\n\
@@ -217,8 +214,8 @@ fn draw(count: usize) -> String {
     format!("dnat to ip daddr . numgen random mod {count} map @tasks")
 }
 
-/// Returns the mark of the tracked connections to a task, or to a virtual address without one. By that they are found
-/// when they have to end.
+/// Returns the conntrack mark for connections to a task, or to a virtual address without tasks. Entries are deleted by
+/// this mark.
 pub(super) fn mark(address: Ipv4Addr) -> u32 {
     address.to_bits()
 }

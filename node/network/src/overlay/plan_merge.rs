@@ -1,4 +1,4 @@
-//! Joins the plan for the cluster's networks with that for the networks which this node has for itself. Pure.
+//! Merges the plan for the cluster's networks with the plan for this node's local networks. Pure.
 
 use std::sync::Arc;
 
@@ -7,14 +7,14 @@ use shoal_control::overlay::{Plan, PlannedNetwork};
 /// The two plans of a node.
 #[derive(Default)]
 pub(super) struct Parts {
-    /// `None` until the node knows its whole state: what an earlier daemon has set up stays as it is until then.
+    /// `None` until the node has its full state. The previous daemon's setup stays untouched until then.
     pub(super) cluster: Option<Arc<Plan>>,
     pub(super) local: Plan,
 }
 
 impl Parts {
-    /// Returns the plan for the router. It cannot tell two networks with the same addresses apart, so a local one
-    /// gives way to the cluster's.
+    /// Returns the merged plan. The router cannot separate overlapping subnets, so a cluster network shadows a local
+    /// one.
     pub(super) fn joined(&self) -> Option<Arc<Plan>> {
         let mut joined = self.cluster.clone()?;
         if self.local.networks.is_empty() {
@@ -27,7 +27,7 @@ impl Parts {
         Some(joined)
     }
 
-    /// Returns a text for the operator if a local network has given way.
+    /// Returns a warning for the operator if a local network is shadowed.
     pub(super) fn collision(&self) -> Option<String> {
         self.local.networks.values().find_map(|own| {
             let name = &own.name;

@@ -1,4 +1,4 @@
-//! Checks whether tasks can be reached through a network, in the same way as containers reach them.
+//! Reachability checks: probes tasks through a network by the path that containers use.
 //!
 //! A container refuses a connection to a port on which nothing listens. That is an answer as well and does not involve
 //! the container's programs. So the check uses a port that hardly any program listens on.

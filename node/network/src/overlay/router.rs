@@ -1,4 +1,5 @@
-//! The content of the router's namespace: addresses, routes, interfaces to containers, and packet rules.
+//! The overlay router: reconciles the addresses, routes, veths and nftables rules in its network namespace with the
+//! plan.
 //!
 //! The router answers ARP requests for addresses on other nodes, so a container finds the whole network on its link.
 //! The gateway address and all virtual addresses belong to the router itself. It refuses packets to them that no rule
@@ -59,7 +60,7 @@ type Block = (IpAddr, u8);
 /// A route for IPv4 or IPv6.
 type AnyRoute = RouteMessageBuilder<IpAddr>;
 
-/// The way that packets for a block of addresses take.
+/// The target of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Way {
     /// Through the tunnel to another node.
@@ -77,11 +78,11 @@ pub(super) struct Router {
     rules: Option<Rules>,
     /// The containers that have interfaces to the router.
     containers: BTreeMap<TaskId, Container>,
-    /// The ways between containers and the machine, of those that have no interface to it.
+    /// The egress mappings of containers that have no interface to the host.
     pub(super) ways: BTreeMap<TaskId, WayOut>,
     /// Addresses of lost tasks whose tracked connections have been removed.
     gone: BTreeSet<Ipv4Addr>,
-    /// The virtual addresses that led to no task. What was sent there has tracked connections to the router itself.
+    /// Virtual addresses without tasks. Their conntrack entries point at the router itself.
     idle: BTreeSet<Ipv4Addr>,
 }
 
@@ -97,7 +98,7 @@ impl Router {
         if namespace::enter(node)? {
             tracing::info!("created a router for the cluster's networks");
         }
-        // Each interface says for itself from where it takes packets.
+        // Reverse path filtering is set per interface.
         for (setting, value) in [
             ("ip_forward", "1"),
             ("conf/all/send_redirects", "0"),
@@ -142,8 +143,8 @@ impl Router {
         self.handle.link().set(link.up().build()).execute().await.map_err(io::Error::other)
     }
 
-    /// Applies the differences between the router and a plan. Packet rules are compared only with the last ones that
-    /// were set, unless `is_thorough`: then all are set again, and so are the interfaces to containers.
+    /// Reconciles the router with a plan. Packet rules are diffed against the last applied ones. If `is_resync`, all
+    /// rules and veths are set up again instead.
     pub(super) async fn apply(&mut self, plan: &Plan, is_thorough: bool) -> io::Result<()> {
         self.cut_off_hidden(plan).await?;
         self.containers.retain(|task, _| plan.has(*task));
@@ -290,7 +291,7 @@ impl Router {
     }
 }
 
-/// Returns the virtual addresses that lead to no task.
+/// Returns the virtual addresses that have no tasks.
 fn idle(plan: &Plan) -> BTreeSet<Ipv4Addr> {
     let services = plan.networks.values().flat_map(|network| &network.services);
     services.filter(|(_, tasks)| tasks.is_empty()).map(|(service, _)| *service).collect()
@@ -339,7 +340,7 @@ pub(super) fn blocks(subnet: Subnet, ipv6: Option<Ipv6Subnet>) -> impl Iterator<
     std::iter::once((subnet.host(0).into(), subnet.prefix())).chain(ipv6)
 }
 
-/// Returns the hardware address that a node's router has on the bridges of an engine.
+/// Returns the MAC address of a node's router on Docker bridges.
 pub(super) fn own_address(node: NodeId) -> [u8; 6] {
     let digest = Sha256::digest(format!("router {node}"));
     [0x02, digest[0], digest[1], digest[2], digest[3], digest[4]]

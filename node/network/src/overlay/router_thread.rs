@@ -1,4 +1,4 @@
-//! The thread in the router's namespace: it carries out requests, and changes the router when the plan does.
+//! The thread in the router's network namespace. It serves requests and reconciles the router when the plan changes.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,7 +20,7 @@ use super::router::{Container, Router};
 use super::tunnel::Packets;
 use super::{Incoming, LinksCell, OverlayMetrics, WayOut, namespace, reachability};
 
-/// Pause after a change, so that further changes are applied together with it.
+/// Debounce delay after a change of the plan.
 const SETTLE: Duration = Duration::from_millis(10);
 
 /// Interval at which everything is set up again, in case another program changed it.
@@ -29,7 +29,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(30);
 /// Error text for a bridge of a network that is not in the plan.
 pub(super) const UNUSED: &str = "no task needs the network any more";
 
-/// Pause before another attempt after a failure.
+/// Delay before a retry after a failure.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 
 /// A request to the router's thread.
@@ -38,13 +38,13 @@ pub(super) enum Request {
     Connect { task: TaskId, container: Container, reply: oneshot::Sender<io::Result<()>> },
     /// Connects the router to a bridge of Docker Engine.
     Bridge { place: Attachment, bridge: String, reply: oneshot::Sender<io::Result<()>> },
-    /// Leads a container to the machine through the router.
+    /// Routes a container's external traffic through the router.
     LeadOut { task: TaskId, way: WayOut, reply: oneshot::Sender<io::Result<()>> },
     /// Takes over a container that an earlier daemon has connected, and starts its DNS server.
     Adopt { task: TaskId, container: Container },
     /// Changes the networks of a running container.
     Rewire { task: TaskId, change: Rewiring, reply: oneshot::Sender<io::Result<()>> },
-    /// Lets go of a container that has ended, although it keeps its addresses.
+    /// Forgets a container that has exited but keeps its addresses.
     Release { task: TaskId, reply: oneshot::Sender<io::Result<()>> },
     /// Takes over a running container of Docker Engine from its bridges.
     TakeOver { task: TaskId, namespace: File, reply: oneshot::Sender<io::Result<()>> },
@@ -59,7 +59,7 @@ pub(super) enum Request {
 /// The networks of a running container after a change.
 pub(super) struct Rewiring {
     pub(super) container: Container,
-    /// The place that it has no longer.
+    /// The attachment to remove.
     pub(super) left: Option<Attachment>,
     pub(super) way: Option<WayOut>,
 }
@@ -96,8 +96,7 @@ struct Worker {
     carrier: Handle,
     /// `None` until a container needs the router.
     open: Option<Open>,
-    /// Time at which everything is set up again. `None` until there is a plan: what an earlier daemon left stays as it
-    /// is.
+    /// Time of the next full resync. `None` until there is a plan, so that the previous daemon's setup stays untouched.
     due: Option<Instant>,
 }
 
@@ -152,7 +151,7 @@ impl Worker {
         let now = Instant::now();
         let due = self.due.filter(|due| *due > now);
         let result = self.compare(due.is_none()).await;
-        // Plans that change all the time must not put this off.
+        // Frequent plan changes must not postpone the resync.
         let due = due.unwrap_or(now + LOOK_EVERY);
         self.due = Some(if result.is_err() { due.min(now + RETRY_AFTER) } else { due });
         result
@@ -179,8 +178,8 @@ impl Worker {
         open.router.apply(&plan, is_thorough).await?;
         open.names.listen(&plan)?;
         for (task, namespace) in self.on_bridges.extract_if(.., |task, _| plan.has(*task)) {
-            // Several versions of the engine (23.0.11, 25.0.5 and later, 26.0 and 26.1.0 to 26.1.2) pass no names on
-            // for containers without a way out. Source: moby, commit 77a47dba3b.
+            // Several engine versions (23.0.11, 25.0.5 and later, 26.0 and 26.1.0 to 26.1.2) forward no DNS queries for
+            // containers without external connectivity. Source: moby, commit 77a47dba3b.
             if plan.servers.get(&task).is_some_and(Vec::is_empty)
                 && let Err(error) = open.names.answer(task, &namespace).await
             {
@@ -266,7 +265,7 @@ impl Worker {
         let node = self.node;
         let has_plan = self.due.is_some();
         let open = self.open().await?;
-        // All containers that a starting daemon finds have the same interface to the machine.
+        // All containers share one interface to the host, so a starting daemon sets it up only once.
         if has_plan || open.router.ways.is_empty() {
             open.machine.lead_out(&open.router, node, &way).await?;
         }

@@ -32,8 +32,8 @@ struct Request {
     rest: [u8; 22],
 }
 
-/// Has the kernel take any source in packets from the interface, which must exist in this thread's network namespace.
-/// The daemon has checked it, and the kernel would look up a route for that once more.
+/// Disables reverse path filtering on the interface, which must be in this thread's network namespace. The daemon
+/// already checks source addresses, so this saves a route lookup per packet.
 pub(super) fn trust_sources() -> io::Result<()> {
     let set = |setting, value| fs::write(format!("/proc/sys/net/ipv4/conf/{NAME}/{setting}"), value);
     set("rp_filter", "0").and(set("accept_local", "1"))

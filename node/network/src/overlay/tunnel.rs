@@ -1,4 +1,5 @@
-//! Carries packets between the routers of two nodes over the existing link: encrypted, and without another open port.
+//! The overlay's data plane: tunnels IP packets between two nodes' routers over their encrypted link, without another
+//! open port.
 //!
 //! Each node opens a stream to every node that it sends to. Each packet on it is preceded by its length in two bytes,
 //! big-endian, and by the header for offloaded work (see [`super::tun`]). Packets are dropped when queues are full, as
@@ -30,7 +31,7 @@ const WAITING_MAX: usize = 128;
 /// Time without packets after which a stream is closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// Pause before another stream is opened to a node after a failure. Packets for it are dropped meanwhile.
+/// Delay before a failed stream to a node is reopened. Packets for the node are dropped meanwhile.
 const UNREACHABLE: Duration = Duration::from_millis(200);
 
 /// Size of the buffers for reading from and writing to a stream, in bytes.
@@ -108,7 +109,7 @@ async fn send(
     let mut buffer = vec![0; HEADER_BYTES + usize::from(u16::MAX)];
     let mut peers: BTreeMap<NodeId, mpsc::Sender<Bytes>> = BTreeMap::new();
     loop {
-        // Lets the links have their turn, however many packets containers send.
+        // Yields to the links' tasks during a flood of packets.
         tokio::task::consume_budget().await;
         let read = async {
             // When the interface is removed, the kernel reports an error and nothing to read.

@@ -1,7 +1,7 @@
-//! A disk that fails, lies, is slow and hangs at times. After a failed sync Linux takes pages for written that never
-//! reach the disk, and shows them until it needs the memory. What the disk really has is kept beside the file, and is
-//! what is left after a power failure, which may come while a sync takes long. And at times the disk loses something
-//! without an error, which comes with the next sync only.
+//! Fault injection: a simulated disk that fails, loses writes and stalls. After a failed sync, Linux marks unwritten
+//! pages as clean and serves them until they are evicted. The simulation keeps the durable content separately, and only
+//! that survives a power failure, which may strike during a slow sync. A sync may also lose data silently, with the
+//! error reported by the next one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -20,16 +20,16 @@ const STATES: usize = 25;
 
 const PAGE: u64 = 4096;
 
-/// What the disk has of one file.
+/// The durable content of one file.
 #[derive(Debug, Clone, Default)]
 struct Image {
     pages: BTreeMap<u64, Vec<u8>>,
     len: u64,
-    /// Pages that the system has still to write.
+    /// Dirty pages.
     dirty: BTreeSet<u64>,
-    /// Pages that count as written, although the disk has others.
+    /// Pages that are marked clean but differ from the disk.
     lost: BTreeSet<u64>,
-    /// True if a sync succeeded that lost something.
+    /// True if a sync lost data and reported success.
     has_lied: bool,
 }
 
@@ -45,7 +45,7 @@ struct State {
     is_killed: bool,
     /// Number of operations until the next power failure.
     until_failure: u32,
-    /// What the disk had at each power failure, with what was acknowledged by then.
+    /// The durable content at each power failure, with the writes acknowledged by then.
     states: Vec<(Vec<u8>, BTreeMap<u128, u64>)>,
     acknowledged: BTreeMap<u128, u64>,
 }
@@ -99,13 +99,13 @@ impl Forgetful {
         (state.failing, state.failing_writes, state.lying) = (failing, failing_writes, lying);
     }
 
-    /// Returns whether the disk has lost something of the store without an error so far.
+    /// Returns true if the disk has silently lost data of the store.
     fn has_lied(&self) -> bool {
         let inode = std::fs::metadata(self.dir.join(STORE_FILE)).unwrap().ino();
         self.state().images[&inode].has_lied
     }
 
-    /// Keeps what a power failure would leave of the store.
+    /// Records the content that would survive a power failure now.
     fn fail_power(&self, state: &mut State) {
         state.until_failure = state.random.random_range(5..120);
         let Ok(file) = File::open(self.dir.join(STORE_FILE)) else { return };

@@ -54,7 +54,7 @@ impl Drop for Reached {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Backends {
     tasks: BTreeMap<TaskId, Shown>,
-    /// Counters of the tasks for which there was no room.
+    /// Shared counters of the tasks beyond the limit.
     others: Arc<BackendCounts>,
 }
 
@@ -72,8 +72,8 @@ impl Backends {
         self.tasks.len()
     }
 
-    /// Replaces the tasks behind the port and returns the counters of each. At most `room` tasks have counters of their
-    /// own.
+    /// Replaces the tasks behind the port and returns the counters of each. At most `capacity` tasks get their own
+    /// counters.
     pub(super) fn retarget(
         &mut self,
         route: &BTreeMap<TaskId, Backend>,

@@ -1,8 +1,8 @@
-//! Tests that one client or one port cannot take all of a node's places from the others.
+//! Tests that one client or one port cannot exhaust a node's connection limit.
 
 use super::*;
 
-/// Places of the node. A client's share is one of them, a port's share is four.
+/// The node's connection limit. A client's share of it is one, and a port's is four.
 const PLACES: usize = 8;
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! One flow: the way to its backend, and the tokio task that returns the backend's datagrams to the client.
+//! One UDP flow: its socket or tunnel to the backend, and the tokio task that returns replies to the client.
 
 use std::fmt;
 use std::io;
@@ -39,7 +39,7 @@ pub(in super::super) struct Upstream {
     counted: Counted,
 }
 
-/// The way to a backend, before the first datagram was sent.
+/// How a new flow reaches its backend.
 pub(super) enum Way {
     Task(Arc<UdpSocket>),
     Tunnel,
@@ -68,7 +68,7 @@ pub(super) struct Flow {
 }
 
 impl Way {
-    /// Prepares the way of a client's datagrams to a backend.
+    /// Chooses a tunnel for a remote backend, or opens a socket to a local one.
     pub(super) fn to(shared: &Shared, Counted { task, backend, .. }: &Counted, client: SocketAddr) -> io::Result<Self> {
         if backend.node != shared.config.node {
             return Ok(Self::Tunnel);
@@ -104,8 +104,8 @@ impl Upstream {
         self.counted.task
     }
 
-    /// Sends a client's datagram to the backend. Returns false if there was no room. An error means that the backend
-    /// cannot be reached.
+    /// Sends a client's datagram to the backend. Returns false if it was dropped. An error means that the backend is
+    /// unreachable.
     pub(super) fn send(&self, shared: &Shared, client: IpAddr, datagram: &[u8]) -> io::Result<bool> {
         let queue = match &self.way {
             Outward::Task(socket) => return datagrams::send(socket, datagram),
@@ -191,7 +191,7 @@ impl Flow {
         }
     }
 
-    /// Passes a datagram of the backend to the client. It is dropped if there is no room, as in any network.
+    /// Sends a backend's datagram to the client, or drops it if the socket's buffer is full.
     fn answer(&self, datagram: &[u8]) {
         let now = (self.shared.config.clock)();
         match self.shared.flows().answered(&self.key, self.id, now) {

@@ -27,7 +27,7 @@ pub(in crate::runtime) enum RenewalError {
     /// The new certificate is not valid for this node.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The new certificate has ended already, and sooner than the present one.
+    /// The new certificate has already expired, and earlier than the current one.
     #[error("the new certificate expired at {0}: compare this node's clock with that of the manager")]
     Ended(WallTime),
     /// The new certificate is for a different role than requested.
@@ -36,8 +36,7 @@ pub(in crate::runtime) enum RenewalError {
     /// The new certificate is a manager's, but came without the managers' key.
     #[error("the new certificate is a manager's but comes without the managers' key")]
     NoKey,
-    /// The unlock key that came along is not the one that this node knows of. Either this node or the manager is
-    /// behind.
+    /// The received unlock key is not the expected one. Either this node or the manager has stale state.
     #[error("the new certificate comes with another unlock key than the cluster's present one")]
     Lock,
     /// The new certificate could not be stored.
@@ -58,7 +57,7 @@ pub(in crate::runtime) struct Renewing {
     pub(in crate::runtime) disk: Disk,
     results: mpsc::Receiver<Outcome>,
     sender: mpsc::Sender<Outcome>,
-    /// The end of the certificate, for the API.
+    /// The certificate's expiry time, for the API.
     expires: watch::Sender<WallTime>,
 }
 
@@ -140,7 +139,7 @@ pub(in crate::runtime) struct Wanted {
     pub(in crate::runtime) lock: Option<u64>,
     /// The unlock key that seals this node's keys on its disk at present.
     pub(in crate::runtime) present: Option<Lock>,
-    /// The end of the present certificate.
+    /// The expiry time of the current certificate.
     pub(in crate::runtime) expires: WallTime,
 }
 

@@ -47,13 +47,13 @@ enum Asked {
     Credentials,
 }
 
-/// Data that the task may have.
+/// Data that the task is authorized to read.
 struct Have {
     place: Place,
     is_template: bool,
 }
 
-/// The place from which data can be fetched.
+/// Where the plaintext is available.
 enum Place {
     /// The data are here, decrypted.
     Here(Content),

@@ -1,5 +1,5 @@
-//! Drains this node before its daemon ends and makes it active again afterwards. Performs what [`shoal_control::drain`]
-//! decides.
+//! Drains this node before a shutdown or leave, and reactivates it after a restart. Performs what
+//! [`shoal_control::drain`] decides.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::transport::TransportHandle;
 /// Timeout for a manager to write the change.
 const ASK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The state of this node's departure or return.
+/// Sends the requests that drain or reactivate this node.
 pub(in crate::runtime) struct Draining {
     me: NodeId,
     decisions: Drain,
@@ -42,7 +42,7 @@ impl Draining {
         self.decisions.leave(wait, now);
     }
 
-    /// Returns why the daemon may end; `None` while it has to wait.
+    /// Returns how the drain has ended; `None` while it is in progress.
     pub(in crate::runtime) fn end(&self, control: &Control, now: Time) -> Option<End> {
         self.decisions.end(self.drain_status(control), now)
     }
@@ -73,8 +73,8 @@ impl Draining {
         self.decisions.answered(now);
     }
 
-    /// Has this node's availability changed if that is due. A worker asks a manager. On a manager, this returns the
-    /// write to make.
+    /// Requests a change of this node's availability if one is due. A worker sends it to a manager. On a manager, this
+    /// returns the write to submit.
     pub(in crate::runtime) fn ask_if_due(
         &mut self,
         control: &Control,

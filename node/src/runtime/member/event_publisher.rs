@@ -1,5 +1,4 @@
-//! Publishes events for users. Compares the objects that changed with their last known state.
-//! [`shoal_api::events::difference`] derives the events from that.
+//! Publishes the event stream (`docker events`) by comparing changed objects with their last known state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

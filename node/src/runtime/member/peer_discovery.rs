@@ -1,4 +1,5 @@
-//! Finds members whose addresses have changed. Performs what [`shoal_control::discovery`] decides.
+//! Peer discovery: finds members whose addresses have changed, by multicast and DNS. Performs what
+//! [`shoal_control::discovery`] decides.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,12 +13,12 @@ use crate::config::Config;
 use crate::discovery::{self, Beacon, BeaconConfig};
 use crate::transport::TransportHandle;
 
-/// The discovery decisions with the means to perform them.
+/// The discovery state machine with its I/O.
 pub(in crate::runtime) struct Finder {
     decisions: Discovery,
     beacon: Option<Beacon>,
     heard: mpsc::Receiver<(NodeId, SocketAddr)>,
-    /// Keeps the channel of `heard` open if there is no beacon.
+    /// Keeps the channel open if there is no beacon.
     _heard: mpsc::Sender<(NodeId, SocketAddr)>,
     transport: TransportHandle,
     /// The host names and addresses by which this node joined.

@@ -1,5 +1,5 @@
-//! Writes batches to the disk in order and reports when the disk becomes full or has room again. Batches that arrive
-//! faster than the disk stores them share a transaction.
+//! Persists the batches of `Control` in order, and reports when the disk fills up or has space again. Queued batches
+//! share a transaction.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -47,10 +47,10 @@ pub fn spawn(disk: Disk, reports: mpsc::Sender<Event>) -> mpsc::Sender<(u64, Per
     sender
 }
 
-/// Pause before the other nodes' addresses are stored again after a failure.
+/// Delay before a failed write of the peers' addresses is retried.
 const PEERS_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
-/// Pause after a write of those addresses, for each of them. They change all the time while a large cluster starts.
+/// Delay per peer between two writes of the addresses, which change constantly while a large cluster starts.
 const PEERS_PAUSE: Duration = Duration::from_millis(1);
 
 /// Starts the task that stores the other nodes' addresses. Only the latest ones are sure to be stored.
@@ -75,8 +75,8 @@ pub fn spawn_peers(disk: Disk) -> watch::Sender<Vec<KnownPeer>> {
     sender
 }
 
-/// Writes a batch together with those that wait behind it. If the disk has no room for all, each is tried alone,
-/// because leases may still fit where records do not.
+/// Writes a batch together with those queued behind it. If the disk is full, each is retried alone, because leases may
+/// still fit where records do not.
 async fn carry(
     (token, first): (u64, PersistBatch),
     batches: &mut mpsc::Receiver<(u64, PersistBatch)>,

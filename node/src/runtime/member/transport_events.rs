@@ -1,4 +1,4 @@
-//! Handles what the transport reports: links that begin and end, and the messages and streams that arrive by them.
+//! Handles transport events: links that come up or go down, and incoming messages and streams.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,4 @@
-//! A node whose keys are sealed on its disk, and how it is unlocked.
+//! Autolock: holds back a node whose keys are encrypted on disk until the user unlocks it.
 //!
 //! Without its keys, the node cannot prove its identity: it has no connections and the other nodes see it as down. Its
 //! tasks keep running as if the daemon were stopped, and its published ports are closed.

@@ -52,7 +52,7 @@ struct Failure {
     reason: String,
     /// True if the cluster has removed this node's identity.
     is_banned: bool,
-    /// True if the same token will not be taken later either.
+    /// True if a retry with the same token cannot succeed.
     is_final: bool,
 }
 
@@ -157,8 +157,8 @@ impl Daemon {
             }
             Err(Failure { reason, is_banned, is_final }) => {
                 tracing::warn!(%reason, "failed to join");
-                // Without a token the managers admit this node if they list it. Or its clock was wrong, and the
-                // certificate has not expired.
+                // Resume without the token: managers admit a node that they still list. Also, the certificate may only
+                // have seemed expired because of a wrong clock.
                 let needs_none =
                     |stored: &mut Arc<Stored>| is_final || stored.needs_token().is_ok_and(|needed| !needed);
                 if let Some(stored) = attempt.stored.take_if(needs_none).and_then(Arc::into_inner) {

@@ -1,4 +1,5 @@
-//! The end of a membership. Containers get their time to end, which may take minutes; the daemon answers meanwhile.
+//! Leaves a cluster: drains the node, stops its containers, then deletes the cluster's data. This may take minutes, and
+//! the API is served meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use crate::runtime::{Daemon, shells};
 /// Time that a leaving node waits for its tasks to move. It is shorter than the timeout of the API's clients.
 const QUIT_WAIT: Duration = Duration::from_secs(30);
 
-/// Upper bound on the time in which a former member's containers end: one may still be being created.
+/// Upper bound on the time to stop all containers, including one that is still being created.
 pub(in crate::runtime) const PARTING_MAX: Duration = Duration::from_secs(8 * 60);
 
 /// A membership whose containers are ending.

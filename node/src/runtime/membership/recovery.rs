@@ -1,4 +1,4 @@
-//! Recovery after the loss of managers: continuing from this node's state alone, making a backup, and restoring one.
+//! Disaster recovery after the loss of quorum: continuing from this node's state alone, backup, and restore.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -31,7 +31,7 @@ use crate::transport::{self, Priority, TransportConfig, TransportEvent, Transpor
 /// Timeout for managers to prove that they are still running, before a cluster goes on without them.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The number of the last batch that the decisions of a lineage store. They count their own from 1.
+/// The token of a lineage's final batch. It cannot collide with those of `Control`, which count from 1.
 const LAST: u64 = u64::MAX;
 
 fn failed(error: impl std::fmt::Display) -> MembershipError {
@@ -61,7 +61,7 @@ impl Daemon {
         Ok(unsure)
     }
 
-    /// Lets the cluster go on in a new lineage, because a manager was recovered while a majority lived without it.
+    /// Starts a newer lineage, to overrule a manager that was recovered although a majority was still alive.
     pub(in crate::runtime) async fn succeed(&mut self) -> anyhow::Result<()> {
         let Some(member) = &self.member else { return Ok(()) };
         match member.control.succeed(clock::now(), rand::random()) {
@@ -78,8 +78,8 @@ impl Daemon {
         }
     }
 
-    /// Ends the decisions and begins again as the only voter of a new lineage. Nothing may happen between `recovered`
-    /// and this: what the old decisions would store or acknowledge is not a part of it.
+    /// Restarts the member as the only voter of a new lineage. No event may be handled between computing `recovered`
+    /// and this call, because anything stored or acknowledged in between would be lost.
     async fn begin_lineage(&mut self, recovered: Recovered) -> anyhow::Result<()> {
         let Some(member) = &mut self.member else { return Ok(()) };
         // Earlier statuses of this node were written under the last incarnation. The next ones have to be newer.
@@ -224,8 +224,8 @@ async fn answering(
 }
 
 impl Member {
-    /// Stores the beginning of a new lineage, behind all that the present decisions have stored. After a failure they
-    /// go on.
+    /// Persists the initial state of a new lineage after all queued batches. If that fails, the member continues in the
+    /// old lineage.
     async fn store_last(&mut self, recovered: &Recovered, incarnation: u64) -> anyhow::Result<()> {
         let batch = PersistBatch {
             records: recovered.records.clone(),
@@ -248,8 +248,8 @@ impl Member {
         }
     }
 
-    /// Tells the other nodes that this one will be back in a moment, and closes the connections to them. The decisions
-    /// have no part in this, as they would hand their leases to others.
+    /// Announces a restart to the peers and closes the links. This bypasses `Control`, which would hand over its
+    /// leases.
     async fn part(&mut self) {
         for peer in self.transport.peers() {
             self.transport.send(peer.node, &PeerMessage::Farewell { restarting: true }, Priority::Own);

@@ -1,4 +1,4 @@
-//! The way from a connection to a link: handshakes, admission, and what a connection may be used for in each state.
+//! Admission of peers: the handshakes that turn a connection into a link, and the streams allowed in each state.
 
 use std::io;
 use std::net::SocketAddr;
@@ -80,7 +80,7 @@ impl Connection {
 impl Service {
     /// Closes a connection of a node that is not admitted if there are too many of them.
     pub(super) fn close_surplus(&mut self) {
-        // A member that has proved its key is none, however slow its handshake is.
+        // A member that has proved its key is exempt, however slow its handshake is.
         let is_stranger =
             |connection: &Connection| connection.is_stranger() && !self.dialer.is_member(connection.node());
         let strangers = self.connections.iter().filter(|(_, connection)| is_stranger(connection));
@@ -115,7 +115,7 @@ impl Service {
                 dial::answer(replies, false);
                 self.close(id);
             }
-            // If the node is missed, this becomes its link.
+            // If the node should have a link and has none, the probe's connection becomes the link.
             Dial::Probe(_, replies) if self.may_link(node) => {
                 self.greet(id, peer, public_key, None, address, replies);
             }
@@ -141,7 +141,7 @@ impl Service {
         }
     }
 
-    /// Returns whether a node has no link yet, and should and can have one.
+    /// Returns true if a node has no link yet and is neither far nor incompatible.
     fn may_link(&self, node: NodeId) -> bool {
         let is_linked = self.shared.link(node).is_some() || self.is_under_way(node, false);
         !is_linked && !self.dialer.is_far(node) && !self.incompatible.contains_key(&node)
@@ -435,7 +435,7 @@ impl Service {
     }
 }
 
-/// Returns the reason for refusing a node of another version, as that node shows it.
+/// Returns the refusal for a node whose version is too old, worded for display on that node.
 pub(crate) fn outdated() -> String {
     format!("the cluster cannot talk to the version of this node: install shoal {} or later", Level::OWN)
 }

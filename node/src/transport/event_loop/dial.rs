@@ -1,5 +1,4 @@
-//! The connections that this node makes: why each is dialled, and what its end means to the
-//! [`Dialer`](shoal_control::dialer::Dialer).
+//! Dials members, seeds and probes, and reports the outcomes to the [`Dialer`](shoal_control::dialer::Dialer).
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,10 +19,10 @@ use super::Service;
 use super::admission::State;
 use crate::transport::multiaddr::multiaddr;
 
-/// Time in which a caller has to send its first bytes.
+/// Timeout for the first bytes on an inbound connection.
 const FIRST_BYTES_MAX: Duration = Duration::from_secs(3);
 
-/// Maximum number of probes of one node that are under way. Further ones get the answer of the last.
+/// Maximum number of concurrent probes of one node. Further callers share the result of the last.
 const PROBES_OF_ONE_MAX: usize = 2;
 
 /// The purpose of a dial.
@@ -31,7 +30,7 @@ const PROBES_OF_ONE_MAX: usize = 2;
 pub(super) enum Dial {
     Member(NodeId),
     Seed,
-    /// The callers that want to know whether the node is there.
+    /// A liveness probe, with the callers that wait for its result.
     Probe(NodeId, Vec<oneshot::Sender<bool>>),
     Join(oneshot::Sender<io::Result<(PeerId, ConnectionId)>>),
 }
@@ -47,7 +46,7 @@ impl Service {
         self.dialer.next_due().map(|due| self.started + due.since(Time(0)))
     }
 
-    /// Dials the members whose turn it is.
+    /// Dials the members that are due.
     pub(super) fn dial_members(&mut self) {
         let now = self.time();
         let connections = &self.connections;
@@ -60,7 +59,7 @@ impl Service {
         }
     }
 
-    /// Dials an address at which a node may be, unless that happens already.
+    /// Dials a seed address, unless a dial to it is in progress.
     pub(super) fn dial_seed(&mut self, address: SocketAddr) {
         let is_dialled = self.dialling.values().any(|(to, _)| *to == address);
         if !self.dialer.heard(address, self.time()) && !is_dialled {
@@ -68,7 +67,7 @@ impl Service {
         }
     }
 
-    /// Dials a node to find out whether it is there.
+    /// Dials a node to check that it is alive.
     pub(super) fn probe(&mut self, node: NodeId, address: SocketAddr, reply: oneshot::Sender<bool>) {
         let under_way = self.dialling.values_mut().filter_map(|(_, dial)| match dial {
             Dial::Probe(probed, replies) if *probed == node => Some(replies),
@@ -113,16 +112,15 @@ impl Service {
     }
 }
 
-/// Answers those that wait for a probe. Some may have given up.
+/// Sends a probe's result to its callers, some of which may have timed out.
 pub(super) fn answer(replies: Vec<oneshot::Sender<bool>>, is_there: bool) {
     for reply in replies {
         let _ = reply.send(is_there);
     }
 }
 
-/// Waits for the first bytes on a connection that another node has made, and refuses it if that node has closed it
-/// since. A node that is short of processor time has many of those waiting, and a handshake with each would take what
-/// it needs for the others.
+/// Waits for the first bytes on an inbound connection, and rejects it if the peer has already closed it. An overloaded
+/// node has a backlog of such connections, and their handshakes would starve the live ones.
 pub(super) async fn first_bytes(stream: TcpStream, end: ConnectedPoint) -> io::Result<TcpStream> {
     if end.is_listener() && timeout(FIRST_BYTES_MAX, stream.0.ready(Interest::READABLE)).await??.is_read_closed() {
         return Err(io::ErrorKind::ConnectionAborted.into());

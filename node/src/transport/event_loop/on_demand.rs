@@ -1,5 +1,5 @@
-//! Links to far members: opened for the first stream, and closed a minute after the last one began, if none is
-//! open.
+//! On-demand links, for members outside this node's permanent set (*far* members). A link is dialled for its first
+//! stream, and closed once no stream is open and none was opened for a minute.
 
 use std::time::{Duration, Instant};
 
@@ -11,12 +11,12 @@ use super::Service;
 /// Time for which a link is kept after a stream was opened on it.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// Interval at which unused links are looked for. A link is closed when it is found twice, so that the other node has
-/// heard by then if the two are no neighbours any more.
+/// Interval of the check for unused links. A link is closed on the second check in a row, which gives the peer time to
+/// learn that the two are no longer neighbours.
 const LOOK_EVERY: Duration = Duration::from_secs(3);
 
 impl Service {
-    /// Dials a far member, and keeps `reply` until that has ended. Other nodes are dialled anyway, or not at all.
+    /// Dials a far member, and drops `reply` when the attempt ends. Does nothing for other nodes.
     pub(super) fn link_on_demand(&mut self, node: NodeId, reply: oneshot::Sender<()>) {
         if self.shared.link(node).is_none() && self.dialer.ask_for(node, self.time()) {
             let waiting = self.awaited.entry(node).or_default();
@@ -26,10 +26,10 @@ impl Service {
         }
     }
 
-    /// Closes the links to far members that nothing uses, if it is time to look for them.
+    /// Closes unused links to far members, if the check is due.
     ///
-    /// Only the node that dialled a link closes it. So if the other one wants to keep it, that dials once, and the link
-    /// stays.
+    /// Only the node that dialled a link closes it. A peer that wants to keep the link dials back once and then
+    /// controls it.
     pub(super) fn close_unused(&mut self, now: Instant) {
         if now < self.unused_check {
             return;

@@ -261,7 +261,7 @@ async fn an_address_with_all_the_joins_it_can_have_leaves_room_for_another() {
     let mut manager = cluster.node(Role::Manager).await;
     let seeds = [manager.address().to_string()];
     let token = cluster.token(Role::Worker);
-    // The manager does not decide about these, so they keep their places.
+    // The manager never answers these, so they keep their permits.
     let mut undecided = Vec::new();
     for _ in 0..crate::transport::event_loop::JOINS.each {
         let node = stranger().await;

@@ -1,11 +1,11 @@
-//! When one end of a stream goes, the other one learns it, and nothing is left.
+//! Tests that dropping one end of a stream resets the other end and leaks nothing.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::*;
 
-/// How far a stream has come when one end leaves.
+/// The state of a stream when one end is dropped.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Stage {
     BeforeItsFirstByte,

@@ -1,8 +1,7 @@
-//! The sockets of a DNS server, and how containers find those in their own network namespace.
+//! The sockets of a DNS server, and the redirect of port 53 to them inside a container.
 //!
-//! Port 53 is left to the container, which may be a DNS server itself. So the daemon listens on another port there, and
-//! packet rules lead what is for 127.0.0.11:53 to them, as with Docker Engine. Source: moby,
-//! `daemon/libnetwork/resolver_unix.go`.
+//! Port 53 is left to the container, which may be a DNS server itself. As with Docker Engine, the daemon listens on
+//! another port, and packet rules redirect 127.0.0.11:53 to it. Source: moby, `daemon/libnetwork/resolver_unix.go`.
 
 use std::fs::File;
 use std::io;
@@ -17,8 +16,8 @@ use crate::overlay::namespace;
 /// Upper bound on TCP connections that wait to be accepted.
 const BACKLOG: i32 = 64;
 
-/// Port on which a container's DNS server listens, unless the container uses it. It is below those that the kernel
-/// gives to clients, so none of them gets the queries while no daemon runs.
+/// The port of a container's DNS server, unless the container uses it. It is below the ephemeral range, so no client
+/// socket can receive the queries while the daemon is down.
 const STEADY_PORT: u16 = 15_353;
 
 /// The sockets of one DNS server.
@@ -53,7 +52,7 @@ impl Sockets {
             }
             Err(_) => Ok((Self::open(RESOLVER, 0)?, false)),
         })?;
-        // Setting the rules again would take 50 ms for each container, while a restarted daemon answers none of them.
+        // Setting the rules again would take 50 ms per container, during which a restarted daemon answers no queries.
         if has_rules {
             return Ok(sockets);
         }
@@ -67,22 +66,22 @@ impl Sockets {
         }
     }
 
-    /// Returns whether what this thread's network namespace sends to the port of DNS arrives here already, by the rules
-    /// of an earlier daemon. The server ignores the empty datagram that shows it.
+    /// Returns true if a previous daemon's rules already redirect port 53 to these sockets. It probes with an empty
+    /// datagram, which the server ignores.
     fn get_queries(&self) -> bool {
         let sent = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|probe| probe.send_to(&[], (RESOLVER, PORT)));
         sent.is_ok() && self.udp.peek_from(&mut []).is_ok()
     }
 }
 
-/// Returns the commands that lead queries to these ports, and give answers the port that they are expected from.
+/// Returns the `nft` commands that redirect queries to these ports and restore port 53 in the responses.
 ///
 /// The rules overwrite ports in each packet. With NAT the kernel would track all of the container's connections, which
 /// makes every packet a tenth slower and limits their number. They come last for queries and first for answers, so a
 /// container's own firewall sees port 53 alone.
 fn rules(udp: u16, tcp: u16) -> String {
-    // "Port unreachable" quotes the query, and its client finds it by the port at bit 240. `nft` does not correct the
-    // checksum after that, so a field that the message does not use gets the difference.
+    // ICMP "port unreachable" quotes the query, and the client matches it by the port at bit 240. `nft` does not fix
+    // the checksum after rewriting that port, so an unused field absorbs the difference.
     let refusal = format!("@th,240,16 {udp} @th,240,16 set {PORT} @th,48,16 set {}", udp.wrapping_sub(PORT));
     format!(
         "table ip shoal-dns {{}}\ndelete table ip shoal-dns\ntable ip shoal-dns {{\n\

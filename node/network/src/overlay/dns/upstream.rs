@@ -1,4 +1,4 @@
-//! Asks other DNS servers for names that no network of the cluster has.
+//! Forwards DNS queries for external names to the upstream servers.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

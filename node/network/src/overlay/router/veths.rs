@@ -1,4 +1,4 @@
-//! The pairs of interfaces between the router and containers.
+//! Creates and repairs the veth pairs between the router and containers.
 
 use std::fs::File;
 use std::io;
@@ -34,7 +34,7 @@ impl Router {
         self.containers.insert(task, container);
     }
 
-    /// Gives a running container the interfaces that it lacks, and removes that to the place which it has left.
+    /// Adds a running container's missing interfaces, and removes the one for `detached`.
     pub(in crate::overlay) async fn rewire(
         &mut self,
         task: TaskId,
@@ -54,8 +54,8 @@ impl Router {
         Ok(())
     }
 
-    /// Removes the interfaces in networks that have given way to others with the same addresses. Otherwise the
-    /// containers of both would reach each other.
+    /// Removes the interfaces in networks that an overlapping network shadows. Otherwise the containers of both would
+    /// reach each other.
     pub(super) async fn cut_off_hidden(&mut self, plan: &Plan) -> io::Result<()> {
         let is_hidden = |place: &Attachment| {
             !plan.networks.contains_key(&place.network)
@@ -71,7 +71,7 @@ impl Router {
         Ok(())
     }
 
-    /// Lets go of a container that has ended. Its interfaces vanish with its namespace.
+    /// Forgets a container that has exited. Its interfaces vanish with its namespace.
     pub(in crate::overlay) fn release(&mut self, task: TaskId) {
         self.containers.remove(&task);
         self.ways.remove(&task);
@@ -101,8 +101,8 @@ impl Router {
                     turned.unwrap_or_else(failed);
                     interface
                 }
-                // Somebody has removed it, or the container has ended. The next repair creates it, and this name is
-                // free.
+                // The veth was removed, or the container has exited. The next repair recreates it under this unused
+                // name.
                 Ok(None) => name,
                 Err(error) => {
                     failed(error);
@@ -125,7 +125,7 @@ impl Router {
     ) -> io::Result<Option<String>> {
         let inner = match machine.port(namespace, place).await? {
             Some(port) => {
-                // The engine has started the container again: this leads to where it was before.
+                // If the engine has restarted the container, the existing veth belongs to its old namespace.
                 delete_link(&self.handle, name).await?;
                 machine.give(port.index, name).await?;
                 Some(port.inner)
@@ -136,7 +136,7 @@ impl Router {
         inner.map(|inner| namespace::within(namespace, || interface_name(inner))).transpose()
     }
 
-    /// Sets up the interfaces to all containers again. A container that prevents it holds up no other.
+    /// Repairs the veths of all containers. A failure for one container does not affect the others.
     pub(super) async fn repair(&self) {
         for (task, container) in &self.containers {
             for (interface, place) in &container.places {
@@ -172,7 +172,7 @@ impl Router {
         self.ways.get(&task).is_some_and(|way| way.inside == place.address)
     }
 
-    /// Creates the pair of interfaces between the router and a container.
+    /// Creates the veth pair between the router and a container.
     async fn add_link(
         &self,
         task: TaskId,

@@ -39,9 +39,9 @@ mod writer;
 pub use failure::Failure;
 pub use metrics::DiskMetrics;
 
-use self::file_io::Mount;
 use database_file::Backend;
 use failure::LastFailure;
+use file_io::Mount;
 use layout::LayoutError;
 use writer::{Job, Writer};
 

@@ -15,10 +15,8 @@ use shoal_api::listen::Tls;
 use shoal_api::{self, Engine, Founding, Hub, Metrics};
 use shoal_containers::driver::Capacity;
 use shoal_containers::embedded::StorageOnDemand;
-use shoal_control::drain::End;
 use shoal_protocol::Time;
 use shoal_protocol::value::NodeStatus;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
@@ -43,26 +41,23 @@ pub mod machine;
 mod member;
 mod membership;
 mod metrics;
+mod node_state;
 mod peer_api;
 mod readiness;
 mod shells;
+mod shutdown;
 mod standalone;
 mod volume_sources;
 
-use self::membership::autolock::Locked;
-use self::membership::join::{Joined, Joining};
-use self::membership::leave::{PARTING_MAX, Parting};
-use command::{Asked, Command, Loop, Reply};
+use command::{Asked, Command, Loop};
 use member::{Ending, Member, MemberEvent};
-use membership::Stored;
+use membership::{Joined, Joining, LeavePhase, Locked, Stored};
 use metrics::ShellMetrics;
 use readiness::Waiting;
+use shutdown::Signals;
 
 /// Time allowed for sending the last messages before connections are closed.
 const FAREWELL: Duration = Duration::from_millis(300);
-
-/// Upper bound on the time for the shutdown itself, which is announced to the service manager.
-const STOP_LIMIT: Duration = Duration::from_secs(10);
 
 /// The state of the running daemon.
 struct Daemon {
@@ -89,14 +84,11 @@ struct Daemon {
     links: OwnThread,
     member: Option<Member>,
     joining: Option<Joining>,
-    /// The former membership, while its containers end.
-    parting: Option<Parting>,
+    leave: LeavePhase,
     locked: Locked,
     waiting: Waiting,
     /// True after SIGTERM, while the daemon waits for a drain or for containers to stop.
     leaving: bool,
-    /// The client that waits for this node to leave its cluster, which it does once it is drained.
-    quitting: Option<Reply>,
 }
 
 /// The inputs that the event loop waits for.
@@ -130,14 +122,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let locked = Locked::default();
     let waiting = Waiting::default();
     let status = own_status(&config, addresses.advertised);
-    let insecure = config.insecure_registries.clone();
-    let sources = layer_sources::LayerSources(api_loop.clone());
-    let storage = Arc::new(StorageOnDemand::new(
-        &config.data_dir,
-        &status.hostname,
-        insecure,
-        config.image_sharing.then(|| Arc::new(sources) as _),
-    ));
+    let storage = open_storage(&config, &status.hostname, &api_loop);
     let is_locked = locked.flag();
     let missing = waiting.missing();
     let is_output_open = config.workers_read_all_logs;
@@ -168,18 +153,17 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         links,
         member: None,
         joining: None,
-        parting: None,
+        leave: LeavePhase::Idle,
         locked,
         waiting,
         leaving: false,
-        quitting: None,
     };
     daemon.start(loaded).await?;
     let outcome = daemon.serve(&mut commands, &mut signals).await;
     ended.cancel();
-    for serving in serving {
+    for server in serving {
         // Requests that are still waiting are aborted after a short time.
-        let _ = tokio::time::timeout(FAREWELL, serving).await;
+        let _ = tokio::time::timeout(FAREWELL, server).await;
     }
     daemon.disk.close().await;
     // The file is removed by an orderly shutdown only, so its presence tells that the daemon was killed.
@@ -187,6 +171,13 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     outcome?;
     tracing::info!("ended; tasks keep running and are adopted at the next start");
     Ok(())
+}
+
+/// Returns the store of images and volumes, which is opened on first use.
+fn open_storage(config: &Config, hostname: &str, event_loop: &Loop) -> Arc<StorageOnDemand> {
+    let insecure = config.insecure_registries.clone();
+    let sources = config.image_sharing.then(|| Arc::new(layer_sources::LayerSources(event_loop.clone())) as _);
+    Arc::new(StorageOnDemand::new(&config.data_dir, hostname, insecure, sources))
 }
 
 /// Reads the TLS files for the API over TCP. Logs an error if the certificate has expired.
@@ -324,48 +315,11 @@ impl Daemon {
             Some(Ending::Succession) => self.succeed().await?,
             Some(Ending::Removed) => {
                 tracing::warn!("this node was removed from the cluster; stopping its tasks");
-                self.part(None);
+                self.handle_removal();
             }
         }
         self.quit_if_due().await;
         Ok(!self.leaving || !self.has_left())
-    }
-
-    /// Starts a graceful shutdown. Returns true if the daemon has to wait for a drain or for containers to stop.
-    fn begins_to_leave(&mut self) -> bool {
-        if self.parting.is_some() {
-            tracing::info!(
-                "shutting down: waiting for this node's containers to end; a second signal ends the daemon at once"
-            );
-            let _ = machine::notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={}", PARTING_MAX.as_micros()));
-            self.leaving = true;
-            return true;
-        }
-        let wait = Duration::from_secs(self.config.drain_timeout);
-        match &mut self.member {
-            Some(member) if self.config.drain_on_exit => member.depart(wait),
-            Some(_) | None => return false,
-        }
-        tracing::info!(?wait, "shutting down: draining this node first; a second signal ends the daemon at once");
-        // The service manager's own timeout may be shorter.
-        let limit = (wait + STOP_LIMIT).as_micros();
-        let _ = machine::notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={limit}"));
-        self.leaving = true;
-        true
-    }
-
-    /// Returns true once the node is drained or the wait for that is over, and logs the outcome.
-    fn has_left(&self) -> bool {
-        let Some(member) = &self.member else { return self.parting.is_none() };
-        match member.may_end() {
-            None => return false,
-            Some(End::Empty) => tracing::info!("no task is left on this node"),
-            Some(End::Alone) => tracing::warn!("no other node takes tasks; this node's tasks keep running"),
-            Some(End::Late(tasks)) => {
-                tracing::warn!(tasks, "tasks are left on this node though it was drained for --drain-timeout");
-            }
-        }
-        true
     }
 
     async fn next(&mut self, commands: &mut mpsc::Receiver<Asked>, signals: &mut Signals) -> Input {
@@ -373,8 +327,8 @@ impl Daemon {
         tokio::select! {
             () = signals.terminate() => Input::Terminate,
             event = next_event(&mut self.member) => Input::Member(event),
-            joined = membership::join::next_joined(&mut self.joining) => Input::Joined(Box::new(joined)),
-            () = membership::leave::ended(&mut self.parting) => Input::Parted,
+            joined = membership::next_joined(&mut self.joining) => Input::Joined(Box::new(joined)),
+            () = self.leave.containers_stopped() => Input::Parted,
             loaded = self.waiting.over() => Input::MachineReady(Box::new(loaded)),
             Some(asked) = commands.recv() => Input::Command(asked),
             Ok(()) = self.machine.changed() => Input::Moved,
@@ -410,16 +364,6 @@ impl Daemon {
             Command::Leave { force, reply } => self.begin_to_quit(force, reply).await,
         }
     }
-
-    /// Tells the other nodes that this one restarts, and gives the messages time to be sent.
-    async fn farewell(&mut self) {
-        if let Some(member) = &mut self.member {
-            member.leave(true);
-            member.perform().await;
-            let _ = tokio::time::timeout(FAREWELL, member.settle()).await;
-            member.close().await;
-        }
-    }
 }
 
 /// Creates the client of the Docker Engine once the driver that uses it is chosen.
@@ -446,25 +390,5 @@ async fn sleep_until(deadline: Option<Time>) {
     match deadline {
         Some(deadline) => main_thread::alarm(Instant::now() + deadline.since(clock::now().time)).await,
         None => std::future::pending().await,
-    }
-}
-
-/// The signals that end the daemon.
-struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-}
-
-impl Signals {
-    fn new() -> anyhow::Result<Self> {
-        let listen = |kind| signal(kind).context("failed to listen for signals");
-        Ok(Self { terminate: listen(SignalKind::terminate())?, interrupt: listen(SignalKind::interrupt())? })
-    }
-
-    async fn terminate(&mut self) {
-        tokio::select! {
-            _ = self.terminate.recv() => {}
-            _ = self.interrupt.recv() => {}
-        }
     }
 }

@@ -53,8 +53,8 @@ pub use join::{DECISION_TIMEOUT, JoinError, RenewError};
 pub use secret::{Hidden, SecretError};
 pub use stream::PeerStream;
 
-use self::state::Shared;
 use event_loop::Command;
+use state::Shared;
 
 /// Port of an address that names none.
 pub const PORT_DEFAULT: u16 = 2377;

@@ -12,7 +12,9 @@ use shoal_protocol::ipv6::Ipv6Subnet;
 
 use crate::kernel::link_index;
 use crate::overlay::ipv6_of;
-use crate::overlay::router::LINK_ADDRESS;
+
+/// The router's IPv6 address on the link of a container.
+pub(crate) const LINK_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 
 /// Reconfigures a container's overlay interface after it was recreated. Must be called in the container's network
 /// namespace.

@@ -37,9 +37,9 @@ mod tun;
 mod tunnel;
 
 pub use self::egress::WayOut;
-use self::plan_merge::Parts;
 pub use dns::{Answering, RESOLVER, answer_outsider};
 pub use metrics::OverlayMetrics;
+use plan_merge::Parts;
 use router::Container;
 use router_thread::{Request, Rewiring, UNUSED};
 

@@ -40,7 +40,7 @@ pub(super) struct Writer {
     /// `None` after a failed write, until the store is opened again.
     opened: Option<Opened>,
     /// Set if writes to the file may have been lost. The file is not written again.
-    doubt: Option<Doubt>,
+    pending_rewrite: Option<Doubt>,
     metrics: DiskMetrics,
     failure: LastFailure,
     _lock: File,
@@ -62,7 +62,7 @@ impl Writer {
         failure: LastFailure,
         lock: File,
     ) -> Self {
-        Self { mount, path, opened: Some(opened), doubt: None, metrics, failure, _lock: lock }
+        Self { mount, path, opened: Some(opened), pending_rewrite: None, metrics, failure, _lock: lock }
     }
 
     pub(super) fn run(mut self, mut queue: mpsc::Receiver<Job>) {
@@ -117,10 +117,10 @@ impl Writer {
         {
             return Err(refusal);
         }
-        if self.doubt.is_none() {
+        if self.pending_rewrite.is_none() {
             let result = self.store(batches);
             // After a disk failure, the same batches may succeed in a new file.
-            if result.is_ok() || self.doubt.is_none() {
+            if result.is_ok() || self.pending_rewrite.is_none() {
                 return result;
             }
         }
@@ -149,8 +149,8 @@ impl Writer {
 
     /// Opens the present file again.
     fn open(&mut self) -> Result<Opened, DiskError> {
-        let (opened, ()) =
-            recall_store(&self.mount, &self.path, false, |_| Ok(())).inspect_err(|error| self.doubt(error))?;
+        let (opened, ()) = recall_store(&self.mount, &self.path, false, |_| Ok(()))
+            .inspect_err(|error| self.schedule_rewrite(error))?;
         if let Err(source) = opened.backend.perform() {
             let error = io_error("write", &self.path, source);
             self.release(opened, &error);
@@ -161,7 +161,7 @@ impl Writer {
 
     /// Writes the whole store, changed by `batches`, to a new file.
     fn renew(&mut self, batches: &[&Batch]) -> Result<(), DiskError> {
-        let Some(Doubt { failure, tried }) = &mut self.doubt else { return Ok(()) };
+        let Some(Doubt { failure, tried }) = &mut self.pending_rewrite else { return Ok(()) };
         if let Some((_, error)) = tried.as_ref().filter(|(at, _)| at.elapsed() < RENEW_AGAIN_AFTER) {
             return Err(error.clone());
         }
@@ -172,7 +172,7 @@ impl Writer {
         match renewed {
             Ok(()) => {
                 tracing::warn!(store = %self.path.display(), "the disk had failed; the store was written to a new file");
-                self.doubt = None;
+                self.pending_rewrite = None;
                 self.end_former(&batches);
                 Ok(())
             }
@@ -188,17 +188,17 @@ impl Writer {
         // Closing the database writes to the file, so it may fail too.
         drop(database);
         if backend.is_doubtful() {
-            self.doubt(error);
+            self.schedule_rewrite(error);
         }
     }
 
     /// Records a disk failure, so that the next commit rewrites the store.
-    fn doubt(&mut self, error: &DiskError) {
-        if self.doubt.is_none() {
+    fn schedule_rewrite(&mut self, error: &DiskError) {
+        if self.pending_rewrite.is_none() {
             tracing::error!(%error, "the disk has failed; everything is written to a new file");
             let failure = Failure::now(error);
             self.failure.set(Some(failure.clone()));
-            self.doubt = Some(Doubt { failure, tried: None });
+            self.pending_rewrite = Some(Doubt { failure, tried: None });
         }
     }
 

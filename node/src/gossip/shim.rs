@@ -7,14 +7,15 @@
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context;
 use async_trait::async_trait;
 use chitchat::ChitchatEnvelope;
 use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport, UdpSocket};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
@@ -52,7 +53,7 @@ impl Shim {
 #[async_trait]
 impl Transport for Shim {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        let channels = self.channels.lock().map(|mut channels| channels.take()).ok().flatten();
+        let channels = self.channels.lock().take();
         let (inbound, outbound) = channels.context("the transport was opened before")?;
         let codec = UdpSocket::open(LOOPBACK).await?;
         let codec_address = codec.local_addr()?;

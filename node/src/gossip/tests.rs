@@ -1,7 +1,8 @@
 //! Tests with several gossips in one process, whose messages go through channels instead of links.
 
 use super::*;
-use std::sync::{Arc, Mutex};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use tokio::time::timeout;
 
 const DEADLINE: Duration = INTERVAL.saturating_mul(3);
@@ -23,11 +24,11 @@ impl Net {
             seeds: seeds.iter().copied().map(address).collect(),
         };
         let gossip = Gossip::spawn(config, outbound, sender).await.unwrap();
-        self.0.lock().unwrap().insert(address(port), gossip.clone());
+        self.0.lock().insert(address(port), gossip.clone());
         let net = self.clone();
         tokio::spawn(async move {
             while let Some((to, bytes)) = frames.recv().await {
-                if let Some(receiver) = net.0.lock().unwrap().get(&to) {
+                if let Some(receiver) = net.0.lock().get(&to) {
                     receiver.received(address(port), bytes);
                 }
             }
@@ -37,7 +38,7 @@ impl Net {
     }
 
     fn unplug(&self, port: u16) {
-        self.0.lock().unwrap().remove(&([127, 0, 0, 1], port).into());
+        self.0.lock().remove(&([127, 0, 0, 1], port).into());
     }
 }
 

@@ -1,7 +1,7 @@
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use shoal_control::proxy;
 use shoal_protocol::spec::ProxyVersion;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -29,7 +29,7 @@ struct Nodes(Mutex<BTreeMap<NodeId, IngressHandle>>);
 #[async_trait]
 impl Tunnels for Nodes {
     async fn open(&self, node: NodeId) -> io::Result<Box<dyn TunnelStream>> {
-        let far = self.0.lock().unwrap().get(&node).cloned();
+        let far = self.0.lock().get(&node).cloned();
         let Some(far) = far else {
             // A failed node does not answer, and no error is reported either.
             return std::future::pending().await;
@@ -40,7 +40,7 @@ impl Tunnels for Nodes {
     }
 
     async fn open_datagrams(&self, node: NodeId) -> io::Result<Box<dyn TunnelStream>> {
-        let far = self.0.lock().unwrap().get(&node).cloned();
+        let far = self.0.lock().get(&node).cloned();
         let Some(far) = far else { return std::future::pending().await };
         let (near_end, far_end) = tokio::io::duplex(1 << 16);
         tokio::spawn(async move { far.serve_datagrams(far_end).await });
@@ -70,7 +70,7 @@ fn two_nodes() -> (IngressHandle, IngressHandle) {
     let nodes = Arc::new(Nodes::default());
     let near = Ingress::spawn(config(HERE, CONNECTIONS_MAX), nodes.clone());
     let far = Ingress::spawn(config(THERE, CONNECTIONS_MAX), nodes.clone());
-    nodes.0.lock().unwrap().insert(THERE, far.clone());
+    nodes.0.lock().insert(THERE, far.clone());
     (near, far)
 }
 

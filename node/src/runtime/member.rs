@@ -1,12 +1,5 @@
 //! A running cluster member: feeds events to `Control` and dispatches its actions to the shells.
 
-pub(super) mod drain;
-pub(super) mod event_publisher;
-pub(super) mod peer_discovery;
-pub(super) mod persist;
-pub(super) mod port_errors;
-pub(super) mod transport_events;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -24,21 +17,28 @@ use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, ObjectId, TaskId, Time};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use self::drain::Draining;
-use self::event_publisher::Reporter;
-use self::peer_discovery::Finder;
-use self::port_errors::by_number;
 use super::clock;
+use super::keys::fetcher::FileAsk;
 use super::keys::renewal::{Outcome, Renewing};
-use super::keys::secrets::FileAsk;
 use super::metrics::Notes;
 use super::shells::Shells;
-use super::standalone;
 use crate::agent::AgentHandle;
 use crate::disk::KnownPeer;
 use crate::gossip::{Advertised, Gossip};
 use crate::ingress::IngressHandle;
 use crate::transport::{JoinRefusal, JoinReply, JoinRequest, Priority, TransportEvent, TransportHandle};
+
+pub(super) mod drain;
+pub(super) mod event_publisher;
+pub(super) mod peer_discovery;
+pub(super) mod persist;
+mod port_errors;
+mod transport_events;
+
+use drain::Draining;
+use event_publisher::Reporter;
+use peer_discovery::Finder;
+use port_errors::by_number;
 
 /// Timeout for a probe over a new connection.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
@@ -123,10 +123,8 @@ pub(super) struct Member {
     pub(super) shells: Shells,
     pub(super) notes: Notes,
     pub(super) persist: mpsc::Sender<(u64, PersistBatch)>,
-    pub(super) disk: crate::disk::Disk,
     /// The addresses of the other nodes, to be stored.
     pub(super) peers: watch::Sender<Vec<KnownPeer>>,
-    pub(super) sender: mpsc::Sender<Event>,
     pub(super) events: mpsc::Receiver<Event>,
     pub(super) transport_events: mpsc::Receiver<TransportEvent>,
     /// The incarnation of each peer that `Control` considers connected. The transport may already have a newer one.
@@ -239,7 +237,7 @@ impl Member {
     /// Starts a write for a client of the API.
     pub(super) fn write(&mut self, write: Write, reply: oneshot::Sender<Result<Written, WriteError>>) {
         // The disk is checked again, because a user may just have freed space.
-        let refusal = self.disk.refusal().map(|error| error.to_string());
+        let refusal = self.shells.disk.refusal().map(|error| error.to_string());
         if refusal.as_deref() != self.control.storage_refusal() {
             self.handle(Event::Storage(refusal));
         }
@@ -286,7 +284,7 @@ impl Member {
                 Action::Adopt { task } => self.agent.adopt(task),
                 Action::Probe { node, address, request } => self.probe(node, address, request),
                 Action::Overlay(plan) => self.shells.overlay.apply(*plan),
-                Action::OpenNetworks(places) => standalone::open(self.shells.driver.clone(), places),
+                Action::OpenNetworks(places) => self.open_networks(places),
                 Action::Routes { ingress, host } => self.ingress.apply(ingress, host),
                 Action::Peers { known, far, is_star, banned } => {
                     self.gossip.set_resting(is_star);
@@ -339,9 +337,21 @@ impl Member {
         }
     }
 
+    /// Creates or repairs the engine's part of networks.
+    fn open_networks(&self, places: Vec<Attachment>) {
+        let Some(engine) = self.shells.driver.clone().standalone() else { return };
+        tokio::spawn(async move {
+            for place in places {
+                if let Err(error) = engine.open_network(&place).await {
+                    tracing::warn!(network = place.name, %error, "failed to set up a network in the Docker Engine; its containers are cut off");
+                }
+            }
+        });
+    }
+
     fn probe(&self, node: NodeId, address: Option<SocketAddr>, request: u64) {
         let transport = self.transport.clone();
-        let sender = self.sender.clone();
+        let sender = self.shells.events.clone();
         let probed = self.notes.probes();
         tokio::spawn(async move {
             let alive = match address {

@@ -1,11 +1,6 @@
 //! The life cycle of cluster membership. This module initializes a cluster and starts a member; its submodules join,
 //! leave and recover.
 
-pub(super) mod autolock;
-pub(super) mod join;
-pub(super) mod leave;
-pub(super) mod recovery;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,7 +12,7 @@ use shoal_containers::driver;
 use shoal_containers::driver::files::TaskFiles;
 use shoal_containers::driver::measured::Measured;
 use shoal_containers::moves::{Moves, Reported};
-use shoal_control::core::{Boot, Control, Faults, LeftBehind, bootstrap};
+use shoal_control::core::{Boot, Control, Event, Faults, LeftBehind, bootstrap};
 use shoal_control::lease;
 use shoal_control::overlay::plan;
 use shoal_control::task::DriverReport;
@@ -33,13 +28,12 @@ use shoal_protocol::{ClusterId, NodeId, TaskId, WallTime};
 use tokio::sync::{mpsc, watch};
 
 use super::command::MembershipError;
+use super::keys::fetcher;
 use super::keys::renewal::Renewing;
-use super::keys::secrets;
 use super::member::drain::Draining;
 use super::member::event_publisher::Reporter;
 use super::member::peer_discovery::Finder;
-use super::member::persist;
-use super::member::{EVENTS_MAX, Member, Waiters};
+use super::member::{EVENTS_MAX, Member, Waiters, persist};
 use super::shells::{Shells, TransportTunnels};
 use super::volume_sources::TransportSources;
 use super::{Daemon, clock, driver_choice, standalone};
@@ -50,6 +44,15 @@ use crate::disk::{Batch, DiskError, KnownPeer, Loaded};
 use crate::gossip::{Advertised, Gossip, GossipConfig};
 use crate::ingress::{self, CONNECTIONS_MAX, Ingress, IngressConfig, IngressHandle};
 use crate::transport::{self, Priority, TransportConfig, TransportEvent, TransportHandle};
+
+mod autolock;
+mod join;
+mod leave;
+mod recovery;
+
+pub(super) use autolock::Locked;
+pub(super) use join::{Joined, Joining, next_joined};
+pub(super) use leave::{LeavePhase, PARTING_MAX};
 
 /// Upper bound on queued frames of gossip. Further ones are dropped, which is safe as gossip repeats itself.
 const GOSSIP_MAX: usize = 64;
@@ -184,11 +187,12 @@ impl Daemon {
         let opened = self.open_transport(start.key.clone(), &start.membership, start.transport).await;
         let (transport, transport_events) = or_undo(opened, driver.as_ref(), is_new && !start.restarted).await?;
         let (gossip, gossiped) = self.start_gossip(node, cluster, &start.addresses, &transport).await?;
-        let (now, seed) = (clock::now(), self.incarnation ^ node.0 as u64 ^ clock::now().wall.0);
+        let now = clock::now();
+        let seed = self.incarnation ^ node.0 as u64 ^ now.wall.0;
         let finder = Finder::start(&self.config, node, cluster, transport.clone(), start.seeds, seed, now.time);
         let renewing = Renewing::start(start.key, expires, self.disk.clone(), seed, now);
         let ingress = self.start_ingress(node, seed, driver.returns_answers(), &transport);
-        let (files, file_asks) = secrets::start(node, transport.clone(), self.config.socket());
+        let (files, file_asks) = fetcher::start(node, transport.clone(), self.config.socket());
         let (reports, driver_reports) = mpsc::channel(EVENTS_MAX);
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         let (agent, moves) = self.start_agent(node, &driver, &transport, files, ingress.serving(), reports)?;
@@ -211,7 +215,7 @@ impl Daemon {
             faults: Faults::default(),
         };
         let control = Control::new(boot, clock::now());
-        let mut member = Member {
+        let member = Member {
             reporter: Reporter::new(self.events.clone(), &control, self.engine.get().is_none(), clock::now().wall),
             control,
             membership: start.membership,
@@ -228,10 +232,8 @@ impl Daemon {
             router: self.router.clone(),
             agent,
             ingress,
-            persist: persist::spawn(self.disk.clone(), sender.clone()),
+            persist: persist::spawn(self.disk.clone(), sender),
             peers: persist::spawn_peers(self.disk.clone()),
-            disk: self.disk.clone(),
-            sender,
             events,
             transport_events,
             driver_reports,
@@ -239,11 +241,18 @@ impl Daemon {
             gossiped,
             waiters: Waiters::default(),
         };
+        self.install_member(member, cluster, found);
+        Ok(())
+    }
+
+    /// Tells a new member of the existing containers, and hands it to the event loop.
+    fn install_member(&mut self, mut member: Member, cluster: ClusterId, found: [Event; 2]) {
+        let node = member.shells.node;
         found.into_iter().for_each(|event| member.handle(event));
+        standalone::watch(member.shells.driver.clone(), member.shells.events.clone());
         standalone::keep(&member.shells, &member.ingress, self.events.clone(), self.config.socket());
         tracing::info!(%node, %cluster, role = %member.membership.role(), "this node is a member");
         self.member = Some(member);
-        Ok(())
     }
 
     /// Opens the driver that runs the containers, with the records of this node's disk, and stores the choice that

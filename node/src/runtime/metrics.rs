@@ -20,9 +20,9 @@ use shoal_protocol::lease::LeaseId;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::{NodeId, Time};
 
-use self::node_health::HealthMetrics;
 use crate::disk::Disk;
 use crate::ingress::metrics::IngressMetrics;
+use node_health::HealthMetrics;
 
 /// The metrics of all shells since the daemon started.
 pub(super) struct ShellMetrics {

@@ -15,7 +15,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use super::keys::renewal::Renewing;
-use super::standalone;
 use crate::disk::Disk;
 use crate::ingress::{TunnelStream, Tunnels};
 use crate::transport::TransportHandle;
@@ -60,7 +59,6 @@ impl Shells {
         moves: Option<Arc<Moves>>,
     ) -> Self {
         overlay.use_links(TransportLinks(transport.clone()));
-        standalone::watch(driver.clone(), events.clone());
         let disk = renewing.disk.clone();
         let certificate = renewing.expires();
         Self { node, driver, overlay, transport, disk, certificate, events, changed: watch::Sender::new(()), moves }

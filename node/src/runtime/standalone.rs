@@ -113,18 +113,6 @@ async fn follow(engine: &dyn StandaloneContainers, events: &mpsc::Sender<Event>)
     }
 }
 
-/// Creates or repairs the engine's part of networks.
-pub(super) fn open(driver: Arc<dyn Driver>, places: Vec<Attachment>) {
-    let Some(engine) = driver.standalone() else { return };
-    tokio::spawn(async move {
-        for place in places {
-            if let Err(error) = engine.open_network(&place).await {
-                tracing::warn!(network = place.name, %error, "failed to set up a network in the Docker Engine; its containers are cut off");
-            }
-        }
-    });
-}
-
 /// Reserves an address in each of these networks for a container, and sets the networks up in the engine.
 pub(super) async fn reserve(
     event_loop: &Loop,

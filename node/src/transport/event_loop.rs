@@ -35,13 +35,14 @@ use super::wire::Purpose;
 use super::{Refusal, TransportConfig, TransportError, TransportEvent};
 
 mod admission;
+mod connection;
 mod dial;
 mod link_streams;
 mod on_demand;
 
-use self::dial::Dial;
 pub(crate) use admission::outdated;
-use admission::{Connection, State};
+use connection::{Connection, State};
+use dial::Dial;
 
 /// Time that a connecting node has to complete the handshake or to begin to join.
 const UNADMITTED_MAX: Duration = HANDSHAKE_MAX;

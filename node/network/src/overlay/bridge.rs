@@ -23,7 +23,8 @@ use shoal_protocol::{NodeId, ObjectId};
 use tokio::runtime;
 use tokio::task::JoinHandle;
 
-use super::router::{PORT_PREFIX, Router, blocks, own_address, set_up_link};
+use super::nftables;
+use super::router::{PORT_PREFIX, Router, blocks, set_up_link};
 use crate::kernel::{self, delete_link, link_index, namespace_id, nft, other_end_of};
 use crate::rule_changes::RuleChanges;
 
@@ -84,7 +85,7 @@ impl Machine {
         if self.rules.is_empty() {
             return Ok(());
         }
-        let listed = self.run(super::nftables::listing_bridges(node)).await.unwrap_or_default();
+        let listed = self.run(nftables::listing_bridges(node)).await.unwrap_or_default();
         if listed.contains("ether daddr set") || !self.rules.contains("ether daddr set") {
             return Ok(());
         }
@@ -131,7 +132,7 @@ impl Machine {
         let mtu = u32::from(mtu);
         let peer = LinkUnspec::new_with_name(outer).mtu(mtu).setns_by_fd(self.namespace.as_raw_fd()).build();
         let message = LinkVeth::new(inner, outer).set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
-        let message = message.mtu(mtu).address(own_address(node).to_vec()).build();
+        let message = message.mtu(mtu).address(nftables::own_address(node).to_vec()).build();
         router.handle().link().add(message).execute().await.map_err(io::Error::other)
     }
 
@@ -183,7 +184,7 @@ impl Machine {
             delete_link(router.handle(), port).await?;
         }
         set_proxies(router, proxies(node, plan, &ports, &router.connected())).await?;
-        let rules = super::nftables::of_bridges(node, plan);
+        let rules = nftables::of_bridges(node, plan);
         if is_thorough || rules != self.rules {
             self.rules.clear();
             self.run(rules.clone()).await?;
@@ -195,7 +196,7 @@ impl Machine {
     /// Removes the rules and the router's interface to the machine, which the kernel would remove only some time after
     /// the router.
     pub(super) async fn close(&self, node: NodeId) -> io::Result<()> {
-        let rules = self.run(super::nftables::without_bridges(node)).await;
+        let rules = self.run(nftables::without_bridges(node)).await;
         delete_link(&self.handle, &way_out(node)).await.and(rules).map(drop)
     }
 

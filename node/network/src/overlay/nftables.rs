@@ -14,13 +14,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::net::Ipv4Addr;
 
+use sha2::{Digest, Sha256};
 use shoal_control::overlay::{Plan, PlannedNetwork};
 use shoal_protocol::NodeId;
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::subnet::Subnet;
 
 use super::egress::{self, LEAVING, WayOut};
-use super::router::own_address;
 use super::tun;
 
 /// The sets and maps of the table, with their declarations. All data that changes is in them.
@@ -252,6 +252,12 @@ pub(super) fn listing_bridges(node: NodeId) -> String {
 pub(super) fn without_bridges(node: NodeId) -> String {
     let table = table(node);
     format!("table bridge {table} {{}}\ndelete table bridge {table}\n")
+}
+
+/// Returns the MAC address of a node's router on Docker bridges.
+pub(super) fn own_address(node: NodeId) -> [u8; 6] {
+    let digest = Sha256::digest(format!("router {node}"));
+    [0x02, digest[0], digest[1], digest[2], digest[3], digest[4]]
 }
 
 fn table(node: NodeId) -> String {

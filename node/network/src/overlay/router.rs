@@ -6,12 +6,12 @@
 //! sends to a task.
 //!
 //! With IPv6 the kernel cannot answer for whole networks. So containers send packets for their networks to
-//! [`LINK_ADDRESS`].
+//! the router's link-local address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 
 use futures::TryStreamExt;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
@@ -20,20 +20,19 @@ use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
-use sha2::{Digest, Sha256};
 use shoal_control::overlay::{Attachment, Plan};
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{NodeId, TaskId};
 use tokio::task::JoinHandle;
 
-use super::bridge::Machine;
 use super::egress::{self, WayOut};
 use super::nftables::Rules;
 use super::{conntrack, ipv6_of, namespace, tun};
 use crate::interfaces::{disable_ipv6, enable_ipv6};
 use crate::kernel::{self, ESRCH, link_index, name_of_link, nft, unless};
 
+mod takeover;
 mod veths;
 
 /// Index of the router's loopback interface, which has the router's addresses.
@@ -44,9 +43,6 @@ const MAIN_ROUTES: u8 = 254;
 
 /// Metric of the routes that refuse packets, so that they come last. IPv6 routes have 1024 by default.
 const LAST: u32 = 2000;
-
-/// The router's IPv6 address on the link of a container.
-pub const LINK_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 
 /// Maximum size of a packet between nodes in bytes. Networks may have an MTU up to this.
 const TUNNEL_MTU: u32 = 9216;
@@ -338,12 +334,6 @@ pub(super) async fn set_up_link(handle: &Handle, name: &str, ipv6: Option<Ipv6Su
 pub(super) fn blocks(subnet: Subnet, ipv6: Option<Ipv6Subnet>) -> impl Iterator<Item = Block> {
     let ipv6 = ipv6.map(|ipv6| ipv6.part(subnet)).map(|part| (part.first().into(), part.prefix()));
     std::iter::once((subnet.host(0).into(), subnet.prefix())).chain(ipv6)
-}
-
-/// Returns the MAC address of a node's router on Docker bridges.
-pub(super) fn own_address(node: NodeId) -> [u8; 6] {
-    let digest = Sha256::digest(format!("router {node}"));
-    [0x02, digest[0], digest[1], digest[2], digest[3], digest[4]]
 }
 
 fn address_of(message: &AddressMessage) -> Option<IpAddr> {

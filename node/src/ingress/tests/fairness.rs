@@ -49,7 +49,7 @@ async fn a_client_with_all_tunnels_to_a_node_makes_room_for_others() {
     // Four connections to the other node are allowed, of which a port's share is two.
     let near = Ingress::spawn(config(HERE, 32), nodes.clone());
     let far = Ingress::spawn(config(THERE, 32), nodes.clone());
-    nodes.0.lock().unwrap().insert(THERE, far.clone());
+    nodes.0.lock().insert(THERE, far.clone());
     let there = route(&[(2, THERE, task.address)]);
     let table = BTreeMap::from([(tcp(greedy), there.clone()), (tcp(other), there)]);
     near.apply(table.clone(), BTreeMap::new());

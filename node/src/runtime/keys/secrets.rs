@@ -1,129 +1,18 @@
-//! Provides the secrets, configs and registry credentials of this node's tasks. They come from the replicated state.
-//! What only managers can decrypt comes from a manager.
+//! Encrypts and decrypts secrets and registry credentials, and authorizes tasks to read them.
 //!
-//! [`shoal_control::core::secret_access`] decides what a task may have. The manager that hands it out checks that, also
-//! for its own tasks.
+//! [`secret_access`] decides what a task may read. The manager that decrypts the data checks that, for its own tasks too.
 
-use std::path::PathBuf;
-use std::sync::Arc;
-
-use async_trait::async_trait;
-use rand::seq::SliceRandom;
-use shoal_containers::driver::files::{FileContent, FileSource, TaskFiles};
 use shoal_control::core::{Withheld, secret_access};
-use shoal_control::task::PlannedFile;
 use shoal_identity::{Purpose, open_secret, seal_secret};
 use shoal_protocol::object::{FileSpec, Sealed};
-use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::token::Role;
 use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId, TaskId};
-use tokio::sync::{mpsc, oneshot};
 use zeroize::Zeroizing;
 
+use super::fetcher::{Asked, Content, FileAsk, Have, Place};
 use crate::runtime::member::{Member, Waiting};
-use crate::transport::{Hidden, SecretError, TransportHandle};
-
-/// Upper bound on requests that wait for the event loop; then senders wait.
-const ASKS_MAX: usize = 16;
-
-/// Upper bound on managers that are asked for one secret per attempt. They are chosen at random.
-const MANAGERS_ASKED_MAX: usize = 3;
-
-/// The data of a secret or config, or registry credentials. Erased from memory when dropped.
-type Content = Zeroizing<Vec<u8>>;
-
-/// A request of one of this node's tasks.
-pub(in crate::runtime) struct FileAsk {
-    task: TaskId,
-    what: Asked,
-    reply: oneshot::Sender<Result<Have, Withheld>>,
-}
-
-/// The kind of data that a task requests.
-#[derive(Debug, Clone, Copy)]
-enum Asked {
-    File(Kind, ObjectId),
-    Credentials,
-}
-
-/// Data that the task is authorized to read.
-struct Have {
-    place: Place,
-    is_template: bool,
-}
-
-/// Where the plaintext is available.
-enum Place {
-    /// The data are here, decrypted.
-    Here(Content),
-    /// The data are encrypted, and one of these managers can decrypt them.
-    Ask(Vec<NodeId>),
-}
-
-/// Fetches data for this node's tasks.
-struct Fetcher {
-    asks: mpsc::Sender<FileAsk>,
-    transport: TransportHandle,
-}
-
-/// Returns the source of files for a node's tasks, and the receiver of its requests, which the member answers.
-pub(in crate::runtime) fn start(
-    node: NodeId,
-    transport: TransportHandle,
-    socket: Option<PathBuf>,
-) -> (TaskFiles, mpsc::Receiver<FileAsk>) {
-    let (asks, asked) = mpsc::channel(ASKS_MAX);
-    (TaskFiles::new(node, Arc::new(Fetcher { asks, transport })).with_socket(socket), asked)
-}
-
-#[async_trait]
-impl FileSource for Fetcher {
-    async fn content(&self, task: TaskId, file: &PlannedFile) -> Result<FileContent, Withheld> {
-        let Have { place, is_template } = self.ask_event_loop(task, Asked::File(file.kind, file.id)).await?;
-        let bytes = self.fetch(task, place, Hidden::Secret(file.id)).await?;
-        Ok(FileContent { bytes, is_template })
-    }
-
-    async fn credentials(&self, task: TaskId) -> Result<Option<RegistryAuth>, Withheld> {
-        let Have { place, .. } = self.ask_event_loop(task, Asked::Credentials).await?;
-        let bytes = self.fetch(task, place, Hidden::Credentials).await?;
-        if bytes.is_empty() {
-            return Ok(None);
-        }
-        let auth = serde_json::from_slice(&bytes).map_err(|_| Withheld::Refused("they are malformed".to_owned()))?;
-        Ok(Some(auth))
-    }
-}
-
-impl Fetcher {
-    /// Asks this node's event loop.
-    async fn ask_event_loop(&self, task: TaskId, what: Asked) -> Result<Have, Withheld> {
-        let ended = || Withheld::NotYet("the daemon is shutting down".to_owned());
-        let (reply, answer) = oneshot::channel();
-        self.asks.send(FileAsk { task, what, reply }).await.map_err(|_| ended())?;
-        answer.await.map_err(|_| ended())?
-    }
-
-    /// Returns the data, from a manager if necessary.
-    async fn fetch(&self, task: TaskId, place: Place, what: Hidden) -> Result<Content, Withheld> {
-        let mut managers = match place {
-            Place::Here(bytes) => return Ok(bytes),
-            Place::Ask(managers) => managers,
-        };
-        managers.shuffle(&mut rand::rng());
-        let mut last = "no manager is connected".to_owned();
-        for manager in managers.into_iter().take(MANAGERS_ASKED_MAX) {
-            match self.transport.secret(manager, task, what).await {
-                Ok(bytes) => return Ok(bytes),
-                Err(SecretError::Withheld(refused @ Withheld::Refused(_))) => return Err(refused),
-                Err(SecretError::Withheld(Withheld::NotYet(reason))) => last = reason,
-                Err(SecretError::Unreachable(error)) => last = format!("failed to ask manager {manager}: {error}"),
-            }
-        }
-        Err(Withheld::NotYet(last))
-    }
-}
+use crate::transport::Hidden;
 
 impl Member {
     /// Answers a request of one of this node's tasks.

@@ -16,7 +16,7 @@ use shoal_protocol::token::Role;
 use shoal_protocol::value::TaskReport;
 use shoal_protocol::{Key, NodeId, ObjectId, ServiceId, TaskId, TaskState, WallTime};
 
-use crate::runtime::backend::node_state;
+use crate::runtime::node_state::node_state;
 
 /// The last known state of all objects, from which events are derived.
 pub(in crate::runtime) struct Reporter {

@@ -9,7 +9,7 @@ const PORT_ERRORS_MAX: usize = 64;
 
 /// Converts port errors for the node's status, which has port numbers only. Errors of UDP and SCTP ports name the
 /// protocol.
-pub(in crate::runtime) fn by_number(errors: &BTreeMap<PublishedPort, String>) -> BTreeMap<u16, String> {
+pub(super) fn by_number(errors: &BTreeMap<PublishedPort, String>) -> BTreeMap<u16, String> {
     let mut numbers: BTreeMap<u16, String> = BTreeMap::new();
     for (port, error) in errors.iter().take(PORT_ERRORS_MAX) {
         let text = match port.transport {

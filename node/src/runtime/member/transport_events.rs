@@ -12,7 +12,7 @@ use super::Member;
 use crate::transport::{PeerStream, Refusal, TransportEvent};
 
 impl Member {
-    pub(in crate::runtime) fn transport_event(&mut self, event: TransportEvent) {
+    pub(super) fn transport_event(&mut self, event: TransportEvent) {
         match event {
             TransportEvent::Up { node, granted, address, incarnation } => {
                 tracing::info!(%node, role = %granted.role, %address, "connected");

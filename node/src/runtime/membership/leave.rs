@@ -17,26 +17,47 @@ const QUIT_WAIT: Duration = Duration::from_secs(30);
 /// Upper bound on the time to stop all containers, including one that is still being created.
 pub(in crate::runtime) const PARTING_MAX: Duration = Duration::from_secs(8 * 60);
 
-/// A membership whose containers are ending.
-pub(in crate::runtime) struct Parting {
-    containers: JoinHandle<()>,
-    /// The user who waits for the end.
-    reply: Option<Reply>,
+/// The progress of leaving a cluster.
+#[derive(Default)]
+pub(in crate::runtime) enum LeavePhase {
+    /// The node is not leaving.
+    #[default]
+    Idle,
+    /// A user has asked the node to leave. It stays a member while its tasks move to other nodes.
+    Draining { reply: Reply },
+    /// The member has stopped, and its containers are being removed. A node that was removed from its cluster starts
+    /// here, without a user to reply to.
+    StoppingContainers { cleanup: JoinHandle<()>, reply: Option<Reply> },
 }
 
-/// Waits until the containers of a former membership have ended. Cancel safe.
-pub(in crate::runtime) async fn ended(parting: &mut Option<Parting>) {
-    match parting {
-        // An error is a panic, which is logged; the rest has to be done all the same.
-        Some(parting) => drop((&mut parting.containers).await),
-        None => std::future::pending().await,
+impl LeavePhase {
+    pub(in crate::runtime) fn is_stopping_containers(&self) -> bool {
+        matches!(self, Self::StoppingContainers { .. })
+    }
+
+    /// Waits until the containers have stopped. Never completes in another phase. Cancel safe.
+    pub(in crate::runtime) async fn containers_stopped(&mut self) {
+        match self {
+            // An error is a panic, which was logged. The cluster's data has to be deleted anyway.
+            Self::StoppingContainers { cleanup, .. } => drop(cleanup.await),
+            Self::Idle | Self::Draining { .. } => std::future::pending().await,
+        }
+    }
+
+    /// Resets the phase, and returns the reply to the user who waits, if there is one.
+    fn take_reply(&mut self) -> Option<Reply> {
+        match std::mem::take(self) {
+            Self::Idle => None,
+            Self::Draining { reply } => Some(reply),
+            Self::StoppingContainers { reply, .. } => reply,
+        }
     }
 }
 
 impl Daemon {
     /// Fails unless this node may begin a membership.
-    pub(in crate::runtime) fn may_begin(&self) -> Result<(), MembershipError> {
-        if self.parting.is_some() {
+    pub(super) fn may_begin(&self) -> Result<(), MembershipError> {
+        if self.leave.is_stopping_containers() {
             let text = "this node has just left a cluster, and its containers are ending: try again in a moment";
             return Err(MembershipError::Failed(text.to_owned()));
         }
@@ -47,14 +68,14 @@ impl Daemon {
     /// Starts to leave the cluster at a user's request. The node is drained first.
     pub(in crate::runtime) async fn begin_to_quit(&mut self, force: bool, reply: Reply) {
         let refusal = match &mut self.member {
-            _ if self.quitting.is_some() || self.parting.is_some() => {
+            _ if !matches!(self.leave, LeavePhase::Idle) => {
                 Err(MembershipError::Failed("this node is leaving already".to_owned()))
             }
             None => self.leave_locked(force).await,
             Some(member) if member.membership.role() == Role::Manager && !force => Err(MembershipError::Manager),
             Some(member) => {
                 member.depart(QUIT_WAIT);
-                self.quitting = Some(reply);
+                self.leave = LeavePhase::Draining { reply };
                 return;
             }
         };
@@ -64,35 +85,44 @@ impl Daemon {
     /// Leaves the cluster if a user asked for it and the node is drained.
     pub(in crate::runtime) async fn quit_if_due(&mut self) {
         let is_due = self.member.as_ref().is_none_or(|member| member.may_end().is_some());
-        let Some(reply) = self.quitting.take_if(|_| is_due) else { return };
+        if !is_due || !matches!(self.leave, LeavePhase::Draining { .. }) {
+            return;
+        }
+        let reply = self.leave.take_reply();
         if let Some(member) = &mut self.member {
             member.leave(false);
             member.perform().await;
             // The released leases have to be sent before the connections close.
             let _ = tokio::time::timeout(crate::runtime::FAREWELL, member.settle()).await;
         }
-        self.part(Some(reply));
+        self.part(reply);
+    }
+
+    /// Leaves the cluster after it has removed this node. A user who waits for a drain gets the reply at once.
+    pub(in crate::runtime) fn handle_removal(&mut self) {
+        self.leave.take_reply().map(|reply| reply.send(Ok(())));
+        self.part(None);
     }
 
     /// Ends the membership. All tasks are stopped and removed in the background.
-    pub(in crate::runtime) fn part(&mut self, reply: Option<Reply>) {
+    fn part(&mut self, reply: Option<Reply>) {
         let Some(mut member) = self.member.take() else {
             reply.map(|reply| reply.send(Ok(())));
             return;
         };
         member.ingress.apply(BTreeMap::new(), BTreeMap::new());
-        let containers = tokio::spawn(async move {
+        let cleanup = tokio::spawn(async move {
             member.agent.finish().await;
             shells::stop_all(&member.shells.driver).await;
             files::clear(member.shells.node, &BTreeSet::new());
             member.close().await;
         });
-        self.parting = Some(Parting { containers, reply });
+        self.leave = LeavePhase::StoppingContainers { cleanup, reply };
     }
 
     /// Deletes the cluster's data from the disk, now that nothing of it runs.
     pub(in crate::runtime) async fn parted(&mut self) {
-        let Some(Parting { reply, .. }) = self.parting.take() else { return };
+        let reply = self.leave.take_reply();
         if let Err(error) = self.forget().await {
             tracing::error!(%error, "failed to remove the cluster's data from the disk");
         }

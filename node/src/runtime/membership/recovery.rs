@@ -20,13 +20,12 @@ use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::{NodeObject, Value};
 use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, NodeId};
-use tokio::sync::mpsc;
 
 use super::{Start, wall};
 use crate::runtime::command::MembershipError;
-use crate::runtime::member::{EVENTS_MAX, Member};
+use crate::runtime::member::Member;
 use crate::runtime::{Daemon, FAREWELL, clock};
-use crate::transport::{self, Priority, TransportConfig, TransportEvent, TransportHandle};
+use crate::transport::{Priority, TransportHandle};
 
 /// Timeout for managers to prove that they are still running, before a cluster goes on without them.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -118,7 +117,7 @@ impl Daemon {
         let membership = member_of(&backup, &key)?;
         let Backup { applied, records, made, .. } = backup;
         let managers = addresses(&records, Some(Role::Manager));
-        let (transport, events) = self.open_port(&key, &membership).await.map_err(failed)?;
+        let (transport, events) = self.open_transport(key.clone(), &membership, None).await.map_err(failed)?;
         let there = if force { None } else { answering(&transport, &managers, 1).await.pop_first() };
         if let Some((node, address)) = there {
             transport.shutdown().await;
@@ -148,22 +147,6 @@ impl Daemon {
         };
         tracing::info!(%made, "restoring the cluster from a backup");
         self.begin(start, true).await.map_err(|error| failed(format!("{error:#}")))
-    }
-
-    async fn open_port(
-        &self,
-        key: &NodeKey,
-        membership: &Membership,
-    ) -> anyhow::Result<(TransportHandle, mpsc::Receiver<TransportEvent>)> {
-        let (sender, events) = mpsc::channel(EVENTS_MAX);
-        let config = TransportConfig {
-            key: key.clone(),
-            listen: self.addresses.listen,
-            advertise: self.addresses.advertised,
-            membership: Some(membership.clone()),
-            clock: wall,
-        };
-        Ok((self.links.runtime().spawn(transport::spawn(config, sender)).await??, events))
     }
 }
 

@@ -12,6 +12,7 @@ use shoal_control::dialer;
 use shoal_protocol::{Level, NodeId};
 use tokio::sync::oneshot;
 
+use super::connection::{Connection, State};
 use super::dial::{self, Dial};
 use super::{Note, Service, UNADMITTED_MAX};
 use crate::transport::behaviour::Inbound;
@@ -35,47 +36,6 @@ const REFUSALS_MAX: usize = 256;
 
 /// Time after which the same refusal from the same address is reported again.
 const REFUSAL_REPEAT: Duration = Duration::from_secs(30);
-
-/// The state of a connection.
-#[derive(Debug)]
-pub(super) enum State {
-    /// The peer has not sent anything yet.
-    New,
-    /// A handshake is under way that may lead to a link.
-    Greeting,
-    /// The connection serves a probe or its handshake was refused, so it will be closed.
-    Closing,
-    /// A node uses the connection to join.
-    Joining,
-    /// Both nodes have admitted each other. The control stream follows.
-    Admitted(Peer),
-    /// The connection carries the link.
-    Linked(Arc<Link>),
-}
-
-#[derive(Debug)]
-pub(super) struct Connection {
-    pub(super) peer: PeerId,
-    pub(super) public_key: [u8; 32],
-    pub(super) remote: SocketAddr,
-    pub(super) dialled: bool,
-    pub(super) state: State,
-    pub(super) deadline: Option<Instant>,
-}
-
-impl Connection {
-    pub(super) fn node(&self) -> NodeId {
-        NodeId::from_public_key(&self.public_key)
-    }
-
-    /// Returns true if the peer dialled and is not admitted yet. A connection that is being closed does not count.
-    pub(super) fn is_stranger(&self) -> bool {
-        match self.state {
-            State::New | State::Greeting | State::Closing | State::Joining => !self.dialled && self.deadline.is_some(),
-            State::Admitted(_) | State::Linked(_) => false,
-        }
-    }
-}
 
 impl Service {
     /// Closes a connection of a node that is not admitted if there are too many of them.

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::Service;
-use super::admission::State;
+use super::connection::State;
 use crate::transport::multiaddr::multiaddr;
 
 /// Timeout for the first bytes on an inbound connection.

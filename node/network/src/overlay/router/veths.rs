@@ -1,20 +1,17 @@
 //! Creates and repairs the veth pairs between the router and containers.
 
-use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 
 use rtnetlink::packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::{LinkUnspec, LinkVeth};
-use rustix::net::netdevice::index_to_name;
-use rustix::net::{AddressFamily, SocketType};
 use shoal_control::overlay::{Attachment, Plan};
 use shoal_protocol::TaskId;
 use shoal_protocol::subnet::Subnet;
 
-use super::{Container, LINK_ADDRESS, Machine, Router, blocks, ipv6_of, namespace, set_up_link};
-use crate::interfaces::{configure_again, lead_out, talk, turn_to_router};
-use crate::kernel::{self, delete_link, link_index, other_end};
+use super::{Container, Router, blocks, ipv6_of, namespace, set_up_link};
+use crate::interfaces::{LINK_ADDRESS, configure_again, lead_out, talk};
+use crate::kernel::{self, delete_link, link_index};
 
 impl Router {
     /// Adds an interface to a container for each attachment. The container brings them up itself.
@@ -77,65 +74,6 @@ impl Router {
         self.ways.remove(&task);
     }
 
-    /// Takes over a container of Docker Engine from the bridges to which the engine has connected it. On a bridge each
-    /// packet passes the rules of the machine's firewall, and twice if it is for a container of the same node. From
-    /// then on the container is repaired like those of the embedded driver.
-    pub(in crate::overlay) async fn take_over(
-        &mut self,
-        task: TaskId,
-        namespace: File,
-        plan: &Plan,
-        machine: &Machine,
-    ) {
-        let mut places = Vec::new();
-        for place in plan.places_of(task) {
-            let name = link_name(task, &place);
-            let failed = |error: io::Error| {
-                tracing::warn!(%task, network = place.name, %error, "failed to connect a container with the router directly");
-            };
-            let interface = match self.take_port(&name, &namespace, &place, machine).await {
-                Ok(Some(interface)) => {
-                    self.set_up(task, &place).await.unwrap_or_else(failed);
-                    let leads_out = self.has_default_route(task, &place);
-                    let turned = namespace::within(&namespace, || turn_to_router(&interface, &place, leads_out));
-                    turned.unwrap_or_else(failed);
-                    interface
-                }
-                // The veth was removed, or the container has exited. The next repair recreates it under this unused
-                // name.
-                Ok(None) => name,
-                Err(error) => {
-                    failed(error);
-                    continue;
-                }
-            };
-            places.push((interface, place));
-        }
-        self.adopt(task, Container { namespace, places });
-    }
-
-    /// Moves a container's port from a network's bridge to the router. Returns the name of the interface in the
-    /// container; `None` if there is none.
-    async fn take_port(
-        &self,
-        name: &str,
-        namespace: &File,
-        place: &Attachment,
-        machine: &Machine,
-    ) -> io::Result<Option<String>> {
-        let inner = match machine.port(namespace, place).await? {
-            Some(port) => {
-                // If the engine has restarted the container, the existing veth belongs to its old namespace.
-                delete_link(&self.handle, name).await?;
-                machine.give(port.index, name).await?;
-                Some(port.inner)
-            }
-            // An earlier daemon has moved it.
-            None => other_end(&self.handle, name).await?,
-        };
-        inner.map(|inner| namespace::within(namespace, || interface_name(inner))).transpose()
-    }
-
     /// Repairs the veths of all containers. A failure for one container does not affect the others.
     pub(super) async fn repair(&self) {
         for (task, container) in &self.containers {
@@ -168,7 +106,7 @@ impl Router {
         self.set_up(task, place).await
     }
 
-    fn has_default_route(&self, task: TaskId, place: &Attachment) -> bool {
+    pub(super) fn has_default_route(&self, task: TaskId, place: &Attachment) -> bool {
         self.ways.get(&task).is_some_and(|way| way.inside == place.address)
     }
 
@@ -190,7 +128,7 @@ impl Router {
     }
 
     /// Sets up the router's interface to a container.
-    async fn set_up(&self, task: TaskId, place: &Attachment) -> io::Result<()> {
+    pub(super) async fn set_up(&self, task: TaskId, place: &Attachment) -> io::Result<()> {
         let index = set_up_link(&self.handle, &link_name(task, place), ipv6_of(place)).await?;
         if ipv6_of(place).is_some() {
             let added = self.handle.address().add(index, LINK_ADDRESS.into(), 64).replace().execute().await;
@@ -203,14 +141,8 @@ impl Router {
     }
 }
 
-/// Returns the name of an interface in the calling thread's namespace.
-fn interface_name(index: u32) -> io::Result<String> {
-    let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
-    Ok(index_to_name(socket, index)?)
-}
-
 /// Returns the name of the router's interface to a task. It is a digest, as names have at most 15 characters and no
 /// identifier fits.
-fn link_name(task: TaskId, place: &Attachment) -> String {
+pub(super) fn link_name(task: TaskId, place: &Attachment) -> String {
     format!("c{}", &kernel::digest(&format!("{task} {}", place.network))[..12])
 }

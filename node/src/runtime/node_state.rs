@@ -1,0 +1,18 @@
+//! Maps a node's health, as the failure detector sees it, to the state that the API and its events show.
+
+use shoal_api::snapshot::NodeState;
+use shoal_control::core::Control;
+use shoal_control::view::Health;
+use shoal_protocol::NodeId;
+
+pub(super) fn node_state(control: &Control, node: NodeId) -> NodeState {
+    match control.nodes().health(node) {
+        Health::Alive | Health::Restarting { .. } => NodeState::Ready,
+        // Without a quorum no node is declared failed, but users still need to see which nodes are unreachable.
+        Health::Suspect if !control.nodes().hears_majority() => NodeState::Down,
+        Health::Suspect => NodeState::Suspect,
+        Health::Failed | Health::Left => NodeState::Down,
+        Health::Unknown => NodeState::Unknown,
+        Health::Incompatible => NodeState::Incompatible,
+    }
+}

@@ -1,0 +1,82 @@
+//! Graceful shutdown on SIGTERM or SIGINT: drains the node if that is configured, and tells the peers of the restart.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use shoal_control::drain::End;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use super::membership::PARTING_MAX;
+use super::{Daemon, FAREWELL, machine};
+
+/// Upper bound on the time for the shutdown itself, which is announced to the service manager.
+const STOP_LIMIT: Duration = Duration::from_secs(10);
+
+/// The signals that end the daemon.
+pub(super) struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+}
+
+impl Signals {
+    pub(super) fn new() -> anyhow::Result<Self> {
+        let listen = |kind| signal(kind).context("failed to listen for signals");
+        Ok(Self { terminate: listen(SignalKind::terminate())?, interrupt: listen(SignalKind::interrupt())? })
+    }
+
+    pub(super) async fn terminate(&mut self) {
+        tokio::select! {
+            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => {}
+        }
+    }
+}
+
+impl Daemon {
+    /// Starts a graceful shutdown. Returns true if the daemon has to wait for a drain or for containers to stop.
+    pub(super) fn begins_to_leave(&mut self) -> bool {
+        if self.leave.is_stopping_containers() {
+            tracing::info!(
+                "shutting down: waiting for this node's containers to end; a second signal ends the daemon at once"
+            );
+            let _ = machine::notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={}", PARTING_MAX.as_micros()));
+            self.leaving = true;
+            return true;
+        }
+        let wait = Duration::from_secs(self.config.drain_timeout);
+        match &mut self.member {
+            Some(member) if self.config.drain_on_exit => member.depart(wait),
+            Some(_) | None => return false,
+        }
+        tracing::info!(?wait, "shutting down: draining this node first; a second signal ends the daemon at once");
+        // The service manager's own timeout may be shorter.
+        let limit = (wait + STOP_LIMIT).as_micros();
+        let _ = machine::notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={limit}"));
+        self.leaving = true;
+        true
+    }
+
+    /// Returns true once the node is drained or the wait for that is over, and logs the outcome.
+    pub(super) fn has_left(&self) -> bool {
+        let Some(member) = &self.member else { return !self.leave.is_stopping_containers() };
+        match member.may_end() {
+            None => return false,
+            Some(End::Empty) => tracing::info!("no task is left on this node"),
+            Some(End::Alone) => tracing::warn!("no other node takes tasks; this node's tasks keep running"),
+            Some(End::Late(tasks)) => {
+                tracing::warn!(tasks, "tasks are left on this node though it was drained for --drain-timeout");
+            }
+        }
+        true
+    }
+
+    /// Tells the other nodes that this one restarts, and gives the messages time to be sent.
+    pub(super) async fn farewell(&mut self) {
+        if let Some(member) = &mut self.member {
+            member.leave(true);
+            member.perform().await;
+            let _ = tokio::time::timeout(FAREWELL, member.settle()).await;
+            member.close().await;
+        }
+    }
+}

@@ -131,6 +131,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
+    use crate::ingress::tests::reserve_port;
 
     #[tokio::test]
     async fn datagrams_keep_their_bounds_on_a_stream() {
@@ -151,7 +152,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_task_that_does_not_listen_is_noticed() {
-        let gone = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let gone = SocketAddr::from(([127, 0, 0, 1], reserve_port()));
         let socket = connect(gone, None).unwrap();
         assert!(send(&socket, b"anybody?").unwrap());
         let error = timeout(Duration::from_secs(20), receive(&socket)).await.unwrap().unwrap_err();

@@ -15,7 +15,10 @@ mod forwarders;
 mod ipv6;
 mod limit;
 mod metrics;
+mod ports;
 mod udp;
+
+pub(super) use ports::reserve_port;
 
 const HERE: NodeId = NodeId(1);
 const THERE: NodeId = NodeId(2);
@@ -91,7 +94,7 @@ impl EchoTask {
     }
 
     async fn start_at(address: IpAddr, name: u8) -> Self {
-        let listener = TcpListener::bind((address, 0)).await.unwrap();
+        let listener = TcpListener::bind((address, reserve_port())).await.unwrap();
         let address = listener.local_addr().unwrap();
         let served = Arc::new(AtomicUsize::new(0));
         let count = served.clone();
@@ -144,10 +147,6 @@ fn tcp(port: u16) -> PublishedPort {
     PublishedPort::tcp(port)
 }
 
-async fn free_port() -> u16 {
-    TcpListener::bind((LOCALHOST, 0)).await.unwrap().local_addr().unwrap().port()
-}
-
 async fn publish(ingress: &IngressHandle, port: u16, backends: &[(u128, NodeId, SocketAddr)]) {
     ingress.apply(BTreeMap::from([(tcp(port), route(backends))]), BTreeMap::new());
     wait_for("port open", || async { TcpStream::connect((LOCALHOST, port)).await.is_ok() }).await;
@@ -194,7 +193,7 @@ async fn echo(stream: &mut TcpStream, text: &[u8]) {
 async fn both_local_and_remote_tasks_are_reached() {
     let a = EchoTask::start(b'a').await;
     let b = EchoTask::start(b'b').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let (near, far) = two_nodes();
     let backends = [(1, HERE, a.address), (2, THERE, b.address)];
     // The far node uses the same loopback address, so its listener finds the port taken. Only its route table matters
@@ -216,7 +215,7 @@ async fn both_local_and_remote_tasks_are_reached() {
 async fn a_tunnel_reaches_only_published_ports_of_local_tasks() {
     let task = EchoTask::start(b'a').await;
     let other = EchoTask::start(b'b').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let far = ingress();
     publish(&far, port, &[(1, HERE, task.address), (2, THERE, other.address)]).await;
     for (id, container_port, want) in [
@@ -241,7 +240,7 @@ async fn a_tunnel_reaches_only_published_ports_of_local_tasks() {
 #[tokio::test]
 async fn a_dead_task_behind_a_tunnel_is_an_answer_not_a_connection() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let far = ingress();
     let address = task.address;
     publish(&far, port, &[(1, HERE, address)]).await;
@@ -256,7 +255,7 @@ async fn a_dead_task_behind_a_tunnel_is_an_answer_not_a_connection() {
 async fn no_request_fails_when_a_task_dies() {
     let a = EchoTask::start(b'a').await;
     let b = EchoTask::start(b'b').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     publish(&ingress, port, &[(1, HERE, a.address), (2, HERE, b.address)]).await;
     a.kill().await;
@@ -273,7 +272,7 @@ async fn no_request_fails_when_a_task_dies() {
 async fn a_task_that_is_about_to_be_stopped_gets_no_connection_from_anywhere() {
     let a = EchoTask::start(b'a').await;
     let b = EchoTask::start(b'b').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let (near, far) = two_nodes();
     // Both route tables still list the task that is about to be stopped.
     let backends = [(1, THERE, a.address), (2, HERE, b.address)];
@@ -305,7 +304,7 @@ async fn a_task_that_is_about_to_be_stopped_gets_no_connection_from_anywhere() {
 #[tokio::test]
 async fn stalled_tasks_and_silent_nodes_are_passed_over() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let (stalled, _queue) = blackhole();
     let ingress = ingress();
     let gone = SocketAddr::new(LOCALHOST, 1);
@@ -322,7 +321,7 @@ async fn stalled_tasks_and_silent_nodes_are_passed_over() {
 async fn suspect_tasks_are_used_when_no_other_is_left() {
     let a = EchoTask::start(b'a').await;
     let b = EchoTask::start(b'b').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     let mut route = route(&[(1, HERE, a.address), (2, HERE, b.address)]);
     route.backends.get_mut(&TaskId(1)).unwrap().suspect = true;
@@ -338,7 +337,7 @@ async fn suspect_tasks_are_used_when_no_other_is_left() {
 #[tokio::test]
 async fn a_client_without_backends_is_reset_and_one_that_waits_is_served() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     publish(&ingress, port, &[]).await;
     let error = connect(port).await.unwrap_err();
@@ -351,7 +350,7 @@ async fn a_client_without_backends_is_reset_and_one_that_waits_is_served() {
 
 #[tokio::test]
 async fn a_client_that_nobody_will_serve_is_not_kept_waiting() {
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     let nobody = Route { is_awaited: false, ..route(&[]) };
     ingress.apply(BTreeMap::from([(tcp(port), nobody)]), BTreeMap::new());
@@ -363,7 +362,7 @@ async fn a_client_that_nobody_will_serve_is_not_kept_waiting() {
 #[tokio::test]
 async fn either_side_may_end_first() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let (near, far) = two_nodes();
     far.apply(BTreeMap::from([(tcp(port), route(&[(1, THERE, task.address)]))]), BTreeMap::new());
     for node in [HERE, THERE] {
@@ -383,7 +382,7 @@ async fn either_side_may_end_first() {
 async fn a_broken_task_connection_is_a_reset_not_an_end() {
     let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     publish(&ingress, port, &[(1, HERE, address)]).await;
     // Waiting for the port may have made any number of earlier connections.
@@ -408,7 +407,7 @@ async fn bulk_arrives_whole_and_a_slow_reader_stops_the_writer() {
     const BYTES: usize = 64 << 20;
     let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     let sent = Arc::new(AtomicUsize::new(0));
     let count = sent.clone();
@@ -465,7 +464,7 @@ async fn read_header(bytes: usize) -> SocketAddr {
 
 #[tokio::test]
 async fn a_task_gets_the_address_of_its_client_on_request() {
-    let port = free_port().await;
+    let port = reserve_port();
     let (near, far) = two_nodes();
     for (node, version) in
         [(HERE, ProxyVersion::V1), (HERE, ProxyVersion::V2), (THERE, ProxyVersion::V1), (THERE, ProxyVersion::V2)]
@@ -491,7 +490,7 @@ async fn a_task_gets_the_address_of_its_client_on_request() {
 async fn changing_the_table_keeps_connections_and_draws_no_new_ones_to_what_left() {
     let a = EchoTask::start(b'a').await;
     let b = EchoTask::start(b'b').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     publish(&ingress, port, &[(1, HERE, a.address)]).await;
     let (mut old, _) = connect(port).await.unwrap();
@@ -514,7 +513,7 @@ async fn changing_the_table_keeps_connections_and_draws_no_new_ones_to_what_left
 async fn the_table_may_change_under_load() {
     let a = EchoTask::start(b'a').await;
     let b = EchoTask::start(b'b').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     let all = [(1, HERE, a.address), (2, HERE, b.address)];
     publish(&ingress, port, &all).await;
@@ -545,7 +544,7 @@ async fn the_table_may_change_under_load() {
 #[tokio::test]
 async fn connections_beyond_the_bound_wait() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = Ingress::spawn(config(HERE, 2), Arc::<Nodes>::default());
     publish(&ingress, port, &[(1, HERE, task.address)]).await;
     wait_for("probe to end", || async { ingress.metrics().all.open.get() == 0 }).await;
@@ -563,7 +562,7 @@ async fn connections_beyond_the_bound_wait() {
 async fn a_taken_port_is_reported_and_opened_once_it_is_free() {
     let task = EchoTask::start(b'a').await;
     let ingress = ingress();
-    let squatter = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
+    let squatter = TcpListener::bind((LOCALHOST, reserve_port())).await.unwrap();
     let port = squatter.local_addr().unwrap().port();
     ingress.apply(BTreeMap::from([(tcp(port), route(&[(1, HERE, task.address)]))]), BTreeMap::new());
     let mut errors = ingress.port_errors();
@@ -579,7 +578,7 @@ async fn a_taken_port_is_reported_and_opened_once_it_is_free() {
 #[tokio::test]
 async fn a_port_is_opened_on_the_address_of_its_service_alone() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let config = IngressConfig { publish_addr: None, ..config(HERE, CONNECTIONS_MAX) };
     let ingress = Ingress::spawn(config, Arc::<Nodes>::default());
     let on = |address: &str| Route {
@@ -626,7 +625,7 @@ fn a_node_that_publishes_on_one_address_opens_no_other() {
 #[tokio::test]
 async fn a_host_port_leads_to_the_local_task_alone() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     ingress.apply(BTreeMap::new(), BTreeMap::from([(tcp(port), task.address)]));
     wait_for("host port", || async { connect(port).await.is_ok() }).await;
@@ -642,7 +641,7 @@ async fn a_host_port_leads_to_the_local_task_alone() {
 #[tokio::test]
 async fn ports_close_with_the_last_handle() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     publish(&ingress, port, &[(1, HERE, task.address)]).await;
     drop(ingress);

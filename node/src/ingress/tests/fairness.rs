@@ -8,8 +8,8 @@ const PLACES: usize = 8;
 #[tokio::test]
 async fn a_client_with_all_places_makes_room_for_others() {
     let task = EchoTask::start(b'a').await;
-    let greedy = free_port().await;
-    let other = free_port().await;
+    let greedy = reserve_port();
+    let other = reserve_port();
     let ingress = Ingress::spawn(config(HERE, PLACES), Arc::<Nodes>::default());
     let open = route(&[(1, HERE, task.address)]);
     ingress.apply(BTreeMap::from([(tcp(greedy), open.clone()), (tcp(other), open)]), BTreeMap::new());
@@ -43,8 +43,8 @@ async fn a_client_with_all_places_makes_room_for_others() {
 #[tokio::test]
 async fn a_client_with_all_tunnels_to_a_node_makes_room_for_others() {
     let task = EchoTask::start(b'b').await;
-    let greedy = free_port().await;
-    let other = free_port().await;
+    let greedy = reserve_port();
+    let other = reserve_port();
     let nodes = Arc::new(Nodes::default());
     // Four connections to the other node are allowed, of which a port's share is two.
     let near = Ingress::spawn(config(HERE, 32), nodes.clone());
@@ -71,7 +71,7 @@ async fn a_client_with_all_tunnels_to_a_node_makes_room_for_others() {
 #[tokio::test]
 async fn a_client_with_many_waiting_connections_leaves_room_for_another() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = Ingress::spawn(config(HERE, PLACES), Arc::<Nodes>::default());
     publish(&ingress, port, &[(1, HERE, task.address)]).await;
     let count = permit::WAITING.each + 20;

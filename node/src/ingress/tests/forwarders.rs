@@ -15,7 +15,7 @@ fn published(task: &EchoTask, most: Option<u32>) -> Route {
 #[tokio::test]
 async fn threads_share_a_port_and_leave_it_together() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let config = IngressConfig { forwarders: Forwarders::start().unwrap(), ..config(HERE, CONNECTIONS_MAX) };
     let counts = config.metrics.all.clone();
     let ingress = Ingress::spawn(config, Arc::<Nodes>::default());
@@ -44,7 +44,7 @@ async fn threads_share_a_port_and_leave_it_together() {
 #[tokio::test]
 async fn a_limit_is_one_limit_for_all_threads() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let config = IngressConfig { forwarders: Forwarders::start().unwrap(), ..config(HERE, CONNECTIONS_MAX) };
     let counts = config.metrics.all.clone();
     let ingress = Ingress::spawn(config, Arc::<Nodes>::default());
@@ -60,8 +60,8 @@ async fn a_limit_is_one_limit_for_all_threads() {
 #[tokio::test]
 async fn a_limit_holds_for_all_threads_from_when_it_is_set() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
-    let other = free_port().await;
+    let port = reserve_port();
+    let other = reserve_port();
     let config = IngressConfig { forwarders: Forwarders::start().unwrap(), ..config(HERE, CONNECTIONS_MAX) };
     let counts = config.metrics.all.clone();
     let ingress = Ingress::spawn(config, Arc::<Nodes>::default());

@@ -2,7 +2,7 @@
 
 use std::net::Ipv6Addr;
 
-use super::udp::{EchoDatagrams, ask, client, pair, udp_free_port};
+use super::udp::{EchoDatagrams, ask, client, pair};
 use super::*;
 
 const LOCALHOST_V6: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
@@ -12,7 +12,7 @@ async fn connections_reach_tasks_of_both_families_here_and_there() {
     let a = EchoTask::start_at(LOCALHOST_V6, b'a').await;
     let b = EchoTask::start_at(LOCALHOST_V6, b'b').await;
     let c = EchoTask::start(b'c').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let (near, far) = two_nodes();
     for (backends, want) in
         [(&[(1, HERE, a.address)][..], b'a'), (&[(2, THERE, b.address)], b'b'), (&[(3, HERE, c.address)], b'c')]
@@ -30,7 +30,7 @@ async fn connections_reach_tasks_of_both_families_here_and_there() {
 async fn datagrams_reach_tasks_here_and_there() {
     let a = EchoDatagrams::start_at(LOCALHOST_V6, b'a').await;
     for node in [HERE, THERE] {
-        let port = udp_free_port();
+        let port = reserve_port();
         let _nodes = pair(port, &[(1, node, a.address)]).await;
         assert_eq!(ask(&client(port).await, b"hello").await, b'a', "{node}");
     }

@@ -8,8 +8,8 @@ use super::*;
 #[tokio::test]
 async fn a_port_accepts_as_many_as_its_service_allows() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
-    let other = free_port().await;
+    let port = reserve_port();
+    let other = reserve_port();
     let config = config(HERE, CONNECTIONS_MAX);
     let counts = config.metrics.all.clone();
     let ingress = Ingress::spawn(config, Arc::<Nodes>::default());

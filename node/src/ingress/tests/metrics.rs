@@ -32,7 +32,7 @@ fn count(ingress: &IngressHandle, family: &str, port: u16, task: u128) -> Option
 #[tokio::test]
 async fn a_port_counts_its_connections_and_bytes() {
     let task = EchoTask::start(b'a').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     ingress.apply(BTreeMap::new(), BTreeMap::from([(tcp(port), task.address)]));
     let (mut client, _) = connect_when_open(port).await;
@@ -63,7 +63,7 @@ async fn a_port_counts_its_connections_and_bytes() {
 async fn connections_are_counted_for_the_task_that_took_them() {
     let a = EchoTask::start(b'a').await;
     let b = EchoTask::start(b'b').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let (near, far) = two_nodes();
     let backends = [(1, HERE, a.address), (2, THERE, b.address)];
     publish(&near, port, &backends).await;
@@ -92,7 +92,7 @@ async fn connections_are_counted_for_the_task_that_took_them() {
 async fn a_task_that_fails_is_counted_apart_from_one_that_does_not() {
     let a = EchoTask::start(b'a').await;
     let b = EchoTask::start(b'b').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     publish(&ingress, port, &[(1, HERE, a.address), (2, HERE, b.address)]).await;
     a.kill().await;
@@ -113,7 +113,7 @@ async fn a_task_that_fails_is_counted_apart_from_one_that_does_not() {
 async fn a_task_that_left_is_shown_until_its_last_connection_ends() {
     let a = EchoTask::start(b'a').await;
     let b = EchoTask::start(b'b').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     publish(&ingress, port, &[(1, HERE, a.address)]).await;
     let (old, _) = connect(port).await.unwrap();
@@ -128,7 +128,7 @@ async fn a_task_that_left_is_shown_until_its_last_connection_ends() {
 #[tokio::test]
 async fn flows_are_counted_for_the_task_that_has_them() {
     let task = tokio::net::UdpSocket::bind((LOCALHOST, 0)).await.unwrap();
-    let port = std::net::UdpSocket::bind((LOCALHOST, 0)).unwrap().local_addr().unwrap().port();
+    let port = reserve_port();
     let published = PublishedPort::udp(port);
     let ingress = ingress();
     let table = |backends: &[_]| BTreeMap::from([(published, route(backends))]);

@@ -17,7 +17,7 @@ impl EchoDatagrams {
     }
 
     pub(super) async fn start_at(address: IpAddr, name: u8) -> Self {
-        let socket = UdpSocket::bind((address, 0)).await.unwrap();
+        let socket = UdpSocket::bind((address, reserve_port())).await.unwrap();
         let address = socket.local_addr().unwrap();
         let server = tokio::spawn(async move {
             let mut buffer = vec![0; 1 << 16];
@@ -44,24 +44,21 @@ pub(super) async fn client(port: u16) -> UdpSocket {
     socket
 }
 
-/// Sends until there is an answer, and returns the name of the task that answered.
+/// Sends a datagram until it is echoed, and returns the name of the task that answered.
 pub(super) async fn ask(client: &UdpSocket, datagram: &[u8]) -> u8 {
     let mut buffer = vec![0; 1 << 16];
     let deadline = Instant::now() + PATIENCE;
     while Instant::now() < deadline {
         // While the port is not open yet, sending fails.
         let _ = client.send(datagram).await;
-        if let Ok(Ok(bytes)) = timeout(RESEND, client.recv(&mut buffer)).await {
-            let echoed = &datagram[..datagram.len().min(datagrams::DATAGRAM_BYTES_MAX - 1)];
-            assert_eq!(&buffer[1..bytes], echoed);
-            return buffer[0];
+        while let Ok(Ok(bytes)) = timeout(RESEND, client.recv(&mut buffer)).await {
+            // An earlier datagram that was sent twice is also answered twice.
+            if buffer[1..bytes] == datagram[..datagram.len().min(datagrams::DATAGRAM_BYTES_MAX - 1)] {
+                return buffer[0];
+            }
         }
     }
-    panic!("no answer");
-}
-
-pub(super) fn udp_free_port() -> u16 {
-    std::net::UdpSocket::bind((LOCALHOST, 0)).unwrap().local_addr().unwrap().port()
+    panic!("the datagram was not echoed");
 }
 
 fn table(port: u16, backends: &[(u128, NodeId, SocketAddr)]) -> RouteTable {
@@ -82,7 +79,7 @@ pub(super) async fn pair(port: u16, backends: &[(u128, NodeId, SocketAddr)]) -> 
 async fn clients_are_spread_and_each_keeps_its_task() {
     let a = EchoDatagrams::start(b'a').await;
     let b = EchoDatagrams::start(b'b').await;
-    let port = udp_free_port();
+    let port = reserve_port();
     let (near, far) = pair(port, &[(1, HERE, a.address), (2, THERE, b.address)]).await;
     let mut names = std::collections::BTreeSet::new();
     // The clients are kept, so that no later one gets the port of an earlier one and continues its flow.
@@ -108,7 +105,7 @@ async fn clients_are_spread_and_each_keeps_its_task() {
 async fn the_longest_datagram_passes_both_ways() {
     for node in [HERE, THERE] {
         let task = EchoDatagrams::start(b'a').await;
-        let port = udp_free_port();
+        let port = reserve_port();
         let _nodes = pair(port, &[(1, node, task.address)]).await;
         assert_eq!(ask(&client(port).await, &vec![7; datagrams::DATAGRAM_BYTES_MAX]).await, b'a');
     }
@@ -119,7 +116,7 @@ async fn a_task_that_dies_is_replaced_for_its_flows() {
     for node in [HERE, THERE] {
         let a = EchoDatagrams::start(b'a').await;
         let b = EchoDatagrams::start(b'b').await;
-        let port = udp_free_port();
+        let port = reserve_port();
         let (near, far) = pair(port, &[(1, node, a.address)]).await;
         let client = client(port).await;
         assert_eq!(ask(&client, b"hello").await, b'a');
@@ -129,7 +126,7 @@ async fn a_task_that_dies_is_replaced_for_its_flows() {
         assert_eq!(ask(&client, b"hello").await, b'a', "another task moves no flow");
         a.kill().await;
         let start = Instant::now();
-        assert_eq!(ask(&client, b"hello").await, b'b');
+        assert_eq!(ask(&client, b"after").await, b'b');
         assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
         assert!(near.metrics().all.ejections.get() >= 1);
         assert_eq!(near.metrics().all.open.get(), 1);
@@ -140,7 +137,7 @@ async fn a_task_that_dies_is_replaced_for_its_flows() {
 async fn a_task_that_left_the_route_gets_no_more() {
     let a = EchoDatagrams::start(b'a').await;
     let b = EchoDatagrams::start(b'b').await;
-    let port = udp_free_port();
+    let port = reserve_port();
     let ingress = ingress();
     ingress.apply(table(port, &[(1, HERE, a.address)]), BTreeMap::new());
     let client = client(port).await;
@@ -152,7 +149,7 @@ async fn a_task_that_left_the_route_gets_no_more() {
 #[tokio::test]
 async fn a_node_that_does_not_answer_is_passed_over() {
     let task = EchoDatagrams::start(b'a').await;
-    let port = udp_free_port();
+    let port = reserve_port();
     let ingress = ingress();
     let gone = SocketAddr::new(LOCALHOST, 1);
     ingress.apply(table(port, &[(1, NodeId(99), gone), (2, HERE, task.address)]), BTreeMap::new());
@@ -163,7 +160,7 @@ async fn a_node_that_does_not_answer_is_passed_over() {
 
 #[tokio::test]
 async fn without_a_backend_nothing_is_said_and_nothing_kept() {
-    let port = udp_free_port();
+    let port = reserve_port();
     let ingress = ingress();
     ingress.apply(table(port, &[]), BTreeMap::new());
     let client = client(port).await;
@@ -181,7 +178,7 @@ async fn without_a_backend_nothing_is_said_and_nothing_kept() {
 #[tokio::test]
 async fn the_table_of_flows_is_bounded() {
     let task = EchoDatagrams::start(b'a').await;
-    let port = udp_free_port();
+    let port = reserve_port();
     let config = IngressConfig { flows_max: 4, ..config(HERE, CONNECTIONS_MAX) };
     let ingress = Ingress::spawn(config, Arc::<Nodes>::default());
     ingress.apply(table(port, &[(1, HERE, task.address)]), BTreeMap::new());
@@ -202,7 +199,7 @@ async fn the_table_of_flows_is_bounded() {
 async fn both_transports_may_publish_one_number() {
     let stream = EchoTask::start(b's').await;
     let datagrams = EchoDatagrams::start(b'd').await;
-    let port = free_port().await;
+    let port = reserve_port();
     let ingress = ingress();
     let table = BTreeMap::from([
         (tcp(port), route(&[(1, HERE, stream.address)])),
@@ -231,7 +228,7 @@ async fn both_transports_may_publish_one_number() {
 #[tokio::test]
 async fn a_host_port_leads_to_the_local_task() {
     let task = EchoDatagrams::start(b'a').await;
-    let port = udp_free_port();
+    let port = reserve_port();
     let ingress = ingress();
     ingress.apply(BTreeMap::new(), BTreeMap::from([(PublishedPort::udp(port), task.address)]));
     assert_eq!(ask(&client(port).await, b"hello").await, b'a');
@@ -241,7 +238,7 @@ async fn a_host_port_leads_to_the_local_task() {
 async fn a_taken_port_is_reported_and_a_closed_one_is_free() {
     let task = EchoDatagrams::start(b'a').await;
     let ingress = ingress();
-    let squatter = UdpSocket::bind((LOCALHOST, 0)).await.unwrap();
+    let squatter = UdpSocket::bind((LOCALHOST, reserve_port())).await.unwrap();
     let port = squatter.local_addr().unwrap().port();
     ingress.apply(table(port, &[(1, HERE, task.address)]), BTreeMap::new());
     let mut errors = ingress.port_errors();
@@ -259,8 +256,8 @@ async fn a_taken_port_is_reported_and_a_closed_one_is_free() {
 #[tokio::test]
 async fn a_client_whose_datagrams_wait_for_a_tunnel_leaves_room_for_another() {
     let task = EchoDatagrams::start(b'a').await;
-    let port = udp_free_port();
-    let flooded = udp_free_port();
+    let port = reserve_port();
+    let flooded = reserve_port();
     let backends = [(1, THERE, task.address)];
     let (near, _far) = pair(port, &backends).await;
     let to_silent_node = table(flooded, &[(2, NodeId(99), SocketAddr::new(LOCALHOST, 1))]);

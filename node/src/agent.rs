@@ -167,7 +167,7 @@ impl AgentHandle {
             Some(worker) => {
                 tracing::error!(%task, waiting = worker.calls.len(), "too many driver calls for one task");
                 let shared = Arc::clone(&self.shared);
-                let error = "too many driver calls wait".to_owned();
+                let error = "too many driver calls are queued".to_owned();
                 tokio::spawn(async move { shared.report(task, DriverReport::Failed { error }).await });
             }
             None => {
@@ -325,7 +325,7 @@ impl Shared {
         if let Some(mut ended) = ended
             && tokio::time::timeout(END_SEEN_MAX, ended.wait_for(|ended| *ended)).await.is_err()
         {
-            tracing::warn!(%task, "container stopped, but the driver did not report its end");
+            tracing::warn!(%task, "container stopped, but the driver did not report its exit");
         }
     }
 

@@ -136,7 +136,7 @@ async fn serve(
                     Ok(Announcement { node, port }) => {
                         let _ = heard.try_send((node, SocketAddr::new(from.ip(), port)));
                     }
-                    Err(error) => tracing::trace!(address = %from, %error, "ignored a datagram that is no announcement of this cluster"),
+                    Err(error) => tracing::trace!(address = %from, %error, "ignored a datagram that is not an announcement of this cluster"),
                 }
             }
         }

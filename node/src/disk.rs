@@ -283,7 +283,7 @@ fn refusal(path: &Path) -> Option<DiskError> {
 
 fn lock(data_dir: &Path) -> Result<File, DiskError> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(data_dir);
-    made.map_err(|source| io_error("make data directory", data_dir, source))?;
+    made.map_err(|source| io_error("create data directory", data_dir, source))?;
     let path = data_dir.join(LOCK_FILE);
     let lock = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
     let lock = lock.map_err(|source| io_error("open", &path, source))?;
@@ -320,7 +320,7 @@ fn remove_new(data_dir: &Path) -> Result<PathBuf, DiskError> {
 
 /// Renames a new store to its final name, which replaces the old store.
 fn put_in_place(data_dir: &Path, new: &Path, path: &Path) -> Result<(), DiskError> {
-    std::fs::rename(new, path).map_err(|source| io_error("make", path, source))?;
+    std::fs::rename(new, path).map_err(|source| io_error("create", path, source))?;
     let directory = File::open(data_dir).and_then(|directory| directory.sync_all());
     directory.map_err(|source| io_error("sync", data_dir, source))
 }
@@ -332,7 +332,7 @@ fn make_store(
     fill: impl FnOnce(&Database) -> Result<(), LayoutError>,
 ) -> Result<(), DiskError> {
     let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(new);
-    let backend = Backend::live(mount(file.map_err(|source| io_error("make", new, source))?));
+    let backend = Backend::live(mount(file.map_err(|source| io_error("create", new, source))?));
     let database = builder().create_with_backend(backend.clone()).map_err(|error| disk_error(new, error.into()))?;
     fill(&database).map_err(|error| disk_error(new, error))?;
     drop(database);
@@ -400,7 +400,7 @@ fn guarded<T>(act: impl FnOnce() -> Result<T, LayoutError>) -> Result<T, LayoutE
 
 fn disk_error(path: &Path, error: LayoutError) -> DiskError {
     match error {
-        LayoutError::Keep(source) => io_error("make a copy of", path, source),
+        LayoutError::Keep(source) => io_error("back up", path, source),
         LayoutError::Newer(version) => DiskError::Newer { path: path.to_owned(), version },
         LayoutError::Encode { .. } | LayoutError::Database(redb::Error::ValueTooLarge(_)) => {
             DiskError::Unfit { reason: error.to_string() }

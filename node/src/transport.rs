@@ -448,7 +448,7 @@ fn send_on(link: &link::Link, message: &PeerMessage, priority: Priority) -> bool
     // The highest level that a message can have is that of this version.
     if link.level < Level::OWN && message.level() > link.level {
         let node = link.peer.certificate.node;
-        tracing::debug!(%node, level = %link.level, "a node cannot read a message yet, so it was not sent");
+        tracing::debug!(%node, level = %link.level, "dropped a message that the peer's version cannot read");
         return false;
     }
     encode(message, link.level).is_some_and(|frame| link.send(frame, priority))

@@ -24,7 +24,7 @@ struct Waiting<S: Source> {
 }
 
 /// One or more permits of a source, which are released on drop.
-#[must_use = "the place is free again when this is dropped"]
+#[must_use = "the permit is released when this is dropped"]
 pub struct Place<S: Source> {
     room: Room<S>,
     source: S,

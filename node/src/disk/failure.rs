@@ -34,7 +34,7 @@ impl Failure {
         let age = Duration::from_nanos(now.0.abs_diff(self.at.0));
         (age < TOLD_FOR).then(|| {
             format!(
-                "this node's disk failed at {}: {}; nothing that was acknowledged is lost, but look after the disk before it fails for good",
+                "this node's disk failed at {}: {}; nothing that was acknowledged is lost, but check or replace the disk before it fails permanently",
                 self.at, self.error
             )
         })

@@ -44,7 +44,7 @@ impl DiskMetrics {
     pub fn slowness(&self) -> Option<String> {
         let took = Duration::from_millis(self.last_ms.load(Ordering::Relaxed));
         let text = "this node's disk is slow: its last write took";
-        (took >= SLOW).then(|| format!("{text} {:.1} s, and all that users change waits for it", took.as_secs_f64()))
+        (took >= SLOW).then(|| format!("{text} {:.1} s, which delays every change to the cluster", took.as_secs_f64()))
     }
 
     pub(super) fn record_commit(&self, took: Duration, is_done: bool) {

@@ -38,6 +38,6 @@ pub(super) fn remove(store: &Path) {
         Err(error) => Err(error),
     };
     if let Err(error) = removed {
-        tracing::warn!(%error, copy = %copy.display(), "failed to remove the copy of a former store, which has keys of this node");
+        tracing::warn!(%error, copy = %copy.display(), "failed to remove the store's migration backup, which contains this node's keys; delete it");
     }
 }

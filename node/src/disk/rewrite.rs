@@ -52,7 +52,7 @@ fn read_back(mount: &Mount, new: &Path) -> Result<(), DiskError> {
     reload(mount, new)?;
     match recall_store(mount, new, true, |_| Ok(())) {
         Err(DiskError::Corrupt { .. }) => {
-            Err(io_error("write", new, io::Error::other("the disk has lost what was written to it")))
+            Err(io_error("write", new, io::Error::other("the disk silently lost the written data")))
         }
         read => read.map(drop),
     }

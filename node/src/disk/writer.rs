@@ -195,7 +195,7 @@ impl Writer {
     /// Records a disk failure, so that the next commit rewrites the store.
     fn schedule_rewrite(&mut self, error: &DiskError) {
         if self.pending_rewrite.is_none() {
-            tracing::error!(%error, "the disk has failed; everything is written to a new file");
+            tracing::error!(%error, "the disk has failed; rewriting the store into a new file");
             let failure = Failure::now(error);
             self.failure.set(Some(failure.clone()));
             self.pending_rewrite = Some(Doubt { failure, tried: None });

@@ -201,7 +201,7 @@ async fn both<'a>(
     tokio::select! {
         biased;
         result = relayed => result,
-        () = evicted => Err(io::Error::other("the connection was ended: its other end is gone, or its room was needed")),
+        () = evicted => Err(io::Error::other("the connection was evicted, or its peer is gone")),
     }
 }
 

@@ -93,7 +93,7 @@ fn begin(
         match Way::to(shared, &counted, key.client) {
             Ok(way) => break (counted, way),
             Err(error) => {
-                debug!(port = %port.published, task = %counted.task, %error, "failed to make a socket for a flow");
+                debug!(port = %port.published, task = %counted.task, %error, "failed to open a socket for a flow");
                 tried.insert(counted.task);
             }
         }

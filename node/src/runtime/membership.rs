@@ -288,14 +288,14 @@ impl Daemon {
     ) -> anyhow::Result<(AgentHandle, Option<Arc<Moves>>)> {
         let sources = || Arc::new(TransportSources(transport.clone()));
         let moves = driver.volumes().map(|volumes| Moves::open(node, &self.config.data_dir, volumes, sources()));
-        let moves = moves.transpose().context("failed to read which volumes are on their way")?;
+        let moves = moves.transpose().context("failed to read the pending volume moves")?;
         Ok((Agent::spawn(driver.clone(), files, moves.clone(), serving, reports), moves))
     }
 
     async fn keep_choice(&mut self, chosen: &str) -> anyhow::Result<()> {
         self.settings.insert(driver_choice::SETTING.to_owned(), chosen.to_owned());
         let batch = Batch { settings: self.settings.clone(), ..Batch::default() };
-        self.disk.write(batch).await.context("failed to note which driver was chosen")?;
+        self.disk.write(batch).await.context("failed to store the choice of driver")?;
         super::note_engine(&self.engine, &self.config, &self.settings);
         Ok(())
     }
@@ -416,7 +416,7 @@ impl Daemon {
 
     /// Returns what this node reports about itself first, with the volumes that it reported before it was restarted.
     async fn node_status(&self, driver: &dyn driver::Driver, reported: Reported) -> anyhow::Result<NodeStatus> {
-        let capacity = driver.capacity().await.context("failed to measure what this node can give to tasks")?;
+        let capacity = driver.capacity().await.context("failed to measure this node's CPU and memory")?;
         Ok(NodeStatus {
             nano_cpus: capacity.nano_cpus,
             memory_bytes: capacity.memory_bytes,

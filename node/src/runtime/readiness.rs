@@ -69,7 +69,7 @@ impl Waiting {
     pub(super) async fn over(&mut self) -> Loaded {
         let Some((_, task)) = &mut self.held else { return std::future::pending().await };
         if let Err(error) = task.await {
-            tracing::error!(%error, "failed to wait for what this node needs; going on without");
+            tracing::error!(%error, "failed to wait for this node's prerequisites; starting anyway");
         }
         self.missing.set(None);
         let (loaded, _) = self.held.take().expect("the state is taken only here");
@@ -114,7 +114,7 @@ impl Needs {
             tokio::time::sleep(RETRY).await;
         }
         let _ = machine::notify("STATUS=");
-        tracing::info!(waited = ?started.elapsed(), "this node has what it waited for");
+        tracing::info!(waited = ?started.elapsed(), "this node's prerequisites are ready");
     }
 }
 

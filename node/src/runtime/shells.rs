@@ -84,7 +84,7 @@ pub(super) async fn stop_all(driver: &Arc<dyn Driver>) {
         }
     });
     if timeout(STOP_MAX, futures::future::join_all(ends)).await.is_err() {
-        tracing::warn!("killing containers that have not ended within {STOP_MAX:?}");
+        tracing::warn!("killing containers that have not stopped within {STOP_MAX:?}");
     }
     match timeout(CLOSE_MAX, driver.close()).await {
         Ok(Ok(())) => {}

@@ -37,7 +37,7 @@ impl Daemon {
     pub(super) fn begins_to_leave(&mut self) -> bool {
         if self.leave.is_stopping_containers() {
             tracing::info!(
-                "shutting down: waiting for this node's containers to end; a second signal ends the daemon at once"
+                "shutting down: waiting for this node's containers to stop; a second signal ends the daemon at once"
             );
             let _ = machine::notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={}", PARTING_MAX.as_micros()));
             self.leaving = true;
@@ -64,7 +64,10 @@ impl Daemon {
             Some(End::Empty) => tracing::info!("no task is left on this node"),
             Some(End::Alone) => tracing::warn!("no other node takes tasks; this node's tasks keep running"),
             Some(End::Late(tasks)) => {
-                tracing::warn!(tasks, "tasks are left on this node though it was drained for --drain-timeout");
+                tracing::warn!(
+                    tasks,
+                    "failed to drain this node within --drain-timeout; its remaining tasks keep running"
+                );
             }
         }
         true

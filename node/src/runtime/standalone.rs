@@ -137,7 +137,7 @@ async fn wait_for_places(
     id: TaskId,
     networks: BTreeSet<ObjectId>,
 ) -> Result<Vec<Attachment>, ApiError> {
-    let (sender, mut places) = watch::channel(Err("this node is busy or leaves its cluster".to_owned()));
+    let (sender, mut places) = watch::channel(Err("this node is busy or is leaving its cluster".to_owned()));
     let reserve = move |member: &mut Member, reply: oneshot::Sender<_>| {
         member.reserve(id, networks, sender);
         // The caller may have gone away meanwhile.

@@ -46,7 +46,8 @@ impl Sources for TransportSources {
         let answer =
             self.request(node, format!("/shoal/moves/{ticket}/files?have={have}&last={}", u8::from(last))).await?;
         let copy = answer.headers().get(COPY_HEADER).and_then(|copy| copy.to_str().ok()?.parse().ok());
-        let copy = copy.ok_or_else(|| MoveError::Failed(format!("node {node} did not number its answer")))?;
+        let copy =
+            copy.ok_or_else(|| MoveError::Failed(format!("node {node} sent the volume without a copy number")))?;
         Ok((copy, answer.into_body().into_data_stream().map_err(io::Error::other).boxed()))
     }
 

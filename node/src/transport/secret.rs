@@ -75,10 +75,10 @@ pub(super) async fn serve(
         Ok(_) => {
             match decide(events, HELLO_TIMEOUT, |reply| TransportEvent::Secret { from, task, what, reply }).await {
                 Some(decision) => decision,
-                None => not_yet("the asked manager did not decide in time"),
+                None => not_yet("the manager did not decide in time"),
             }
         }
-        Err(_) => not_yet("the asked manager hands out too many secrets; try again"),
+        Err(_) => not_yet("the manager is serving too many secret requests; try again"),
     };
     let answer = match decision {
         Ok(mut bytes) => SecretAnswer::Secret(std::mem::take(&mut *bytes)),

@@ -172,7 +172,7 @@ impl Machine {
             if link_index(&self.handle, &bridge).await?.is_some()
                 && let Err(error) = self.connect(router, node, network, &bridge).await
             {
-                tracing::warn!(network = network.name, %error, "failed to set up the connection to a bridge again");
+                tracing::warn!(network = network.name, %error, "failed to repair the connection to a bridge");
             }
         }
         let ports = router.ports().await?;

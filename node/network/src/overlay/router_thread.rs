@@ -133,7 +133,7 @@ impl Worker {
                 () = sleep_until(self.due.unwrap_or_else(Instant::now)), if self.due.is_some() => self.check_router().await,
                 machine = rules_changed(&mut self.open) => {
                     if let Err(error) = machine.keep_rules(self.node).await {
-                        tracing::warn!(%error, "failed to set the packet rules for bridges again");
+                        tracing::warn!(%error, "failed to restore the packet rules for bridges");
                     }
                 }
             }

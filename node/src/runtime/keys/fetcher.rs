@@ -82,7 +82,8 @@ impl FileSource for Fetcher {
         if bytes.is_empty() {
             return Ok(None);
         }
-        let auth = serde_json::from_slice(&bytes).map_err(|_| Withheld::Refused("they are malformed".to_owned()))?;
+        let auth = serde_json::from_slice(&bytes)
+            .map_err(|_| Withheld::Refused("the registry credentials are malformed".to_owned()))?;
         Ok(Some(auth))
     }
 }

@@ -130,9 +130,7 @@ impl Member {
             Role::Worker => (None, None),
             Role::Manager if may_have_key => (Some(key), secrets.lock(cluster)),
             Role::Manager => {
-                return Err(
-                    "the asked manager does not know yet that this node is to have the managers' key".to_owned()
-                );
+                return Err("the manager has not yet learned that this node may have the managers' key".to_owned());
             }
         };
         let valid = (clock::now().wall, cluster.settings.certificate());

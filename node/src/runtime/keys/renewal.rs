@@ -37,7 +37,7 @@ pub(in crate::runtime) enum RenewalError {
     #[error("the new certificate is a manager's but comes without the managers' key")]
     NoKey,
     /// The received unlock key is not the expected one. Either this node or the manager has stale state.
-    #[error("the new certificate comes with another unlock key than the cluster's present one")]
+    #[error("the unlock key that came with the new certificate is not the cluster's current one")]
     Lock,
     /// The new certificate could not be stored.
     #[error(transparent)]

@@ -51,7 +51,7 @@ impl Member {
             None => Ok(Content::default()),
             Some((service, sealed)) => {
                 let opened = self.open(Purpose::Credentials(service), sealed.key_generation, &sealed.data);
-                opened.map_err(|error| Withheld::NotYet(format!("they cannot be opened: {error}")))
+                opened.map_err(|error| Withheld::NotYet(format!("failed to decrypt the registry credentials: {error}")))
             }
         }
     }
@@ -86,7 +86,7 @@ impl Member {
         let store = self.control.store();
         let object = store.object_with_data(Kind::Secret, id).ok_or_else(|| format!("secret {id} is gone"))?;
         let opened = self.open(id.into(), object.head.key_generation, &object.data);
-        opened.map_err(|error| format!("secret {id} cannot be opened: {error}"))
+        opened.map_err(|error| format!("failed to decrypt secret {id}: {error}"))
     }
 
     fn open(&self, purpose: Purpose, key_generation: u64, data: &[u8]) -> Result<Content, String> {

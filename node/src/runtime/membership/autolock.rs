@@ -70,7 +70,7 @@ impl Locked {
         let record = records.find(|record| record.key == Key::Cluster).ok_or("this node's document has none")?;
         match Value::open(record) {
             Ok(Some(Value::Cluster(cluster))) => Ok(cluster.id),
-            Ok(_) => Err("its record is of another version".to_owned()),
+            Ok(_) => Err("the cluster record was written by another version".to_owned()),
             Err(error) => Err(error.to_string()),
         }
     }

@@ -69,7 +69,7 @@ impl Daemon {
     pub(in crate::runtime) async fn begin_to_quit(&mut self, force: bool, reply: Reply) {
         let refusal = match &mut self.member {
             _ if !matches!(self.leave, LeavePhase::Idle) => {
-                Err(MembershipError::Failed("this node is leaving already".to_owned()))
+                Err(MembershipError::Failed("this node is already leaving its cluster".to_owned()))
             }
             None => self.leave_locked(force).await,
             Some(member) if member.membership.role() == Role::Manager && !force => Err(MembershipError::Manager),

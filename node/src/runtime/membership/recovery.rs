@@ -65,13 +65,11 @@ impl Daemon {
         let Some(member) = &self.member else { return Ok(()) };
         match member.control.succeed(clock::now(), rand::random()) {
             Ok(recovered) => {
-                tracing::warn!(
-                    "a manager was recovered while a majority lived without it: the cluster goes on in a later lineage"
-                );
+                tracing::warn!("a manager was recovered although a majority was alive; continuing in a newer lineage");
                 self.begin_lineage(recovered).await
             }
             Err(error) => {
-                tracing::info!(%error, "failed to begin a later lineage; retrying");
+                tracing::info!(%error, "failed to start a newer lineage; retrying");
                 Ok(())
             }
         }
@@ -101,7 +99,7 @@ impl Daemon {
         if let Some(mut member) = self.member.take() {
             member.part().await;
         }
-        self.begin(start, false).await.context("failed to begin again: restart shoald")
+        self.begin(start, false).await.context("failed to start in the new lineage; restart shoald")
     }
 
     /// Restores a cluster from a backup, with this node as its only manager. The cluster's remaining members follow it.

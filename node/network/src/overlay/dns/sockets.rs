@@ -60,7 +60,7 @@ impl Sockets {
         match nft_within(container, &rules).await {
             Ok(_) => Ok(sockets),
             Err(error) => {
-                tracing::debug!(%error, "a container's port 53 is taken for its DNS server, as there are no packet rules");
+                tracing::debug!(%error, "failed to redirect a container's DNS queries; binding its port 53 instead");
                 namespace::within(container, || Self::open(RESOLVER, PORT))
             }
         }

@@ -79,7 +79,7 @@ impl Router {
         for (task, container) in &self.containers {
             for (interface, place) in &container.places {
                 if let Err(error) = self.repair_link(*task, container, interface, place).await {
-                    tracing::warn!(%task, network = place.name, %error, "failed to set up a container's network again");
+                    tracing::warn!(%task, network = place.name, %error, "failed to repair a container's network");
                 }
             }
         }

@@ -9,7 +9,7 @@ use shoal_protocol::subnet::Subnet;
 use crate::config::Config;
 
 /// Listen addresses that count as not given: Docker's client sends a default when the user chooses none.
-const LISTEN_UNSAID: [&str; 4] = ["", "0.0.0.0", "0.0.0.0:2377", "[::]:2377"];
+const LISTEN_DEFAULTS: [&str; 4] = ["", "0.0.0.0", "0.0.0.0:2377", "[::]:2377"];
 
 /// The addresses that were chosen for a member of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,15 +35,18 @@ pub struct Machine {
 impl Addresses {
     /// Chooses the addresses. The caller looks up the interfaces each time, as their addresses may change. Error texts
     /// follow moby's `daemon/cluster/listen_addr.go`.
-    pub fn choose(said: &GivenAddresses, config: &Config, machine: &Machine) -> Result<Self, String> {
+    pub fn choose(given: &GivenAddresses, config: &Config, machine: &Machine) -> Result<Self, String> {
         let kind = "IP address or network interface (with optional port number)";
         let default = config.listen_addr;
-        let listen = match said.listen.as_str() {
-            unsaid if LISTEN_UNSAID.contains(&unsaid) => default,
-            text => read(text, default, machine)?.ok_or_else(|| format!("listen address must be an {kind}"))?,
+        let listen = match given.listen.as_str() {
+            placeholder if LISTEN_DEFAULTS.contains(&placeholder) => default,
+            text => {
+                parse_address(text, default, machine)?.ok_or_else(|| format!("listen address must be an {kind}"))?
+            }
         };
-        if !said.advertise.is_empty() {
-            let advertised = read(&said.advertise, listen, machine)?.filter(|address| !address.ip().is_unspecified());
+        if !given.advertise.is_empty() {
+            let advertised =
+                parse_address(&given.advertise, listen, machine)?.filter(|address| !address.ip().is_unspecified());
             let advertised = advertised.ok_or_else(|| format!("advertise address must be a non-zero {kind}"))?;
             return Ok(Self { listen, advertised });
         }
@@ -56,7 +59,7 @@ impl Addresses {
 
 /// Reads an IP address or the name of an interface. The port is that of `default` unless the text has one. Returns
 /// `None` if the text is neither.
-fn read(text: &str, default: SocketAddr, machine: &Machine) -> Result<Option<SocketAddr>, String> {
+fn parse_address(text: &str, default: SocketAddr, machine: &Machine) -> Result<Option<SocketAddr>, String> {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Ok(Some(address).filter(|address| address.port() != 0));
     }
@@ -68,15 +71,15 @@ fn read(text: &str, default: SocketAddr, machine: &Machine) -> Result<Option<Soc
         Some((name, port)) => (name, port.parse().ok().filter(|port| *port != 0)),
     };
     let Some(port) = port else { return Ok(None) };
-    let of_interface = || machine.interfaces.iter().filter(|(other, _)| other == name).map(|(_, ip)| *ip);
-    let ip = match (name, of_interface().filter(IpAddr::is_ipv4).collect::<Vec<_>>().as_slice()) {
+    let interface_ips = || machine.interfaces.iter().filter(|(other, _)| other == name).map(|(_, ip)| *ip);
+    let ip = match (name, interface_ips().filter(IpAddr::is_ipv4).collect::<Vec<_>>().as_slice()) {
         ("", _) => Some(default.ip()),
         (_, [ip]) => Some(*ip),
         (_, [first, second, ..]) => {
             return Err(format!("interface {name} has more than one IPv4 address ({first} and {second})"));
         }
         // A link-local address cannot be reached without the name of the link, which is not advertised.
-        (_, []) => of_interface().find(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())),
+        (_, []) => interface_ips().find(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())),
     };
     Ok(ip.map(|ip| SocketAddr::new(ip, port)))
 }
@@ -88,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_those_that_were_said_or_the_daemons() {
+    fn given_addresses_override_the_daemons_flags() {
         let interfaces =
             [("eth0", "10.0.0.5"), ("eth0", "fe80::1"), ("two", "10.1.0.1"), ("two", "10.1.0.2"), ("six", "fd00::6")];
         let machine = Machine {
@@ -114,12 +117,12 @@ mod tests {
             (&[], "two", "", Err("interface two has more than one IPv4 address (10.1.0.1 and 10.1.0.2)")),
         ] {
             let config = Config::parse_from(["shoald"].iter().chain(flags));
-            let said = GivenAddresses { listen: listen.to_owned(), advertise: advertise.to_owned() };
-            let got = Addresses::choose(&said, &config, &machine);
+            let given = GivenAddresses { listen: listen.to_owned(), advertise: advertise.to_owned() };
+            let got = Addresses::choose(&given, &config, &machine);
             let got = got.map(|addresses| format!("{} {}", addresses.listen, addresses.advertised));
             match want {
-                Ok(want) => assert_eq!(got.as_deref(), Ok(want), "{said:?}"),
-                Err(want) => assert!(got.as_ref().is_err_and(|error| error.starts_with(want)), "{said:?}: {got:?}"),
+                Ok(want) => assert_eq!(got.as_deref(), Ok(want), "{given:?}"),
+                Err(want) => assert!(got.as_ref().is_err_and(|error| error.starts_with(want)), "{given:?}: {got:?}"),
             }
         }
     }

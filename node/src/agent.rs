@@ -30,7 +30,7 @@ mod preflight;
 
 /// Timeouts for driver calls. A call that takes longer is reported as failed.
 #[derive(Debug, Clone, Copy)]
-struct Deadlines {
+struct Timeouts {
     /// Preparing may copy an image's files into volumes.
     prepare: Duration,
     /// Starting takes milliseconds, and only longer on an overloaded node.
@@ -41,7 +41,7 @@ struct Deadlines {
     remove: Duration,
 }
 
-const DEADLINES: Deadlines = Deadlines {
+const TIMEOUTS: Timeouts = Timeouts {
     prepare: Duration::from_secs(5 * 60),
     start: Duration::from_secs(60),
     stop_extra: Duration::from_secs(30),
@@ -50,23 +50,23 @@ const DEADLINES: Deadlines = Deadlines {
 
 /// Upper bound on containers that are prepared at the same time, and on those that are started at the same time. Others
 /// wait, so that a hundred tasks do not stall a node.
-pub const AT_ONCE_MAX: usize = 4;
+pub const CONCURRENCY_MAX: usize = 4;
 
 /// Upper bound on calls that wait for the worker of one task. The agent never has more than one outstanding, so more is
 /// an error of the caller, and the call is answered as failed.
 pub const CALLS_MAX: usize = 4;
 
 /// How long the report of a stop waits for the container's exit to be reported first.
-const END_SEEN_MAX: Duration = Duration::from_secs(5);
+const EXIT_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Backoff for watching a container's exit or health again after the engine dropped the request.
-const WAIT_AGAIN_MIN: Duration = Duration::from_millis(100);
-const WAIT_AGAIN_MAX: Duration = Duration::from_millis(500);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// Interval for polling a container's process while its engine is unreachable.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Interval for polling the progress of a pull. Faster pulls report no progress.
-const PULL_LOOK_EVERY: Duration = Duration::from_secs(1);
+const PULL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Exit code of a container that disappeared. It was probably killed.
 const VANISHED_CODE: i32 = 137;
@@ -82,30 +82,30 @@ impl Agent {
         driver: Arc<dyn Driver>,
         files: TaskFiles,
         moves: Option<Arc<Moves>>,
-        serving: Arc<ConnectionTracker>,
+        tracker: Arc<ConnectionTracker>,
         reports: mpsc::Sender<(TaskId, DriverReport)>,
     ) -> AgentHandle {
-        Self::spawn_with(driver, files, moves, serving, reports, DEADLINES)
+        Self::spawn_with(driver, files, moves, tracker, reports, TIMEOUTS)
     }
 
     fn spawn_with(
         driver: Arc<dyn Driver>,
         files: TaskFiles,
         moves: Option<Arc<Moves>>,
-        serving: Arc<ConnectionTracker>,
+        tracker: Arc<ConnectionTracker>,
         reports: mpsc::Sender<(TaskId, DriverReport)>,
-        deadlines: Deadlines,
+        timeouts: Timeouts,
     ) -> AgentHandle {
         let cancelled = CancellationToken::new();
         let shared = Arc::new(Shared {
             driver,
             files,
             moves,
-            serving,
-            deadlines,
+            tracker,
+            timeouts,
             reports,
-            prepares: Semaphore::new(AT_ONCE_MAX),
-            starts: Semaphore::new(AT_ONCE_MAX),
+            prepares: Semaphore::new(CONCURRENCY_MAX),
+            starts: Semaphore::new(CONCURRENCY_MAX),
             cancelled: cancelled.clone(),
             tasks: Mutex::default(),
         });
@@ -125,8 +125,8 @@ struct Shared {
     files: TaskFiles,
     /// Volume migration, if the driver supports volumes. A task waits for volumes that are still being transferred.
     moves: Option<Arc<Moves>>,
-    serving: Arc<ConnectionTracker>,
-    deadlines: Deadlines,
+    tracker: Arc<ConnectionTracker>,
+    timeouts: Timeouts,
     reports: mpsc::Sender<(TaskId, DriverReport)>,
     prepares: Semaphore,
     starts: Semaphore,
@@ -139,7 +139,7 @@ struct Tasks {
     /// The tasks that have a worker.
     workers: BTreeMap<TaskId, Worker>,
     /// The containers whose exit is awaited.
-    watched: BTreeMap<TaskId, Watched>,
+    watched: BTreeMap<TaskId, ExitWatch>,
 }
 
 #[derive(Default)]
@@ -150,8 +150,8 @@ struct Worker {
     unwanted: CancellationToken,
 }
 
-struct Watched {
-    ended: watch::Receiver<bool>,
+struct ExitWatch {
+    exit_reported: watch::Receiver<bool>,
     cancelled: CancellationToken,
 }
 
@@ -175,7 +175,7 @@ impl AgentHandle {
                 let shared = Arc::clone(&self.shared);
                 tokio::spawn(async move {
                     let cancelled = shared.cancelled.clone();
-                    cancelled.run_until_cancelled(shared.work(task)).await;
+                    cancelled.run_until_cancelled(shared.run_worker(task)).await;
                 });
             }
         }
@@ -184,14 +184,14 @@ impl AgentHandle {
     /// Refuses further creates and starts, and waits for those in progress. Cancelling them is not enough: the engine
     /// might still complete the call and leak a container.
     pub async fn finish(&self) {
-        let Shared { prepares, starts, deadlines, .. } = &*self.shared;
-        for (running, deadline) in [(prepares, deadlines.prepare), (starts, deadlines.start)] {
-            let idle = tokio::time::timeout(deadline, running.acquire_many(AT_ONCE_MAX as u32)).await;
+        let Shared { prepares, starts, timeouts, .. } = &*self.shared;
+        for (running, limit) in [(prepares, timeouts.prepare), (starts, timeouts.start)] {
+            let idle = tokio::time::timeout(limit, running.acquire_many(CONCURRENCY_MAX as u32)).await;
             if idle.is_err() {
                 tracing::warn!("containers are still being created or started");
             }
             running.close();
-            drop(idle); // only now, or the calls that wait would begin
+            drop(idle); // after closing, or queued calls would get the permits
         }
     }
 
@@ -213,13 +213,13 @@ impl Shared {
         }
     }
 
-    async fn work(self: &Arc<Self>, task: TaskId) {
+    async fn run_worker(self: &Arc<Self>, task: TaskId) {
         while let Some(call) = self.next_call(task) {
             let report = self.perform(task, call).await;
             let started = matches!(report, DriverReport::Started(_));
             self.report(task, report).await;
             if started {
-                self.watch(task); // after the report, so that an end never comes before the beginning
+                self.watch(task); // after the report, so that the exit is never reported before the start
             }
         }
     }
@@ -235,10 +235,10 @@ impl Shared {
 
     async fn perform(self: &Arc<Self>, task: TaskId, call: DriverCall) -> DriverReport {
         match call {
-            DriverCall::Check { plan, new_ports } => self.check_successor(*plan, &new_ports).await,
+            DriverCall::Check { plan, new_ports } => self.preflight(*plan, &new_ports).await,
             DriverCall::Prepare(plan) => match self.prepare(&plan).await {
                 Ok(container_id) => DriverReport::Prepared { container_id },
-                Err(error) => self.unprepared(task, error),
+                Err(error) => self.report_for_prepare_error(task, error),
             },
             DriverCall::Start(task) => {
                 let started = self.start(task).await;
@@ -250,40 +250,42 @@ impl Shared {
                         self.moves.iter().for_each(|moves| moves.look_again());
                         DriverReport::Started(running)
                     }
-                    Err(error) => failure(task, "start", &error),
+                    Err(error) => failure_report(task, "start", &error),
                 }
             }
             DriverCall::Stop { task, grace, farewell: farewell @ Farewell { drain, .. } } => {
                 // `retired` is held until the container has exited. Meanwhile, connections from nodes that do not know
                 // of the stop yet are refused, and those nodes try another task.
-                let (retired, ()) = tokio::join!(self.serving.retire(task, drain), connection_drain::wait(farewell));
+                let (retired, ()) = tokio::join!(self.tracker.retire(task, drain), connection_drain::wait(farewell));
                 if retired.left > 0 && !drain.is_zero() {
                     tracing::info!(%task, connections = retired.left, ?drain, "stopping task although it still has connections");
                 }
-                let deadline = grace.saturating_add(self.deadlines.stop_extra);
-                match within(deadline, "stop", self.driver.stop(task)).await {
+                let limit = grace.saturating_add(self.timeouts.stop_extra);
+                match with_timeout(limit, "stop", self.driver.stop(task)).await {
                     Ok(()) | Err(DriverError::NoSuchTask(_)) => {
-                        self.end_seen(task).await;
+                        self.wait_for_exit_report(task).await;
                         DriverReport::Stopped
                     }
-                    Err(error) => failure(task, "stop", &error),
+                    Err(error) => failure_report(task, "stop", &error),
                 }
             }
-            DriverCall::Remove(task) => match within(self.deadlines.remove, "remove", self.driver.remove(task)).await {
-                Ok(()) | Err(DriverError::NoSuchTask(_)) => {
-                    self.files.remove(task);
-                    if let Some(watched) = self.lock().watched.remove(&task) {
-                        watched.cancelled.cancel();
+            DriverCall::Remove(task) => {
+                match with_timeout(self.timeouts.remove, "remove", self.driver.remove(task)).await {
+                    Ok(()) | Err(DriverError::NoSuchTask(_)) => {
+                        self.files.remove(task);
+                        if let Some(watched) = self.lock().watched.remove(&task) {
+                            watched.cancelled.cancel();
+                        }
+                        DriverReport::Removed
                     }
-                    DriverReport::Removed
+                    Err(error) => failure_report(task, "remove", &error),
                 }
-                Err(error) => failure(task, "remove", &error),
-            },
+            }
             DriverCall::GiveUp(_) => unreachable!("it is never queued"),
         }
     }
 
-    fn unprepared(&self, task: TaskId, error: FileError) -> DriverReport {
+    fn report_for_prepare_error(&self, task: TaskId, error: FileError) -> DriverReport {
         match error {
             FileError::Withheld(Withheld::NotYet(reason)) => {
                 tracing::debug!(%task, reason, "task cannot be prepared yet");
@@ -295,7 +297,7 @@ impl Shared {
             }
             FileError::Memory(error) => {
                 self.files.remove(task);
-                failure(task, "prepare", &error)
+                failure_report(task, "prepare", &error)
             }
         }
     }
@@ -303,7 +305,7 @@ impl Shared {
     async fn prepare(&self, plan: &ContainerPlan) -> Result<String, FileError> {
         let ContainerPlan { task, service, name, .. } = plan;
         tracing::debug!(%task, %service, name, image = plan.spec.image, "preparing a task");
-        let image = self.provide_image(plan).await?;
+        let image = self.ensure_image(plan).await?;
         let volumes = volume_names(&plan.spec.mounts, &plan.context);
         let _admission = match self.moves.as_ref().filter(|_| !volumes.is_empty()) {
             Some(moves) => Some(moves.admit(volumes).await?),
@@ -311,19 +313,21 @@ impl Shared {
         };
         let mut plan = self.files.provide(plan).await?;
         plan.spec.image = image;
-        let _permit = self.prepares.acquire().await.map_err(leaving)?;
-        Ok(within(self.deadlines.prepare, "prepare", self.driver.prepare(&plan)).await?)
+        let _permit = self.prepares.acquire().await.map_err(closed_error)?;
+        Ok(with_timeout(self.timeouts.prepare, "prepare", self.driver.prepare(&plan)).await?)
     }
 
     async fn start(&self, task: TaskId) -> Result<Running, DriverError> {
-        let _permit = self.starts.acquire().await.map_err(leaving)?;
-        within(self.deadlines.start, "start", self.driver.start(task)).await
+        let _permit = self.starts.acquire().await.map_err(closed_error)?;
+        with_timeout(self.timeouts.start, "start", self.driver.start(task)).await
     }
 
-    async fn end_seen(&self, task: TaskId) {
-        let ended = self.lock().watched.get(&task).map(|watched| watched.ended.clone());
-        if let Some(mut ended) = ended
-            && tokio::time::timeout(END_SEEN_MAX, ended.wait_for(|ended| *ended)).await.is_err()
+    async fn wait_for_exit_report(&self, task: TaskId) {
+        let exit_reported = self.lock().watched.get(&task).map(|watched| watched.exit_reported.clone());
+        if let Some(mut exit_reported) = exit_reported
+            && tokio::time::timeout(EXIT_REPORT_TIMEOUT, exit_reported.wait_for(|exit_reported| *exit_reported))
+                .await
+                .is_err()
         {
             tracing::warn!(%task, "container stopped, but the driver did not report its exit");
         }
@@ -331,22 +335,22 @@ impl Shared {
 
     fn watch(self: &Arc<Self>, task: TaskId) {
         let mut tasks = self.lock();
-        if tasks.watched.get(&task).is_some_and(|watched| !*watched.ended.borrow()) {
+        if tasks.watched.get(&task).is_some_and(|watched| !*watched.exit_reported.borrow()) {
             return;
         }
-        let (sender, ended) = watch::channel(false);
+        let (sender, exit_reported) = watch::channel(false);
         let cancelled = self.cancelled.child_token();
-        tasks.watched.insert(task, Watched { ended, cancelled: cancelled.clone() });
+        tasks.watched.insert(task, ExitWatch { exit_reported, cancelled: cancelled.clone() });
         let shared = Arc::clone(self);
         tokio::spawn(async move {
             cancelled
                 .run_until_cancelled(async {
                     let Exit { code, error } = tokio::select! {
-                        exit = shared.wait(task) => exit,
-                        never = shared.follow_health(task) => match never {},
+                        exit = shared.wait_for_exit(task) => exit,
+                        never = shared.watch_health(task) => match never {},
                     };
                     shared.files.remove(task);
-                    shared.serving.end(task);
+                    shared.tracker.end(task);
                     shared.report(task, DriverReport::Exited { code, error }).await;
                     sender.send_replace(true);
                 })
@@ -355,21 +359,21 @@ impl Shared {
     }
 
     /// Reports every change of a container's health status. Never returns.
-    async fn follow_health(&self, task: TaskId) -> Infallible {
-        let mut known = None;
+    async fn watch_health(&self, task: TaskId) -> Infallible {
+        let mut last_status = None;
         let mut retries = 0;
         loop {
-            match self.driver.health(task, known).await {
+            match self.driver.health(task, last_status).await {
                 Ok(Some(HealthReport { status, output })) => {
-                    known = Some(status);
+                    last_status = Some(status);
                     retries = 0;
                     self.report(task, DriverReport::Health { status, output }).await;
                 }
                 Ok(None) => return future::pending().await,
                 Err(error) => {
                     // If the container has ended, `wait` reports it.
-                    tracing::debug!(%task, error = chain(&error), "failed to read a container's health; retrying");
-                    tokio::time::sleep(backoff::exponential(WAIT_AGAIN_MIN, WAIT_AGAIN_MAX, retries)).await;
+                    tracing::debug!(%task, error = error_chain(&error), "failed to read a container's health; retrying");
+                    tokio::time::sleep(backoff::exponential(BACKOFF_MIN, BACKOFF_MAX, retries)).await;
                     retries = retries.saturating_add(1);
                 }
             }
@@ -377,14 +381,14 @@ impl Shared {
     }
 
     /// Waits until a container's process has exited, without asking its engine.
-    async fn lost(&self, task: TaskId) {
+    async fn wait_for_process_exit(&self, task: TaskId) {
         while !self.driver.has_ended(task) {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
         }
     }
 
     /// Waits for a container's exit. Retries across engine restarts, because the engine remembers the exit code.
-    async fn wait(&self, task: TaskId) -> Exit {
+    async fn wait_for_exit(&self, task: TaskId) -> Exit {
         let mut retries = 0;
         loop {
             match self.driver.wait(task).await {
@@ -401,10 +405,10 @@ impl Shared {
                     | DriverError::Full { .. }
                     | DriverError::Failed { .. }),
                 ) => {
-                    tracing::debug!(%task, error = chain(&error), "failed to wait for a container; retrying");
-                    let delay = backoff::exponential(WAIT_AGAIN_MIN, WAIT_AGAIN_MAX, retries);
+                    tracing::debug!(%task, error = error_chain(&error), "failed to wait for a container; retrying");
+                    let delay = backoff::exponential(BACKOFF_MIN, BACKOFF_MAX, retries);
                     // Most containers die with their engine, which takes seconds to restart and report their exit.
-                    if tokio::time::timeout(delay, self.lost(task)).await.is_ok() {
+                    if tokio::time::timeout(delay, self.wait_for_process_exit(task)).await.is_ok() {
                         self.report(task, DriverReport::Lost).await;
                         tokio::time::sleep(delay).await;
                     }
@@ -416,23 +420,23 @@ impl Shared {
 }
 
 /// Converts the error of a semaphore that [`AgentHandle::finish`] has closed.
-fn leaving(_: AcquireError) -> DriverError {
+fn closed_error(_: AcquireError) -> DriverError {
     DriverError::Refused("this node no longer starts containers".to_owned())
 }
 
-async fn within<T>(
-    deadline: Duration,
+async fn with_timeout<T>(
+    limit: Duration,
     what: &str,
     call: impl Future<Output = Result<T, DriverError>>,
 ) -> Result<T, DriverError> {
-    tokio::time::timeout(deadline, call).await.unwrap_or_else(|_| {
-        let source = format!("no answer from the engine within {deadline:?}").into();
+    tokio::time::timeout(limit, call).await.unwrap_or_else(|_| {
+        let source = format!("no answer from the engine within {limit:?}").into();
         Err(DriverError::Failed { what: what.to_owned(), source })
     })
 }
 
-fn failure(task: TaskId, what: &str, error: &DriverError) -> DriverReport {
-    let text = chain(error);
+fn failure_report(task: TaskId, what: &str, error: &DriverError) -> DriverReport {
+    let text = error_chain(error);
     tracing::warn!(%task, call = what, error = text, "driver call failed");
     match error {
         DriverError::NoSuchImage { .. }
@@ -447,7 +451,7 @@ fn failure(task: TaskId, what: &str, error: &DriverError) -> DriverReport {
 }
 
 /// Returns the text of an error and of its sources, except those that the text contains already.
-fn chain(error: &DriverError) -> String {
+fn error_chain(error: &DriverError) -> String {
     let mut text = error.to_string();
     let mut source = std::error::Error::source(error);
     while let Some(error) = source {

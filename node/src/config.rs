@@ -344,7 +344,7 @@ impl Config {
             return Err("--join needs --token or --token-file".to_owned());
         }
         self.generic_resources().map_err(|error| format!("--generic-resource: {error}"))?;
-        if self.driver == DriverChoice::Docker && self.is_in_place_of_engine() {
+        if self.driver == DriverChoice::Docker && self.serves_docker_socket() {
             let text = "--host and --docker-host name one socket: let the engine listen elsewhere and name that with --docker-host";
             return Err(text.to_owned());
         }
@@ -392,7 +392,7 @@ impl Config {
 
     /// Returns true if this daemon serves its own API on the socket where Docker Engine is expected, so that no engine
     /// can be there.
-    pub fn is_in_place_of_engine(&self) -> bool {
+    pub fn serves_docker_socket(&self) -> bool {
         self.all_hosts().any(|(host, _)| {
             host.to_string().replace("/var/run/", "/run/") == self.docker_host.replace("/var/run/", "/run/")
         })
@@ -426,7 +426,7 @@ impl Config {
 
     /// Returns the address on which published ports listen; `None` means all addresses, as with Docker. An address that
     /// the user gives on joining a cluster does not count here.
-    pub fn publishes(&self) -> Option<IpAddr> {
+    pub fn publish_address(&self) -> Option<IpAddr> {
         let advertised = self.advertised(None).map(|address| address.ip());
         self.publish_addr.or(advertised.filter(IpAddr::is_loopback))
     }
@@ -463,12 +463,12 @@ mod tests {
             let config = parse(arguments).unwrap();
             let got = config.advertised(route).unwrap();
             assert_eq!(got.to_string(), advertised, "{arguments:?}");
-            assert_eq!(config.publishes().map(|ip| ip.to_string()).as_deref(), publishes, "{arguments:?}");
+            assert_eq!(config.publish_address().map(|ip| ip.to_string()).as_deref(), publishes, "{arguments:?}");
         }
     }
 
     #[test]
-    fn an_engine_is_not_looked_for_where_this_daemon_answers() {
+    fn the_daemons_own_socket_is_not_taken_for_an_engine() {
         for (arguments, want) in [
             (&[][..], false),
             (&["--host", "unix:///var/run/docker.sock"], true),
@@ -476,7 +476,7 @@ mod tests {
             (&["--host", "unix:///run/docker.sock", "--docker-host", "unix:///run/engine.sock"], false),
             (&["--read-only-host", "unix:///run/docker.sock"], true),
         ] {
-            assert_eq!(parse(arguments).unwrap().is_in_place_of_engine(), want, "{arguments:?}");
+            assert_eq!(parse(arguments).unwrap().serves_docker_socket(), want, "{arguments:?}");
         }
     }
 
@@ -492,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn images_are_kept_for_a_week_unless_somebody_sets_another_time() {
+    fn image_retention_defaults_to_a_week() {
         let rules = |arguments: &[&str]| parse(arguments).unwrap().image_rules();
         let week = Rules { kept: Some(Duration::from_secs(604_800)), free_percent: 10, takes_loaded: false };
         assert_eq!(rules(&[]), week);

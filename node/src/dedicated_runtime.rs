@@ -9,15 +9,15 @@ use std::thread;
 use tokio::runtime::{Builder, Handle};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// A thread that runs only the tasks that are spawned on [`OwnThread::runtime`]. It ends when this is dropped, and its
-/// tasks with it.
+/// A thread that runs only the tasks that are spawned on [`DedicatedRuntime::runtime`]. It ends when this is dropped,
+/// and its tasks with it.
 #[derive(Debug)]
-pub struct OwnThread {
+pub struct DedicatedRuntime {
     runtime: Handle,
     _running: DropGuard,
 }
 
-impl OwnThread {
+impl DedicatedRuntime {
     /// Starts a thread. The system shows the first 15 bytes of its name.
     pub fn start(name: String) -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -40,7 +40,7 @@ mod tests {
 
     #[tokio::test]
     async fn tasks_run_on_the_thread_and_end_with_it() {
-        let own = OwnThread::start("own".to_owned()).unwrap();
+        let own = DedicatedRuntime::start("own".to_owned()).unwrap();
         let name = own.runtime().spawn(async { thread::current().name().map(str::to_owned) });
         assert_eq!(name.await.unwrap().as_deref(), Some("own"));
         let endless = own.runtime().spawn(std::future::pending::<()>());

@@ -26,7 +26,7 @@ pub const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 23, 77);
 pub const PORT: u16 = 2377;
 
 /// Upper bound on received announcements that wait for their reader. More are dropped, as nodes repeat them.
-pub const HEARD_MAX: usize = 64;
+pub const RECEIVED_MAX: usize = 64;
 
 /// Upper bound on datagrams read within [`WINDOW`]; the kernel drops more than fit in the socket's buffer.
 const READ_MAX: u32 = 256;
@@ -35,7 +35,7 @@ const READ_MAX: u32 = 256;
 const WINDOW: Duration = Duration::from_millis(250);
 
 /// Delay between attempts to open the sockets, as the link may not be up yet.
-const OPEN_AGAIN_AFTER: Duration = Duration::from_secs(2);
+const REOPEN_DELAY: Duration = Duration::from_secs(2);
 
 /// Settings of a [`Beacon`].
 #[derive(Debug, Clone)]
@@ -59,11 +59,11 @@ pub struct Beacon {
 }
 
 impl Beacon {
-    /// Starts to listen. Announcements from members of the cluster go to `heard`, this node's own included.
-    pub fn spawn(config: BeaconConfig, heard: mpsc::Sender<(NodeId, SocketAddr)>) -> Self {
+    /// Starts to listen. Announcements from members of the cluster go to `discovered`, this node's own included.
+    pub fn spawn(config: BeaconConfig, discovered: mpsc::Sender<(NodeId, SocketAddr)>) -> Self {
         let announce = Arc::new(Notify::new());
         let stop = CancellationToken::new();
-        tokio::spawn(stop.clone().run_until_cancelled_owned(keep(config, announce.clone(), heard)));
+        tokio::spawn(stop.clone().run_until_cancelled_owned(run(config, announce.clone(), discovered)));
         Self { announce, _stop: stop.drop_guard() }
     }
 
@@ -74,7 +74,7 @@ impl Beacon {
 }
 
 /// Serves the sockets, and reopens them after a failure.
-async fn keep(config: BeaconConfig, announce: Arc<Notify>, heard: mpsc::Sender<(NodeId, SocketAddr)>) {
+async fn run(config: BeaconConfig, announce: Arc<Notify>, discovered: mpsc::Sender<(NodeId, SocketAddr)>) {
     let datagram = match config.announcement.encode(config.cluster) {
         Ok(datagram) => datagram,
         Err(error) => return tracing::error!(%error, "failed to encode the announcement for other members"),
@@ -85,14 +85,14 @@ async fn keep(config: BeaconConfig, announce: Arc<Notify>, heard: mpsc::Sender<(
             Ok((link, sender, receiver)) => {
                 has_warned = false;
                 tracing::debug!(%link, group = %GROUP, port = config.port, "listening for members on the local link");
-                serve(&config, &datagram, &announce, &heard, &sender, &receiver).await
+                serve(&config, &datagram, &announce, &discovered, &sender, &receiver).await
             }
             Err(error) => error,
         };
         if !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(%error, "failed to use multicast on the local link; trying again");
         }
-        tokio::time::sleep(OPEN_AGAIN_AFTER).await;
+        tokio::time::sleep(REOPEN_DELAY).await;
     }
 }
 
@@ -101,7 +101,7 @@ async fn serve(
     config: &BeaconConfig,
     datagram: &[u8],
     announce: &Notify,
-    heard: &mpsc::Sender<(NodeId, SocketAddr)>,
+    discovered: &mpsc::Sender<(NodeId, SocketAddr)>,
     sender: &UdpSocket,
     receiver: &UdpSocket,
 ) -> io::Error {
@@ -134,7 +134,7 @@ async fn serve(
                 match Announcement::decode(&buffer[..bytes], config.cluster) {
                     // Dropped if the channel is full, as nodes repeat their announcements.
                     Ok(Announcement { node, port }) => {
-                        let _ = heard.try_send((node, SocketAddr::new(from.ip(), port)));
+                        let _ = discovered.try_send((node, SocketAddr::new(from.ip(), port)));
                     }
                     Err(error) => tracing::trace!(address = %from, %error, "ignored a datagram that is not an announcement of this cluster"),
                 }
@@ -192,7 +192,7 @@ mod tests {
     }
 
     fn beacon(cluster: ClusterId, node: u128, udp: u16) -> (Beacon, mpsc::Receiver<(NodeId, SocketAddr)>) {
-        let (heard, receiver) = mpsc::channel(HEARD_MAX);
+        let (discovered, receiver) = mpsc::channel(RECEIVED_MAX);
         let last = u8::try_from(node).unwrap();
         let config = BeaconConfig {
             cluster,
@@ -200,16 +200,19 @@ mod tests {
             links: vec![Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(127, 0, 0, last).into()],
             port: udp,
         };
-        (Beacon::spawn(config, heard), receiver)
+        (Beacon::spawn(config, discovered), receiver)
     }
 
-    /// Repeats the announcement until `heard` receives one, as the others may not listen yet.
-    async fn heard(speaker: &Beacon, heard: &mut mpsc::Receiver<(NodeId, SocketAddr)>) -> (NodeId, SocketAddr) {
+    /// Repeats the announcement until `discovered` receives one, as the others may not listen yet.
+    async fn announce_until_received(
+        speaker: &Beacon,
+        discovered: &mut mpsc::Receiver<(NodeId, SocketAddr)>,
+    ) -> (NodeId, SocketAddr) {
         let listening = async {
             loop {
                 speaker.announce();
-                if let Ok(Some(heard)) = tokio::time::timeout(Duration::from_millis(20), heard.recv()).await {
-                    return heard;
+                if let Ok(Some(discovered)) = tokio::time::timeout(Duration::from_millis(20), discovered.recv()).await {
+                    return discovered;
                 }
             }
         };
@@ -217,15 +220,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nodes_of_one_machine_hear_each_other() {
+    async fn nodes_on_one_machine_discover_each_other() {
         let udp = free_port();
         let (two, mut hears_two) = beacon(CLUSTER, 2, udp);
         let (_three, mut hears_three) = beacon(CLUSTER, 3, udp);
         let (foreign, mut hears_foreign) = beacon(ClusterId(8), 4, udp);
         let want = (NodeId(2), "127.0.0.2:3002".parse().unwrap());
-        assert_eq!(heard(&two, &mut hears_three).await, want);
-        assert_eq!(heard(&two, &mut hears_two).await, want);
-        assert_eq!(heard(&foreign, &mut hears_foreign).await.0, NodeId(4));
+        assert_eq!(announce_until_received(&two, &mut hears_three).await, want);
+        assert_eq!(announce_until_received(&two, &mut hears_two).await, want);
+        assert_eq!(announce_until_received(&foreign, &mut hears_foreign).await.0, NodeId(4));
         // Both clusters used the link all the time, but each heard only its own members.
         while let Ok((node, _)) = hears_three.try_recv() {
             assert_eq!(node, NodeId(2));
@@ -233,10 +236,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn noise_does_no_harm() {
+    async fn malformed_datagrams_are_ignored() {
         let udp = free_port();
         let (two, mut hears) = beacon(CLUSTER, 2, udp);
-        heard(&two, &mut hears).await;
+        announce_until_received(&two, &mut hears).await;
         let noise = std::net::UdpSocket::bind((Ipv4Addr::new(127, 0, 0, 9), 0)).unwrap();
         sockopt::set_ip_multicast_if(&noise, &Ipv4Addr::new(127, 0, 0, 9)).unwrap();
         for bytes in [&[0u8; 0][..], &[1], &[0xff; 36], &[1; 64], &[1; 65], &[0; 9000]] {
@@ -245,6 +248,6 @@ mod tests {
         for _ in 0..READ_MAX {
             noise.send_to(&[7; 64], (GROUP, udp)).unwrap();
         }
-        assert_eq!(heard(&two, &mut hears).await.0, NodeId(2), "goes on afterwards");
+        assert_eq!(announce_until_received(&two, &mut hears).await.0, NodeId(2), "goes on afterwards");
     }
 }

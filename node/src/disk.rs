@@ -41,7 +41,7 @@ pub use metrics::DiskMetrics;
 
 use database_file::Backend;
 use failure::LastFailure;
-use file_io::Mount;
+use file_io::FileWrapper;
 use layout::LayoutError;
 use writer::{Job, Writer};
 
@@ -53,9 +53,9 @@ const NEW_FILE: &str = "store.redb.new";
 const LOCK_FILE: &str = "store.lock";
 /// Timeout for the lock. A killed daemon holds it until the kernel has closed its files, and so does a child of it that
 /// has not started its own program yet.
-const LOCK_WAIT: Duration = Duration::from_secs(2);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between attempts to take the lock.
-const LOCK_RETRY: Duration = Duration::from_millis(5);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Upper bound on batches that wait for the disk. Callers of [`Disk::write`] wait while the queue is full.
 const QUEUE_MAX: usize = 256;
@@ -102,7 +102,7 @@ pub enum DiskError {
     },
     /// The data cannot be stored, such as a record that is too large for a message.
     #[error("refused to store {reason}")]
-    Unfit {
+    Unstorable {
         /// The data and the reason.
         reason: String,
     },
@@ -181,13 +181,13 @@ pub struct Batch {
 
 impl Batch {
     /// Returns the lowest level at which a version can read the batch.
-    fn needs(&self) -> Level {
+    fn required_level(&self) -> Level {
         self.records.iter().map(Record::level).fold(self.level, Level::max)
     }
 
     /// Returns true if the backup from before the layout migration must be deleted after this batch.
-    fn ends_former(&self) -> bool {
-        self.forget_cluster || self.scrub || self.needs() > Level::FIRST
+    fn invalidates_backup(&self) -> bool {
+        self.forget_cluster || self.scrub || self.required_level() > Level::FIRST
     }
 }
 
@@ -201,41 +201,41 @@ pub struct Disk {
 }
 
 /// An open store, and the file that it is in.
-struct Opened {
+struct OpenStore {
     database: Database,
     backend: Backend,
 }
 
 /// Opens the store in `data_dir`, creates both if they are missing, and increments the incarnation. Blocks.
 pub fn open(data_dir: &Path) -> Result<(Disk, Loaded), DiskError> {
-    open_on(&file_io::plain(), data_dir)
+    open_with(&file_io::plain(), data_dir)
 }
 
-fn open_on(mount: &Mount, data_dir: &Path) -> Result<(Disk, Loaded), DiskError> {
+fn open_with(wrap: &FileWrapper, data_dir: &Path) -> Result<(Disk, Loaded), DiskError> {
     let lock = lock(data_dir)?;
     let path = data_dir.join(STORE_FILE);
     // A crash may have left a new store that is not in place yet. It may hold keys in the clear that this store has
     // only sealed.
     remove_new(data_dir)?;
     if !path.try_exists().map_err(|source| io_error("look for", &path, source))? {
-        create(mount, data_dir, &path)?;
+        create(wrap, data_dir, &path)?;
     }
-    reload(mount, &path)?;
-    let (opened, (mut loaded, version)) = open_store(mount, &path, true, |database| {
+    drop_page_cache(wrap, &path)?;
+    let (opened, (mut loaded, version)) = open_store(wrap, &path, true, |database| {
         let (loaded, version) = layout::load(database)?;
         if version < layout::VERSION_MIN {
-            migration_backup::keep(data_dir, &path, &loaded.records).map_err(LayoutError::Keep)?;
+            migration_backup::create(data_dir, &path, &loaded.records).map_err(LayoutError::Backup)?;
         }
         Ok((loaded, version))
     })?;
     loaded.incarnation += 1;
-    let first = (version < layout::VERSION_MIN).then_some(loaded.records.as_slice());
-    layout::begin(&opened.database, loaded.incarnation, first).map_err(|error| disk_error(&path, error))?;
+    let to_migrate = (version < layout::VERSION_MIN).then_some(loaded.records.as_slice());
+    layout::record_start(&opened.database, loaded.incarnation, to_migrate).map_err(|error| disk_error(&path, error))?;
     let (jobs, queue) = mpsc::channel(QUEUE_MAX);
     let metrics = DiskMetrics::default();
     let failure = LastFailure::default();
     failure.set(loaded.failure.clone());
-    let writer = Writer::new(mount.clone(), path.clone(), opened, metrics.clone(), failure.clone(), lock);
+    let writer = Writer::new(wrap.clone(), path.clone(), opened, metrics.clone(), failure.clone(), lock);
     std::thread::Builder::new()
         .name("disk".to_owned())
         .spawn(move || writer.run(queue))
@@ -253,7 +253,7 @@ impl Disk {
 
     /// Returns the error with which a record would be refused now. Blocks for one system call.
     pub fn refusal(&self) -> Option<DiskError> {
-        refusal(&self.path)
+        space_error(&self.path)
     }
 
     pub fn metrics(&self) -> &DiskMetrics {
@@ -275,23 +275,23 @@ impl Disk {
     }
 }
 
-fn refusal(path: &Path) -> Option<DiskError> {
+fn space_error(path: &Path) -> Option<DiskError> {
     // If the free space is unknown, the write is attempted anyway.
     let space = rustix::fs::statvfs(path).ok()?;
     (space.f_bfree.saturating_mul(space.f_frsize) < FREE_BYTES_MIN).then(|| DiskError::Full { path: path.to_owned() })
 }
 
 fn lock(data_dir: &Path) -> Result<File, DiskError> {
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(data_dir);
-    made.map_err(|source| io_error("create data directory", data_dir, source))?;
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(data_dir);
+    created.map_err(|source| io_error("create data directory", data_dir, source))?;
     let path = data_dir.join(LOCK_FILE);
     let lock = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
     let lock = lock.map_err(|source| io_error("open", &path, source))?;
-    let deadline = Instant::now() + LOCK_WAIT;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match lock.try_lock() {
             Ok(()) => return Ok(lock),
-            Err(TryLockError::WouldBlock) if Instant::now() < deadline => std::thread::sleep(LOCK_RETRY),
+            Err(TryLockError::WouldBlock) if Instant::now() < deadline => std::thread::sleep(LOCK_RETRY_INTERVAL),
             Err(TryLockError::WouldBlock) => return Err(DiskError::Locked { path: data_dir.to_owned() }),
             Err(TryLockError::Error(source)) => return Err(io_error("lock", &path, source)),
         }
@@ -299,14 +299,14 @@ fn lock(data_dir: &Path) -> Result<File, DiskError> {
 }
 
 /// Creates a store under another name and moves it into place, so that a crash never leaves an incomplete one.
-fn create(mount: &Mount, data_dir: &Path, path: &Path) -> Result<(), DiskError> {
+fn create(wrap: &FileWrapper, data_dir: &Path, path: &Path) -> Result<(), DiskError> {
     let new = data_dir.join(NEW_FILE);
-    let made = make_store(mount, &new, layout::initialise).and_then(|()| put_in_place(data_dir, &new, path));
-    if made.is_err() {
+    let created = create_store(wrap, &new, layout::initialise).and_then(|()| rename_into_place(data_dir, &new, path));
+    if created.is_err() {
         // The next attempt removes this file anyway, but until then it would take space.
         let _ = std::fs::remove_file(&new);
     }
-    made
+    created
 }
 
 /// Removes a new store that was not in place yet when the process ended.
@@ -319,20 +319,20 @@ fn remove_new(data_dir: &Path) -> Result<PathBuf, DiskError> {
 }
 
 /// Renames a new store to its final name, which replaces the old store.
-fn put_in_place(data_dir: &Path, new: &Path, path: &Path) -> Result<(), DiskError> {
+fn rename_into_place(data_dir: &Path, new: &Path, path: &Path) -> Result<(), DiskError> {
     std::fs::rename(new, path).map_err(|source| io_error("create", path, source))?;
     let directory = File::open(data_dir).and_then(|directory| directory.sync_all());
     directory.map_err(|source| io_error("sync", data_dir, source))
 }
 
 /// Creates a store in a new file, with the content that `fill` writes. The store is on disk when this returns.
-fn make_store(
-    mount: &Mount,
+fn create_store(
+    wrap: &FileWrapper,
     new: &Path,
     fill: impl FnOnce(&Database) -> Result<(), LayoutError>,
 ) -> Result<(), DiskError> {
     let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(new);
-    let backend = Backend::live(mount(file.map_err(|source| io_error("create", new, source))?));
+    let backend = Backend::live(wrap(file.map_err(|source| io_error("create", new, source))?));
     let database = builder().create_with_backend(backend.clone()).map_err(|error| disk_error(new, error.into()))?;
     fill(&database).map_err(|error| disk_error(new, error))?;
     drop(database);
@@ -341,23 +341,23 @@ fn make_store(
 
 /// Opens an existing store and reads it before any byte of the file is changed.
 fn open_store<T>(
-    mount: &Mount,
+    wrap: &FileWrapper,
     path: &Path,
     verify: bool,
     read: impl FnOnce(&Database) -> Result<T, LayoutError>,
-) -> Result<(Opened, T), DiskError> {
-    let (opened, content) = recall_store(mount, path, verify, read)?;
-    opened.backend.perform().map_err(|source| io_error("write", path, source))?;
+) -> Result<(OpenStore, T), DiskError> {
+    let (opened, content) = open_buffered(wrap, path, verify, read)?;
+    opened.backend.replay().map_err(|source| io_error("write", path, source))?;
     Ok((opened, content))
 }
 
 /// Opens an existing store without changing the file. Writes are buffered in memory.
-fn recall_store<T>(
-    mount: &Mount,
+fn open_buffered<T>(
+    wrap: &FileWrapper,
     path: &Path,
     verify: bool,
     read: impl FnOnce(&Database) -> Result<T, LayoutError>,
-) -> Result<(Opened, T), DiskError> {
+) -> Result<(OpenStore, T), DiskError> {
     let file = OpenOptions::new().read(true).write(true).open(path);
     let file = file.map_err(|source| io_error("open", path, source))?;
     let metadata = file.metadata().map_err(|source| io_error("read", path, source))?;
@@ -369,21 +369,21 @@ fn recall_store<T>(
         let tightened = file.set_permissions(Permissions::from_mode(0o600));
         tightened.map_err(|source| io_error("restrict permissions of", path, source))?;
     }
-    let backend = Backend::rehearsing(mount(file)).map_err(|source| io_error("read", path, source))?;
-    let opened = guarded(|| {
+    let backend = Backend::buffered(wrap(file)).map_err(|source| io_error("read", path, source))?;
+    let opened = catch_panic(|| {
         let mut builder = builder();
         let database = builder.set_check_integrity_on_open(verify).create_with_backend(backend.clone())?;
         let content = read(&database)?;
         Ok((database, content))
     });
     let (database, content) = opened.map_err(|error| disk_error(path, error))?;
-    Ok((Opened { database, backend }, content))
+    Ok((OpenStore { database, backend }, content))
 }
 
 /// Drops a file from the page cache, so that later reads come from the disk.
-fn reload(mount: &Mount, path: &Path) -> Result<(), DiskError> {
+fn drop_page_cache(wrap: &FileWrapper, path: &Path) -> Result<(), DiskError> {
     let file = OpenOptions::new().read(true).write(true).open(path);
-    mount(file.map_err(|source| io_error("open", path, source))?).reload();
+    wrap(file.map_err(|source| io_error("open", path, source))?).drop_page_cache();
     Ok(())
 }
 
@@ -393,17 +393,17 @@ fn builder() -> Builder {
     builder
 }
 
-/// Runs `act` and turns a panic into an error: redb may panic on a file with unexpected content.
-fn guarded<T>(act: impl FnOnce() -> Result<T, LayoutError>) -> Result<T, LayoutError> {
-    catch_unwind(AssertUnwindSafe(act)).unwrap_or(Err(LayoutError::Malformed("the database's structure")))
+/// Runs `operation` and turns a panic into an error: redb may panic on a file with unexpected content.
+fn catch_panic<T>(operation: impl FnOnce() -> Result<T, LayoutError>) -> Result<T, LayoutError> {
+    catch_unwind(AssertUnwindSafe(operation)).unwrap_or(Err(LayoutError::Malformed("the database's structure")))
 }
 
 fn disk_error(path: &Path, error: LayoutError) -> DiskError {
     match error {
-        LayoutError::Keep(source) => io_error("back up", path, source),
+        LayoutError::Backup(source) => io_error("back up", path, source),
         LayoutError::Newer(version) => DiskError::Newer { path: path.to_owned(), version },
         LayoutError::Encode { .. } | LayoutError::Database(redb::Error::ValueTooLarge(_)) => {
-            DiskError::Unfit { reason: error.to_string() }
+            DiskError::Unstorable { reason: error.to_string() }
         }
         LayoutError::Database(redb::Error::Io(source)) => match source.kind() {
             // The file is cut short or was never a store.

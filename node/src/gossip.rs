@@ -62,9 +62,9 @@ pub type Advertised = BTreeMap<NodeId, SocketAddr>;
 /// Spreads the addresses of nodes. Dropping the last handle stops it.
 #[derive(Debug, Clone)]
 pub struct Gossip {
-    to_meet: mpsc::Sender<SocketAddr>,
+    targets: mpsc::Sender<SocketAddr>,
     inbound: mpsc::Sender<(SocketAddr, Vec<u8>)>,
-    is_resting: Arc<AtomicBool>,
+    is_paused: Arc<AtomicBool>,
     _stop: Arc<DropGuard>,
 }
 
@@ -77,34 +77,34 @@ impl Gossip {
         known: watch::Sender<Advertised>,
     ) -> Result<Self, GossipError> {
         let (inbound, receiver) = mpsc::channel(INBOUND_MAX);
-        let (to_meet, met) = mpsc::channel(INBOUND_MAX);
-        let is_resting = Arc::new(AtomicBool::new(false));
-        let taken_in = Arc::new(Notify::new());
-        let shim = Shim::new(config.advertise, (receiver, outbound), is_resting.clone(), taken_in.clone());
-        let own = config.node;
+        let (targets, target_queue) = mpsc::channel(INBOUND_MAX);
+        let is_paused = Arc::new(AtomicBool::new(false));
+        let processed = Arc::new(Notify::new());
+        let shim = Shim::new(config.advertise, (receiver, outbound), is_paused.clone(), processed.clone());
+        let me = config.node;
         let chitchat = chitchat::spawn_chitchat(chitchat_config(config), Vec::new(), &shim)
             .await
             .map_err(|error| GossipError { reason: format!("{error:#}") })?;
         let stop = CancellationToken::new();
-        tokio::spawn(attend(own, chitchat, met, taken_in, known, stop.clone()));
-        Ok(Self { to_meet, inbound, is_resting, _stop: Arc::new(stop.drop_guard()) })
+        tokio::spawn(run(me, chitchat, target_queue, processed, known, stop.clone()));
+        Ok(Self { targets, inbound, is_paused, _stop: Arc::new(stop.drop_guard()) })
     }
 
     /// Pauses or resumes gossip. While paused, it neither sends nor receives.
-    pub fn set_resting(&self, is_resting: bool) {
-        self.is_resting.store(is_resting, Ordering::Relaxed);
+    pub fn set_paused(&self, is_paused: bool) {
+        self.is_paused.store(is_paused, Ordering::Relaxed);
     }
 
     /// Processes a message from the node that advertises `from`. Drops it if too many are waiting.
     pub fn received(&self, from: SocketAddr, bytes: Vec<u8>) {
-        if !self.is_resting.load(Ordering::Relaxed) {
+        if !self.is_paused.load(Ordering::Relaxed) {
             let _ = self.inbound.try_send((from, bytes));
         }
     }
 
     /// Gossips with an address at once, for example after a node was linked.
     pub fn meet(&self, address: SocketAddr) {
-        let _ = self.to_meet.try_send(address);
+        let _ = self.targets.try_send(address);
     }
 }
 
@@ -131,24 +131,24 @@ fn chitchat_config(config: GossipConfig) -> ChitchatConfig {
 }
 
 /// Starts requested gossip rounds and publishes address changes until it is stopped.
-async fn attend(
-    own: NodeId,
+async fn run(
+    me: NodeId,
     chitchat: ChitchatHandle,
-    mut to_meet: mpsc::Receiver<SocketAddr>,
-    taken_in: Arc<Notify>,
+    mut targets: mpsc::Receiver<SocketAddr>,
+    processed: Arc<Notify>,
     known: watch::Sender<Advertised>,
     stop: CancellationToken,
 ) {
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
-            address = to_meet.recv() => {
+            address = targets.recv() => {
                 if address.is_none_or(|address| chitchat.gossip(address).is_err()) {
                     break;
                 }
             }
-            () = taken_in.notified() => {
-                let now = chitchat.with_chitchat(|chitchat| advertised(own, chitchat.node_states().keys())).await;
+            () = processed.notified() => {
+                let now = chitchat.with_chitchat(|chitchat| advertised(me, chitchat.node_states().keys())).await;
                 if *known.borrow() != now {
                     known.send_replace(now);
                 }
@@ -159,11 +159,11 @@ async fn attend(
 }
 
 /// Returns the addresses in the identifiers of all incarnations that chitchat knows.
-fn advertised<'a>(own: NodeId, ids: impl Iterator<Item = &'a ChitchatId>) -> Advertised {
+fn advertised<'a>(me: NodeId, ids: impl Iterator<Item = &'a ChitchatId>) -> Advertised {
     let mut ids: Vec<_> = ids.collect();
     ids.sort_by_key(|id| id.generation_id);
     let nodes = ids.into_iter().filter_map(|id| Some((id.node_id.parse().ok()?, id.gossip_advertise_addr)));
-    nodes.filter(|(node, _)| *node != own).collect()
+    nodes.filter(|(node, _)| *node != me).collect()
 }
 
 #[cfg(test)]

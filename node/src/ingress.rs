@@ -45,7 +45,7 @@ pub use forwarders::Forwarders;
 
 use crate::connection_tracker::{Connection, ConnectionTracker};
 use metrics::IngressMetrics;
-use permit::Places;
+use permit::ConnectionPool;
 use port::Port;
 use tunnel::TunnelError;
 use udp::Upstream;
@@ -71,7 +71,7 @@ const HOST_NAME: &str = "host";
 const HOST_TASK: TaskId = TaskId(0);
 
 /// Interval at which idle flows are expired.
-const SWEEP: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A byte stream to or from another node.
 pub trait TunnelStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -137,24 +137,24 @@ pub fn flows_max() -> usize {
 struct Shared {
     config: IngressConfig,
     tunnels: Arc<dyn Tunnels>,
-    places: Arc<Places>,
-    places_of_nodes: Mutex<BTreeMap<NodeId, Arc<Places>>>,
+    pool: Arc<ConnectionPool>,
+    peer_pools: Mutex<BTreeMap<NodeId, Arc<ConnectionPool>>>,
     /// Limits the clients that wait for a permit.
     waiting: Room<IpAddr>,
     flows: Mutex<Flows<Upstream>>,
     /// The bytes of datagrams that wait for tunnels, by client.
     queued_bytes: Room<IpAddr>,
-    served: Semaphore,
+    tunnels_served: Semaphore,
     flows_served: Semaphore,
     metrics: Arc<IngressMetrics>,
     port_errors: watch::Sender<BTreeMap<PublishedPort, String>>,
     /// The result of the last attempt to open each port, until the port is closed.
-    tried: watch::Sender<BTreeMap<PublishedPort, Result<(), String>>>,
+    bind_results: watch::Sender<BTreeMap<PublishedPort, Result<(), String>>>,
 }
 
 /// The ports to listen on: the route table, the ports in host mode, and those of standalone containers.
 #[derive(Debug, Default)]
-struct Wanted {
+struct DesiredPorts {
     table: RouteTable,
     host: BTreeMap<PublishedPort, SocketAddr>,
     /// The listen address and the container's address for each port.
@@ -169,7 +169,7 @@ pub struct Ingress;
 /// until they end.
 #[derive(Clone)]
 pub struct IngressHandle {
-    wanted: Arc<watch::Sender<Wanted>>,
+    desired: Arc<watch::Sender<DesiredPorts>>,
     shared: Arc<Shared>,
 }
 
@@ -183,22 +183,22 @@ impl Ingress {
     /// Starts an ingress without ports on the current tokio runtime.
     pub fn spawn(config: IngressConfig, tunnels: Arc<dyn Tunnels>) -> IngressHandle {
         let shared = Arc::new(Shared {
-            places: Places::new(config.connections_max),
-            places_of_nodes: Mutex::default(),
+            pool: ConnectionPool::new(config.connections_max),
+            peer_pools: Mutex::default(),
             waiting: Room::new(permit::WAITING),
             flows: Mutex::new(Flows::new(config.flows_max)),
             queued_bytes: Room::new(QUEUED_BYTES),
-            served: Semaphore::new(TUNNELS_MAX),
+            tunnels_served: Semaphore::new(TUNNELS_MAX),
             flows_served: Semaphore::new(FLOWS_SERVED_MAX),
             metrics: config.metrics.clone(),
             port_errors: watch::Sender::default(),
-            tried: watch::Sender::default(),
+            bind_results: watch::Sender::default(),
             tunnels,
             config,
         });
-        let (wanted, changes) = watch::channel(Wanted::default());
-        tokio::spawn(follow(shared.clone(), changes));
-        IngressHandle { wanted: Arc::new(wanted), shared }
+        let (desired, changes) = watch::channel(DesiredPorts::default());
+        tokio::spawn(reconcile_ports(shared.clone(), changes));
+        IngressHandle { desired: Arc::new(desired), shared }
     }
 }
 
@@ -212,9 +212,9 @@ impl IngressHandle {
     /// publish in host mode, each with the task's own address. Connections to backends that are no longer listed
     /// continue until they end. Flows get another backend with their next datagram.
     pub fn apply(&self, table: RouteTable, host: BTreeMap<PublishedPort, SocketAddr>) {
-        self.wanted.send_if_modified(|wanted| {
-            let changed = wanted.table != table || wanted.host != host;
-            (wanted.table, wanted.host) = (table, host);
+        self.desired.send_if_modified(|desired| {
+            let changed = desired.table != table || desired.host != host;
+            (desired.table, desired.host) = (table, host);
             changed
         });
     }
@@ -225,7 +225,7 @@ impl IngressHandle {
     }
 
     /// Returns the connections to this node's tasks, for the code that stops tasks.
-    pub fn serving(&self) -> Arc<ConnectionTracker> {
+    pub fn tracker(&self) -> Arc<ConnectionTracker> {
         self.shared.config.serving.clone()
     }
 
@@ -243,14 +243,14 @@ impl IngressHandle {
         gone: impl Future<Output = ()>,
     ) -> Result<(), TunnelError> {
         let metrics = &self.shared.metrics;
-        let Ok(_permit) = self.shared.served.try_acquire() else {
+        let Ok(_permit) = self.shared.tunnels_served.try_acquire() else {
             metrics.tunnels_refused.add(1);
             return tunnel::refuse_busy(&mut stream).await;
         };
         metrics.tunnels_served.add(1);
         let resolve = |task, port| self.connection(task, port);
         let result = tunnel::serve_tunnel(stream, resolve, gone).await;
-        if matches!(result, Err(TunnelError::Answered(_))) {
+        if matches!(result, Err(TunnelError::Refused(_))) {
             metrics.tunnels_refused.add(1);
         }
         result
@@ -266,7 +266,7 @@ impl IngressHandle {
         metrics.tunnels_served.add(1);
         let resolve = |task, port| self.local_backend(Transport::Udp, task, port);
         let result = datagrams::serve(stream, resolve).await;
-        if matches!(result, Err(TunnelError::Answered(_))) {
+        if matches!(result, Err(TunnelError::Refused(_))) {
             metrics.tunnels_refused.add(1);
         }
         result
@@ -279,11 +279,11 @@ impl IngressHandle {
     }
 
     fn local_backend(&self, transport: Transport, task: TaskId, port: u16) -> Option<SocketAddr> {
-        if self.shared.config.serving.is_retired(task) {
+        if self.shared.config.serving.is_draining(task) {
             return None;
         }
-        let wanted = self.wanted.borrow();
-        let routes = wanted.table.iter().filter(|(published, _)| published.transport == transport);
+        let desired = self.desired.borrow();
+        let routes = desired.table.iter().filter(|(published, _)| published.transport == transport);
         let mut backends = routes.filter_map(|(_, route)| route.backends.get(&task));
         let backend = backends.find(|backend| backend.node == self.shared.config.node && backend.port == port)?;
         Some(SocketAddr::new(backend.address, backend.port))
@@ -291,35 +291,35 @@ impl IngressHandle {
 }
 
 /// A port that is open or being opened, with the tokio task that serves it.
-struct Listening {
+struct OpenPort {
     port: Arc<Port>,
     closing: CancellationToken,
     task: JoinHandle<()>,
 }
 
 /// Opens, updates and closes ports as the table changes, until the last handle is dropped.
-async fn follow(shared: Arc<Shared>, mut changes: watch::Receiver<Wanted>) {
-    let mut listening: BTreeMap<PublishedPort, Listening> = BTreeMap::new();
-    let mut hidden = Vec::new();
+async fn reconcile_ports(shared: Arc<Shared>, mut changes: watch::Receiver<DesiredPorts>) {
+    let mut open_ports: BTreeMap<PublishedPort, OpenPort> = BTreeMap::new();
+    let mut shadowed = Vec::new();
     loop {
-        let routes = routes_of(&changes.borrow_and_update(), shared.config.node);
-        std::mem::replace(&mut hidden, changes.borrow().hidden())
+        let routes = merge_routes(&changes.borrow_and_update(), shared.config.node);
+        std::mem::replace(&mut shadowed, changes.borrow().shadowed())
             .iter()
             .for_each(|port| shared.clear_port_error(*port));
-        let stays = |published: &PublishedPort, open: &Listening| {
+        let stays = |published: &PublishedPort, open: &OpenPort| {
             routes.get(published).is_some_and(|route| route.settings.address == open.port.address)
         };
         let unwanted: Vec<PublishedPort> =
-            listening.iter().filter(|(published, open)| !stays(published, open)).map(|(port, _)| *port).collect();
+            open_ports.iter().filter(|(published, open)| !stays(published, open)).map(|(port, _)| *port).collect();
         for published in unwanted {
-            close(&shared, published, listening.remove(&published)).await;
+            close(&shared, published, open_ports.remove(&published)).await;
         }
         for (published, route) in routes {
-            match listening.get(&published) {
+            match open_ports.get(&published) {
                 Some(open) => {
                     // A flow sticks to its task while that is in the route. All host-mode tasks share one ID, so their
                     // flows have to be ended explicitly.
-                    if open.port.retarget(route) {
+                    if open.port.set_route(route) {
                         let ended = shared.flows().end_port(published.number);
                         drop(ended);
                     }
@@ -333,23 +333,28 @@ async fn follow(shared: Arc<Shared>, mut changes: watch::Receiver<Wanted>) {
                             tokio::spawn(listener::listen(shared.clone(), port.clone(), closing.clone()))
                         }
                     };
-                    listening.insert(published, Listening { port, closing, task });
+                    open_ports.insert(published, OpenPort { port, closing, task });
                 }
             }
         }
-        hidden.iter().for_each(|port| shared.set_port_error(*port, "a standalone container has this port".to_owned()));
-        if changed(&shared, &mut changes).await.is_err() {
+        shadowed
+            .iter()
+            .for_each(|port| shared.set_port_error(*port, "a standalone container has this port".to_owned()));
+        if wait_for_change(&shared, &mut changes).await.is_err() {
             break;
         }
     }
-    for (published, port) in listening {
+    for (published, port) in open_ports {
         close(&shared, published, Some(port)).await;
     }
 }
 
 /// Waits for a change of the wanted ports. Meanwhile ends idle flows.
-async fn changed(shared: &Shared, changes: &mut watch::Receiver<Wanted>) -> Result<(), watch::error::RecvError> {
-    let mut sweep = tokio::time::interval(SWEEP);
+async fn wait_for_change(
+    shared: &Shared,
+    changes: &mut watch::Receiver<DesiredPorts>,
+) -> Result<(), watch::error::RecvError> {
+    let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let has_flows = changes.borrow().has_datagrams();
@@ -363,24 +368,24 @@ async fn changed(shared: &Shared, changes: &mut watch::Receiver<Wanted>) -> Resu
     }
 }
 
-impl Wanted {
+impl DesiredPorts {
     fn has_datagrams(&self) -> bool {
         let mut all = self.table.keys().chain(self.host.keys()).chain(self.standalone.keys());
         all.any(|published| published.transport == Transport::Udp)
     }
 
     /// Returns the ports that a service publishes but a standalone container already holds.
-    fn hidden(&self) -> Vec<PublishedPort> {
+    fn shadowed(&self) -> Vec<PublishedPort> {
         let is_wanted = |port: &PublishedPort| self.table.contains_key(port) || self.host.contains_key(port);
         self.standalone.keys().copied().filter(is_wanted).collect()
     }
 }
 
 /// Closes a port and waits until its socket is gone, so that the port can be opened again at once.
-async fn close(shared: &Shared, published: PublishedPort, listening: Option<Listening>) {
-    let Some(listening) = listening else { return };
-    listening.closing.cancel();
-    if let Err(error) = listening.task.await {
+async fn close(shared: &Shared, published: PublishedPort, open_ports: Option<OpenPort>) {
+    let Some(open_ports) = open_ports else { return };
+    open_ports.closing.cancel();
+    if let Err(error) = open_ports.task.await {
         tracing::error!(port = %published, %error, "the listener of a published port panicked");
     }
     if published.transport == Transport::Udp {
@@ -388,13 +393,13 @@ async fn close(shared: &Shared, published: PublishedPort, listening: Option<List
         drop(ended);
     }
     shared.clear_port_error(published);
-    shared.tried.send_if_modified(|tried| tried.remove(&published).is_some());
+    shared.bind_results.send_if_modified(|results| results.remove(&published).is_some());
     shared.metrics.close(published);
 }
 
 /// Merges all kinds of ports. A port of the route table wins over the same port in host mode, as it is published on
 /// every node. A standalone container keeps its port, as it was there first.
-fn routes_of(wanted: &Wanted, here: NodeId) -> RouteTable {
+fn merge_routes(desired: &DesiredPorts, here: NodeId) -> RouteTable {
     let host_route = |address: Option<IpAddr>, to: &SocketAddr| {
         let backend = Backend { name: HOST_NAME.into(), node: here, address: to.ip(), port: to.port(), suspect: false };
         Route {
@@ -404,21 +409,20 @@ fn routes_of(wanted: &Wanted, here: NodeId) -> RouteTable {
             is_awaited: false,
         }
     };
-    let mut routes: RouteTable = wanted.host.iter().map(|(port, to)| (*port, host_route(None, to))).collect();
-    routes.extend(wanted.table.clone());
-    routes.extend(wanted.standalone.iter().map(|(port, (address, to))| (*port, host_route(*address, to))));
+    let mut routes: RouteTable = desired.host.iter().map(|(port, to)| (*port, host_route(None, to))).collect();
+    routes.extend(desired.table.clone());
+    routes.extend(desired.standalone.iter().map(|(port, (address, to))| (*port, host_route(*address, to))));
     routes
 }
 
 impl Shared {
     fn flows(&self) -> MutexGuard<'_, Flows<Upstream>> {
-        // No code can leave the table half-changed under this lock, so it stays usable after a panic.
         self.flows.lock()
     }
 
     /// Returns the source address for a client's connection to a task; `None` for the host's address. As with Docker,
     /// tasks behind host-mode ports see the client's address.
-    fn source(&self, task: TaskId, client: SocketAddr) -> Option<SocketAddr> {
+    fn transparent_source(&self, task: TaskId, client: SocketAddr) -> Option<SocketAddr> {
         let containers = self.config.containers.filter(|_| task == HOST_TASK)?;
         match client.ip().to_canonical() {
             IpAddr::V4(ip) if !ip.is_loopback() && !containers.holds(ip) => Some((ip, client.port()).into()),

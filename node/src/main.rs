@@ -32,16 +32,16 @@ fn main() -> ExitCode {
         Some("man") => return write_man(arguments.next()),
         Some(_) | None => {}
     }
-    if asks_for_contents(std::env::args_os().skip(1)) {
-        print(contents());
+    if is_verbose_version(std::env::args_os().skip(1)) {
+        print(verbose_version());
         return ExitCode::SUCCESS;
     }
     let is_first = |name: &str| std::env::args_os().nth(1).is_some_and(|first| first == name);
-    let shows = is_first(ShowConfig::SUBCOMMAND);
-    let ends = is_first(END_CONTAINERS);
-    let loaded = if shows || ends {
+    let is_show_config = is_first(ShowConfig::SUBCOMMAND);
+    let is_end_containers = is_first(END_CONTAINERS);
+    let loaded = if is_show_config || is_end_containers {
         // The remaining arguments are the daemon's flags.
-        let (name, command) = if shows {
+        let (name, command) = if is_show_config {
             ("shoald config", ShowConfig::command())
         } else {
             ("shoald end-containers", Config::command().name("shoald end-containers"))
@@ -58,14 +58,14 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    if loaded.config.validate || shows {
+    if loaded.config.validate || is_show_config {
         if let Some(error) = loaded.unknown.first() {
             eprintln!("shoald: {error}");
             return ExitCode::from(2);
         }
-        return show(&loaded, shows);
+        return show(&loaded, is_show_config);
     }
-    if ends {
+    if is_end_containers {
         return end_containers(&loaded.config);
     }
     run(loaded)
@@ -79,13 +79,13 @@ const END_CONTAINERS: &str = "end-containers";
 const LICENCES: &str = include_str!("../licences.txt");
 
 /// Returns true if the arguments are `--version` and `--verbose`.
-fn asks_for_contents(arguments: impl Iterator<Item = OsString>) -> bool {
+fn is_verbose_version(arguments: impl Iterator<Item = OsString>) -> bool {
     let arguments: Vec<_> = arguments.collect();
     let is = |names: &[&str]| arguments.iter().any(|argument| names.iter().any(|name| argument == name));
     arguments.len() == 2 && is(&["--version", "-V"]) && is(&["--verbose"])
 }
 
-fn contents() -> String {
+fn verbose_version() -> String {
     let command = Config::command();
     format!(
         "{}\nApache-2.0. Inside shoald and shoal, with versions and licences:\n\n{LICENCES}",
@@ -118,7 +118,7 @@ fn write_man(directory: Option<String>) -> ExitCode {
 fn show(loaded: &Loaded, wants_text: bool) -> ExitCode {
     let config = &loaded.config;
     if let Err(error) =
-        filter(config).and_then(|_| Ok(config.tls_files().map(|files| Tls::read(&files)).transpose()?))
+        log_filter(config).and_then(|_| Ok(config.tls_files().map(|files| Tls::read(&files)).transpose()?))
     {
         eprintln!("shoald: {error:#}");
         return ExitCode::from(2);
@@ -180,7 +180,7 @@ fn run(Loaded { config, unknown, .. }: Loaded) -> ExitCode {
 }
 
 /// Returns the log filter that `--log-level` describes.
-fn filter(config: &Config) -> anyhow::Result<EnvFilter> {
+fn log_filter(config: &Config) -> anyhow::Result<EnvFilter> {
     let mut directives = log_targets::present(&config.log_level);
     if let Some(word) = log_targets::unknown_word(&config.log_level) {
         eprintln!("shoald: --log-level: '{word}' is not error, warn, info, debug or trace, and is taken for a module");
@@ -195,7 +195,7 @@ fn filter(config: &Config) -> anyhow::Result<EnvFilter> {
 }
 
 fn log_to_stderr(config: &Config) -> anyhow::Result<()> {
-    let filter = filter(config)?;
+    let filter = log_filter(config)?;
     let ansi = std::env::var_os("NO_COLOR").is_none() && std::io::IsTerminal::is_terminal(&std::io::stderr());
     let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(ansi);
     match config.log_format {
@@ -211,10 +211,10 @@ mod tests {
 
     #[test]
     fn the_long_version_lists_the_components() {
-        let asks = |line: &str| asks_for_contents(line.split_whitespace().map(OsString::from));
+        let asks = |line: &str| is_verbose_version(line.split_whitespace().map(OsString::from));
         assert!(asks("--version --verbose") && asks("--verbose -V"));
         assert!(!asks("--version") && !asks("--verbose") && !asks("--version --verbose --init"));
-        let contents = contents();
+        let contents = verbose_version();
         let first = contents.lines().next().unwrap();
         assert_eq!(first, concat!("shoald ", env!("CARGO_PKG_VERSION")));
         let is_listed = |name: &str| {

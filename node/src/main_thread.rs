@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 
 thread_local! {
     /// The earliest time for which the future of [`run`] waits.
-    static ALARM: Cell<Option<Instant>> = const { Cell::new(None) };
+    static NEXT_DEADLINE: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
 struct Unpark(Thread);
@@ -35,7 +35,7 @@ pub fn run<T>(runtime: &Handle, future: impl Future<Output = T>) -> T {
         if let Poll::Ready(result) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return result;
         }
-        match ALARM.take() {
+        match NEXT_DEADLINE.take() {
             Some(at) => thread::park_timeout(at.saturating_duration_since(Instant::now())),
             None => thread::park(),
         }
@@ -43,12 +43,12 @@ pub fn run<T>(runtime: &Handle, future: impl Future<Output = T>) -> T {
 }
 
 /// Waits until a time. Only the future of [`run`] may await this, not a task that it spawns.
-pub(crate) async fn alarm(at: Instant) {
+pub(crate) async fn sleep_until(at: Instant) {
     poll_fn(|_| {
         if at <= Instant::now() {
             return Poll::Ready(());
         }
-        ALARM.set(Some(ALARM.get().map_or(at, |other| other.min(at))));
+        NEXT_DEADLINE.set(Some(NEXT_DEADLINE.get().map_or(at, |other| other.min(at))));
         Poll::Pending
     })
     .await;
@@ -61,10 +61,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_earliest_alarm_rings_while_the_only_worker_is_blocked() {
+    fn the_earliest_timer_fires_while_the_only_worker_is_blocked() {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let (release, blocked) = std::sync::mpsc::channel();
-        let after = |ms| alarm(Instant::now() + Duration::from_millis(ms));
+        let after = |ms| sleep_until(Instant::now() + Duration::from_millis(ms));
         let answer = run(runtime.handle(), async {
             let task = tokio::spawn(async move { blocked.recv().unwrap() });
             tokio::select! {

@@ -23,7 +23,7 @@ use tracing::Instrument;
 
 use crate::addresses::{Addresses, Machine};
 use crate::config::Config;
-use crate::dedicated_runtime::OwnThread;
+use crate::dedicated_runtime::DedicatedRuntime;
 use crate::disk::{self, Disk, Loaded};
 use crate::ingress::Forwarders;
 use crate::main_thread;
@@ -49,15 +49,15 @@ mod shutdown;
 mod standalone;
 mod volume_sources;
 
-use command::{Asked, Command, Loop};
-use member::{Ending, Member, MemberEvent};
-use membership::{Joined, Joining, LeavePhase, Locked, Stored};
+use command::{Command, Loop, TracedCommand};
+use member::{Member, MemberEvent, StopReason};
+use membership::{JoinResult, LeavePhase, LockedState, PendingJoin, StoredState};
 use metrics::ShellMetrics;
-use readiness::Waiting;
+use readiness::PendingStart;
 use shutdown::Signals;
 
 /// Time allowed for sending the last messages before connections are closed.
-const FAREWELL: Duration = Duration::from_millis(300);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The state of the running daemon.
 struct Daemon {
@@ -81,35 +81,35 @@ struct Daemon {
     /// kept.
     forwarders: Forwarders,
     /// The thread on which links to other nodes are read and written.
-    links: OwnThread,
+    links: DedicatedRuntime,
     member: Option<Member>,
-    joining: Option<Joining>,
+    pending_join: Option<PendingJoin>,
     leave: LeavePhase,
-    locked: Locked,
-    waiting: Waiting,
+    locked: LockedState,
+    pending_start: PendingStart,
     /// True after SIGTERM, while the daemon waits for a drain or for containers to stop.
-    leaving: bool,
+    is_shutting_down: bool,
 }
 
 /// The inputs that the event loop waits for.
 enum Input {
-    Command(Asked),
+    Command(TracedCommand),
     Member(MemberEvent),
-    Joined(Box<Joined>),
+    Joined(Box<JoinResult>),
     /// The containers of the cluster that this node has left have stopped.
-    Parted,
+    ContainersStopped,
     /// The listen address and the Docker Engine have become available.
     MachineReady(Box<Loaded>),
     Timer,
     /// The machine's addresses or routes have changed.
-    Moved,
+    NetworkChanged,
     Terminate,
 }
 
 /// Runs the daemon until it receives SIGTERM or SIGINT. Must be polled by [`main_thread::run`].
 pub async fn run(config: Config) -> anyhow::Result<()> {
     let (disk, loaded) = disk::open(&config.data_dir)?;
-    let addresses = addresses::for_now(&config, &loaded.settings);
+    let addresses = addresses::provisional(&config, &loaded.settings);
     let mut signals = Signals::new()?;
     let (api_loop, mut commands) = Loop::new();
     let tls = open_tls(&config)?;
@@ -118,25 +118,26 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let metrics = Arc::new(Metrics::new(registry));
     let engine = Arc::new(OnceLock::new());
     let events = Arc::new(Hub::default());
-    note_engine(&engine, &config, &loaded.settings);
-    let locked = Locked::default();
-    let waiting = Waiting::default();
-    let status = own_status(&config, addresses.advertised);
+    init_engine_client(&engine, &config, &loaded.settings);
+    let locked = LockedState::default();
+    let pending_start = PendingStart::default();
+    let status = base_status(&config, addresses.advertised);
     let storage = open_storage(&config, &status.hostname, &api_loop);
     let is_locked = locked.flag();
-    let missing = waiting.missing();
+    let missing = pending_start.missing();
     let is_output_open = config.workers_read_all_logs;
     let own = backend::Own { status, is_locked, missing, storage: storage.clone(), is_output_open };
-    image_gc::begin(api_loop.clone(), config.image_rules());
+    image_gc::spawn(api_loop.clone(), config.image_rules());
     let backend = backend::NodeBackend::new(api_loop, own, engine.clone(), events.clone());
     let router = shoal_api::router(Arc::new(backend), metrics);
-    let ended = CancellationToken::new();
-    let serving = api_server::serve(&config, tls, &router, &ended).await?;
+    let shutdown = CancellationToken::new();
+    let servers = api_server::serve(&config, tls, &router, &shutdown).await?;
     std::fs::write(config.data_dir.join("shoald.pid"), format!("{}\n", std::process::id()))
         .context("failed to write shoald.pid")?;
 
     let forwarders = Forwarders::start().context("failed to start the threads that forward connections")?;
-    let links = OwnThread::start("links".to_owned()).context("failed to start the thread for links to other nodes")?;
+    let links =
+        DedicatedRuntime::start("links".to_owned()).context("failed to start the thread for links to other nodes")?;
     let mut daemon = Daemon {
         config,
         addresses,
@@ -152,18 +153,18 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         forwarders,
         links,
         member: None,
-        joining: None,
+        pending_join: None,
         leave: LeavePhase::Idle,
         locked,
-        waiting,
-        leaving: false,
+        pending_start,
+        is_shutting_down: false,
     };
     daemon.start(loaded).await?;
     let outcome = daemon.serve(&mut commands, &mut signals).await;
-    ended.cancel();
-    for server in serving {
+    shutdown.cancel();
+    for server in servers {
         // Requests that are still waiting are aborted after a short time.
-        let _ = tokio::time::timeout(FAREWELL, server).await;
+        let _ = tokio::time::timeout(FLUSH_TIMEOUT, server).await;
     }
     daemon.disk.close().await;
     // The file is removed by an orderly shutdown only, so its presence tells that the daemon was killed.
@@ -191,12 +192,12 @@ fn open_tls(config: &Config) -> anyhow::Result<Option<Tls>> {
 }
 
 /// Returns the part of this node's status that is known without a cluster.
-fn own_status(config: &Config, advertised: SocketAddr) -> NodeStatus {
+fn base_status(config: &Config, advertised: SocketAddr) -> NodeStatus {
     let capacity = Capacity::of_machine();
     NodeStatus {
         hostname: config.hostname.clone().unwrap_or_else(machine::hostname),
         address: Some(advertised),
-        publish_address: config.publishes(),
+        publish_address: config.publish_address(),
         os: "linux".to_owned(),
         architecture: machine::architecture(),
         engine_labels: config.engine_labels(),
@@ -213,47 +214,51 @@ fn own_status(config: &Config, advertised: SocketAddr) -> NodeStatus {
 
 impl Daemon {
     /// Handles inputs until shutdown. Notifies the service manager when ready and when stopping.
-    async fn serve(&mut self, commands: &mut mpsc::Receiver<Asked>, signals: &mut Signals) -> anyhow::Result<()> {
+    async fn serve(
+        &mut self,
+        commands: &mut mpsc::Receiver<TracedCommand>,
+        signals: &mut Signals,
+    ) -> anyhow::Result<()> {
         tracing::info!(advertised = %self.addresses.advertised, data_dir = %self.config.data_dir.display(), "ready");
-        if let Err(error) = machine::notify("READY=1") {
+        if let Err(error) = machine::sd_notify("READY=1") {
             tracing::warn!(%error, "failed to tell the service manager that this daemon is ready");
         }
         let mut outcome = Ok(true);
         while matches!(outcome, Ok(true)) {
-            outcome = self.turn(commands, signals).await;
+            outcome = self.step(commands, signals).await;
         }
-        let _ = machine::notify("STOPPING=1");
-        self.farewell().await;
+        let _ = machine::sd_notify("STOPPING=1");
+        self.announce_restart().await;
         outcome.map(drop)
     }
 
     async fn start(&mut self, loaded: Loaded) -> anyhow::Result<()> {
-        let asked_for_cluster = self.config.init || !self.config.join.is_empty();
+        let wants_cluster = self.config.init || !self.config.join.is_empty();
         if loaded.cluster.is_some() {
-            if asked_for_cluster {
+            if wants_cluster {
                 tracing::info!(
                     "this node is already in a cluster: --init has no effect, and --join only gives addresses of members"
                 );
             }
-            match self.locked.hold(loaded) {
+            match self.locked.hold_if_sealed(loaded) {
                 None => tracing::warn!("this node's keys are locked; run 'shoal swarm unlock'"),
-                Some(loaded) => self.take_part_when_possible(loaded).await?,
+                Some(loaded) => self.enter_cluster_when_ready(loaded).await?,
             }
-        } else if asked_for_cluster {
-            self.take_part_when_possible(loaded).await?;
+        } else if wants_cluster {
+            self.enter_cluster_when_ready(loaded).await?;
         } else {
-            self.find_engine().await?;
+            self.detect_engine().await?;
             tracing::info!("this node is in no cluster; run 'shoal init' or 'shoal join'");
         }
         Ok(())
     }
 
     /// Begins or resumes the membership that the configuration or the disk asks for.
-    async fn take_part(&mut self, loaded: Loaded) -> anyhow::Result<()> {
+    async fn enter_cluster(&mut self, loaded: Loaded) -> anyhow::Result<()> {
         let is_member = loaded.cluster.is_some();
         self.addresses = addresses::choose(&self.config, &self.settings, is_member).map_err(anyhow::Error::msg)?;
         if is_member {
-            self.come_back(Stored::read(loaded, None)?).await
+            self.resume_or_rejoin(StoredState::read(loaded, None)?).await
         } else if self.config.init {
             self.init(Founding::default()).await.map_err(|error| anyhow::anyhow!("{error}"))
         } else {
@@ -263,7 +268,7 @@ impl Daemon {
     }
 
     /// Resumes the membership on disk; joins again if its certificate has expired and there is a token.
-    async fn come_back(&mut self, stored: Stored) -> anyhow::Result<()> {
+    async fn resume_or_rejoin(&mut self, stored: StoredState) -> anyhow::Result<()> {
         let has_token = self.config.token.is_some() || self.config.token_file.is_some();
         if !has_token || !stored.needs_token()? {
             return self.resume(stored).await;
@@ -286,66 +291,70 @@ impl Daemon {
     }
 
     /// Handles one input. Returns false when the daemon has to exit.
-    async fn turn(&mut self, commands: &mut mpsc::Receiver<Asked>, signals: &mut Signals) -> anyhow::Result<bool> {
-        match self.next(commands, signals).await {
-            Input::Command((asker, command)) => self.command(command).instrument(asker).await,
+    async fn step(
+        &mut self,
+        commands: &mut mpsc::Receiver<TracedCommand>,
+        signals: &mut Signals,
+    ) -> anyhow::Result<bool> {
+        match self.next_input(commands, signals).await {
+            Input::Command((span, command)) => self.handle_command(command).instrument(span).await,
             Input::Member(event) => {
                 if let Some(member) = &mut self.member {
                     member.handle_input(event)?;
                 }
             }
-            Input::Joined(joined) => self.joined(*joined).await,
-            Input::Parted => self.parted().await,
-            Input::MachineReady(loaded) => self.take_part(*loaded).await?,
+            Input::Joined(joined) => self.handle_join_result(*joined).await,
+            Input::ContainersStopped => self.finish_leave().await,
+            Input::MachineReady(loaded) => self.enter_cluster(*loaded).await?,
             Input::Timer => {
                 if let Some(member) = &mut self.member {
                     member.tick();
                 }
             }
-            Input::Moved => self.moved().await,
-            Input::Terminate if self.leaving || !self.begins_to_leave() => return Ok(false),
+            Input::NetworkChanged => self.handle_network_change().await,
+            Input::Terminate if self.is_shutting_down || !self.start_shutdown() => return Ok(false),
             Input::Terminate => {}
         }
-        let ending = match &mut self.member {
-            Some(member) => member.perform().await,
+        let stop_reason = match &mut self.member {
+            Some(member) => member.perform_actions().await,
             None => None,
         };
-        match ending {
+        match stop_reason {
             None => {}
-            Some(Ending::Succession) => self.succeed().await?,
-            Some(Ending::Removed) => {
+            Some(StopReason::NewLineage) => self.overrule_recovery().await?,
+            Some(StopReason::Removed) => {
                 tracing::warn!("this node was removed from the cluster; stopping its tasks");
                 self.handle_removal();
             }
         }
-        self.quit_if_due().await;
-        Ok(!self.leaving || !self.has_left())
+        self.leave_if_drained().await;
+        Ok(!self.is_shutting_down || !self.is_ready_to_exit())
     }
 
-    async fn next(&mut self, commands: &mut mpsc::Receiver<Asked>, signals: &mut Signals) -> Input {
+    async fn next_input(&mut self, commands: &mut mpsc::Receiver<TracedCommand>, signals: &mut Signals) -> Input {
         let deadline = self.member.as_ref().map(Member::timeout);
         tokio::select! {
             () = signals.terminate() => Input::Terminate,
             event = next_event(&mut self.member) => Input::Member(event),
-            joined = membership::next_joined(&mut self.joining) => Input::Joined(Box::new(joined)),
-            () = self.leave.containers_stopped() => Input::Parted,
-            loaded = self.waiting.over() => Input::MachineReady(Box::new(loaded)),
-            Some(asked) = commands.recv() => Input::Command(asked),
-            Ok(()) = self.machine.changed() => Input::Moved,
+            joined = membership::wait_for_join(&mut self.pending_join) => Input::Joined(Box::new(joined)),
+            () = self.leave.containers_stopped() => Input::ContainersStopped,
+            loaded = self.pending_start.ready() => Input::MachineReady(Box::new(loaded)),
+            Some(command) = commands.recv() => Input::Command(command),
+            Ok(()) = self.machine.changed() => Input::NetworkChanged,
             () = sleep_until(deadline) => Input::Timer,
         }
     }
 
-    async fn command(&mut self, command: Command) {
+    async fn handle_command(&mut self, command: Command) {
         match command {
-            Command::Look(look) => look(self.member.as_ref().map(Member::control), clock::now()),
-            Command::Ask(ask) => ask(self.member.as_mut()),
+            Command::ReadControl(read) => read(self.member.as_ref().map(Member::control), clock::now()),
+            Command::WithMember(update) => update(self.member.as_mut()),
             Command::Init { founding, reply } => {
                 let result = self.init(founding).await;
                 let _ = reply.send(result);
             }
             Command::Join { joining, reply } => {
-                if let Err((reply, error)) = self.join_for(joining, reply) {
+                if let Err((reply, error)) = self.join_for_client(joining, reply) {
                     let _ = reply.send(Err(error));
                 }
             }
@@ -361,13 +370,13 @@ impl Daemon {
                 let result = self.restore(*backup, availability, force).await;
                 let _ = reply.send(result);
             }
-            Command::Leave { force, reply } => self.begin_to_quit(force, reply).await,
+            Command::Leave { force, reply } => self.start_leave(force, reply).await,
         }
     }
 }
 
 /// Creates the client of the Docker Engine once the driver that uses it is chosen.
-fn note_engine(engine: &OnceLock<Arc<Engine>>, config: &Config, settings: &BTreeMap<String, String>) {
+fn init_engine_client(engine: &OnceLock<Arc<Engine>>, config: &Config, settings: &BTreeMap<String, String>) {
     if !driver_choice::is_docker(config, settings) {
         return;
     }
@@ -388,7 +397,7 @@ async fn next_event(member: &mut Option<Member>) -> MemberEvent {
 
 async fn sleep_until(deadline: Option<Time>) {
     match deadline {
-        Some(deadline) => main_thread::alarm(Instant::now() + deadline.since(clock::now().time)).await,
+        Some(deadline) => main_thread::sleep_until(Instant::now() + deadline.since(clock::now().time)).await,
         None => std::future::pending().await,
     }
 }

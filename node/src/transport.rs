@@ -48,13 +48,13 @@ mod stream;
 pub(crate) mod wire;
 
 pub use self::join_messages::{JOIN_PEERS_MAX, JoinRefusal, JoinReply, JoinRequest, Renewed};
-pub(crate) use event_loop::outdated;
+pub(crate) use event_loop::outdated_message;
 pub use join::{DECISION_TIMEOUT, JoinError, RenewError};
 pub use secret::{Hidden, SecretError};
 pub use stream::PeerStream;
 
 use event_loop::Command;
-use state::Shared;
+use state::SharedState;
 
 /// Port of an address that names none.
 pub const PORT_DEFAULT: u16 = 2377;
@@ -207,7 +207,7 @@ pub enum Refusal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Priority {
     /// Leases, pings and this node's own writes, which are sent first.
-    Own,
+    High,
     /// Gossip and anti-entropy.
     Bulk,
 }
@@ -240,7 +240,7 @@ pub async fn spawn(
 /// A handle on the transport. Clones share it.
 #[derive(Debug, Clone)]
 pub struct TransportHandle {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     commands: mpsc::Sender<Command>,
 }
 
@@ -263,7 +263,7 @@ impl TransportHandle {
 
     /// Like [`TransportHandle::send`], but drops the message if the peer has restarted since `incarnation`. Otherwise a
     /// lagging caller could deliver a reply to a new process that has lost the unsaved state behind the request.
-    pub fn send_to_run(&self, to: NodeId, incarnation: u64, message: &PeerMessage, priority: Priority) -> bool {
+    pub fn send_to_incarnation(&self, to: NodeId, incarnation: u64, message: &PeerMessage, priority: Priority) -> bool {
         let link = self.shared.link(to).filter(|link| link.peer.incarnation == incarnation);
         link.is_some_and(|link| send_on(&link, message, priority))
     }
@@ -274,25 +274,25 @@ impl TransportHandle {
         let needed = message.level();
         for link in to.iter().filter_map(|node| self.shared.link(*node)).filter(|link| link.level >= needed) {
             if let Some(frame) = frames.entry(link.level).or_insert_with(|| encode(message, link.level)) {
-                link.send(frame.clone(), Priority::Own);
+                link.send(frame.clone(), Priority::High);
             }
         }
     }
 
     /// Returns a node if it is linked.
     pub fn peer(&self, node: NodeId) -> Option<PeerInfo> {
-        self.shared.link(node).map(|link| state::info(&link))
+        self.shared.link(node).map(|link| state::peer_info(&link))
     }
 
     /// Returns the linked nodes.
     pub fn peers(&self) -> Vec<PeerInfo> {
-        self.shared.links().iter().map(|link| state::info(link)).collect()
+        self.shared.links().iter().map(|link| state::peer_info(link)).collect()
     }
 
     /// Records the round-trip time of a ping, for [`PeerInfo::round_trip`].
-    pub fn answered_in(&self, node: NodeId, round_trip: Duration) {
+    pub fn record_round_trip(&self, node: NodeId, round_trip: Duration) {
         if let Some(link) = self.shared.link(node) {
-            link.answered_in(round_trip);
+            link.record_round_trip(round_trip);
         }
     }
 
@@ -304,20 +304,20 @@ impl TransportHandle {
     /// Replaces the members to keep links with. Those without a link are dialled until there is one. Links to other
     /// nodes stay.
     pub fn set_peers(&self, peers: BTreeMap<NodeId, Vec<SocketAddr>>) {
-        self.shared.change(|wanted| wanted.peers = Some(peers));
+        self.shared.change(|changes| changes.peers = Some(peers));
     }
 
     /// Replaces the members that are dialled only when a stream to them is opened.
     pub fn set_far(&self, far: BTreeSet<NodeId>) {
-        self.shared.change(|wanted| wanted.far = Some(far));
+        self.shared.change(|changes| changes.far = Some(far));
     }
 
     /// Dials an address once, without knowing which node is there. If it works, an `Up` event follows.
     pub fn dial(&self, address: SocketAddr) {
-        self.shared.change(|wanted| {
-            wanted.dials.insert(address);
-            while wanted.dials.len() > state::DIALS_MAX {
-                wanted.dials.pop_last();
+        self.shared.change(|changes| {
+            changes.dials.insert(address);
+            while changes.dials.len() > state::DIALS_MAX {
+                changes.dials.pop_last();
             }
         });
     }
@@ -325,22 +325,24 @@ impl TransportHandle {
     /// Replaces the set of removed nodes. Their links are closed and their handshakes refused.
     pub fn set_banned(&self, banned: BTreeSet<NodeId>) {
         self.shared.admission_mut().banned = banned;
-        self.shared.change(|wanted| wanted.check = true);
+        self.shared.change(|changes| changes.recheck_admission = true);
     }
 
     /// Replaces this node's membership and presents the new certificate on all links, which stay. Links to members of
     /// another cluster are closed; without a membership all links are.
     pub fn set_membership(&self, membership: Option<Membership>) -> Result<(), TransportError> {
         self.shared.admission_mut().set_membership(membership)?;
-        self.shared.change(|wanted| (wanted.check, wanted.retry, wanted.introduce) = (true, true, true));
+        self.shared.change(|changes| {
+            (changes.recheck_admission, changes.retry, changes.refresh_certificate) = (true, true, true)
+        });
         Ok(())
     }
 
     /// Replaces the roots and members of the replicated state, which decide who is admitted. Links to nodes that are no
     /// longer admitted are closed.
-    pub fn set_trust(&self, document: shoal_control::core::Trust) -> Result<(), TransportError> {
-        self.shared.admission_mut().set_document(document)?;
-        self.shared.change(|wanted| (wanted.check, wanted.retry) = (true, true));
+    pub fn set_trust(&self, trust: shoal_control::core::Trust) -> Result<(), TransportError> {
+        self.shared.admission_mut().set_replicated(trust)?;
+        self.shared.change(|changes| (changes.recheck_admission, changes.retry) = (true, true));
         Ok(())
     }
 
@@ -395,13 +397,13 @@ impl TransportHandle {
     }
 
     async fn open(&self, node: NodeId, protocol: libp2p::StreamProtocol) -> io::Result<PeerStream> {
-        let place = self.shared.opened.try_take(node).ok_or(io::ErrorKind::QuotaExceeded)?;
+        let permit = self.shared.opened.try_take(node).ok_or(io::ErrorKind::QuotaExceeded)?;
         let opening = async {
             let link = self.link_to(node).await.ok_or(io::ErrorKind::NotConnected)?;
             let framed = protocols::framed(&protocol, link.level);
             let is_framed = framed.is_some();
             let stream = self.open_on(link.peer_id, link.connection, vec![framed.unwrap_or(protocol)]).await?;
-            Ok(PeerStream::bound(stream, link.carry(), place, is_framed))
+            Ok(PeerStream::on_link(stream, link.register_stream(), permit, is_framed))
         };
         tokio::time::timeout(OPEN_TIMEOUT, opening).await.map_err(|_| io::ErrorKind::TimedOut)?
     }
@@ -409,9 +411,9 @@ impl TransportHandle {
     /// Returns the link to a node. A far one is dialled if there is none.
     async fn link_to(&self, node: NodeId) -> Option<Arc<link::Link>> {
         if self.shared.link(node).is_none() {
-            let (reply, over) = oneshot::channel();
+            let (reply, finished) = oneshot::channel();
             self.commands.send(Command::Link { node, reply }).await.ok()?;
-            let _ = over.await;
+            let _ = finished.await;
         }
         self.shared.link(node)
     }
@@ -431,7 +433,7 @@ impl TransportHandle {
 
 /// Reports a request of another node to the transport's owner and waits for the decision. Returns `None` if there is
 /// none within `limit`, which includes the time for which the event waits behind others.
-async fn decide<T>(
+async fn request_decision<T>(
     events: &mpsc::Sender<TransportEvent>,
     limit: Duration,
     event: impl FnOnce(oneshot::Sender<T>) -> TransportEvent,

@@ -41,11 +41,11 @@ impl Kind {
 const KINDS: [Kind; 9] = [
     Kind::new::<wire::Hello>("hello"),
     Kind::new::<wire::HelloReply>("hello-reply"),
-    Kind::new::<wire::JoinAsk>("join"),
-    Kind::new::<wire::JoinAnswer>("join-reply"),
-    Kind::new::<wire::RenewAnswer>("renew-reply"),
-    Kind::new::<wire::SecretAsk>("secret"),
-    Kind::new::<wire::SecretAnswer>("secret-reply"),
+    Kind::new::<wire::JoinStep>("join"),
+    Kind::new::<wire::JoinResponse>("join-reply"),
+    Kind::new::<wire::RenewResponse>("renew-reply"),
+    Kind::new::<wire::SecretRequest>("secret"),
+    Kind::new::<wire::SecretResponse>("secret-reply"),
     Kind::new::<tunnel::Request>("tunnel"),
     Kind::new::<tunnel::Reply>("tunnel-reply"),
 ];

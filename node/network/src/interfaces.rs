@@ -18,37 +18,39 @@ pub(crate) const LINK_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0
 
 /// Reconfigures a container's overlay interface after it was recreated. Must be called in the container's network
 /// namespace.
-pub fn configure_again(interface: &str, place: &Attachment, leads_out: bool) -> io::Result<()> {
-    set_ipv6_of(interface, place)?;
+pub fn reconfigure(interface: &str, attachment: &Attachment, has_default_route: bool) -> io::Result<()> {
+    set_ipv6_of(interface, attachment)?;
     talk(async |handle| {
-        bring_up_attachment(&handle, interface, place).await?;
-        if leads_out { lead_out(&handle, place.gateway).await } else { Ok(()) }
+        bring_up_attachment(&handle, interface, attachment).await?;
+        if has_default_route { lead_out(&handle, attachment.gateway).await } else { Ok(()) }
     })
 }
 
 /// Enables IPv6 on an interface if its network has it, or else disables it.
-pub fn set_ipv6_of(interface: &str, place: &Attachment) -> io::Result<()> {
-    let set = if ipv6_of(place).is_some() { enable_ipv6 } else { disable_ipv6 };
+pub fn set_ipv6_of(interface: &str, attachment: &Attachment) -> io::Result<()> {
+    let set = if ipv6_of(attachment).is_some() { enable_ipv6 } else { disable_ipv6 };
     set(interface)
 }
 
 /// Points a container's routes at the router and flushes its neighbour cache, after its veth was moved there from a
 /// bridge. Must be called in the container's network namespace.
-pub fn turn_to_router(interface: &str, place: &Attachment, leads_out: bool) -> io::Result<()> {
+pub fn switch_to_router(interface: &str, attachment: &Attachment, has_default_route: bool) -> io::Result<()> {
     talk(async |handle| {
         let Some(index) = link_index(&handle, interface).await.map_err(|_| rtnetlink::Error::RequestFailed)? else {
             return Ok(()); // the container has ended
         };
-        if let Some(ipv6) = ipv6_of(place) {
+        if let Some(ipv6) = ipv6_of(attachment) {
             // Takes precedence over the engine's route for the same block.
-            handle.route().add(through_router(ipv6, place, index).priority(1).build()).replace().execute().await?;
+            handle.route().add(ipv6_route(ipv6, attachment, index).priority(1).build()).replace().execute().await?;
         }
-        if leads_out {
-            lead_out(&handle, place.gateway).await?; // the engine may have chosen another network
+        if has_default_route {
+            lead_out(&handle, attachment.gateway).await?; // the engine may have chosen another network
         }
         let neighbours: Vec<NeighbourMessage> = handle.neighbours().get().execute().try_collect().await?;
         let is_learnt = |state| !matches!(state, NeighbourState::Permanent | NeighbourState::Noarp);
-        for learnt in neighbours.into_iter().filter(|of| of.header.ifindex == index && is_learnt(of.header.state)) {
+        for learnt in
+            neighbours.into_iter().filter(|entry| entry.header.ifindex == index && is_learnt(entry.header.state))
+        {
             // It may have expired meanwhile.
             let _ = handle.neighbours().del(learnt).execute().await;
         }
@@ -110,17 +112,21 @@ pub async fn bring_up_interface(
 }
 
 /// Gives an interface its addresses and routes in one of the cluster's networks, and enables it.
-pub async fn bring_up_attachment(handle: &Handle, interface: &str, place: &Attachment) -> Result<(), rtnetlink::Error> {
-    let prefix = place.subnet.prefix();
-    let index = bring_up_interface(handle, interface, place.address, prefix).await?;
-    let Some(ipv6) = ipv6_of(place) else { return Ok(()) };
-    handle.address().add(index, ipv6.ipv6_of(place.address).into(), 128).execute().await?;
-    handle.route().add(through_router(ipv6, place, index).build()).execute().await
+pub async fn bring_up_attachment(
+    handle: &Handle,
+    interface: &str,
+    attachment: &Attachment,
+) -> Result<(), rtnetlink::Error> {
+    let prefix = attachment.subnet.prefix();
+    let index = bring_up_interface(handle, interface, attachment.address, prefix).await?;
+    let Some(ipv6) = ipv6_of(attachment) else { return Ok(()) };
+    handle.address().add(index, ipv6.ipv6_of(attachment.address).into(), 128).execute().await?;
+    handle.route().add(ipv6_route(ipv6, attachment, index).build()).execute().await
 }
 
 /// Returns the route for the IPv6 part of a container's network.
-fn through_router(ipv6: Ipv6Subnet, place: &Attachment, interface: u32) -> RouteMessageBuilder<Ipv6Addr> {
-    let part = ipv6.part(place.subnet);
+fn ipv6_route(ipv6: Ipv6Subnet, attachment: &Attachment, interface: u32) -> RouteMessageBuilder<Ipv6Addr> {
+    let part = ipv6.part(attachment.subnet);
     let route = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(part.first(), part.prefix());
     route.gateway(LINK_ADDRESS).output_interface(interface)
 }

@@ -24,7 +24,7 @@ use tokio::time::timeout;
 pub const RUNTIME_DIR: &str = "/run/shoal";
 
 /// Timeout of one run of `nft`.
-const NFT_MAX: Duration = Duration::from_secs(10);
+const NFT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Netlink error code: the interface does not exist.
 pub const ENODEV: i32 = -libc::ENODEV;
@@ -52,9 +52,9 @@ pub fn digest(text: &str) -> String {
 }
 
 /// Treats the netlink error `errno` as success, which makes an operation idempotent.
-pub fn unless(done: i32, result: Result<(), rtnetlink::Error>) -> io::Result<()> {
+pub fn unless(errno: i32, result: Result<(), rtnetlink::Error>) -> io::Result<()> {
     match result {
-        Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == done => Ok(()),
+        Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == errno => Ok(()),
         other => other.map_err(io::Error::other),
     }
 }
@@ -79,7 +79,7 @@ pub fn name_of_link(link: &LinkMessage) -> Option<&str> {
 }
 
 /// Returns the index of a veth's peer, which is valid in the peer's namespace.
-pub fn other_end_of(link: &LinkMessage) -> Option<u32> {
+pub fn veth_peer(link: &LinkMessage) -> Option<u32> {
     link.attributes.iter().find_map(|attribute| match attribute {
         LinkAttribute::Link(index) => Some(*index),
         _ => None,
@@ -87,10 +87,10 @@ pub fn other_end_of(link: &LinkMessage) -> Option<u32> {
 }
 
 /// Returns the peer index of the named veth; `None` if there is no such veth.
-pub async fn other_end(handle: &rtnetlink::Handle, name: &str) -> io::Result<Option<u32>> {
+pub async fn veth_peer_by_name(handle: &rtnetlink::Handle, name: &str) -> io::Result<Option<u32>> {
     let Some(index) = link_index(handle, name).await? else { return Ok(None) };
     let link = handle.link().get().match_index(index).execute().boxed().try_next().await.map_err(io::Error::other)?;
-    Ok(link.as_ref().and_then(other_end_of))
+    Ok(link.as_ref().and_then(veth_peer))
 }
 
 /// Returns the ID (`netnsid`) by which link messages refer to a network namespace; `None` if no link has a peer there.
@@ -99,10 +99,10 @@ pub async fn namespace_id(handle: &rtnetlink::Handle, namespace: &File) -> io::R
     message.attributes.push(NsidAttribute::Fd(namespace.as_raw_fd().cast_unsigned()));
     let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetNsId(message));
     request.header.flags = NLM_F_REQUEST;
-    let answer = handle.clone().request(request).map_err(io::Error::other)?.next().await;
-    match answer.map(|answer| answer.payload) {
-        Some(NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNsId(answer))) => {
-            Ok(answer.attributes.into_iter().find_map(|attribute| match attribute {
+    let response = handle.clone().request(request).map_err(io::Error::other)?.next().await;
+    match response.map(|response| response.payload) {
+        Some(NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNsId(response))) => {
+            Ok(response.attributes.into_iter().find_map(|attribute| match attribute {
                 NsidAttribute::Id(id) => Some(id).filter(|id| *id >= 0),
                 _ => None,
             }))
@@ -123,7 +123,7 @@ pub async fn nft(commands: &str) -> io::Result<String> {
 }
 
 /// Runs `nft` commands in another network namespace.
-pub async fn nft_within(namespace: &File, commands: &str) -> io::Result<String> {
+pub async fn nft_in_namespace(namespace: &File, commands: &str) -> io::Result<String> {
     let namespace = namespace.try_clone()?;
     let mut command = Command::new("nft");
     // SAFETY: the function runs between fork and exec, where it makes one system call and allocates nothing.
@@ -148,7 +148,7 @@ async fn run_nft(mut command: Command, commands: &str) -> io::Result<String> {
         }
         child.wait_with_output().await
     };
-    let output = timeout(NFT_MAX, run).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+    let output = timeout(NFT_TIMEOUT, run).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }

@@ -37,11 +37,11 @@ mod tun;
 mod tunnel;
 
 pub use self::egress::WayOut;
-pub use dns::{Answering, RESOLVER, answer_outsider};
+pub use dns::{DnsServerHandle, RESOLVER, answer_outsider};
 pub use metrics::OverlayMetrics;
-use plan_merge::Parts;
+use plan_merge::PlanParts;
 use router::Container;
-use router_thread::{Request, Rewiring, UNUSED};
+use router_thread::{AttachmentChange, NETWORK_UNUSED, Request};
 
 use crate::kernel;
 
@@ -49,11 +49,11 @@ use crate::kernel;
 const REQUESTS_MAX: usize = 64;
 
 /// Timeout for a request.
-const REQUEST_MAX: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Time that a container waits until this node has a plan for its networks, which takes at most two seconds after a
 /// start.
-const PLAN_WAIT: Duration = Duration::from_secs(5);
+const PLAN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A stream of packets from another node.
 pub type Incoming = Box<dyn AsyncRead + Send + Unpin>;
@@ -75,7 +75,7 @@ type LinksCell = Arc<OnceLock<Box<dyn Links>>>;
 /// router in place.
 #[derive(Clone)]
 pub struct Overlay {
-    parts: Arc<Mutex<Parts>>,
+    parts: Arc<Mutex<PlanParts>>,
     plans: watch::Sender<Arc<Plan>>,
     requests: mpsc::Sender<Request>,
     links: LinksCell,
@@ -90,11 +90,11 @@ impl fmt::Debug for Overlay {
 impl Overlay {
     /// Starts the router thread. The router itself is created when a container first needs it. Packets between nodes
     /// are forwarded on `packet_runtime`, which should be the runtime of the links, to avoid cross-thread wake-ups.
-    pub fn start(node: NodeId, carrier: Handle, metrics: OverlayMetrics) -> io::Result<Self> {
+    pub fn start(node: NodeId, packet_runtime: Handle, metrics: OverlayMetrics) -> io::Result<Self> {
         let (plans, planned) = watch::channel(Arc::default());
         let (requests, requested) = mpsc::channel(REQUESTS_MAX);
         let links = LinksCell::default();
-        router_thread::spawn(node, planned, requested, links.clone(), carrier, metrics)?;
+        router_thread::spawn(node, planned, requested, links.clone(), packet_runtime, metrics)?;
         Ok(Self { parts: Arc::default(), plans, requests, links })
     }
 
@@ -108,18 +108,18 @@ impl Overlay {
     pub fn begin(&self, first: Plan) {
         self.plans.send_if_modified(|plan| {
             *plan = Arc::new(first);
-            false // wakes nobody
+            false // does not wake the router thread
         });
     }
 
     /// Changes the router to match the plan for the cluster's networks. Returns at once.
     pub fn apply(&self, plan: Plan) {
-        self.change(|parts| parts.cluster = Some(Arc::new(for_this_kernel(plan))));
+        self.change(|parts| parts.cluster = Some(Arc::new(without_unsupported_ipv6(plan))));
     }
 
     /// Changes the router to match the plan for this node's local networks. Returns at once.
     pub fn apply_local(&self, plan: Plan) {
-        self.change(|parts| parts.local = for_this_kernel(plan));
+        self.change(|parts| parts.local = without_unsupported_ipv6(plan));
     }
 
     /// Returns a warning for the operator if a cluster network overlaps a local one.
@@ -127,15 +127,15 @@ impl Overlay {
         self.parts().collision()
     }
 
-    fn change(&self, change: impl FnOnce(&mut Parts)) {
+    fn change(&self, change: impl FnOnce(&mut PlanParts)) {
         let mut parts = self.parts();
         change(&mut parts);
-        if let Some(plan) = parts.joined() {
+        if let Some(plan) = parts.merged() {
             self.plans.send_replace(plan);
         }
     }
 
-    fn parts(&self) -> MutexGuard<'_, Parts> {
+    fn parts(&self) -> MutexGuard<'_, PlanParts> {
         self.parts.lock()
     }
 
@@ -147,12 +147,12 @@ impl Overlay {
 
     /// Adds one named interface per attachment to the network namespace of a process. The process has to bring them up
     /// itself.
-    pub async fn connect(&self, task: TaskId, pid: u32, places: Vec<(String, Attachment)>) -> io::Result<()> {
-        if places.is_empty() {
+    pub async fn connect(&self, task: TaskId, pid: u32, attachments: Vec<(String, Attachment)>) -> io::Result<()> {
+        if attachments.is_empty() {
             return Ok(());
         }
-        let container = self.planned(task, pid, places).await?;
-        self.ask_router(|reply| Request::Connect { task, container, reply }).await
+        let container = self.wait_for_addresses(task, pid, attachments).await?;
+        self.call_router(|reply| Request::Connect { task, container, reply }).await
     }
 
     /// Replaces the attachments and the egress of a running container. `detached` is the attachment to remove.
@@ -160,42 +160,50 @@ impl Overlay {
         &self,
         task: TaskId,
         pid: u32,
-        places: Vec<(String, Attachment)>,
-        left: Option<Attachment>,
-        way: Option<WayOut>,
+        attachments: Vec<(String, Attachment)>,
+        detached: Option<Attachment>,
+        egress: Option<WayOut>,
     ) -> io::Result<()> {
-        let change = Rewiring { container: self.planned(task, pid, places).await?, left, way };
-        self.ask_router(|reply| Request::Rewire { task, change, reply }).await
+        let change =
+            AttachmentChange { container: self.wait_for_addresses(task, pid, attachments).await?, detached, egress };
+        self.call_router(|reply| Request::Rewire { task, change, reply }).await
     }
 
     /// Forgets a container that has exited, although the plan may still have its addresses.
     pub async fn release(&self, task: TaskId) -> io::Result<()> {
-        self.ask_router(|reply| Request::Release { task, reply }).await
+        self.call_router(|reply| Request::Release { task, reply }).await
     }
 
     /// Waits until the plan contains a container's addresses.
-    async fn planned(&self, task: TaskId, pid: u32, places: Vec<(String, Attachment)>) -> io::Result<Container> {
-        let has_addresses =
-            |plan: &Arc<Plan>| places.iter().all(|(_, place)| plan.container(place.address) == Some(task));
+    async fn wait_for_addresses(
+        &self,
+        task: TaskId,
+        pid: u32,
+        attachments: Vec<(String, Attachment)>,
+    ) -> io::Result<Container> {
+        let has_addresses = |plan: &Arc<Plan>| {
+            attachments.iter().all(|(_, attachment)| plan.container(attachment.address) == Some(task))
+        };
         self.wait_for_plan(has_addresses, "the container has no address there any more").await?;
-        Container::new(pid, places)
+        Container::new(pid, attachments)
     }
 
     /// Routes a container's external traffic through the router to the host. The container must be in the plan.
-    pub async fn lead_out(&self, task: TaskId, way: WayOut) -> io::Result<()> {
-        self.ask_router(|reply| Request::LeadOut { task, way, reply }).await
+    pub async fn lead_out(&self, task: TaskId, egress: WayOut) -> io::Result<()> {
+        self.call_router(|reply| Request::AddEgress { task, egress, reply }).await
     }
 
     /// Connects the router to a bridge on this machine, through which a network's containers of Docker Engine are
     /// connected.
-    pub async fn bridge(&self, place: &Attachment, bridge: &str) -> io::Result<()> {
-        self.wait_for_plan(|plan| plan.networks.contains_key(&place.network), UNUSED).await?;
-        self.ask_router(|reply| Request::Bridge { place: place.clone(), bridge: bridge.to_owned(), reply }).await
+    pub async fn bridge(&self, attachment: &Attachment, bridge: &str) -> io::Result<()> {
+        self.wait_for_plan(|plan| plan.networks.contains_key(&attachment.network), NETWORK_UNUSED).await?;
+        self.call_router(|reply| Request::Bridge { attachment: attachment.clone(), bridge: bridge.to_owned(), reply })
+            .await
     }
 
     /// Takes over the network of a process that an earlier daemon has connected.
-    pub async fn adopt(&self, task: TaskId, pid: u32, places: Vec<(String, Attachment)>) {
-        match Container::new(pid, places) {
+    pub async fn adopt(&self, task: TaskId, pid: u32, attachments: Vec<(String, Attachment)>) {
+        match Container::new(pid, attachments) {
             Ok(container) => drop(self.requests.send(Request::Adopt { task, container }).await),
             Err(error) => tracing::warn!(%task, %error, "failed to find the network of a container"),
         }
@@ -205,7 +213,7 @@ impl Overlay {
     /// networks. `namespace` is its network namespace. If there is no plan yet, this returns at once, and the container
     /// follows with the first plan.
     pub async fn take_over(&self, task: TaskId, namespace: File) -> io::Result<()> {
-        self.ask_router(|reply| Request::TakeOver { task, namespace, reply }).await
+        self.call_router(|reply| Request::TakeOver { task, namespace, reply }).await
     }
 
     /// Receives packets from another node. Drops the stream if too many requests are waiting.
@@ -215,37 +223,37 @@ impl Overlay {
 
     /// Checks the reachability of the tasks that containers on this node can resolve, for one service or for all.
     pub async fn reach(&self, service: Option<String>) -> io::Result<Vec<TaskReach>> {
-        self.ask_router(|reply| Request::Reach { service, reply }).await
+        self.call_router(|reply| Request::Reach { service, reply }).await
     }
 
     /// Removes the router. Call this only when no container is left.
     pub async fn close(&self) -> io::Result<()> {
-        self.ask_router(|reply| Request::Close { reply }).await
+        self.call_router(|reply| Request::Close { reply }).await
     }
 
     /// Waits until the plan satisfies `fits`. The caller waits, so that the router thread can serve other containers
     /// meanwhile.
     async fn wait_for_plan(&self, fits: impl FnMut(&Arc<Plan>) -> bool, otherwise: &str) -> io::Result<()> {
         let mut plans = self.plans.subscribe();
-        let planned = timeout(PLAN_WAIT, plans.wait_for(fits)).await;
+        let planned = timeout(PLAN_TIMEOUT, plans.wait_for(fits)).await;
         planned.map_err(|_| io::Error::other(otherwise))?.map(drop).map_err(io::Error::other)
     }
 
-    async fn ask_router<T>(&self, request: impl FnOnce(oneshot::Sender<io::Result<T>>) -> Request) -> io::Result<T> {
+    async fn call_router<T>(&self, request: impl FnOnce(oneshot::Sender<io::Result<T>>) -> Request) -> io::Result<T> {
         let (reply, answer) = oneshot::channel();
-        let ask = async {
+        let call = async {
             self.requests.send(request(reply)).await.map_err(|_| io::ErrorKind::BrokenPipe)?;
             answer.await.map_err(io::Error::other)?
         };
-        timeout(REQUEST_MAX, ask).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        timeout(REQUEST_TIMEOUT, call).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
 /// Takes IPv6 out of a plan if the kernel has none.
-fn for_this_kernel(mut plan: Plan) -> Plan {
+fn without_unsupported_ipv6(mut plan: Plan) -> Plan {
     if !kernel::has_ipv6() && plan.networks.values().any(|network| network.ipv6.is_some()) {
-        static TOLD: Once = Once::new();
-        TOLD.call_once(|| {
+        static WARNED: Once = Once::new();
+        WARNED.call_once(|| {
             tracing::warn!(
                 "this machine's kernel has no IPv6: containers here get only IPv4 addresses in networks with both"
             )
@@ -256,8 +264,8 @@ fn for_this_kernel(mut plan: Plan) -> Plan {
 }
 
 /// Returns the IPv6 block of an attachment's network; `None` if the network or this machine has no IPv6.
-pub fn ipv6_of(place: &Attachment) -> Option<Ipv6Subnet> {
-    place.ipv6.filter(|_| kernel::has_ipv6())
+pub fn ipv6_of(attachment: &Attachment) -> Option<Ipv6Subnet> {
+    attachment.ipv6.filter(|_| kernel::has_ipv6())
 }
 
 #[cfg(test)]
@@ -283,10 +291,11 @@ mod tests {
         let address = Ipv4Addr::new(10, 0, 1, 2);
         let gateway = Ipv4Addr::new(10, 0, 1, 1);
         let name = "skynet".to_owned();
-        let place =
+        let attachment =
             Attachment { network, name, address, subnet, gateway, ipv6: None, mtu: MTU_DEFAULT, is_internal: false };
-        let mut connecting = pin!(overlay.connect(task, std::process::id(), vec![("eth0".to_owned(), place.clone())]));
-        let mut bridging = pin!(overlay.bridge(&place, "b"));
+        let mut connecting =
+            pin!(overlay.connect(task, std::process::id(), vec![("eth0".to_owned(), attachment.clone())]));
+        let mut bridging = pin!(overlay.bridge(&attachment, "b"));
         assert!(connecting.as_mut().now_or_never().is_none() && bridging.as_mut().now_or_never().is_none());
         assert!(requested.try_recv().is_err(), "the router's thread would have to wait for the plan");
 

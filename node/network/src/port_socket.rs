@@ -19,7 +19,7 @@ use tokio::net::UdpSocket;
 pub struct PortSocket {
     inner: UdpSocket,
     /// True if the socket is bound to all addresses, so that replies need an explicit source.
-    is_on_all: bool,
+    is_wildcard: bool,
 }
 
 /// Size and addresses of a received datagram.
@@ -34,13 +34,13 @@ pub struct Received {
 impl PortSocket {
     /// Opens a socket on one address, or on all if the address is unspecified.
     pub fn open(address: SocketAddr) -> io::Result<Self> {
-        let (family, is_on_all) = match address {
+        let (family, is_wildcard) = match address {
             SocketAddr::V4(_) => (AddressFamily::INET, address.ip().is_unspecified()),
             SocketAddr::V6(_) => (AddressFamily::INET6, address.ip().is_unspecified()),
         };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)?;
-        if is_on_all {
+        if is_wildcard {
             match address {
                 SocketAddr::V4(_) => setsockopt(&socket, sockopt::Ipv4PacketInfo, &true)?,
                 SocketAddr::V6(_) => {
@@ -51,19 +51,19 @@ impl PortSocket {
             }
         }
         rustix::net::bind(&socket, &address)?;
-        Ok(Self { inner: UdpSocket::from_std(socket.into())?, is_on_all })
+        Ok(Self { inner: UdpSocket::from_std(socket.into())?, is_wildcard })
     }
 
     /// Wraps a socket that is already bound to one address.
-    pub fn on_one(socket: std::net::UdpSocket) -> io::Result<Self> {
-        Ok(Self { inner: UdpSocket::from_std(socket)?, is_on_all: false })
+    pub fn from_bound(socket: std::net::UdpSocket) -> io::Result<Self> {
+        Ok(Self { inner: UdpSocket::from_std(socket)?, is_wildcard: false })
     }
 
     /// Waits for a datagram.
     pub async fn receive(&self, buffer: &mut [u8]) -> io::Result<Received> {
         let descriptor = self.inner.as_raw_fd();
         let received = self.inner.async_io(Interest::READABLE, || receive(descriptor, buffer)).await?;
-        Ok(Received { local: received.local.filter(|_| self.is_on_all), ..received })
+        Ok(Received { local: received.local.filter(|_| self.is_wildcard), ..received })
     }
 
     /// Sends a datagram to a client, from `local` if that is given. Never blocks.

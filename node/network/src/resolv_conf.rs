@@ -13,13 +13,13 @@ use rustix::net::{AddressFamily, SocketType, socket};
 use shoal_protocol::spec::container::Dns;
 
 /// The file by which programs on this machine resolve names.
-const OF_MACHINE: &str = "/etc/resolv.conf";
+const HOST_PATH: &str = "/etc/resolv.conf";
 
 /// The file in which systemd-resolved lists its upstream servers.
-const OF_SYSTEMD: &str = "/run/systemd/resolve/resolv.conf";
+const SYSTEMD_PATH: &str = "/run/systemd/resolve/resolv.conf";
 
 /// Address of systemd-resolved, which containers do not reach.
-const SYSTEMD: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
+const SYSTEMD_STUB: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
 
 /// Maximum size of a file in bytes. What follows is not read.
 const SIZE_MAX: u64 = 1 << 20;
@@ -52,7 +52,7 @@ pub struct NameServer {
 impl ResolvConf {
     /// Returns the settings of this machine. Without a file there are none.
     pub fn of_machine() -> Self {
-        Self::read(Path::new(OF_MACHINE))
+        Self::read(Path::new(HOST_PATH))
     }
 
     /// Returns the host's settings for use in another network namespace: the stub of systemd-resolved is replaced by
@@ -60,7 +60,7 @@ impl ResolvConf {
     pub fn beside_machine() -> Self {
         let own = Self::of_machine();
         match &own.servers[..] {
-            [only] if only.address == SYSTEMD => Some(Self::read(Path::new(OF_SYSTEMD))),
+            [only] if only.address == SYSTEMD_STUB => Some(Self::read(Path::new(SYSTEMD_PATH))),
             _ => None,
         }
         .filter(|real| !real.servers.is_empty())
@@ -119,7 +119,7 @@ impl ResolvConf {
     }
 
     /// Removes the option `ndots`. Returns true if it was there, with whatever value.
-    fn forget_ndots(&mut self) -> bool {
+    fn remove_ndots(&mut self) -> bool {
         let before = self.options.len();
         self.options.retain(|option| option != NDOTS.trim_end_matches(':') && !option.starts_with(NDOTS));
         self.options.len() < before
@@ -131,7 +131,7 @@ impl ResolvConf {
     pub fn find_services<'a>(&mut self, networks: impl Iterator<Item = &'a str>) {
         match self.ndots() {
             None => {
-                self.forget_ndots();
+                self.remove_ndots();
                 self.options.push(format!("{NDOTS}0"));
             }
             Some(0) => {}
@@ -150,7 +150,7 @@ impl ResolvConf {
         if all.ndots().is_some_and(|dots| dots > 0) {
             all.find_services(networks);
             dns.search = all.search;
-        } else if all.forget_ndots() {
+        } else if all.remove_ndots() {
             // An empty list would mean the machine's options.
             dns.options = if all.options.is_empty() { vec![NO_OPTION.to_owned()] } else { all.options };
         }

@@ -15,10 +15,10 @@ pub struct Room<S: Source>(Arc<Mutex<State<S>>>);
 struct State<S: Source> {
     quota: Quota<S>,
     /// The waiters, oldest first.
-    waiting: VecDeque<Waiting<S>>,
+    waiters: VecDeque<Waiter<S>>,
 }
 
-struct Waiting<S: Source> {
+struct Waiter<S: Source> {
     source: S,
     reply: oneshot::Sender<Place<S>>,
 }
@@ -26,7 +26,7 @@ struct Waiting<S: Source> {
 /// One or more permits of a source, which are released on drop.
 #[must_use = "the permit is released when this is dropped"]
 pub struct Place<S: Source> {
-    room: Room<S>,
+    semaphore: Room<S>,
     source: S,
     amount: usize,
 }
@@ -52,18 +52,18 @@ impl<S: Source> fmt::Debug for Place<S> {
 impl<S: Source> Room<S> {
     /// Creates a semaphore with all permits available.
     pub fn new(limits: Limits) -> Self {
-        Self(Arc::new(Mutex::new(State { quota: Quota::new(limits), waiting: VecDeque::new() })))
+        Self(Arc::new(Mutex::new(State { quota: Quota::new(limits), waiters: VecDeque::new() })))
     }
 
     /// Acquires a permit without waiting; `None` if none is available to this source.
     pub fn try_take(&self, source: S) -> Option<Place<S>> {
-        self.try_take_many(source, 1)
+        self.try_acquire_many(source, 1)
     }
 
     /// Acquires `amount` permits without waiting, or none at all.
-    pub fn try_take_many(&self, source: S, amount: usize) -> Option<Place<S>> {
+    pub fn try_acquire_many(&self, source: S, amount: usize) -> Option<Place<S>> {
         let fits = self.state().quota.take(&source, amount);
-        fits.then(|| Place { room: self.clone(), source, amount })
+        fits.then(|| Place { semaphore: self.clone(), source, amount })
     }
 
     /// Waits for a permit. Waiters are served in order, but one whose source is at its limit does not block the others.
@@ -71,10 +71,10 @@ impl<S: Source> Room<S> {
         let granted = {
             let mut state = self.state();
             if state.quota.take(&source, 1) {
-                return Place { room: self.clone(), source, amount: 1 };
+                return Place { semaphore: self.clone(), source, amount: 1 };
             }
             let (reply, granted) = oneshot::channel();
-            state.waiting.push_back(Waiting { source, reply });
+            state.waiters.push_back(Waiter { source, reply });
             granted
         };
         granted.await.expect("a waiting caller is removed only with an answer")
@@ -94,26 +94,25 @@ impl<S: Source> Room<S> {
     fn grant(&self) {
         loop {
             let mut state = self.state();
-            let State { quota, waiting } = &mut *state;
-            waiting.retain(|one| !one.reply.is_closed());
-            let Some(next) = waiting.iter().position(|one| quota.take(&one.source, 1)) else { return };
-            let Some(Waiting { source, reply }) = waiting.remove(next) else { return };
+            let State { quota, waiters } = &mut *state;
+            waiters.retain(|one| !one.reply.is_closed());
+            let Some(next) = waiters.iter().position(|one| quota.take(&one.source, 1)) else { return };
+            let Some(Waiter { source, reply }) = waiters.remove(next) else { return };
             drop(state);
             // If the waiter was just cancelled, the permit is dropped here and goes to the next one.
-            let _ = reply.send(Place { room: self.clone(), source, amount: 1 });
+            let _ = reply.send(Place { semaphore: self.clone(), source, amount: 1 });
         }
     }
 
     fn state(&self) -> MutexGuard<'_, State<S>> {
-        // No code can leave the counts half-changed under this lock, so they stay usable after a panic.
         self.0.lock()
     }
 }
 
 impl<S: Source> Drop for Place<S> {
     fn drop(&mut self) {
-        self.room.state().quota.give_back(&self.source, self.amount);
-        self.room.grant();
+        self.semaphore.state().quota.give_back(&self.source, self.amount);
+        self.semaphore.grant();
     }
 }
 
@@ -140,30 +139,30 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_source_that_waits_for_its_share_is_in_no_others_way() {
-        let room = Room::new(Limits::new(4, 2));
-        let mut held = vec![room.acquire(name("slow")).await, room.acquire(name("slow")).await];
+    async fn a_source_at_its_limit_does_not_block_other_waiters() {
+        let semaphore = Room::new(Limits::new(4, 2));
+        let mut held = vec![semaphore.acquire(name("slow")).await, semaphore.acquire(name("slow")).await];
         let further = tokio::spawn({
-            let room = room.clone();
-            async move { room.acquire(name("slow")).await }
+            let semaphore = semaphore.clone();
+            async move { semaphore.acquire(name("slow")).await }
         });
         assert!(waits(&further).await);
-        let other = timeout(WAIT, room.acquire(name("good"))).await.expect("another source is served");
+        let other = timeout(WAIT, semaphore.acquire(name("good"))).await.expect("another source is served");
         held.pop();
         let further = timeout(WAIT, further).await.unwrap().unwrap();
-        assert_eq!(room.used(), 3);
+        assert_eq!(semaphore.used(), 3);
         drop((held, further, other));
-        assert_eq!(room.used(), 0);
+        assert_eq!(semaphore.used(), 0);
     }
 
     #[tokio::test]
-    async fn places_go_to_those_who_wait_in_their_order() {
-        let room = Room::new(Limits::new(1, 1));
-        let held = room.acquire(name("a")).await;
+    async fn waiters_get_permits_in_order() {
+        let semaphore = Room::new(Limits::new(1, 1));
+        let held = semaphore.acquire(name("a")).await;
         let wait = |source: &str| {
-            let room = room.clone();
+            let semaphore = semaphore.clone();
             let source = name(source);
-            tokio::spawn(async move { room.acquire(source).await })
+            tokio::spawn(async move { semaphore.acquire(source).await })
         };
         let [gives_up, second, third] = [wait("b"), wait("c"), wait("d")];
         assert!(waits(&third).await);
@@ -174,6 +173,6 @@ mod tests {
         assert!(waits(&third).await);
         drop(second);
         drop(timeout(WAIT, third).await.unwrap().unwrap());
-        assert_eq!(room.used(), 0);
+        assert_eq!(semaphore.used(), 0);
     }
 }

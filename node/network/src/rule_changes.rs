@@ -24,7 +24,7 @@ const ROUTING: u32 = 1 << 6 | 1 << 7 | 1 << 23;
 const INTERFACES: u32 = 1 | 1 << 4 | 1 << 8;
 
 /// Debounce delay. Programs make many changes in a row, and some never stop.
-const GATHER_FOR: Duration = Duration::from_millis(200);
+const DEBOUNCE: Duration = Duration::from_millis(200);
 
 /// Size of the receive buffer in bytes. Messages are not parsed, so truncation is harmless.
 const MESSAGE_BYTES: usize = 64;
@@ -49,7 +49,7 @@ impl RuleChanges {
     }
 
     /// Watches the interfaces, their addresses and the routing.
-    pub fn of_addresses() -> Self {
+    pub fn addresses() -> Self {
         Self::open(None, INTERFACES | ROUTING)
     }
 
@@ -61,7 +61,7 @@ impl RuleChanges {
             // SAFETY: the descriptor is owned, so it stays open and the same for as long as it is registered.
             unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }.map_err(io::Error::from)
         };
-        let late = |error: &io::Error| tracing::warn!(%error, "changes of the network are noticed only every 30 s");
+        let late = |error: &io::Error| tracing::warn!(%error, "failed to subscribe to netlink notifications; network changes are noticed only every 30 s");
         Self { socket: open().inspect_err(late).ok(), due: None }
     }
 
@@ -69,7 +69,7 @@ impl RuleChanges {
     pub async fn changed(&mut self) {
         let Some(socket) = &self.socket else { return std::future::pending().await };
         let Ok(mut ready) = socket.readable().await else { return std::future::pending().await };
-        sleep_until(*self.due.get_or_insert_with(|| Instant::now() + GATHER_FOR)).await;
+        sleep_until(*self.due.get_or_insert_with(|| Instant::now() + DEBOUNCE)).await;
         self.due = None;
         // The kernel returns `NOBUFS` once after it has dropped messages.
         let mut message = [0; MESSAGE_BYTES];

@@ -7,7 +7,7 @@ use std::time::Duration;
 use shoal_control::task::Farewell;
 use tokio::time::{Instant, sleep};
 
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// States of a socket. Source: Linux, `include/net/tcp_states.h`.
 const ESTABLISHED: &str = "01";
@@ -21,14 +21,14 @@ pub(super) async fn wait(farewell: Farewell) {
     let deadline = Instant::now() + farewell.drain;
     sleep(farewell.notice).await;
     let Some(pid) = farewell.pid else { return };
-    while Instant::now() < deadline && has_clients(&tables(pid).await) {
-        sleep(LOOK_EVERY).await;
+    while Instant::now() < deadline && has_clients(&read_socket_tables(pid).await) {
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Reads the TCP socket tables of a process's network namespace. A table is empty if the process has exited or its
 /// address family is disabled.
-async fn tables(pid: u32) -> String {
+async fn read_socket_tables(pid: u32) -> String {
     let read =
         async |name: &str| tokio::fs::read_to_string(format!("/proc/{pid}/net/{name}")).await.unwrap_or_default();
     read("tcp").await + &read("tcp6").await
@@ -44,9 +44,10 @@ fn has_clients(tables: &str) -> bool {
             Some((port, fields.next()?, local == remote))
         })
     };
-    let served: BTreeSet<&str> = sockets().filter(|(_, state, _)| *state == LISTEN).map(|(port, ..)| port).collect();
-    sockets().any(|(port, state, is_own)| {
-        matches!(state, ESTABLISHED | SYN_RECV | CLOSE_WAIT) && served.contains(port) && !is_own
+    let listen_ports: BTreeSet<&str> =
+        sockets().filter(|(_, state, _)| *state == LISTEN).map(|(port, ..)| port).collect();
+    sockets().any(|(port, state, is_local)| {
+        matches!(state, ESTABLISHED | SYN_RECV | CLOSE_WAIT) && listen_ports.contains(port) && !is_local
     })
 }
 

@@ -9,36 +9,36 @@ use shoal_protocol::TaskId;
 use shoal_protocol::image::Reference;
 use shoal_protocol::spec::ContainerSpec;
 
-use super::{PULL_LOOK_EVERY, Shared, within};
+use super::{PULL_POLL_INTERVAL, Shared, with_timeout};
 
 impl Shared {
     /// Pulls the image of a task unless the node has it. Returns the name by which the driver finds it.
-    pub(super) async fn provide_image(&self, plan: &ContainerPlan) -> Result<String, FileError> {
-        if let Some(name) = self.loaded_image(&plan.spec).await? {
+    pub(super) async fn ensure_image(&self, plan: &ContainerPlan) -> Result<String, FileError> {
+        if let Some(name) = self.find_pinned_image(&plan.spec).await? {
             return Ok(name);
         }
         let image = plan.spec.image_to_pull();
-        if !within(self.deadlines.start, "look for the image", self.driver.has_image(image)).await? {
+        if !with_timeout(self.timeouts.start, "look for the image", self.driver.has_image(image)).await? {
             self.pull(plan.task, image).await?;
         }
         if plan.spec.image_ids().is_empty() {
             return Ok(image.to_owned());
         }
-        let other = format!(
+        let mismatch = format!(
             "this node has another image {image} than the service: bring that one to all nodes with 'shoal image load \
              --all', or deploy again"
         );
-        Ok(self.loaded_image(&plan.spec).await?.ok_or(DriverError::Refused(other))?)
+        Ok(self.find_pinned_image(&plan.spec).await?.ok_or(DriverError::Refused(mismatch))?)
     }
 
     /// Finds the image that the service has pinned by ID. Returns its tag, or the ID if the tag now names another
     /// image.
-    async fn loaded_image(&self, spec: &ContainerSpec) -> Result<Option<String>, DriverError> {
+    async fn find_pinned_image(&self, spec: &ContainerSpec) -> Result<Option<String>, DriverError> {
         let ids = spec.image_ids();
         if ids.is_empty() {
             return Ok(None);
         }
-        let mut images = within(self.deadlines.start, "look for the image", self.driver.images()).await?;
+        let mut images = with_timeout(self.timeouts.start, "look for the image", self.driver.images()).await?;
         images.retain(|image| ids.contains(&image.id.as_str()));
         let tag = Reference::parse(&spec.image).and_then(|reference| reference.with_default_tag().tagged());
         if tag.is_some_and(|tag| images.iter().any(|image| image.tags.contains(&tag))) {
@@ -53,22 +53,23 @@ impl Shared {
         let unwanted = self.lock().workers.get(&task).map(|worker| worker.unwanted.clone()).unwrap_or_default();
         let pull = async {
             let auth = self.files.credentials(task).await?;
-            let arrived = Arrived::default();
+            let progress = Arrived::default();
             tokio::select! {
-                pulled = self.driver.pull(image, auth.as_ref(), &arrived) => Ok::<_, FileError>(pulled?),
-                never = self.follow_pull(task, &arrived) => match never {},
+                pulled = self.driver.pull(image, auth.as_ref(), &progress) => Ok::<_, FileError>(pulled?),
+                never = self.report_pull_progress(task, &progress) => match never {},
             }
         };
-        let given_up = || DriverError::Refused("the task is not wanted any more".to_owned());
-        unwanted.run_until_cancelled(pull).await.unwrap_or_else(|| Err(given_up().into()))
+        let cancelled =
+            || DriverError::Refused("the pull was cancelled because the task is no longer wanted".to_owned());
+        unwanted.run_until_cancelled(pull).await.unwrap_or_else(|| Err(cancelled().into()))
     }
 
     /// Reports progress in steps of 10%, because every report is replicated to all nodes. Never returns.
-    async fn follow_pull(&self, task: TaskId, arrived: &Arrived) -> Infallible {
+    async fn report_pull_progress(&self, task: TaskId, progress: &Arrived) -> Infallible {
         let mut reported = None;
         loop {
-            tokio::time::sleep(PULL_LOOK_EVERY).await;
-            let (received, total) = *arrived.borrow();
+            tokio::time::sleep(PULL_POLL_INTERVAL).await;
+            let (received, total) = *progress.borrow();
             let tenths = received.saturating_mul(10).checked_div(total);
             if tenths.is_some() && tenths != reported {
                 reported = tenths;

@@ -13,31 +13,31 @@ use shoal_protocol::spec::templates::volume_names;
 use shoal_protocol::spec::{Mount, PublishedPort, Transport};
 use tokio::time::{Instant, sleep};
 
-use super::{Shared, within};
+use super::{Shared, with_timeout};
 
 /// How long to wait for a host port to become free. Its previous task may have only just exited.
-const PORT_WAIT: Duration = Duration::from_secs(2);
-const PORT_POLL: Duration = Duration::from_millis(50);
+const PORT_TIMEOUT: Duration = Duration::from_secs(2);
+const PORT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Shared {
     /// Prepares a container as far as possible while its predecessor runs. A container with named volumes is removed
     /// again, leaving only its image.
-    pub(super) async fn check_successor(&self, mut plan: ContainerPlan, new_ports: &[PublishedPort]) -> DriverReport {
+    pub(super) async fn preflight(&self, mut plan: ContainerPlan, new_ports: &[PublishedPort]) -> DriverReport {
         let task = plan.task;
         let name = plan.name.clone();
         let names = volume_names(&plan.spec.mounts, &plan.context);
         let volumes: Vec<Mount> = plan.spec.mounts.extract_if(.., |mount| mount.is_named_volume()).collect();
-        let report = match self.try_successor(&plan, &volumes, new_ports).await {
+        let report = match self.try_prepare(&plan, &volumes, new_ports).await {
             Ok(container_id) if volumes.is_empty() => return DriverReport::Prepared { container_id },
-            Ok(_) => match self.clear_away(task).await {
+            Ok(_) => match self.remove_container(task).await {
                 Ok(()) => DriverReport::Checked,
-                Err(error) => self.unprepared(task, error.into()),
+                Err(error) => self.report_for_prepare_error(task, error.into()),
             },
             Err(error) => {
-                if let Err(error) = self.clear_away(task).await {
+                if let Err(error) = self.remove_container(task).await {
                     tracing::warn!(%task, %error, "failed to remove the container of a task that cannot start");
                 }
-                self.unprepared(task, error)
+                self.report_for_prepare_error(task, error)
             }
         };
         if let (Some(moves), DriverReport::Rejected { error } | DriverReport::Failed { error }) = (&self.moves, &report)
@@ -47,47 +47,47 @@ impl Shared {
         report
     }
 
-    async fn try_successor(
+    async fn try_prepare(
         &self,
         plan: &ContainerPlan,
         volumes: &[Mount],
         new_ports: &[PublishedPort],
     ) -> Result<String, FileError> {
         for port in new_ports {
-            await_port(*port).await?;
+            wait_for_free_port(*port).await?;
         }
         let id = self.prepare(plan).await?;
-        within(self.deadlines.start, "look for the program", self.driver.find_program(plan.task, volumes)).await?;
+        with_timeout(self.timeouts.start, "look for the program", self.driver.find_program(plan.task, volumes)).await?;
         Ok(id)
     }
 
-    async fn clear_away(&self, task: TaskId) -> Result<(), DriverError> {
-        let removed = within(self.deadlines.remove, "remove", self.driver.remove(task)).await;
+    async fn remove_container(&self, task: TaskId) -> Result<(), DriverError> {
+        let removed = with_timeout(self.timeouts.remove, "remove", self.driver.remove(task)).await;
         self.files.remove(task);
         removed
     }
 }
 
 /// Waits until a host port is free. Fails if it is still in use after the timeout.
-async fn await_port(port: PublishedPort) -> Result<(), DriverError> {
-    let deadline = Instant::now() + PORT_WAIT;
-    while is_taken(port) {
+async fn wait_for_free_port(port: PublishedPort) -> Result<(), DriverError> {
+    let deadline = Instant::now() + PORT_TIMEOUT;
+    while is_in_use(port) {
         if Instant::now() >= deadline {
             return Err(DriverError::Refused(format!("host port {port} is in use by another program on this node")));
         }
-        sleep(PORT_POLL).await;
+        sleep(PORT_POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-fn is_taken(PublishedPort { number, transport }: PublishedPort) -> bool {
-    let place = (Ipv4Addr::UNSPECIFIED, number);
-    let opened: io::Result<()> = match transport {
-        Transport::Tcp => TcpListener::bind(place).map(drop),
-        Transport::Udp => UdpSocket::bind(place).map(drop),
-        Transport::Sctp => Ok(()), // who starts the container will tell
+fn is_in_use(PublishedPort { number, transport }: PublishedPort) -> bool {
+    let address = (Ipv4Addr::UNSPECIFIED, number);
+    let bound: io::Result<()> = match transport {
+        Transport::Tcp => TcpListener::bind(address).map(drop),
+        Transport::Udp => UdpSocket::bind(address).map(drop),
+        Transport::Sctp => Ok(()), // starting the container reports a conflict
     };
-    opened.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+    bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
 #[cfg(test)]
@@ -98,9 +98,9 @@ mod tests {
     async fn a_task_waits_for_a_port_of_another_program_and_then_names_it() {
         let holder = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
         let port = PublishedPort { number: holder.local_addr().unwrap().port(), transport: Transport::Tcp };
-        let error = await_port(port).await.unwrap_err().to_string();
+        let error = wait_for_free_port(port).await.unwrap_err().to_string();
         assert_eq!(error, format!("host port {port} is in use by another program on this node"));
-        let waiting = tokio::spawn(await_port(port));
+        let waiting = tokio::spawn(wait_for_free_port(port));
         tokio::task::yield_now().await;
         drop(holder);
         waiting.await.unwrap().unwrap();

@@ -11,30 +11,30 @@ use shoal_protocol::spec::{ContainerSpec, TaskTemplate};
 
 use super::*;
 
-const SOON: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const GRACE: Duration = Duration::from_secs(10);
 
-struct Bench {
+struct Fixture {
     node: NodeIdentity,
     driver: FakeDriver,
     agent: AgentHandle,
     reports: mpsc::Receiver<(TaskId, DriverReport)>,
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
         let driver = FakeDriver::new("test-node", Capacity { nano_cpus: 1, memory_bytes: 1 });
-        Self::around(driver)
+        Self::with_driver(driver)
     }
 
-    fn around(driver: FakeDriver) -> Self {
-        Self::with_deadlines(driver, DEADLINES)
+    fn with_driver(driver: FakeDriver) -> Self {
+        Self::with_timeouts(driver, TIMEOUTS)
     }
 
-    fn with_deadlines(driver: FakeDriver, deadlines: Deadlines) -> Self {
+    fn with_timeouts(driver: FakeDriver, timeouts: Timeouts) -> Self {
         let (sender, reports) = mpsc::channel(1);
         let files = TaskFiles::new(test_node().id, Arc::new(KnownFiles::default()));
-        let agent = Agent::spawn_with(Arc::new(driver.clone()), files, None, Arc::default(), sender, deadlines);
+        let agent = Agent::spawn_with(Arc::new(driver.clone()), files, None, Arc::default(), sender, timeouts);
         Self { node: test_node(), driver, agent, reports }
     }
 
@@ -56,7 +56,7 @@ impl Bench {
     }
 
     async fn next(&mut self) -> (TaskId, DriverReport) {
-        tokio::time::timeout(SOON, self.reports.recv()).await.expect("no report came").expect("the agent lives")
+        tokio::time::timeout(TIMEOUT, self.reports.recv()).await.expect("no report came").expect("the agent lives")
     }
 
     async fn expect(&mut self, want: &str) {
@@ -83,63 +83,64 @@ fn kind(report: &DriverReport) -> String {
 }
 
 #[tokio::test]
-async fn calls_are_made_in_order_and_an_end_comes_before_its_stop() {
-    let mut bench = Bench::new();
+async fn calls_run_in_order_and_the_exit_is_reported_before_the_stop() {
+    let mut fixture = Fixture::new();
     let task = TaskId(1);
-    bench.prepare(task, "fake/web");
-    bench.agent.call(task, DriverCall::Start(task));
-    bench.agent.call(task, DriverCall::Stop { task, grace: GRACE, farewell: Farewell::default() });
-    bench.agent.call(task, DriverCall::Remove(task));
+    fixture.prepare(task, "fake/web");
+    fixture.agent.call(task, DriverCall::Start(task));
+    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, farewell: Farewell::default() });
+    fixture.agent.call(task, DriverCall::Remove(task));
     let mut got = Vec::new();
     for _ in 0..5 {
-        got.push(kind(&bench.next().await.1));
+        got.push(kind(&fixture.next().await.1));
     }
     assert_eq!(got, ["prepared", "started", "exited 0", "stopped", "removed"]);
-    assert!(bench.driver.list().await.unwrap().is_empty());
-    let tasks = bench.agent.shared.lock();
+    assert!(fixture.driver.list().await.unwrap().is_empty());
+    let tasks = fixture.agent.shared.lock();
     assert!(tasks.watched.is_empty(), "nothing is kept of a removed task");
 }
 
 #[tokio::test]
 async fn a_pull_ends_when_its_task_is_not_wanted_any_more() {
-    let mut bench = Bench::new();
+    let mut fixture = Fixture::new();
     let task = TaskId(1);
-    bench.prepare(task, "fake/far");
-    bench.expect("pulling 1 of 4").await;
-    bench.agent.call(task, DriverCall::GiveUp(task));
-    bench.expect("rejected: the task is not wanted any more").await;
-    bench.agent.call(task, DriverCall::Remove(task));
-    bench.expect("removed").await;
-    bench.agent.call(task, DriverCall::GiveUp(task)); // nothing is in progress
-    assert!(bench.agent.shared.lock().workers.is_empty());
+    fixture.prepare(task, "fake/far");
+    fixture.expect("pulling 1 of 4").await;
+    fixture.agent.call(task, DriverCall::GiveUp(task));
+    fixture.expect("rejected: the pull was cancelled because the task is no longer wanted").await;
+    fixture.agent.call(task, DriverCall::Remove(task));
+    fixture.expect("removed").await;
+    fixture.agent.call(task, DriverCall::GiveUp(task)); // nothing is in progress
+    assert!(fixture.agent.shared.lock().workers.is_empty());
 }
 
 #[tokio::test]
 async fn a_task_is_stopped_when_its_connections_have_ended() {
-    let mut bench = Bench::new();
+    let mut fixture = Fixture::new();
     let task = TaskId(1);
-    let serving = bench.agent.shared.serving.clone();
-    bench.prepare(task, "fake/web");
-    bench.agent.call(task, DriverCall::Start(task));
-    bench.expect("prepared").await;
-    bench.expect("started").await;
+    let serving = fixture.agent.shared.tracker.clone();
+    fixture.prepare(task, "fake/web");
+    fixture.agent.call(task, DriverCall::Start(task));
+    fixture.expect("prepared").await;
+    fixture.expect("started").await;
     let connection = serving.connect(task).unwrap();
-    bench
-        .agent
-        .call(task, DriverCall::Stop { task, grace: GRACE, farewell: Farewell { drain: SOON, ..Farewell::default() } });
+    fixture.agent.call(
+        task,
+        DriverCall::Stop { task, grace: GRACE, farewell: Farewell { drain: TIMEOUT, ..Farewell::default() } },
+    );
     let retired = async {
-        while !serving.is_retired(task) {
+        while !serving.is_draining(task) {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(SOON, retired).await.expect("it is withdrawn");
+    tokio::time::timeout(TIMEOUT, retired).await.expect("it is withdrawn");
     assert!(serving.connect(task).is_none(), "it gets no new ones");
     // There is no event for something that does not happen, but without the wait, a stop takes only microseconds here.
-    let early = tokio::time::timeout(Duration::from_millis(100), bench.reports.recv()).await;
+    let early = tokio::time::timeout(Duration::from_millis(100), fixture.reports.recv()).await;
     assert!(early.is_err(), "it is stopped under the one that it has: {early:?}");
     drop(connection);
-    bench.expect("exited 0").await;
-    bench.expect("stopped").await;
+    fixture.expect("exited 0").await;
+    fixture.expect("stopped").await;
     assert!(serving.connect(task).is_some(), "nothing is kept of it");
 }
 
@@ -151,13 +152,13 @@ async fn each_kind_of_failure_has_its_own_report() {
         ("fake/refused", "rejected: told to refuse"),
         ("fake/broken", "failed: start: told to fail"),
     ] {
-        let mut bench = Bench::new();
+        let mut fixture = Fixture::new();
         let task = TaskId(1);
-        bench.prepare(task, image);
-        let (_, mut report) = bench.next().await;
+        fixture.prepare(task, image);
+        let (_, mut report) = fixture.next().await;
         if matches!(report, DriverReport::Prepared { .. }) {
-            bench.agent.call(task, DriverCall::Start(task));
-            (_, report) = bench.next().await;
+            fixture.agent.call(task, DriverCall::Start(task));
+            (_, report) = fixture.next().await;
         }
         assert_eq!(kind(&report), want, "{image}");
     }
@@ -178,34 +179,34 @@ async fn a_check_leaves_nothing_behind() {
             "rejected: invalid mount config for type \"bind\": bind source path does not exist: /no/such",
         ),
     ] {
-        let mut bench = Bench::new();
-        let mut plan = bench.plan(TaskId(1), image);
+        let mut fixture = Fixture::new();
+        let mut plan = fixture.plan(TaskId(1), image);
         plan.spec.mounts = serde_json::from_str(mounts).unwrap();
-        bench.agent.call(TaskId(1), DriverCall::Check { plan: Box::new(plan), new_ports: Vec::new() });
-        bench.expect(want).await;
-        assert!(bench.driver.list().await.unwrap().is_empty(), "{image}");
+        fixture.agent.call(TaskId(1), DriverCall::Check { plan: Box::new(plan), new_ports: Vec::new() });
+        fixture.expect(want).await;
+        assert!(fixture.driver.list().await.unwrap().is_empty(), "{image}");
     }
 }
 
 #[tokio::test]
-async fn an_end_of_its_own_is_reported_once() {
-    let mut bench = Bench::new();
+async fn a_spontaneous_exit_is_reported_once() {
+    let mut fixture = Fixture::new();
     let task = TaskId(1);
-    bench.prepare(task, "fake/exit:3");
-    bench.agent.call(task, DriverCall::Start(task));
-    bench.expect("prepared").await;
-    bench.expect("started").await;
-    bench.expect("exited 3").await;
-    bench.agent.call(task, DriverCall::Stop { task, grace: GRACE, farewell: Farewell::default() });
-    bench.expect("stopped").await;
-    bench.agent.call(task, DriverCall::Remove(task));
-    bench.expect("removed").await;
+    fixture.prepare(task, "fake/exit:3");
+    fixture.agent.call(task, DriverCall::Start(task));
+    fixture.expect("prepared").await;
+    fixture.expect("started").await;
+    fixture.expect("exited 3").await;
+    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, farewell: Farewell::default() });
+    fixture.expect("stopped").await;
+    fixture.agent.call(task, DriverCall::Remove(task));
+    fixture.expect("removed").await;
 }
 
 #[tokio::test]
 async fn found_containers_are_watched_and_survive_the_daemon() {
     let task = TaskId(1);
-    let mut first = Bench::new();
+    let mut first = Fixture::new();
     first.prepare(task, "fake/web");
     first.agent.call(task, DriverCall::Start(task));
     first.expect("prepared").await;
@@ -214,7 +215,7 @@ async fn found_containers_are_watched_and_survive_the_daemon() {
     drop(first);
     assert_eq!(driver.running(), BTreeSet::from([task]));
 
-    let mut second = Bench::around(driver.clone());
+    let mut second = Fixture::with_driver(driver.clone());
     second.agent.adopt(task);
     second.agent.adopt(task);
     driver.crash(task, 7);
@@ -224,104 +225,104 @@ async fn found_containers_are_watched_and_survive_the_daemon() {
 }
 
 #[tokio::test]
-async fn a_lost_wait_is_taken_up_again() {
-    let mut bench = Bench::new();
+async fn an_interrupted_wait_is_retried() {
+    let mut fixture = Fixture::new();
     let task = TaskId(1);
-    bench.prepare(task, "fake/web");
-    bench.agent.call(task, DriverCall::Start(task));
-    bench.expect("prepared").await;
-    bench.expect("started").await;
-    bench.driver.fail_next(FakeCall::Wait, 5);
-    bench.driver.crash(task, 9);
-    bench.expect("exited 9").await;
+    fixture.prepare(task, "fake/web");
+    fixture.agent.call(task, DriverCall::Start(task));
+    fixture.expect("prepared").await;
+    fixture.expect("started").await;
+    fixture.driver.fail_next(FakeCall::Wait, 5);
+    fixture.driver.crash(task, 9);
+    fixture.expect("exited 9").await;
 }
 
 #[tokio::test]
 async fn a_container_that_another_program_removed_has_ended() {
-    let mut bench = Bench::new();
+    let mut fixture = Fixture::new();
     let task = TaskId(1);
-    bench.prepare(task, "fake/web");
-    bench.agent.call(task, DriverCall::Start(task));
-    bench.expect("prepared").await;
-    bench.expect("started").await;
-    bench.driver.fail_next(FakeCall::Wait, 1); // so that it asks again
-    bench.driver.remove(task).await.unwrap();
-    bench.expect("exited 137").await;
-    bench.agent.call(task, DriverCall::Stop { task, grace: GRACE, farewell: Farewell::default() });
-    bench.expect("stopped").await;
+    fixture.prepare(task, "fake/web");
+    fixture.agent.call(task, DriverCall::Start(task));
+    fixture.expect("prepared").await;
+    fixture.expect("started").await;
+    fixture.driver.fail_next(FakeCall::Wait, 1); // so that it asks again
+    fixture.driver.remove(task).await.unwrap();
+    fixture.expect("exited 137").await;
+    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, farewell: Farewell::default() });
+    fixture.expect("stopped").await;
 }
 
 #[tokio::test]
 async fn a_call_without_an_answer_fails_at_its_deadline() {
-    let driver = Bench::new().driver;
-    let mut bench = Bench::with_deadlines(driver, Deadlines { prepare: Duration::from_millis(50), ..DEADLINES });
-    bench.prepare(TaskId(1), "fake/slow:10000000");
-    bench.expect("failed: prepare: no answer from the engine within 50ms").await;
+    let driver = Fixture::new().driver;
+    let mut fixture = Fixture::with_timeouts(driver, Timeouts { prepare: Duration::from_millis(50), ..TIMEOUTS });
+    fixture.prepare(TaskId(1), "fake/slow:10000000");
+    fixture.expect("failed: prepare: no answer from the engine within 50ms").await;
 }
 
 #[tokio::test]
-async fn few_are_prepared_at_a_time() {
-    let mut bench = Bench::new();
+async fn concurrent_prepares_are_limited() {
+    let mut fixture = Fixture::new();
     let started = tokio::time::Instant::now();
-    for id in 0..(2 * AT_ONCE_MAX as u128) {
-        bench.prepare(TaskId(id), "fake/slow:100");
+    for id in 0..(2 * CONCURRENCY_MAX as u128) {
+        fixture.prepare(TaskId(id), "fake/slow:100");
     }
-    for _ in 0..2 * AT_ONCE_MAX {
-        bench.expect("prepared").await;
+    for _ in 0..2 * CONCURRENCY_MAX {
+        fixture.expect("prepared").await;
     }
     assert!(started.elapsed() >= Duration::from_millis(200), "in two batches");
 }
 
 #[tokio::test]
 async fn a_node_that_leaves_creates_no_container_after_the_last_ones() {
-    let mut bench = Bench::new();
-    bench.prepare(TaskId(1), "fake/slow:100");
-    while bench.agent.shared.prepares.available_permits() == AT_ONCE_MAX {
+    let mut fixture = Fixture::new();
+    fixture.prepare(TaskId(1), "fake/slow:100");
+    while fixture.agent.shared.prepares.available_permits() == CONCURRENCY_MAX {
         tokio::task::yield_now().await;
     }
-    let agent = bench.agent.clone();
+    let agent = fixture.agent.clone();
     let mut finished = std::pin::pin!(agent.finish());
     assert!(futures::poll!(finished.as_mut()).is_pending(), "it waits for the one in progress");
-    bench.prepare(TaskId(2), "fake/web"); // waits behind it
+    fixture.prepare(TaskId(2), "fake/web"); // waits behind it
     finished.await;
-    assert_eq!(bench.driver.list().await.unwrap().len(), 1, "the one in progress is there to be removed");
-    let mut reports = [kind(&bench.next().await.1), kind(&bench.next().await.1)];
+    assert_eq!(fixture.driver.list().await.unwrap().len(), 1, "the one in progress is there to be removed");
+    let mut reports = [kind(&fixture.next().await.1), kind(&fixture.next().await.1)];
     reports.sort();
     assert_eq!(reports, ["prepared", "rejected: this node no longer starts containers"]);
 }
 
 #[tokio::test]
 async fn a_flood_of_calls_is_refused() {
-    let mut bench = Bench::new();
+    let mut fixture = Fixture::new();
     let task = TaskId(1);
     for _ in 0..10 * CALLS_MAX {
-        bench.agent.call(task, DriverCall::Remove(task));
+        fixture.agent.call(task, DriverCall::Remove(task));
     }
     let mut refused = 0;
     for _ in 0..10 * CALLS_MAX {
-        refused += usize::from(matches!(bench.next().await.1, DriverReport::Failed { .. }));
+        refused += usize::from(matches!(fixture.next().await.1, DriverReport::Failed { .. }));
     }
     assert!(refused >= 8 * CALLS_MAX, "{refused} were refused");
 }
 
 #[tokio::test]
 async fn failed_stops_are_reported_as_failures() {
-    let mut bench = Bench::new();
+    let mut fixture = Fixture::new();
     let task = TaskId(1);
-    bench.prepare(task, "fake/stubborn");
-    bench.agent.call(task, DriverCall::Start(task));
-    bench.expect("prepared").await;
-    bench.expect("started").await;
-    bench.driver.fail_next(FakeCall::Stop, 1);
-    bench.agent.call(task, DriverCall::Stop { task, grace: GRACE, farewell: Farewell::default() });
-    bench.expect("failed: stop: told to fail").await;
-    bench.agent.call(task, DriverCall::Stop { task, grace: GRACE, farewell: Farewell::default() });
-    bench.expect("exited 137").await;
-    bench.expect("stopped").await;
+    fixture.prepare(task, "fake/stubborn");
+    fixture.agent.call(task, DriverCall::Start(task));
+    fixture.expect("prepared").await;
+    fixture.expect("started").await;
+    fixture.driver.fail_next(FakeCall::Stop, 1);
+    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, farewell: Farewell::default() });
+    fixture.expect("failed: stop: told to fail").await;
+    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, farewell: Farewell::default() });
+    fixture.expect("exited 137").await;
+    fixture.expect("stopped").await;
 }
 
 #[tokio::test]
-async fn a_task_whose_file_cannot_be_had_is_not_prepared() {
+async fn a_task_whose_secret_is_withheld_is_not_prepared() {
     struct Withholding(Withheld);
     #[async_trait::async_trait]
     impl shoal_containers::driver::files::FileSource for Withholding {
@@ -345,8 +346,8 @@ async fn a_task_whose_file_cannot_be_had_is_not_prepared() {
         let (sender, reports) = mpsc::channel(1);
         let files = TaskFiles::new(test_node().id, Arc::new(Withholding(withheld)));
         let agent = Agent::spawn(Arc::new(driver.clone()), files, None, Arc::default(), sender);
-        let mut bench = Bench { node: test_node(), driver, agent, reports };
-        let mut plan = bench.plan(TaskId(1), "fake/web");
+        let mut fixture = Fixture { node: test_node(), driver, agent, reports };
+        let mut plan = fixture.plan(TaskId(1), "fake/web");
         plan.files = vec![PlannedFile {
             kind: shoal_protocol::Kind::Secret,
             id: shoal_protocol::ObjectId(1),
@@ -357,8 +358,8 @@ async fn a_task_whose_file_cannot_be_had_is_not_prepared() {
             gid: 0,
             mode: 0o444,
         }];
-        bench.agent.call(TaskId(1), DriverCall::Prepare(Box::new(plan)));
-        bench.expect(want).await;
-        assert!(bench.driver.list().await.unwrap().is_empty());
+        fixture.agent.call(TaskId(1), DriverCall::Prepare(Box::new(plan)));
+        fixture.expect(want).await;
+        assert!(fixture.driver.list().await.unwrap().is_empty());
     }
 }

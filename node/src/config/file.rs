@@ -69,16 +69,16 @@ struct Entry {
     /// The setting as arguments of the command line.
     arguments: Vec<String>,
     /// True unless a flag or an environment variable overrides the setting.
-    counts: bool,
+    is_effective: bool,
 }
 
 /// Loads the configuration from the command line, the environment and the file. `command` has the flags of [`Config`];
 /// the first argument is the name of the program.
 pub fn load(command: Command, arguments: Vec<OsString>) -> Result<Loaded, LoadError> {
-    load_beside(command, arguments, Path::new(FILE_DEFAULT))
+    load_with_default(command, arguments, Path::new(FILE_DEFAULT))
 }
 
-fn load_beside(command: Command, mut arguments: Vec<OsString>, default: &Path) -> Result<Loaded, LoadError> {
+fn load_with_default(command: Command, mut arguments: Vec<OsString>, default: &Path) -> Result<Loaded, LoadError> {
     let given = command.clone().try_get_matches_from(&arguments).map_err(LoadError::CommandLine)?;
     let named = given.get_one::<PathBuf>("config").cloned();
     let path = named.or_else(|| default.try_exists().unwrap_or(true).then(|| default.to_owned()));
@@ -88,16 +88,16 @@ fn load_beside(command: Command, mut arguments: Vec<OsString>, default: &Path) -
     };
     for entry in &mut entries {
         let source = given.value_source(&id_of(&command, &entry.key));
-        entry.counts = !matches!(source, Some(ValueSource::CommandLine | ValueSource::EnvVariable));
-        if entry.counts {
+        entry.is_effective = !matches!(source, Some(ValueSource::CommandLine | ValueSource::EnvVariable));
+        if entry.is_effective {
             arguments.extend(entry.arguments.iter().map(OsString::from));
         }
     }
     let matches = command.clone().try_get_matches_from(&arguments).map_err(|error| {
         let text = error.to_string();
         let words: Vec<&str> = text.split(|c: char| c.is_whitespace() || c == '\'').collect();
-        let is_meant = |entry: &&Entry| entry.counts && words.contains(&format!("--{}", entry.key).as_str());
-        match (entries.iter().find(is_meant), &path) {
+        let is_mentioned = |entry: &&Entry| entry.is_effective && words.contains(&format!("--{}", entry.key).as_str());
+        match (entries.iter().find(is_mentioned), &path) {
             (Some(entry), Some(path)) => {
                 let reason = first_line(&error);
                 let key = &entry.key;
@@ -130,8 +130,8 @@ fn read(command: &Command, path: &Path) -> Result<(Vec<Entry>, Vec<LoadError>), 
     for (key, value) in table.get_ref() {
         let begin = key.span().start;
         let name = key.get_ref();
-        let Some(argument) = find(command, name) else {
-            if let Some(meant) = meant_by(command, name) {
+        let Some(argument) = find_setting(command, name) else {
+            if let Some(meant) = suggest_key(command, name) {
                 return Err(at(begin, format!("unknown key '{name}': did you mean '{meant}'?")));
             }
             unknown.push(at(begin, format!("unknown key '{name}': keys are the long names of shoald's flags")));
@@ -139,7 +139,7 @@ fn read(command: &Command, path: &Path) -> Result<(Vec<Entry>, Vec<LoadError>), 
         };
         let arguments = arguments(argument, value.get_ref()).map_err(|reason| at(begin, reason))?;
         check(command, &arguments).map_err(|reason| at(begin, reason))?;
-        entries.push(Entry { key: key.get_ref().to_string(), line: line_of(begin), arguments, counts: false });
+        entries.push(Entry { key: key.get_ref().to_string(), line: line_of(begin), arguments, is_effective: false });
     }
     entries.sort_by_key(|entry| entry.line);
     Ok((entries, unknown))
@@ -150,23 +150,23 @@ fn settings(command: &Command) -> impl Iterator<Item = &Arg> {
     command.get_arguments().filter(|argument| argument.get_long().is_some_and(|long| !NOT_IN_FILE.contains(&long)))
 }
 
-fn find<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
+fn find_setting<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
     settings(command).find(|argument| argument.get_long() == Some(key))
 }
 
 /// Suggests the correct key for one that is written with underscores or with dockerd's name.
-fn meant_by<'a>(command: &'a Command, key: &str) -> Option<&'a str> {
+fn suggest_key<'a>(command: &'a Command, key: &str) -> Option<&'a str> {
     let dashed = key.to_lowercase().replace('_', "-");
     let other = |name: &str| {
         let is_alias = |argument: &&Arg| argument.get_all_aliases().is_some_and(|aliases| aliases.contains(&name));
-        find(command, name).or_else(|| settings(command).find(is_alias))
+        find_setting(command, name).or_else(|| settings(command).find(is_alias))
     };
     // Docker's configuration file has plural names for lists, such as `hosts`.
     other(&dashed).or_else(|| other(dashed.trim_end_matches('s'))).and_then(Arg::get_long)
 }
 
 fn id_of(command: &Command, key: &str) -> String {
-    find(command, key).map_or_else(|| key.to_owned(), |argument| argument.get_id().to_string())
+    find_setting(command, key).map_or_else(|| key.to_owned(), |argument| argument.get_id().to_string())
 }
 
 fn is_boolean(argument: &Arg) -> bool {
@@ -184,7 +184,8 @@ fn is_list(argument: &Arg) -> bool {
 /// Translates a value of the file to arguments of the command line.
 fn arguments(argument: &Arg, value: &DeValue<'_>) -> Result<Vec<String>, String> {
     let key = argument.get_long().unwrap_or_default();
-    let wrong = |wants: &str, value: &DeValue<'_>| format!("'{key}' takes {wants}, not {}", article(value.type_str()));
+    let wrong =
+        |wants: &str, value: &DeValue<'_>| format!("'{key}' takes {wants}, not {}", with_article(value.type_str()));
     match value {
         DeValue::Boolean(on) if is_boolean(argument) => Ok(match argument.get_action() {
             ArgAction::SetTrue if *on => vec![format!("--{key}")],
@@ -213,7 +214,7 @@ fn arguments(argument: &Arg, value: &DeValue<'_>) -> Result<Vec<String>, String>
     }
 }
 
-fn article(kind: &str) -> String {
+fn with_article(kind: &str) -> String {
     format!("{} {kind}", if kind.starts_with(['a', 'e', 'i', 'o', 'u']) { "an" } else { "a" })
 }
 
@@ -269,7 +270,7 @@ impl Loaded {
     }
 
     fn origin(&self, argument: &Arg, key: &str) -> String {
-        let entry = self.entries.iter().find(|entry| entry.counts && entry.key == key);
+        let entry = self.entries.iter().find(|entry| entry.is_effective && entry.key == key);
         if let (Some(entry), Some(path)) = (entry, &self.path) {
             return format!("{}:{}", path.display(), entry.line);
         }
@@ -306,7 +307,7 @@ mod tests {
         let arguments = ["shoald", "--config"].map(OsString::from).into_iter();
         let arguments = arguments.chain([path.clone().into_os_string()]).chain(flags.iter().map(OsString::from));
         let shown = |error: LoadError| error.to_string().replace(&path.display().to_string(), "f.toml");
-        load_beside(command, arguments.collect(), Path::new("/nowhere")).map_err(shown)
+        load_with_default(command, arguments.collect(), Path::new("/nowhere")).map_err(shown)
     }
 
     #[test]
@@ -412,7 +413,7 @@ mod tests {
     fn a_file_that_was_named_has_to_be_there() {
         let load = |flags: &[&str], default: &str| {
             let arguments = std::iter::once("shoald").chain(flags.iter().copied()).map(OsString::from).collect();
-            load_beside(Config::command(), arguments, Path::new(default))
+            load_with_default(Config::command(), arguments, Path::new(default))
         };
         let error = load(&["--config", "/nowhere/f.toml"], "/nowhere").err().unwrap();
         assert!(error.to_string().contains("failed to read /nowhere/f.toml: No such file"), "{error}");

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use redb::StorageBackend;
 
-use super::file_io::Medium;
+use super::file_io::FileIo;
 
 const PAGE_BYTES: u64 = 4096;
 
@@ -28,31 +28,31 @@ pub(super) struct Backend(Arc<Mutex<Inner>>);
 
 #[derive(Debug)]
 struct Inner {
-    file: Box<dyn Medium>,
+    file: Box<dyn FileIo>,
     mode: Mode,
-    is_doubtful: bool,
+    may_have_lost_writes: bool,
 }
 
 #[derive(Debug)]
 enum Mode {
-    Rehearsing(Rehearsal),
+    Buffered(WriteBuffer),
     Live,
     /// A write failed with this kind of error. Nothing more is written, in particular not the mark that the file was
     /// closed properly.
-    Dead(io::ErrorKind),
+    Failed(io::ErrorKind),
 }
 
 /// Changes that have not been written to the file yet.
 #[derive(Debug)]
-struct Rehearsal {
+struct WriteBuffer {
     len: u64,
     /// Pages that differ from those in the file.
     pages: BTreeMap<u64, Vec<u8>>,
-    script: Vec<Step>,
+    log: Vec<Operation>,
 }
 
 #[derive(Debug)]
-enum Step {
+enum Operation {
     SetLen(u64),
     Write(u64, Vec<u8>),
     Sync,
@@ -60,32 +60,32 @@ enum Step {
 
 impl Backend {
     /// Wraps a file and writes to it directly.
-    pub(super) fn live(file: Box<dyn Medium>) -> Self {
-        Self(Arc::new(Mutex::new(Inner { file, mode: Mode::Live, is_doubtful: false })))
+    pub(super) fn live(file: Box<dyn FileIo>) -> Self {
+        Self(Arc::new(Mutex::new(Inner { file, mode: Mode::Live, may_have_lost_writes: false })))
     }
 
     /// Wraps a file and buffers all writes until [`Backend::replay`].
-    pub(super) fn rehearsing(file: Box<dyn Medium>) -> io::Result<Self> {
+    pub(super) fn buffered(file: Box<dyn FileIo>) -> io::Result<Self> {
         let len = file.len()?;
-        let mode = Mode::Rehearsing(Rehearsal { len, pages: BTreeMap::new(), script: Vec::new() });
-        Ok(Self(Arc::new(Mutex::new(Inner { file, mode, is_doubtful: false }))))
+        let mode = Mode::Buffered(WriteBuffer { len, pages: BTreeMap::new(), log: Vec::new() });
+        Ok(Self(Arc::new(Mutex::new(Inner { file, mode, may_have_lost_writes: false }))))
     }
 
     /// Writes the buffered changes to the file. Later writes go to it directly.
-    pub(super) fn perform(&self) -> io::Result<()> {
+    pub(super) fn replay(&self) -> io::Result<()> {
         let mut inner = self.inner();
-        let Inner { file, mode, is_doubtful } = &mut *inner;
-        let Mode::Rehearsing(rehearsal) = std::mem::replace(mode, Mode::Dead(io::ErrorKind::Other)) else {
-            return Err(dead(io::ErrorKind::Other));
+        let Inner { file, mode, may_have_lost_writes } = &mut *inner;
+        let Mode::Buffered(buffer) = std::mem::replace(mode, Mode::Failed(io::ErrorKind::Other)) else {
+            return Err(earlier_failure(io::ErrorKind::Other));
         };
-        for step in rehearsal.script {
-            let result = match &step {
-                Step::SetLen(len) => file.set_len(*len),
-                Step::Write(offset, data) => file.write_all_at(data, *offset),
-                Step::Sync => file.sync(),
+        for operation in buffer.log {
+            let result = match &operation {
+                Operation::SetLen(len) => file.set_len(*len),
+                Operation::Write(offset, data) => file.write_all_at(data, *offset),
+                Operation::Sync => file.sync(),
             };
             if let Err(error) = result {
-                *is_doubtful = matches!(step, Step::Sync) || !super::is_full(&error);
+                *may_have_lost_writes = matches!(operation, Operation::Sync) || !super::is_full(&error);
                 return Err(error);
             }
         }
@@ -97,17 +97,17 @@ impl Backend {
     /// Syncs the file after its database was closed. Also fails if a write during the close failed.
     pub(super) fn finish(&self) -> io::Result<()> {
         let inner = self.inner();
-        if let Mode::Dead(kind) = inner.mode { Err(dead(kind)) } else { inner.file.sync() }
+        if let Mode::Failed(kind) = inner.mode { Err(earlier_failure(kind)) } else { inner.file.sync() }
     }
 
     /// Returns true if the page cache may hold data that never reached the disk. A write that failed for lack of space
     /// does not count, because the kernel did not accept the data. A failed sync always counts.
-    pub(super) fn is_doubtful(&self) -> bool {
-        self.inner().is_doubtful
+    pub(super) fn may_have_lost_writes(&self) -> bool {
+        self.inner().may_have_lost_writes
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        // A panic under this lock leaves a safe state: either nothing was changed or the mode is `Dead`.
+        // A panic under this lock leaves a safe state: either nothing was changed or the mode is `Failed`.
         self.0.lock()
     }
 }
@@ -116,30 +116,30 @@ impl Inner {
     /// Applies a change to the file or to the write buffer, depending on the mode.
     fn change(
         &mut self,
-        live: impl FnOnce(&dyn Medium) -> io::Result<()>,
-        rehearse: impl FnOnce(&mut Rehearsal, &dyn Medium) -> io::Result<()>,
+        live: impl FnOnce(&dyn FileIo) -> io::Result<()>,
+        buffered: impl FnOnce(&mut WriteBuffer, &dyn FileIo) -> io::Result<()>,
     ) -> io::Result<()> {
         let result = match &mut self.mode {
-            Mode::Rehearsing(rehearsal) => rehearse(rehearsal, &*self.file),
+            Mode::Buffered(buffer) => buffered(buffer, &*self.file),
             Mode::Live => live(&*self.file),
-            Mode::Dead(kind) => return Err(dead(*kind)),
+            Mode::Failed(kind) => return Err(earlier_failure(*kind)),
         };
         if let Err(error) = &result {
-            self.is_doubtful = !super::is_full(error);
-            self.mode = Mode::Dead(error.kind());
+            self.may_have_lost_writes = !super::is_full(error);
+            self.mode = Mode::Failed(error.kind());
         }
         result
     }
 }
 
 /// Allocates the reserve and the unused parts of the file. If that fails, the store works, but may fail on a full disk.
-fn reserve(file: &dyn Medium) {
+fn reserve(file: &dyn FileIo) {
     if let Ok(len) = file.len() {
         file.allocate(len + RESERVE_BYTES);
     }
 }
 
-fn dead(kind: io::ErrorKind) -> io::Error {
+fn earlier_failure(kind: io::ErrorKind) -> io::Error {
     io::Error::new(kind, "an earlier write failed")
 }
 
@@ -147,16 +147,16 @@ impl StorageBackend for Backend {
     fn len(&self) -> io::Result<u64> {
         let inner = self.inner();
         match &inner.mode {
-            Mode::Rehearsing(rehearsal) => Ok(rehearsal.len),
-            Mode::Live | Mode::Dead(_) => inner.file.len(),
+            Mode::Buffered(buffer) => Ok(buffer.len),
+            Mode::Live | Mode::Failed(_) => inner.file.len(),
         }
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let inner = self.inner();
         match &inner.mode {
-            Mode::Rehearsing(rehearsal) => rehearsal.read(&*inner.file, offset, out),
-            Mode::Live | Mode::Dead(_) => match fill(&*inner.file, offset, out)? {
+            Mode::Buffered(buffer) => buffer.read(&*inner.file, offset, out),
+            Mode::Live | Mode::Failed(_) => match fill(&*inner.file, offset, out)? {
                 filled if filled == out.len() => Ok(()),
                 _ => Err(io::ErrorKind::UnexpectedEof.into()),
             },
@@ -164,34 +164,34 @@ impl StorageBackend for Backend {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let rehearse = |rehearsal: &mut Rehearsal, file: &dyn Medium| rehearsal.set_len(file, len);
-        let live = |file: &dyn Medium| {
+        let buffered = |buffer: &mut WriteBuffer, file: &dyn FileIo| buffer.set_len(file, len);
+        let live = |file: &dyn FileIo| {
             file.set_len(len)?;
             reserve(file);
             Ok(())
         };
-        self.inner().change(live, rehearse)
+        self.inner().change(live, buffered)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let rehearse = |rehearsal: &mut Rehearsal, _: &dyn Medium| {
-            rehearsal.script.push(Step::Sync);
+        let buffered = |buffer: &mut WriteBuffer, _: &dyn FileIo| {
+            buffer.log.push(Operation::Sync);
             Ok(())
         };
         let mut inner = self.inner();
-        let result = inner.change(|file| file.sync(), rehearse);
-        inner.is_doubtful |= result.is_err();
+        let result = inner.change(|file| file.sync(), buffered);
+        inner.may_have_lost_writes |= result.is_err();
         result
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let rehearse = |rehearsal: &mut Rehearsal, file: &dyn Medium| rehearsal.write(file, offset, data);
-        self.inner().change(|file| file.write_all_at(data, offset), rehearse)
+        let buffered = |buffer: &mut WriteBuffer, file: &dyn FileIo| buffer.write(file, offset, data);
+        self.inner().change(|file| file.write_all_at(data, offset), buffered)
     }
 }
 
-impl Rehearsal {
-    fn read(&self, file: &dyn Medium, offset: u64, out: &mut [u8]) -> io::Result<()> {
+impl WriteBuffer {
+    fn read(&self, file: &dyn FileIo, offset: u64, out: &mut [u8]) -> io::Result<()> {
         if offset.checked_add(out.len() as u64).is_none_or(|end| end > self.len) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -204,29 +204,29 @@ impl Rehearsal {
         })
     }
 
-    fn write(&mut self, file: &dyn Medium, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&mut self, file: &dyn FileIo, offset: u64, data: &[u8]) -> io::Result<()> {
         for_each_page(offset, data.len(), |page, in_page, in_data| {
             self.page(file, page)?[in_page].copy_from_slice(&data[in_data]);
             Ok(())
         })?;
         self.len = self.len.max(offset + data.len() as u64);
-        self.script.push(Step::Write(offset, data.to_vec()));
+        self.log.push(Operation::Write(offset, data.to_vec()));
         Ok(())
     }
 
-    fn set_len(&mut self, file: &dyn Medium, len: u64) -> io::Result<()> {
+    fn set_len(&mut self, file: &dyn FileIo, len: u64) -> io::Result<()> {
         // Bytes that are cut off have to read as zeros if the file grows again.
         for page in len / PAGE_BYTES..self.len.div_ceil(PAGE_BYTES) {
             let keep = len.saturating_sub(page * PAGE_BYTES) as usize;
             self.page(file, page)?[keep..].fill(0);
         }
         self.len = len;
-        self.script.push(Step::SetLen(len));
+        self.log.push(Operation::SetLen(len));
         Ok(())
     }
 
     /// Returns the buffered copy of a page, reading it from the file first if necessary.
-    fn page(&mut self, file: &dyn Medium, page: u64) -> io::Result<&mut [u8]> {
+    fn page(&mut self, file: &dyn FileIo, page: u64) -> io::Result<&mut [u8]> {
         match self.pages.entry(page) {
             Entry::Occupied(entry) => Ok(entry.into_mut()),
             Entry::Vacant(entry) => {
@@ -239,14 +239,14 @@ impl Rehearsal {
 }
 
 /// Reads from the file. Bytes beyond its end are zero.
-fn read_or_zeros(file: &dyn Medium, offset: u64, out: &mut [u8]) -> io::Result<()> {
+fn read_or_zeros(file: &dyn FileIo, offset: u64, out: &mut [u8]) -> io::Result<()> {
     let filled = fill(file, offset, out)?;
     out[filled..].fill(0);
     Ok(())
 }
 
 /// Reads until `out` is full or the file ends. Returns the number of bytes.
-fn fill(file: &dyn Medium, offset: u64, out: &mut [u8]) -> io::Result<usize> {
+fn fill(file: &dyn FileIo, offset: u64, out: &mut [u8]) -> io::Result<usize> {
     let mut filled = 0;
     while filled < out.len() {
         match file.read_at(&mut out[filled..], offset + filled as u64) {
@@ -311,11 +311,11 @@ mod tests {
         /// Compares a buffered backend with a live one on a copy: all reads agree, the file stays unchanged, and the
         /// replay makes both files equal.
         #[test]
-        fn a_rehearsal_reads_as_if_it_were_done(first in proptest::collection::vec(any::<u8>(), 0..20_000), acts in acts()) {
+        fn buffered_writes_read_back_like_real_ones(first in proptest::collection::vec(any::<u8>(), 0..20_000), acts in acts()) {
             let [real, copy] = [tempfile::tempfile().unwrap(), tempfile::tempfile().unwrap()];
             real.write_all_at(&first, 0).unwrap();
             copy.write_all_at(&first, 0).unwrap();
-            let rehearsing = Backend::rehearsing(Box::new(real.try_clone().unwrap())).unwrap();
+            let rehearsing = Backend::buffered(Box::new(real.try_clone().unwrap())).unwrap();
             let live = Backend::live(Box::new(copy.try_clone().unwrap()));
             for act in &acts {
                 for backend in [&rehearsing, &live] {
@@ -334,7 +334,7 @@ mod tests {
                 prop_assert!(rehearsing.read(len, &mut [0]).is_err());
             }
             prop_assert_eq!(content(&real), first);
-            rehearsing.perform().unwrap();
+            rehearsing.replay().unwrap();
             let mut real = real;
             std::io::Seek::rewind(&mut real).unwrap();
             prop_assert_eq!(content(&real), content(&copy));

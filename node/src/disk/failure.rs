@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use shoal_protocol::WallTime;
 
 /// How long the warning is shown after a failure.
-const TOLD_FOR: Duration = Duration::from_secs(7 * 86_400);
+const WARNING_PERIOD: Duration = Duration::from_secs(7 * 86_400);
 
 /// A failed write or sync of the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ impl Failure {
     /// Returns the message for operators; `None` if the failure is long ago.
     pub fn describe(&self, now: WallTime) -> Option<String> {
         let age = Duration::from_nanos(now.0.abs_diff(self.at.0));
-        (age < TOLD_FOR).then(|| {
+        (age < WARNING_PERIOD).then(|| {
             format!(
                 "this node's disk failed at {}: {}; nothing that was acknowledged is lost, but check or replace the disk before it fails permanently",
                 self.at, self.error

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use rustix::fs::{Advice, FallocateFlags};
 
 /// An open file.
-pub(super) trait Medium: fmt::Debug + Send + Sync {
+pub(super) trait FileIo: fmt::Debug + Send + Sync {
     fn len(&self) -> io::Result<u64>;
 
     /// Reads into `out` and returns the number of bytes, which is smaller at the end of the file.
@@ -27,18 +27,18 @@ pub(super) trait Medium: fmt::Debug + Send + Sync {
 
     /// Drops the file from the page cache. After a failed sync, Linux marks the unwritten pages as clean and may serve
     /// them from memory until the next boot.
-    fn reload(&self);
+    fn drop_page_cache(&self);
 }
 
 /// Wraps the files that the store opens.
-pub(super) type Mount = Arc<dyn Fn(File) -> Box<dyn Medium> + Send + Sync>;
+pub(super) type FileWrapper = Arc<dyn Fn(File) -> Box<dyn FileIo> + Send + Sync>;
 
 /// Returns the production wrapper, which uses the file directly.
-pub(super) fn plain() -> Mount {
-    Arc::new(|file| -> Box<dyn Medium> { Box::new(file) })
+pub(super) fn plain() -> FileWrapper {
+    Arc::new(|file| -> Box<dyn FileIo> { Box::new(file) })
 }
 
-impl Medium for File {
+impl FileIo for File {
     fn len(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
     }
@@ -63,7 +63,7 @@ impl Medium for File {
         let _ = rustix::fs::fallocate(self, FallocateFlags::KEEP_SIZE, 0, len);
     }
 
-    fn reload(&self) {
+    fn drop_page_cache(&self) {
         // Only clean pages are dropped. The next sync reports any error again.
         let _ = self.sync_data();
         let _ = rustix::fs::fadvise(self, 0, None, Advice::DontNeed);

@@ -26,7 +26,7 @@ const fn version_of(level: Level) -> u32 {
 /// Encoded records by [`Key::canonical`].
 const RECORDS: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("records");
 /// Single values, keyed by the names below.
-const THINGS: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("things");
+const VALUES: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("things");
 const SETTINGS: TableDefinition<'static, &str, &str> = TableDefinition::new("settings");
 
 const LAYOUT: &str = "layout";
@@ -51,7 +51,7 @@ pub(super) enum LayoutError {
     #[error("{0} is missing or malformed")]
     Malformed(&'static str),
     #[error("failed to copy the store")]
-    Keep(#[source] std::io::Error),
+    Backup(#[source] std::io::Error),
     #[error("layout {0} is newer than this version's")]
     Newer(u32),
 }
@@ -70,22 +70,22 @@ from_redb!(CommitError, DatabaseError, StorageError, TableError, TransactionErro
 
 /// A record in layout 1. Its `layer` was never anything but `Base`.
 #[derive(Serialize, Deserialize)]
-pub(super) struct FirstRecord {
+pub(super) struct RecordV1 {
     key: Key,
     stamp: Stamp,
     author: NodeId,
     schema: u16,
-    layer: FirstLayer,
+    layer: LayerV1,
     body: Option<serde_bytes::ByteBuf>,
 }
 
 #[derive(Serialize, Deserialize)]
-enum FirstLayer {
+enum LayerV1 {
     Base,
 }
 
-impl From<FirstRecord> for Record {
-    fn from(FirstRecord { key, stamp, author, schema, layer: FirstLayer::Base, body }: FirstRecord) -> Self {
+impl From<RecordV1> for Record {
+    fn from(RecordV1 { key, stamp, author, schema, layer: LayerV1::Base, body }: RecordV1) -> Self {
         Self { key, stamp, author, schema, body: body.map(serde_bytes::ByteBuf::into_vec) }
     }
 }
@@ -96,9 +96,9 @@ pub(super) fn initialise(database: &Database) -> Result<(), LayoutError> {
     transaction.open_table(RECORDS)?;
     transaction.open_table(SETTINGS)?;
     {
-        let mut things = transaction.open_table(THINGS)?;
-        things.insert(LAYOUT, VERSION_MIN.to_le_bytes().as_slice())?;
-        things.insert(INCARNATION, 0u64.to_le_bytes().as_slice())?;
+        let mut values = transaction.open_table(VALUES)?;
+        values.insert(LAYOUT, VERSION_MIN.to_le_bytes().as_slice())?;
+        values.insert(INCARNATION, 0u64.to_le_bytes().as_slice())?;
     }
     Ok(transaction.commit()?)
 }
@@ -106,9 +106,9 @@ pub(super) fn initialise(database: &Database) -> Result<(), LayoutError> {
 /// Reads everything, and returns it with the version of its layout.
 pub(super) fn load(database: &Database) -> Result<(Loaded, u32), LayoutError> {
     let transaction = database.begin_read()?;
-    let things = transaction.open_table(THINGS)?;
-    let thing = |name| Ok::<_, LayoutError>(things.get(name)?.map(|bytes| bytes.value().to_vec()));
-    let number = |name| thing(name).map(|bytes| bytes.unwrap_or_default());
+    let values = transaction.open_table(VALUES)?;
+    let read_value = |name| Ok::<_, LayoutError>(values.get(name)?.map(|bytes| bytes.value().to_vec()));
+    let number = |name| read_value(name).map(|bytes| bytes.unwrap_or_default());
     let version: [u8; 4] = number(LAYOUT)?.try_into().map_err(|_| LayoutError::Malformed("layout version"))?;
     let version = u32::from_le_bytes(version);
     if version > VERSION {
@@ -119,7 +119,7 @@ pub(super) fn load(database: &Database) -> Result<(Loaded, u32), LayoutError> {
     for row in transaction.open_table(RECORDS)?.iter()? {
         let (_, bytes) = row?;
         records.push(match version {
-            1 => decode::<FirstRecord>("record", bytes.value())?.into(),
+            1 => decode::<RecordV1>("record", bytes.value())?.into(),
             _ => decode("record", bytes.value())?,
         });
     }
@@ -128,36 +128,36 @@ pub(super) fn load(database: &Database) -> Result<(Loaded, u32), LayoutError> {
         let (name, value) = row?;
         settings.insert(name.value().to_owned(), value.value().to_owned());
     }
-    let peers = match thing(PEERS)? {
+    let peers = match read_value(PEERS)? {
         Some(bytes) => decode::<Vec<KnownPeer>>("peers", &bytes)?,
         None => Vec::new(),
     };
     let loaded = Loaded {
         records,
-        identity: thing(IDENTITY)?,
-        cluster: thing(CLUSTER)?,
-        leases: thing(LEASES)?,
-        catalog: thing(CATALOG)?,
-        left_behind: thing(LEFT_BEHIND)?,
+        identity: read_value(IDENTITY)?,
+        cluster: read_value(CLUSTER)?,
+        leases: read_value(LEASES)?,
+        catalog: read_value(CATALOG)?,
+        left_behind: read_value(LEFT_BEHIND)?,
         peers,
         settings,
         incarnation: u64::from_le_bytes(incarnation),
-        failure: thing(FAILURE)?.map(|bytes| decode("failure", &bytes)).transpose()?,
+        failure: read_value(FAILURE)?.map(|bytes| decode("failure", &bytes)).transpose()?,
     };
     Ok((loaded, version))
 }
 
 /// Stores the incarnation durably. `to_migrate` has the records of a layout 1 store, which are rewritten.
-pub(super) fn begin(database: &Database, incarnation: u64, first: Option<&[Record]>) -> Result<(), LayoutError> {
+pub(super) fn record_start(database: &Database, incarnation: u64, first: Option<&[Record]>) -> Result<(), LayoutError> {
     let transaction = database.begin_write()?;
     {
-        let mut things = transaction.open_table(THINGS)?;
-        things.insert(INCARNATION, incarnation.to_le_bytes().as_slice())?;
+        let mut values = transaction.open_table(VALUES)?;
+        values.insert(INCARNATION, incarnation.to_le_bytes().as_slice())?;
         if let Some(records) = first {
             let mut rows = transaction.open_table(RECORDS)?;
             rows.retain(|_, _| false)?;
             records.iter().try_for_each(|record| insert(&mut rows, record))?;
-            things.insert(LAYOUT, VERSION_MIN.to_le_bytes().as_slice())?;
+            values.insert(LAYOUT, VERSION_MIN.to_le_bytes().as_slice())?;
         }
     }
     Ok(transaction.commit()?)
@@ -167,7 +167,7 @@ pub(super) fn begin(database: &Database, incarnation: u64, first: Option<&[Recor
 ///
 /// Pages keep remains of replaced data. So the changes are made in memory, and each row of the new store is written
 /// only once.
-pub(super) fn renew(from: &Database, to: &Database, batches: &[&Batch]) -> Result<(), LayoutError> {
+pub(super) fn copy_with_changes(from: &Database, to: &Database, batches: &[&Batch]) -> Result<(), LayoutError> {
     let changed = super::builder().create_with_backend(InMemoryBackend::new())?;
     copy(from, &changed)?;
     commit(&changed, batches.iter().copied())?;
@@ -178,7 +178,7 @@ pub(super) fn renew(from: &Database, to: &Database, batches: &[&Batch]) -> Resul
 fn copy(from: &Database, to: &Database) -> Result<(), LayoutError> {
     let source = from.begin_read()?;
     // Data that is not copied here would be lost with the old store.
-    let known = [RECORDS.name(), THINGS.name(), SETTINGS.name()];
+    let known = [RECORDS.name(), VALUES.name(), SETTINGS.name()];
     if source.list_tables()?.any(|table| !known.contains(&table.name())) {
         return Err(LayoutError::Malformed("the list of tables, which has one that this version does not know,"));
     }
@@ -189,10 +189,10 @@ fn copy(from: &Database, to: &Database) -> Result<(), LayoutError> {
             let (key, value) = row?;
             rows.insert(key.value(), value.value())?;
         }
-        let mut things = transaction.open_table(THINGS)?;
-        for row in source.open_table(THINGS)?.iter()? {
+        let mut values = transaction.open_table(VALUES)?;
+        for row in source.open_table(VALUES)?.iter()? {
             let (name, value) = row?;
-            things.insert(name.value(), value.value())?;
+            values.insert(name.value(), value.value())?;
         }
         let mut settings = transaction.open_table(SETTINGS)?;
         for row in source.open_table(SETTINGS)?.iter()? {
@@ -214,18 +214,18 @@ pub(super) fn commit<'a>(database: &Database, batches: impl Iterator<Item = &'a 
 
 fn apply(transaction: &WriteTransaction, batch: &Batch) -> Result<(), LayoutError> {
     let mut rows = transaction.open_table(RECORDS)?;
-    let mut things = transaction.open_table(THINGS)?;
+    let mut values = transaction.open_table(VALUES)?;
     if batch.forget_cluster {
         rows.retain(|_, _| false)?;
         for name in [CLUSTER, LEASES, CATALOG, LEFT_BEHIND, PEERS] {
-            things.remove(name)?;
+            values.remove(name)?;
         }
-        things.insert(LAYOUT, VERSION_MIN.to_le_bytes().as_slice())?;
+        values.insert(LAYOUT, VERSION_MIN.to_le_bytes().as_slice())?;
     }
-    let version = version_of(batch.needs());
-    let present = things.get(LAYOUT)?.and_then(|bytes| bytes.value().try_into().ok()).map_or(0, u32::from_le_bytes);
+    let version = version_of(batch.required_level());
+    let present = values.get(LAYOUT)?.and_then(|bytes| bytes.value().try_into().ok()).map_or(0, u32::from_le_bytes);
     if version > present {
-        things.insert(LAYOUT, version.to_le_bytes().as_slice())?;
+        values.insert(LAYOUT, version.to_le_bytes().as_slice())?;
     }
     for key in &batch.removed {
         rows.remove(key.canonical().as_slice())?;
@@ -249,11 +249,11 @@ fn apply(transaction: &WriteTransaction, batch: &Batch) -> Result<(), LayoutErro
     ];
     for (name, bytes) in single {
         if let Some(bytes) = bytes {
-            things.insert(name, bytes.as_slice())?;
+            values.insert(name, bytes.as_slice())?;
         }
     }
     if let Some(incarnation) = batch.incarnation {
-        things.insert(INCARNATION, incarnation.to_le_bytes().as_slice())?;
+        values.insert(INCARNATION, incarnation.to_le_bytes().as_slice())?;
     }
     let mut settings = transaction.open_table(SETTINGS)?;
     for (name, value) in &batch.settings {
@@ -265,12 +265,12 @@ fn apply(transaction: &WriteTransaction, batch: &Batch) -> Result<(), LayoutErro
 /// Stores a record unless a newer one is there: batches may be queued in another order than their records were merged.
 fn insert(rows: &mut Table<'_, &[u8], &[u8]>, record: &Record) -> Result<(), LayoutError> {
     let row = record.key.canonical();
-    let place = |record: &Record| (record.stamp, record.author, record.hash());
+    let order = |record: &Record| (record.stamp, record.author, record.hash());
     let stored = match rows.get(row.as_slice())? {
         Some(bytes) => Some(decode::<Record>("record", bytes.value())?),
         None => None,
     };
-    if stored.is_none_or(|stored| place(&stored) < place(record)) {
+    if stored.is_none_or(|stored| order(&stored) < order(record)) {
         rows.insert(row.as_slice(), encode("record", record)?.as_slice())?;
     }
     Ok(())
@@ -287,7 +287,7 @@ fn decode<T: serde::de::DeserializeOwned>(what: &'static str, bytes: &[u8]) -> R
 #[cfg(test)]
 pub(super) fn set_version(database: &Database, version: u32) {
     let transaction = database.begin_write().unwrap();
-    transaction.open_table(THINGS).unwrap().insert(LAYOUT, version.to_le_bytes().as_slice()).unwrap();
+    transaction.open_table(VALUES).unwrap().insert(LAYOUT, version.to_le_bytes().as_slice()).unwrap();
     transaction.commit().unwrap();
 }
 
@@ -305,9 +305,9 @@ pub(super) fn set_first_layout(database: &Database, records: &[Record]) {
     let mut rows = transaction.open_table(RECORDS).unwrap();
     rows.retain(|_, _| false).unwrap();
     for Record { key, stamp, author, schema, body } in records.iter().cloned() {
-        let layer = FirstLayer::Base;
+        let layer = LayerV1::Base;
         let body = body.map(serde_bytes::ByteBuf::from);
-        let first = FirstRecord { key, stamp, author, schema, layer, body };
+        let first = RecordV1 { key, stamp, author, schema, layer, body };
         let row = [key.canonical(), vec![0]].concat();
         rows.insert(row.as_slice(), codec::encode(&first).unwrap().as_slice()).unwrap();
     }

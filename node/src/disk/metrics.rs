@@ -18,7 +18,7 @@ pub struct DiskMetrics {
 }
 
 /// Commit latency from which operators are warned. Leases last for three seconds.
-const SLOW: Duration = Duration::from_secs(1);
+const SLOW_COMMIT: Duration = Duration::from_secs(1);
 
 impl Default for DiskMetrics {
     fn default() -> Self {
@@ -44,12 +44,13 @@ impl DiskMetrics {
     pub fn slowness(&self) -> Option<String> {
         let took = Duration::from_millis(self.last_ms.load(Ordering::Relaxed));
         let text = "this node's disk is slow: its last write took";
-        (took >= SLOW).then(|| format!("{text} {:.1} s, which delays every change to the cluster", took.as_secs_f64()))
+        (took >= SLOW_COMMIT)
+            .then(|| format!("{text} {:.1} s, which delays every change to the cluster", took.as_secs_f64()))
     }
 
-    pub(super) fn record_commit(&self, took: Duration, is_done: bool) {
+    pub(super) fn record_commit(&self, took: Duration, succeeded: bool) {
         self.last_ms.store(u64::try_from(took.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
-        if is_done {
+        if succeeded {
             self.seconds.observe(took.as_secs_f64());
         } else {
             self.errors.inc();

@@ -12,17 +12,17 @@ use shoal_protocol::{Key, Record};
 
 use super::rewrite;
 
-fn path_of(store: &Path) -> PathBuf {
+fn backup_path(store: &Path) -> PathBuf {
     store.with_extension("redb.layout-1")
 }
 
 /// Backs up the unmodified store. `records` is its content.
-pub(super) fn keep(data_dir: &Path, store: &Path, records: &[Record]) -> io::Result<()> {
+pub(super) fn create(data_dir: &Path, store: &Path, records: &[Record]) -> io::Result<()> {
     let cluster = records.iter().find(|record| record.key == Key::Cluster).map(Value::open);
     if matches!(cluster, Some(Ok(Some(Value::Cluster(cluster)))) if cluster.wanted_lock().is_some()) {
         return Ok(());
     }
-    let copy = path_of(store);
+    let copy = backup_path(store);
     // The permissions are copied too.
     fs::copy(store, &copy)?;
     File::open(&copy)?.sync_all()?;
@@ -31,7 +31,7 @@ pub(super) fn keep(data_dir: &Path, store: &Path, records: &[Record]) -> io::Res
 
 /// Removes the copy if there is one.
 pub(super) fn remove(store: &Path) {
-    let copy = path_of(store);
+    let copy = backup_path(store);
     let removed = match OpenOptions::new().write(true).open(&copy) {
         Ok(file) => rewrite::erase(&file).and_then(|()| fs::remove_file(&copy)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

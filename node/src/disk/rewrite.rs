@@ -14,24 +14,30 @@ use std::path::Path;
 
 use redb::Database;
 
-use super::file_io::Mount;
+use super::file_io::FileWrapper;
 use super::layout;
-use super::{Batch, DiskError, io_error, make_store, put_in_place, recall_store, reload, remove_new};
+use super::{Batch, DiskError, create_store, drop_page_cache, io_error, open_buffered, remove_new, rename_into_place};
 
 /// Number of bytes that are overwritten in one write.
-const BLOCK: usize = 64 << 10;
+const ERASE_BLOCK_BYTES: usize = 64 << 10;
 
 /// Replaces the store at `path`, which is open as `database`, by a new one with the same content changed by `batches`.
 ///
 /// After an error the store on disk is the old one, or the new one if only syncing the directory failed.
-pub(super) fn rewrite(mount: &Mount, path: &Path, database: Database, batches: &[&Batch]) -> Result<(), DiskError> {
+pub(super) fn rewrite(
+    wrap: &FileWrapper,
+    path: &Path,
+    database: Database,
+    batches: &[&Batch],
+) -> Result<(), DiskError> {
     let data_dir = path.parent().unwrap_or(Path::new("."));
     let new = remove_new(data_dir)?;
-    let made = make_store(mount, &new, |to| super::guarded(|| layout::renew(&database, to, batches)))
-        .and_then(|()| read_back(mount, &new))
-        .and_then(|()| OpenOptions::new().write(true).open(path).map_err(|source| io_error("open", path, source)))
-        .and_then(|old| put_in_place(data_dir, &new, path).map(|()| old));
-    let old = match made {
+    let replaced =
+        create_store(wrap, &new, |to| super::catch_panic(|| layout::copy_with_changes(&database, to, batches)))
+            .and_then(|()| read_back(wrap, &new))
+            .and_then(|()| OpenOptions::new().write(true).open(path).map_err(|source| io_error("open", path, source)))
+            .and_then(|old| rename_into_place(data_dir, &new, path).map(|()| old));
+    let old = match replaced {
         Ok(old) => old,
         Err(error) => {
             let _ = std::fs::remove_file(&new);
@@ -48,9 +54,9 @@ pub(super) fn rewrite(mount: &Mount, path: &Path, database: Database, batches: &
 
 /// Verifies a new store by reading it from the disk. Some devices, such as loop devices, silently lose writes when they
 /// are full.
-fn read_back(mount: &Mount, new: &Path) -> Result<(), DiskError> {
-    reload(mount, new)?;
-    match recall_store(mount, new, true, |_| Ok(())) {
+fn read_back(wrap: &FileWrapper, new: &Path) -> Result<(), DiskError> {
+    drop_page_cache(wrap, new)?;
+    match open_buffered(wrap, new, true, |_| Ok(())) {
         Err(DiskError::Corrupt { .. }) => {
             Err(io_error("write", new, io::Error::other("the disk silently lost the written data")))
         }
@@ -60,12 +66,12 @@ fn read_back(mount: &Mount, new: &Path) -> Result<(), DiskError> {
 
 /// Overwrites a file with zeros.
 pub(super) fn erase(mut file: &File) -> io::Result<()> {
-    let mut left = file.metadata()?.len();
-    let zeros = vec![0; BLOCK];
-    while left > 0 {
-        let count = usize::try_from(left).unwrap_or(BLOCK).min(BLOCK);
+    let mut remaining = file.metadata()?.len();
+    let zeros = vec![0; ERASE_BLOCK_BYTES];
+    while remaining > 0 {
+        let count = usize::try_from(remaining).unwrap_or(ERASE_BLOCK_BYTES).min(ERASE_BLOCK_BYTES);
         file.write_all(&zeros[..count])?;
-        left -= count as u64;
+        remaining -= count as u64;
     }
     file.sync_all()
 }
@@ -125,10 +131,10 @@ mod tests {
         disk.write(Batch { cluster: Some(b"more".to_vec()), ..Batch::default() }).await.unwrap();
         disk.close().await;
         assert!(!shows(dir.path()));
-        let mut left = Vec::new();
+        let mut remaining = Vec::new();
         let mut reader = old;
-        io::Read::read_to_end(&mut reader, &mut left).unwrap();
-        assert!(!left.is_empty() && left.iter().all(|byte| *byte == 0), "the old file is overwritten");
+        io::Read::read_to_end(&mut reader, &mut remaining).unwrap();
+        assert!(!remaining.is_empty() && remaining.iter().all(|byte| *byte == 0), "the old file is overwritten");
         let (disk, after) = reopened(dir.path());
         disk.close().await;
         let want = Loaded {

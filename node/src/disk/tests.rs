@@ -145,7 +145,7 @@ async fn a_batch_that_cannot_be_stored_is_refused_alone() {
     let [first, refused, last] = [storing(vec![record(2, 1, b"two")]), unfit, storing(vec![record(3, 1, b"three")])]
         .map(|batch| disk.write(batch));
     let (first, refused, last) = tokio::join!(first, refused, last);
-    assert!(matches!(refused, Err(DiskError::Unfit { .. })), "{refused:?}");
+    assert!(matches!(refused, Err(DiskError::Unstorable { .. })), "{refused:?}");
     first.unwrap();
     last.unwrap();
     disk.close().await;
@@ -184,7 +184,7 @@ async fn permissions_that_are_too_wide_are_narrowed() {
 }
 
 #[test]
-fn places_that_hold_no_store_are_named() {
+fn unusable_paths_are_named_in_the_error() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     std::fs::write(&file, "").unwrap();
@@ -217,7 +217,7 @@ fn refused(dir: &Path) -> DiskError {
 }
 
 /// Opens the store without the thread that owns it.
-fn store_in(dir: &Path) -> Opened {
+fn store_in(dir: &Path) -> OpenStore {
     open_store(&file_io::plain(), &dir.join(STORE_FILE), false, |_| Ok(())).unwrap().0
 }
 
@@ -304,10 +304,10 @@ async fn no_damaged_byte_goes_unnoticed_after_a_crash() {
 }
 
 #[tokio::test]
-async fn a_row_that_is_no_record_is_damage() {
+async fn an_undecodable_row_is_corruption() {
     let dir = tempfile::tempdir().unwrap();
     filled(dir.path()).await;
-    let Opened { database, .. } = store_in(dir.path());
+    let OpenStore { database, .. } = store_in(dir.path());
     layout::set_row(&database, &record(1, 1, b"").key, b"\x01garbage");
     drop(database);
     assert!(matches!(refused(dir.path()), DiskError::Corrupt { .. }));
@@ -317,7 +317,7 @@ async fn a_row_that_is_no_record_is_damage() {
 async fn an_older_layout_is_rewritten() {
     let dir = tempfile::tempdir().unwrap();
     let records = filled(dir.path()).await;
-    let Opened { database, .. } = store_in(dir.path());
+    let OpenStore { database, .. } = store_in(dir.path());
     layout::set_first_layout(&database, &records);
     drop(database);
     let before = std::fs::read(dir.path().join(STORE_FILE)).unwrap();
@@ -342,7 +342,7 @@ async fn no_copy_is_left_of_a_store_whose_keys_are_to_be_encrypted() {
     let body = Some(Value::Cluster(cluster).seal().unwrap());
     let records = vec![Record { key: Key::Cluster, body, ..record(1, 1, b"") }];
     reopened(dir.path(), vec![storing(records.clone())]).await;
-    let Opened { database, .. } = store_in(dir.path());
+    let OpenStore { database, .. } = store_in(dir.path());
     layout::set_first_layout(&database, &records);
     drop(database);
     assert_eq!(reopened(dir.path(), Vec::new()).await.records, records);
@@ -379,7 +379,7 @@ async fn the_layout_rises_with_what_is_stored() {
 async fn a_newer_layout_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     filled(dir.path()).await;
-    let Opened { database, .. } = store_in(dir.path());
+    let OpenStore { database, .. } = store_in(dir.path());
     layout::set_version(&database, layout::VERSION + 1);
     drop(database);
     assert!(matches!(refused(dir.path()), DiskError::Newer { version: 5, .. }));

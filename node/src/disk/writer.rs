@@ -15,54 +15,55 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 
 use super::failure::{Failure, LastFailure};
-use super::file_io::Mount;
+use super::file_io::FileWrapper;
 use super::{
-    Batch, DiskError, DiskMetrics, Opened, disk_error, guarded, io_error, layout, migration_backup, recall_store,
+    Batch, DiskError, DiskMetrics, OpenStore, catch_panic, disk_error, io_error, layout, migration_backup,
+    open_buffered,
 };
-use super::{refusal, rewrite};
+use super::{rewrite, space_error};
 
 /// Delay before a failed rewrite is retried. Batches are refused meanwhile.
-const RENEW_AGAIN_AFTER: Duration = Duration::from_millis(200);
+const REWRITE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Receives the result of a write.
-type Done = oneshot::Sender<Result<(), DiskError>>;
+type Reply = oneshot::Sender<Result<(), DiskError>>;
 
 #[derive(Debug)]
 pub(super) enum Job {
-    Write(Box<Batch>, Done),
+    Write(Box<Batch>, Reply),
     Close(oneshot::Sender<()>),
 }
 
 /// The state of the thread that owns the database.
 pub(super) struct Writer {
-    mount: Mount,
+    wrap: FileWrapper,
     path: PathBuf,
     /// `None` after a failed write, until the store is opened again.
-    opened: Option<Opened>,
+    opened: Option<OpenStore>,
     /// Set if writes to the file may have been lost. The file is not written again.
-    pending_rewrite: Option<Doubt>,
+    pending_rewrite: Option<PendingRewrite>,
     metrics: DiskMetrics,
     failure: LastFailure,
     _lock: File,
 }
 
 /// A rewrite of the store that a disk failure has made necessary.
-struct Doubt {
+struct PendingRewrite {
     failure: Failure,
     /// The time and error of the last attempt.
-    tried: Option<(Instant, DiskError)>,
+    last_attempt: Option<(Instant, DiskError)>,
 }
 
 impl Writer {
     pub(super) fn new(
-        mount: Mount,
+        wrap: FileWrapper,
         path: PathBuf,
-        opened: Opened,
+        opened: OpenStore,
         metrics: DiskMetrics,
         failure: LastFailure,
         lock: File,
     ) -> Self {
-        Self { mount, path, opened: Some(opened), pending_rewrite: None, metrics, failure, _lock: lock }
+        Self { wrap, path, opened: Some(opened), pending_rewrite: None, metrics, failure, _lock: lock }
     }
 
     pub(super) fn run(mut self, mut queue: mpsc::Receiver<Job>) {
@@ -72,31 +73,32 @@ impl Writer {
             let mut next = Some(first);
             while let Some(job) = next {
                 match job {
-                    Job::Write(batch, done) => batches.push((batch, done)),
-                    Job::Close(done) => {
-                        close = Some(done);
+                    Job::Write(batch, reply) => batches.push((batch, reply)),
+                    Job::Close(reply) => {
+                        close = Some(reply);
                         break;
                     }
                 }
                 next = queue.try_recv().ok();
             }
-            self.answer(batches);
-            if let Some(done) = close {
+            self.write_and_reply(batches);
+            if let Some(reply) = close {
                 drop(self);
-                let _ = done.send(());
+                let _ = reply.send(());
                 return;
             }
         }
     }
 
-    fn answer(&mut self, batches: Vec<(Box<Batch>, Done)>) {
+    fn write_and_reply(&mut self, batches: Vec<(Box<Batch>, Reply)>) {
         let together = self.write(batches.iter().map(|(batch, _)| &**batch));
         // A batch that is refused because of its records must not make others fail, such as those with leases.
-        let alone = matches!(together, Err(DiskError::Unfit { .. } | DiskError::Full { .. })) && batches.len() > 1;
-        for (batch, done) in batches {
-            let result = if alone { self.write(std::iter::once(&*batch)) } else { together.clone() };
+        let retry_separately =
+            matches!(together, Err(DiskError::Unstorable { .. } | DiskError::Full { .. })) && batches.len() > 1;
+        for (batch, reply) in batches {
+            let result = if retry_separately { self.write(std::iter::once(&*batch)) } else { together.clone() };
             // An error means that the caller does not wait for the result any more.
-            let _ = done.send(result);
+            let _ = reply.send(result);
         }
     }
 
@@ -105,15 +107,15 @@ impl Writer {
         if batches.is_empty() {
             return Ok(());
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let result = self.commit(&batches);
-        self.metrics.record_commit(began.elapsed(), result.is_ok());
+        self.metrics.record_commit(started.elapsed(), result.is_ok());
         result
     }
 
     fn commit(&mut self, batches: &[&Batch]) -> Result<(), DiskError> {
         if batches.iter().any(|batch| batch.room.is_lacking(!batch.records.is_empty()))
-            && let Some(refusal) = refusal(&self.path)
+            && let Some(refusal) = space_error(&self.path)
         {
             return Err(refusal);
         }
@@ -124,7 +126,7 @@ impl Writer {
                 return result;
             }
         }
-        self.renew(batches)
+        self.rewrite(batches)
     }
 
     /// Writes batches to the present file.
@@ -135,59 +137,59 @@ impl Writer {
         };
         if batches.iter().any(|batch| batch.scrub) {
             // The next batch opens the new file.
-            rewrite::rewrite(&self.mount, &self.path, opened.database, batches)?;
-        } else if let Err(error) = guarded(|| layout::commit(&opened.database, batches.iter().copied())) {
+            rewrite::rewrite(&self.wrap, &self.path, opened.database, batches)?;
+        } else if let Err(error) = catch_panic(|| layout::commit(&opened.database, batches.iter().copied())) {
             let error = disk_error(&self.path, error);
-            self.release(opened, &error);
+            self.close_after_error(opened, &error);
             return Err(error);
         } else {
             self.opened = Some(opened);
         }
-        self.end_former(batches);
+        self.remove_stale_backup(batches);
         Ok(())
     }
 
     /// Opens the present file again.
-    fn open(&mut self) -> Result<Opened, DiskError> {
-        let (opened, ()) = recall_store(&self.mount, &self.path, false, |_| Ok(()))
+    fn open(&mut self) -> Result<OpenStore, DiskError> {
+        let (opened, ()) = open_buffered(&self.wrap, &self.path, false, |_| Ok(()))
             .inspect_err(|error| self.schedule_rewrite(error))?;
-        if let Err(source) = opened.backend.perform() {
+        if let Err(source) = opened.backend.replay() {
             let error = io_error("write", &self.path, source);
-            self.release(opened, &error);
+            self.close_after_error(opened, &error);
             return Err(error);
         }
         Ok(opened)
     }
 
     /// Writes the whole store, changed by `batches`, to a new file.
-    fn renew(&mut self, batches: &[&Batch]) -> Result<(), DiskError> {
-        let Some(Doubt { failure, tried }) = &mut self.pending_rewrite else { return Ok(()) };
-        if let Some((_, error)) = tried.as_ref().filter(|(at, _)| at.elapsed() < RENEW_AGAIN_AFTER) {
+    fn rewrite(&mut self, batches: &[&Batch]) -> Result<(), DiskError> {
+        let Some(PendingRewrite { failure, last_attempt }) = &mut self.pending_rewrite else { return Ok(()) };
+        if let Some((_, error)) = last_attempt.as_ref().filter(|(at, _)| at.elapsed() < REWRITE_RETRY_DELAY) {
             return Err(error.clone());
         }
-        let noted = Batch { failure: Some(failure.clone()), ..Batch::default() };
-        let batches: Vec<&Batch> = batches.iter().copied().chain([&noted]).collect();
-        let renewed = recall_store(&self.mount, &self.path, true, |_| Ok(()))
-            .and_then(|(opened, ())| rewrite::rewrite(&self.mount, &self.path, opened.database, &batches));
-        match renewed {
+        let failure_batch = Batch { failure: Some(failure.clone()), ..Batch::default() };
+        let batches: Vec<&Batch> = batches.iter().copied().chain([&failure_batch]).collect();
+        let rewritten = open_buffered(&self.wrap, &self.path, true, |_| Ok(()))
+            .and_then(|(opened, ())| rewrite::rewrite(&self.wrap, &self.path, opened.database, &batches));
+        match rewritten {
             Ok(()) => {
                 tracing::warn!(store = %self.path.display(), "the disk had failed; the store was written to a new file");
                 self.pending_rewrite = None;
-                self.end_former(&batches);
+                self.remove_stale_backup(&batches);
                 Ok(())
             }
             Err(error) => {
-                *tried = Some((Instant::now(), error.clone()));
+                *last_attempt = Some((Instant::now(), error.clone()));
                 Err(error)
             }
         }
     }
 
     /// Closes the database after an error, and decides whether its file may be used again.
-    fn release(&mut self, Opened { database, backend }: Opened, error: &DiskError) {
+    fn close_after_error(&mut self, OpenStore { database, backend }: OpenStore, error: &DiskError) {
         // Closing the database writes to the file, so it may fail too.
         drop(database);
-        if backend.is_doubtful() {
+        if backend.may_have_lost_writes() {
             self.schedule_rewrite(error);
         }
     }
@@ -198,13 +200,13 @@ impl Writer {
             tracing::error!(%error, "the disk has failed; rewriting the store into a new file");
             let failure = Failure::now(error);
             self.failure.set(Some(failure.clone()));
-            self.pending_rewrite = Some(Doubt { failure, tried: None });
+            self.pending_rewrite = Some(PendingRewrite { failure, last_attempt: None });
         }
     }
 
     /// Deletes the migration backup if one of the batches invalidates it.
-    fn end_former(&self, batches: &[&Batch]) {
-        if batches.iter().any(|batch| batch.ends_former()) {
+    fn remove_stale_backup(&self, batches: &[&Batch]) {
+        if batches.iter().any(|batch| batch.invalidates_backup()) {
             migration_backup::remove(&self.path);
         }
     }

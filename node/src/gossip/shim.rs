@@ -34,19 +34,19 @@ type Frame = (SocketAddr, Vec<u8>);
 pub(super) struct Shim {
     advertise: SocketAddr,
     channels: Mutex<Option<(mpsc::Receiver<Frame>, mpsc::Sender<Frame>)>>,
-    is_resting: Arc<AtomicBool>,
+    is_paused: Arc<AtomicBool>,
     /// Notified after chitchat has processed a message.
-    taken_in: Arc<Notify>,
+    processed: Arc<Notify>,
 }
 
 impl Shim {
     pub(super) fn new(
         advertise: SocketAddr,
         channels: (mpsc::Receiver<Frame>, mpsc::Sender<Frame>),
-        is_resting: Arc<AtomicBool>,
-        taken_in: Arc<Notify>,
+        is_paused: Arc<AtomicBool>,
+        processed: Arc<Notify>,
     ) -> Self {
-        Self { advertise, channels: Mutex::new(Some(channels)), is_resting, taken_in }
+        Self { advertise, channels: Mutex::new(Some(channels)), is_paused, processed }
     }
 }
 
@@ -57,19 +57,19 @@ impl Transport for Shim {
         let (inbound, outbound) = channels.context("the transport was opened before")?;
         let codec = UdpSocket::open(LOOPBACK).await?;
         let codec_address = codec.local_addr()?;
-        let ours = tokio::net::UdpSocket::bind(LOOPBACK).await.context("failed to bind a loopback socket")?;
+        let raw = tokio::net::UdpSocket::bind(LOOPBACK).await.context("failed to bind a loopback socket")?;
         // A connected socket receives datagrams from its peer only.
-        ours.connect(codec_address).await.context("failed to connect two loopback sockets")?;
-        let own_address = ours.local_addr().context("failed to read a socket's address")?;
+        raw.connect(codec_address).await.context("failed to connect two loopback sockets")?;
+        let raw_address = raw.local_addr().context("failed to read a socket's address")?;
         Ok(Box::new(ShimSocket {
             advertise: self.advertise,
             codec,
-            ours,
-            own_address,
+            raw,
+            raw_address,
             inbound,
             outbound,
-            is_resting: self.is_resting.clone(),
-            taken_in: self.taken_in.clone(),
+            is_paused: self.is_paused.clone(),
+            processed: self.processed.clone(),
             decoding: None,
             decoded: VecDeque::new(),
             buffer: vec![0; DATAGRAM_BYTES_MAX],
@@ -80,12 +80,12 @@ impl Transport for Shim {
 struct ShimSocket {
     advertise: SocketAddr,
     codec: UdpSocket,
-    ours: tokio::net::UdpSocket,
-    own_address: SocketAddr,
+    raw: tokio::net::UdpSocket,
+    raw_address: SocketAddr,
     inbound: mpsc::Receiver<Frame>,
     outbound: mpsc::Sender<Frame>,
-    is_resting: Arc<AtomicBool>,
-    taken_in: Arc<Notify>,
+    is_paused: Arc<AtomicBool>,
+    processed: Arc<Notify>,
     /// The sender of the frame that is being decoded. A field, as a call of `recv` may be cancelled half way.
     decoding: Option<SocketAddr>,
     decoded: VecDeque<RecvOutcome>,
@@ -99,18 +99,18 @@ impl Socket for ShimSocket {
     }
 
     async fn send(&mut self, to: SocketAddr, envelope: ChitchatEnvelope) -> anyhow::Result<SendOutcome> {
-        if self.is_resting.load(Ordering::Relaxed) {
+        if self.is_paused.load(Ordering::Relaxed) {
             return Ok(SendOutcome { num_bytes_sent: 0 });
         }
         // An error would end gossip for good, so a failure loses only this message.
-        let sent = match self.codec.send(self.own_address, envelope).await {
+        let sent = match self.codec.send(self.raw_address, envelope).await {
             Ok(sent) => sent,
             Err(error) => {
                 tracing::warn!(%error, "failed to encode a gossip message: the cluster may be too large");
                 return Ok(SendOutcome { num_bytes_sent: 0 });
             }
         };
-        if let Ok(Ok(bytes)) = timeout(LOOPBACK_TIMEOUT, self.ours.recv(&mut self.buffer)).await {
+        if let Ok(Ok(bytes)) = timeout(LOOPBACK_TIMEOUT, self.raw.recv(&mut self.buffer)).await {
             let _ = self.outbound.try_send((to, self.buffer[..bytes].to_vec()));
         }
         Ok(sent)
@@ -118,7 +118,7 @@ impl Socket for ShimSocket {
 
     async fn recv(&mut self) -> anyhow::Result<RecvOutcome> {
         // chitchat asks for a message once it has dealt with the last one.
-        self.taken_in.notify_one();
+        self.processed.notify_one();
         loop {
             if let Some(outcome) = self.decoded.pop_front() {
                 return Ok(outcome);
@@ -127,7 +127,7 @@ impl Socket for ShimSocket {
                 Some(from) => from,
                 None => {
                     let (from, bytes) = self.inbound.recv().await.context("gossip was stopped")?;
-                    if self.ours.try_send(&bytes).is_err() {
+                    if self.raw.try_send(&bytes).is_err() {
                         continue; // The frame is too long, or the socket's buffer is full.
                     }
                     self.decoding = Some(from);
@@ -136,7 +136,7 @@ impl Socket for ShimSocket {
             };
             let outcome = timeout(LOOPBACK_TIMEOUT, self.codec.recv()).await;
             match outcome {
-                Ok(Ok(outcome)) if outcome.from_addr != self.own_address => {} // From another local process, so it is ignored.
+                Ok(Ok(outcome)) if outcome.from_addr != self.raw_address => {} // From another local process, so it is ignored.
                 Ok(Ok(outcome)) => {
                     self.decoding = None;
                     self.decoded.push_back(RecvOutcome { from_addr: from, ..outcome });

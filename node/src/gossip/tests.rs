@@ -68,7 +68,7 @@ async fn nodes_hear_of_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_back_elsewhere_is_heard_of_with_its_new_address() {
+async fn the_new_address_of_a_restarted_node_spreads() {
     let net = Net::default();
     let mut first = net.node(1, 1, 7011, &[]).await;
     let second = net.node(2, 1, 7013, &[7011]).await;

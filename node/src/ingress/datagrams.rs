@@ -36,7 +36,7 @@ pub(super) fn connect(task: SocketAddr, source: Option<SocketAddr>) -> io::Resul
     let family = if task.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)?;
-    source.map_or(Ok(()), |source| relay::borrow(&socket, source))?;
+    source.map_or(Ok(()), |source| relay::bind_transparent(&socket, source))?;
     rustix::net::connect(&socket, &task)?;
     UdpSocket::from_std(socket.into())
 }
@@ -94,7 +94,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     mut stream: S,
     resolve: impl Fn(TaskId, u16) -> Option<SocketAddr>,
 ) -> Result<(), TunnelError> {
-    let Some(address) = tunnel::asked_for(&mut stream, resolve).await? else {
+    let Some(address) = tunnel::read_request(&mut stream, resolve).await? else {
         return tunnel::refuse(&mut stream, Refusal::NoSuchTask).await;
     };
     let Ok(task) = connect(address, None) else {
@@ -102,13 +102,13 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     };
     tunnel::confirm(&mut stream).await?;
     let (mut from_near, mut to_near) = tokio::io::split(stream);
-    let forth = async {
+    let to_task = async {
         while let Some(datagram) = read(&mut from_near).await? {
             send(&task, &datagram)?;
         }
         Ok(())
     };
-    let back = async {
+    let from_task = async {
         loop {
             let datagram = receive(&task).await?;
             if let Some(frame) = frame(&datagram) {
@@ -119,8 +119,8 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     };
     // The direction that ends first ends the flow and its stream.
     tokio::select! {
-        result = forth => result,
-        result = back => result,
+        result = to_task => result,
+        result = from_task => result,
     }
 }
 

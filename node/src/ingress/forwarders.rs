@@ -16,7 +16,7 @@ use std::thread;
 use tokio::runtime::Handle;
 use tracing::debug;
 
-use crate::dedicated_runtime::OwnThread;
+use crate::dedicated_runtime::DedicatedRuntime;
 
 /// Maximum number of forwarders, however many processors there are.
 const FORWARDERS_MAX: usize = 16;
@@ -31,20 +31,20 @@ pub struct Forwarders {
 #[derive(Debug)]
 struct Forwarder {
     runtime: Handle,
-    _thread: Option<OwnThread>,
+    _thread: Option<DedicatedRuntime>,
     connections: Arc<AtomicUsize>,
 }
 
 /// Counts a connection towards a forwarder's load until it is dropped.
-pub(super) struct Place(Arc<AtomicUsize>);
+pub(super) struct LoadGuard(Arc<AtomicUsize>);
 
 impl Forwarders {
     /// Starts a thread for each processor.
     pub fn start() -> io::Result<Self> {
         let count = thread::available_parallelism().map_or(1, usize::from).min(FORWARDERS_MAX);
         let forwarder = |number| {
-            let thread = OwnThread::start(format!("ingress-{number}"))?;
-            thread.runtime().spawn(async { run_in_batches() });
+            let thread = DedicatedRuntime::start(format!("ingress-{number}"))?;
+            thread.runtime().spawn(async { set_sched_batch() });
             let runtime = thread.runtime().clone();
             Ok(Forwarder { _thread: Some(thread), ..Forwarder::new(runtime) })
         };
@@ -60,26 +60,26 @@ impl Forwarders {
 
     /// Returns the runtime that accepts the connections of a port.
     pub(super) fn acceptor(&self, port: u16) -> &Handle {
-        &self.own(port).runtime
+        &self.for_port(port).runtime
     }
 
     /// Runs the future that `forward` returns, which forwards a connection of a port, on one of the forwarders.
     ///
     /// The accepting forwarder is preferred because it needs no wake-up. The least loaded one is chosen if it has
     /// clearly fewer connections.
-    pub(super) fn spawn<F>(&self, port: u16, forward: impl FnOnce(Place) -> F)
+    pub(super) fn spawn<F>(&self, port: u16, forward: impl FnOnce(LoadGuard) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let own = self.own(port);
-        let least = self.forwarders.iter().min_by_key(|forwarder| forwarder.count()).unwrap_or(own);
-        let forwarder = if own.count() * 4 <= least.count() * 5 { own } else { least };
+        let acceptor = self.for_port(port);
+        let least = self.forwarders.iter().min_by_key(|forwarder| forwarder.count()).unwrap_or(acceptor);
+        let forwarder = if acceptor.count() * 4 <= least.count() * 5 { acceptor } else { least };
         forwarder.connections.fetch_add(1, Ordering::Relaxed);
-        forwarder.runtime.spawn(forward(Place(forwarder.connections.clone())));
+        forwarder.runtime.spawn(forward(LoadGuard(forwarder.connections.clone())));
     }
 
     /// Returns the forwarder that accepts for a port. Ports are spread over the forwarders by their numbers.
-    fn own(&self, port: u16) -> &Forwarder {
+    fn for_port(&self, port: u16) -> &Forwarder {
         &self.forwarders[usize::from(port) % self.forwarders.len()]
     }
 }
@@ -97,7 +97,7 @@ impl Forwarder {
 /// Lets other threads finish their time slice when bytes arrive for this one, instead of preempting them
 /// (`SCHED_BATCH`, sched(7)). On busy processors a task then writes more before its data is read, so each wake-up moves
 /// more bytes.
-fn run_in_batches() {
+fn set_sched_batch() {
     let parameter = libc::sched_param { sched_priority: 0 };
     // SAFETY: the parameter outlives the call, which concerns the calling thread alone.
     if unsafe { libc::sched_setscheduler(0, libc::SCHED_BATCH, &raw const parameter) } != 0 {
@@ -105,7 +105,7 @@ fn run_in_batches() {
     }
 }
 
-impl Drop for Place {
+impl Drop for LoadGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -116,10 +116,10 @@ mod tests {
     use super::*;
 
     /// Spawns a connection. Returns its load guard and the name of the thread that runs it.
-    async fn placed(forwarders: &Forwarders, port: u16) -> (Place, Option<String>) {
+    async fn placed(forwarders: &Forwarders, port: u16) -> (LoadGuard, Option<String>) {
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        forwarders.spawn(port, |place| async move {
-            let _ = sender.send((place, thread::current().name().map(str::to_owned)));
+        forwarders.spawn(port, |load| async move {
+            let _ = sender.send((load, thread::current().name().map(str::to_owned)));
         });
         receiver.await.unwrap()
     }
@@ -147,14 +147,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connections_are_forwarded_on_the_lane_they_were_given_to() {
+    async fn connections_run_on_their_assigned_thread() {
         let forwarders = Forwarders::start().unwrap();
         let mut held = Vec::new();
         for number in 0..forwarders.forwarders.len() {
             let port = u16::try_from(number).unwrap();
-            let (place, thread) = placed(&forwarders, port).await;
+            let (load, thread) = placed(&forwarders, port).await;
             assert_eq!(thread, Some(format!("ingress-{number}")));
-            held.push(place);
+            held.push(load);
         }
         drop(held.pop());
         let last = forwarders.forwarders.len() - 1;
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_lane_is_a_thread_that_preempts_nobody() {
+    async fn each_forwarder_is_a_thread_with_batch_scheduling() {
         let forwarders = Forwarders::start().unwrap();
         for (number, forwarder) in forwarders.forwarders.iter().enumerate() {
             let asked = forwarder.runtime.spawn(async {

@@ -13,14 +13,14 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, error, info, warn};
 
-use super::port::{Admitted, Port};
+use super::port::{Port, PortPermit};
 use super::{Shared, forward, relay};
 
 /// Delay between attempts to bind a port that is in use.
-const BIND_RETRY: Duration = Duration::from_secs(1);
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Delay after a failed accept, so that other connections can close and free descriptors or memory.
-pub(super) const ACCEPT_RETRY: Duration = Duration::from_millis(50);
+pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Upper bound on connections that wait in the kernel to be accepted. The kernel lowers it to `net.core.somaxconn` and
 /// drops the rest.
@@ -32,10 +32,10 @@ pub(super) async fn listen(shared: Arc<Shared>, port: Arc<Port>, closing: Cancel
     let Some(listener) = opened else { return };
     let forwarder = shared.config.forwarders.acceptor(port.published.number).clone();
     let published = port.published;
-    let of_acceptor = shared.clone();
+    let acceptor_shared = shared.clone();
     // Aborted when this future is dropped. A detached acceptor would keep its own thread alive for ever.
     let accepting = AbortOnDropHandle::new(forwarder.spawn(async move {
-        closing.run_until_cancelled(accept(&of_acceptor, &port, listener)).await.unwrap_or(Ok(()))
+        closing.run_until_cancelled(accept(&acceptor_shared, &port, listener)).await.unwrap_or(Ok(()))
     }));
     if let Err(error) = accepting.await.map_err(io::Error::other).flatten() {
         error!(port = %published, %error, "failed to accept connections; the published port is closed");
@@ -47,10 +47,10 @@ pub(super) async fn listen(shared: Arc<Shared>, port: Arc<Port>, closing: Cancel
 pub(super) async fn open_port<T>(shared: &Shared, port: &Port, open: fn(SocketAddr) -> io::Result<T>) -> T {
     let mut reported = false;
     loop {
-        let address = address(shared.config.publish_addr, port.address);
+        let address = listen_address(shared.config.publish_addr, port.address);
         let opened = address.and_then(|address| bind(address, port.published.number, open));
         let result = opened.as_ref().map(drop).map_err(ToString::to_string);
-        shared.tried.send_modify(|tried| drop(tried.insert(port.published, result)));
+        shared.bind_results.send_modify(|results| drop(results.insert(port.published, result)));
         match opened {
             Ok(opened) => {
                 info!(port = %port.published, "listening on published port");
@@ -67,7 +67,7 @@ pub(super) async fn open_port<T>(shared: &Shared, port: &Port, open: fn(SocketAd
                     None => error.to_string(),
                 };
                 shared.set_port_error(port.published, text);
-                tokio::time::sleep(BIND_RETRY).await;
+                tokio::time::sleep(BIND_RETRY_DELAY).await;
             }
         }
     }
@@ -75,7 +75,7 @@ pub(super) async fn open_port<T>(shared: &Shared, port: &Port, open: fn(SocketAd
 
 /// Returns the address to listen on, given the node's own address for published ports and that of the service. The
 /// node's address is a limit set by its operator, so a service with another one is refused.
-pub(super) fn address(own: Option<IpAddr>, wanted: Option<IpAddr>) -> io::Result<Option<IpAddr>> {
+pub(super) fn listen_address(own: Option<IpAddr>, wanted: Option<IpAddr>) -> io::Result<Option<IpAddr>> {
     match (own, wanted) {
         (Some(own), Some(wanted)) if !own.is_unspecified() && own != wanted => {
             let reason = format!("published ports of this node are only on {own} (--publish-addr)");
@@ -109,7 +109,7 @@ fn open(address: SocketAddr) -> io::Result<std::net::TcpListener> {
         rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
     }
     socket.set_reuseaddr(true)?;
-    relay::set_up(&socket);
+    relay::set_socket_options(&socket);
     socket.bind(address)?;
     socket.listen(BACKLOG)?.into_std()
 }
@@ -130,28 +130,28 @@ async fn accept(shared: &Arc<Shared>, port: &Arc<Port>, listener: std::net::TcpL
         let accepted = waiting
             .try_io(|listener| Ok(rustix::net::accept_with(listener, SocketFlags::NONBLOCK | SocketFlags::CLOEXEC)?));
         match accepted {
-            Err(_nobody) => {}
+            Err(_would_block) => {}
             Ok(Ok(client)) => spawn_forwarding(shared, port, admitted, client.into()),
             Ok(Err(error)) => {
                 shared.metrics.accept_errors.add(1);
                 debug!(port = %port.published, %error, "failed to accept");
-                tokio::time::sleep(ACCEPT_RETRY).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
 /// Forwards `client` in a tokio task of its own.
-fn spawn_forwarding(shared: &Arc<Shared>, port: &Arc<Port>, admitted: Admitted, client: std::net::TcpStream) {
+fn spawn_forwarding(shared: &Arc<Shared>, port: &Arc<Port>, admitted: PortPermit, client: std::net::TcpStream) {
     port.metrics.add(|port| &port.accepted, 1);
     let shared = shared.clone();
     let port = port.clone();
     let forwarders = shared.config.forwarders.clone();
     let number = port.published.number;
-    forwarders.spawn(number, |place| async move {
+    forwarders.spawn(number, |load| async move {
         let _admitted = admitted;
         match TcpStream::from_std(client) {
-            Ok(client) => forward::forward(&shared, &port, client, place).await,
+            Ok(client) => forward::forward(&shared, &port, client, load).await,
             Err(error) => {
                 shared.metrics.accept_errors.add(1);
                 debug!(port = %port.published, %error, "failed to take over a connection");

@@ -19,7 +19,7 @@ mod backends;
 
 pub use backends::{BACKENDS_MAX, BackendCounts};
 
-pub(super) use backends::Reached;
+pub(super) use backends::OpenConnection;
 
 use backends::Backends;
 
@@ -76,26 +76,26 @@ pub struct Connections {
 pub(super) struct PortMetrics {
     metrics: Arc<IngressMetrics>,
     published: PublishedPort,
-    own: Arc<Connections>,
+    port: Arc<Connections>,
     all: Arc<Connections>,
 }
 
 impl PortMetrics {
     /// Adds to one of the counters.
     pub(super) fn add(&self, which: fn(&Connections) -> &Counter, amount: u64) {
-        which(&self.own).add(amount);
+        which(&self.port).add(amount);
         which(&self.all).add(amount);
     }
 
     /// Returns the counters of the tasks that are behind the port now. Those of other tasks vanish with their last
     /// connection.
     pub(super) fn backends(&self, route: &BTreeMap<TaskId, Backend>) -> BTreeMap<TaskId, Arc<BackendCounts>> {
-        self.metrics.lock().retarget(self.published, route)
+        self.metrics.lock().set_backends(self.published, route)
     }
 
     /// Subtracts from one of the gauges.
     pub(super) fn sub(&self, which: fn(&Connections) -> &Counter, amount: u64) {
-        which(&self.own).sub(amount);
+        which(&self.port).sub(amount);
         which(&self.all).sub(amount);
     }
 }
@@ -126,7 +126,7 @@ pub struct IngressMetrics {
 #[derive(Debug, Default)]
 struct Ports {
     /// Ports with counters of their own, at most [`PORTS_MAX`].
-    own: BTreeMap<PublishedPort, PortCounts>,
+    tracked: BTreeMap<PublishedPort, PortCounts>,
     others: PortCounts,
 }
 
@@ -137,16 +137,16 @@ struct PortCounts {
 }
 
 impl Ports {
-    fn retarget(
+    fn set_backends(
         &mut self,
         published: PublishedPort,
         route: &BTreeMap<TaskId, Backend>,
     ) -> BTreeMap<TaskId, Arc<BackendCounts>> {
-        let elsewhere = self.own.iter().filter(|(port, _)| **port != published);
-        let room = BACKENDS_MAX.saturating_sub(elsewhere.map(|(_, port)| port.backends.len()).sum());
-        match self.own.get_mut(&published) {
-            Some(port) => port.backends.retarget(route, room),
-            None => self.others.backends.retarget(route, 0),
+        let elsewhere = self.tracked.iter().filter(|(port, _)| **port != published);
+        let capacity = BACKENDS_MAX.saturating_sub(elsewhere.map(|(_, port)| port.backends.len()).sum());
+        match self.tracked.get_mut(&published) {
+            Some(port) => port.backends.set_backends(route, capacity),
+            None => self.others.backends.set_backends(route, 0),
         }
     }
 }
@@ -155,20 +155,19 @@ impl IngressMetrics {
     /// Returns the counters for a port that is being opened.
     pub(super) fn port(self: &Arc<Self>, published: PublishedPort) -> PortMetrics {
         let mut ports = self.lock();
-        let own = match ports.own.len() < PORTS_MAX || ports.own.contains_key(&published) {
-            true => ports.own.entry(published).or_default().connections.clone(),
+        let own = match ports.tracked.len() < PORTS_MAX || ports.tracked.contains_key(&published) {
+            true => ports.tracked.entry(published).or_default().connections.clone(),
             false => ports.others.connections.clone(),
         };
-        PortMetrics { metrics: self.clone(), published, own, all: self.all.clone() }
+        PortMetrics { metrics: self.clone(), published, port: own, all: self.all.clone() }
     }
 
     /// Removes the counters of a closed port. The counters of all ports together keep its share.
     pub(super) fn close(&self, published: PublishedPort) {
-        self.lock().own.remove(&published);
+        self.lock().tracked.remove(&published);
     }
 
     fn lock(&self) -> MutexGuard<'_, Ports> {
-        // No code can leave the maps half-changed under this lock, so they stay usable after a panic.
         self.ports.lock()
     }
 }
@@ -213,19 +212,19 @@ fn labels_of(published: PublishedPort) -> Labels {
 
 impl Collector for IngressMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
-        let shown: Vec<(Labels, PortCounts)> = {
+        let exported: Vec<(Labels, PortCounts)> = {
             let mut ports = self.lock();
-            for port in ports.own.values_mut() {
-                port.backends.forget_gone();
+            for port in ports.tracked.values_mut() {
+                port.backends.prune();
             }
-            let own = ports.own.iter().map(|(published, port)| (labels_of(*published), port.clone()));
+            let own = ports.tracked.iter().map(|(published, port)| (labels_of(*published), port.clone()));
             let other = || "other".to_owned();
             let others = ([("port", other()), ("protocol", other())], ports.others.clone());
             own.chain([others].into_iter().filter(|(_, port)| port.connections.accepted.get() > 0)).collect()
         };
-        backends::encode(&mut encoder, shown.iter().map(|(labels, port)| (labels, &port.backends)))?;
+        backends::encode(&mut encoder, exported.iter().map(|(labels, port)| (labels, &port.backends)))?;
         let ports: Vec<(Labels, Arc<Connections>)> =
-            shown.into_iter().map(|(labels, port)| (labels, port.connections)).collect();
+            exported.into_iter().map(|(labels, port)| (labels, port.connections)).collect();
         for (name, help, value) in PORT_COUNTERS {
             let kind = ConstCounter::new(0u64).metric_type();
             let mut family = encoder.encode_descriptor(name, help, None, kind)?;

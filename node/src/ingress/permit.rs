@@ -19,13 +19,13 @@ use super::Shared;
 use super::port::Port;
 
 /// How long a client waits for a permit before its connection is reset.
-const PLACE_WAIT: Duration = Duration::from_secs(3);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Limits on the connections that wait for a permit, in total and per client. Others are reset.
 pub(super) const WAITING: Limits = Limits::new(1024, 256);
 
 /// Interval at which waiting clients retry. No notification is sent when a connection becomes idle and thus evictable.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Divisor for the share of a node's connections that may go to the same other node. The result is below the number of
 /// streams of a link, so that flows of datagrams and API requests have streams left.
@@ -33,7 +33,7 @@ const NODE_SHARE: usize = 8;
 
 /// A set of connections that share a limit.
 #[derive(Debug)]
-pub(super) struct Places {
+pub(super) struct ConnectionPool {
     table: Mutex<ConnectionTable<Arc<Handle>>>,
     /// Notified when a connection has ended.
     freed: Notify,
@@ -42,14 +42,14 @@ pub(super) struct Places {
 /// A connection's time of last use, and the means to evict it.
 #[derive(Debug)]
 struct Handle {
-    used: AtomicU64,
+    last_used: AtomicU64,
     evict: Mutex<Option<oneshot::Sender<()>>>,
 }
 
 /// A connection's entry in a pool. It is released on drop or on eviction.
 #[derive(Debug)]
 pub(super) struct Reservation {
-    places: Arc<Places>,
+    pool: Arc<ConnectionPool>,
     id: ConnectionId,
 }
 
@@ -59,12 +59,12 @@ pub(super) struct Permit {
     source: (u16, IpAddr),
     handle: Arc<Handle>,
     evicted: oneshot::Receiver<()>,
-    _place: Reservation,
+    _reservation: Reservation,
 }
 
 impl Permit {
-    /// Waits until a connection of `client` to `port` may be forwarded; `None` if that takes longer than [`PLACE_WAIT`]
-    /// or too many wait.
+    /// Waits until a connection of `client` to `port` may be forwarded; `None` if that takes longer than
+    /// [`PERMIT_TIMEOUT`] or too many wait.
     pub(super) async fn acquire(shared: &Arc<Shared>, port: &Port, client: IpAddr) -> Option<Self> {
         let source = (port.published.number, client);
         if let Ok(permit) = Self::try_acquire(shared, source) {
@@ -72,9 +72,9 @@ impl Permit {
         }
         shared.metrics.paused.add(1);
         let _waiting = shared.waiting.try_take(network(client))?;
-        let deadline = Instant::now() + PLACE_WAIT;
+        let deadline = Instant::now() + PERMIT_TIMEOUT;
         while Instant::now() < deadline {
-            let _ = timeout_at(deadline.min(Instant::now() + LOOK_AGAIN), shared.places.freed.notified()).await;
+            let _ = timeout_at(deadline.min(Instant::now() + RETRY_INTERVAL), shared.pool.freed.notified()).await;
             if let Ok(permit) = Self::try_acquire(shared, source) {
                 return Some(permit);
             }
@@ -85,27 +85,30 @@ impl Permit {
     fn try_acquire(shared: &Arc<Shared>, source: (u16, IpAddr)) -> Result<Self, Full> {
         let (evict, evicted) = oneshot::channel();
         let used = AtomicU64::new((shared.config.clock)().0);
-        let handle = Arc::new(Handle { used, evict: Mutex::new(Some(evict)) });
-        let place = shared.places.take(shared, source, &handle)?;
-        Ok(Self { shared: shared.clone(), source, handle, evicted, _place: place })
+        let handle = Arc::new(Handle { last_used: used, evict: Mutex::new(Some(evict)) });
+        let reservation = shared.pool.reserve(shared, source, &handle)?;
+        Ok(Self { shared: shared.clone(), source, handle, evicted, _reservation: reservation })
     }
 
     /// Reserves an entry in the pool of connections to another node.
-    pub(super) fn tunnel_to(&self, node: NodeId) -> Result<Reservation, Full> {
-        let places = {
-            let mut tunnels = self.shared.places_of_nodes.lock();
+    pub(super) fn reserve_tunnel(&self, node: NodeId) -> Result<Reservation, Full> {
+        let pool = {
+            let mut tunnels = self.shared.peer_pools.lock();
             if !tunnels.contains_key(&node) {
-                tunnels.retain(|_, places| !places.table().is_empty());
+                tunnels.retain(|_, pool| !pool.table().is_empty());
             }
-            tunnels.entry(node).or_insert_with(|| Places::new(self.shared.config.connections_max / NODE_SHARE)).clone()
+            tunnels
+                .entry(node)
+                .or_insert_with(|| ConnectionPool::new(self.shared.config.connections_max / NODE_SHARE))
+                .clone()
         };
-        places.take(&self.shared, self.source, &self.handle)
+        pool.reserve(&self.shared, self.source, &self.handle)
     }
 
     /// Returns a function that records activity, and a future that completes when the connection is evicted.
     pub(super) fn watch(&mut self) -> (impl Fn(), impl Future<Output = ()>) {
         let Self { shared, handle, evicted, .. } = self;
-        let used = move || handle.used.store((shared.config.clock)().0, Ordering::Relaxed);
+        let used = move || handle.last_used.store((shared.config.clock)().0, Ordering::Relaxed);
         let evicted = async move {
             if evicted.await.is_err() {
                 future::pending().await
@@ -115,29 +118,28 @@ impl Permit {
     }
 }
 
-impl Places {
+impl ConnectionPool {
     pub(super) fn new(max: usize) -> Arc<Self> {
         Arc::new(Self { table: Mutex::new(ConnectionTable::new(max)), freed: Notify::new() })
     }
 
-    fn take(
+    fn reserve(
         self: &Arc<Self>,
         shared: &Shared,
         source: (u16, IpAddr),
         handle: &Arc<Handle>,
     ) -> Result<Reservation, Full> {
         let now = (shared.config.clock)();
-        let used = |handle: &Arc<Handle>| Time(handle.used.load(Ordering::Relaxed));
+        let used = |handle: &Arc<Handle>| Time(handle.last_used.load(Ordering::Relaxed));
         let (id, evicted) = self.table().add(source, handle.clone(), used, now)?;
         if let Some(evicted) = evicted {
             evicted.evict();
             shared.metrics.connections_evicted.add(1);
         }
-        Ok(Reservation { places: self.clone(), id })
+        Ok(Reservation { pool: self.clone(), id })
     }
 
     fn table(&self) -> MutexGuard<'_, ConnectionTable<Arc<Handle>>> {
-        // No code can leave the table half-changed under this lock, so it stays usable after a panic.
         self.table.lock()
     }
 }
@@ -152,8 +154,8 @@ impl Handle {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let ended = self.places.table().remove(self.id);
+        let ended = self.pool.table().remove(self.id);
         drop(ended);
-        self.places.freed.notify_one();
+        self.pool.freed.notify_one();
     }
 }

@@ -14,7 +14,7 @@ use shoal_protocol::spec::{ProxyVersion, PublishedPort};
 use shoal_protocol::{NodeId, TaskId, Time};
 use tokio::sync::Notify;
 
-use super::metrics::{BackendCounts, PortMetrics, Reached};
+use super::metrics::{BackendCounts, OpenConnection, PortMetrics};
 use super::{HOST_TASK, IngressConfig};
 
 pub(super) struct Port {
@@ -25,7 +25,7 @@ pub(super) struct Port {
     here: NodeId,
     state: Mutex<State>,
     /// Wakes the listener when the limit may allow another connection.
-    room: Notify,
+    capacity_freed: Notify,
 }
 
 struct State {
@@ -39,10 +39,10 @@ struct State {
 }
 
 /// A client's connection, which counts towards the limit of its port until this is dropped.
-pub(super) struct Admitted(Arc<Port>);
+pub(super) struct PortPermit(Arc<Port>);
 
 /// A connection to a backend, which the balancer counts until this is dropped.
-pub(super) struct Counted {
+pub(super) struct SelectedBackend {
     pub(super) port: Arc<Port>,
     pub(super) task: TaskId,
     pub(super) backend: Backend,
@@ -60,12 +60,12 @@ impl Port {
             metrics,
             here: config.node,
             state: Mutex::new(State { route, balancer: Balancer::default(), rng, counts, admitted: 0 }),
-            room: Notify::new(),
+            capacity_freed: Notify::new(),
         }
     }
 
     /// Replaces the port's route. Returns true if a port in host mode belongs to another task now.
-    pub(super) fn retarget(&self, route: Route) -> bool {
+    pub(super) fn set_route(&self, route: Route) -> bool {
         let counts = self.metrics.backends(&route.backends);
         let mut state = self.state();
         let host = |route: &Route| route.backends.get(&HOST_TASK).map(|backend| backend.address);
@@ -74,38 +74,38 @@ impl Port {
         let State { route, balancer, .. } = &mut *state;
         balancer.retain(route);
         drop(state);
-        self.room.notify_one();
+        self.capacity_freed.notify_one();
         has_moved
     }
 
     /// Waits until the port's limit allows another connection.
-    pub(super) async fn admit(self: &Arc<Self>) -> Admitted {
+    pub(super) async fn admit(self: &Arc<Self>) -> PortPermit {
         let mut is_paused = false;
         loop {
             {
                 let mut state = self.state();
-                if state.route.settings.connections.is_none_or(|most| state.admitted < most.get()) {
+                if state.route.settings.connections.is_none_or(|limit| state.admitted < limit.get()) {
                     state.admitted += 1;
-                    return Admitted(self.clone());
+                    return PortPermit(self.clone());
                 }
             }
             if !is_paused {
                 self.metrics.add(|port| &port.paused, 1);
             }
             is_paused = true;
-            self.room.notified().await;
+            self.capacity_freed.notified().await;
         }
     }
 
     /// Chooses a backend that is not in `tried` and counts a connection to it; `None` if there is none.
-    pub(super) fn choose(self: &Arc<Self>, tried: &BTreeSet<TaskId>, now: Time) -> Option<Counted> {
+    pub(super) fn choose(self: &Arc<Self>, tried: &BTreeSet<TaskId>, now: Time) -> Option<SelectedBackend> {
         let mut state = self.state();
         let State { route, balancer, rng, counts, .. } = &mut *state;
         let task = balancer.choose(route, self.here, tried, rng, now)?;
         let backend = route.backends.get(&task)?.clone();
         let counts = counts.get(&task)?.clone();
         balancer.opening(task);
-        Some(Counted { port: self.clone(), task, backend, counts })
+        Some(SelectedBackend { port: self.clone(), task, backend, counts })
     }
 
     /// Returns true if there is a task behind the port, or one is expected soon.
@@ -120,17 +120,17 @@ impl Port {
     }
 
     /// Returns true if a flow stays with `task`.
-    pub(super) fn keeps(&self, task: TaskId, now: Time) -> bool {
+    pub(super) fn keeps_flow(&self, task: TaskId, now: Time) -> bool {
         let state = self.state();
         flows::stays(task, &state.route, &state.balancer, now)
     }
 
-    pub(super) fn connected(&self, task: TaskId) {
+    pub(super) fn record_success(&self, task: TaskId) {
         self.state().balancer.connected(task);
     }
 
     /// Records an attempt at `task` that failed or was too slow, and ejects the task unless it is already ejected.
-    pub(super) fn failed(&self, task: TaskId, counts: &BackendCounts, now: Time) {
+    pub(super) fn record_failure(&self, task: TaskId, counts: &BackendCounts, now: Time) {
         self.metrics.add(|port| &port.attempts_failed, 1);
         counts.attempts_failed.add(1);
         if self.state().balancer.failed(task, now) {
@@ -140,26 +140,25 @@ impl Port {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // No code can leave the state half-changed under this lock, so it stays usable after a panic.
         self.state.lock()
     }
 }
 
-impl Counted {
+impl SelectedBackend {
     /// Counts a connection that reached the backend. It counts as open until the returned value is dropped.
-    pub(super) fn reached(&self) -> Reached {
-        Reached::new(self.counts.clone())
+    pub(super) fn count_open(&self) -> OpenConnection {
+        OpenConnection::new(self.counts.clone())
     }
 }
 
-impl Drop for Admitted {
+impl Drop for PortPermit {
     fn drop(&mut self) {
         self.0.state().admitted -= 1;
-        self.0.room.notify_one();
+        self.0.capacity_freed.notify_one();
     }
 }
 
-impl Drop for Counted {
+impl Drop for SelectedBackend {
     fn drop(&mut self) {
         let mut state = self.port.state();
         state.balancer.closed(self.task);

@@ -43,8 +43,8 @@ pub(super) async fn dial(address: SocketAddr, source: Option<SocketAddr>) -> io:
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
-    set_up(&socket);
-    source.map_or(Ok(()), |source| borrow(&socket, source))?;
+    set_socket_options(&socket);
+    source.map_or(Ok(()), |source| bind_transparent(&socket, source))?;
     let is_connected = match rustix::net::connect(&socket, &address) {
         Ok(()) => true,
         Err(Errno::INPROGRESS) => is_writable(&socket),
@@ -62,7 +62,7 @@ pub(super) async fn dial(address: SocketAddr, source: Option<SocketAddr>) -> io:
 
 /// Binds a socket to a client's address (`IP_TRANSPARENT`), so that the task sees that address. The driver routes the
 /// replies back to this host. Another port is used if the client's is taken here.
-pub(super) fn borrow(socket: &impl AsFd, client: SocketAddr) -> io::Result<()> {
+pub(super) fn bind_transparent(socket: &impl AsFd, client: SocketAddr) -> io::Result<()> {
     setsockopt(socket, IpTransparent, &true)?;
     // An earlier connection or flow of the client may still have its port.
     rustix::net::sockopt::set_socket_reuseaddr(socket, true)?;
@@ -75,13 +75,13 @@ pub(super) fn borrow(socket: &impl AsFd, client: SocketAddr) -> io::Result<()> {
 /// Returns true if a socket is writable now and has no error.
 fn is_writable(socket: &impl AsFd) -> bool {
     let mut polled = [PollFd::new(socket, PollFlags::OUT)];
-    let asked = rustix::event::poll(&mut polled, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
-    asked.is_ok() && polled[0].revents() == PollFlags::OUT
+    let result = rustix::event::poll(&mut polled, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
+    result.is_ok() && polled[0].revents() == PollFlags::OUT
 }
 
 /// Disables Nagle's algorithm and enables keep-alive probes, which detect a vanished peer. Idle connections are kept.
 /// Connections inherit these options from the socket that accepts them (Linux).
-pub(super) fn set_up(socket: &impl AsFd) {
+pub(super) fn set_socket_options(socket: &impl AsFd) {
     use rustix::net::sockopt;
     let result = sockopt::set_tcp_nodelay(socket, true)
         .and_then(|()| sockopt::set_tcp_keepidle(socket, KEEPALIVE_IDLE))
@@ -111,12 +111,12 @@ pub(super) async fn relay_tcp(
             false => writer.shutdown().await,
             true => Ok(()),
         };
-        let there = async {
+        let from_party = async {
             let (from_client, to_task) = copy(from_client, to_task, bytes.0).await?;
             end(to_task).await.map(|()| from_client)
         };
-        let back = async { end(copy(from_task, to_client, bytes.1).await?.1).await };
-        both(there, back, Party::Client, evicted).await
+        let to_party = async { end(copy(from_task, to_client, bytes.1).await?.1).await };
+        join_directions(from_party, to_party, Party::Client, evicted).await
     };
     if result.is_err() {
         reset(client);
@@ -154,12 +154,12 @@ pub(super) async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
     let result = {
         let (from_tcp, to_tcp) = tcp.split();
         let (from_stream, to_stream) = tokio::io::split(stream);
-        let there = async {
+        let from_party = async {
             let (from_tcp, mut to_stream) = copy(from_tcp, to_stream, bytes.0).await?;
             to_stream.shutdown().await.map(|()| from_tcp)
         };
-        let back = async { copy(from_stream, to_tcp, bytes.1).await?.1.shutdown().await };
-        both(there, back, party, evicted).await
+        let to_party = async { copy(from_stream, to_tcp, bytes.1).await?.1.shutdown().await };
+        join_directions(from_party, to_party, party, evicted).await
     };
     if result.is_err() {
         reset(tcp);
@@ -174,27 +174,27 @@ pub(super) fn reset(stream: TcpStream) {
 }
 
 /// Waits for both directions. `from_party` returns the socket of `party` once it has read EOF there.
-async fn both<'a>(
-    there: impl Future<Output = io::Result<ReadHalf<'a>>>,
-    back: impl Future<Output = io::Result<()>>,
+async fn join_directions<'a>(
+    from_party: impl Future<Output = io::Result<ReadHalf<'a>>>,
+    to_party: impl Future<Output = io::Result<()>>,
     party: Party,
     evicted: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let relayed = async {
-        let mut back = pin!(back);
-        let mut there = pin!(there);
+        let mut to_party = pin!(to_party);
+        let mut from_party = pin!(from_party);
         let socket = tokio::select! {
             biased;
-            socket = &mut there => socket?,
-            ended = &mut back => {
+            socket = &mut from_party => socket?,
+            ended = &mut to_party => {
                 ended?;
-                return there.await.map(drop);
+                return from_party.await.map(drop);
             }
         };
         // A full close looks like a half-close until the client rejects data or a keep-alive probe.
         tokio::select! {
             biased;
-            ended = back => ended,
+            ended = to_party => ended,
             _ = socket.ready(Interest::ERROR), if party == Party::Client => Err(io::ErrorKind::ConnectionReset.into()),
         }
     };

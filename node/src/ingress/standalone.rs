@@ -11,35 +11,37 @@ use super::IngressHandle;
 #[async_trait]
 impl HostPorts for IngressHandle {
     fn add(&self, port: PublishedPort, address: Option<IpAddr>, target: SocketAddr) -> bool {
-        self.wanted.send_if_modified(|wanted| {
-            let is_taken = wanted.table.contains_key(&port) || wanted.host.contains_key(&port);
-            let is_free = !is_taken && !wanted.standalone.contains_key(&port);
-            wanted.standalone.extend(is_free.then_some((port, (address, target))));
+        self.desired.send_if_modified(|desired| {
+            let is_taken = desired.table.contains_key(&port) || desired.host.contains_key(&port);
+            let is_free = !is_taken && !desired.standalone.contains_key(&port);
+            desired.standalone.extend(is_free.then_some((port, (address, target))));
             is_free
         })
     }
 
     fn keep(&self, port: PublishedPort, address: Option<IpAddr>, target: SocketAddr) {
-        self.wanted.send_modify(|wanted| wanted.standalone.extend([(port, (address, target))]));
+        self.desired.send_modify(|desired| desired.standalone.extend([(port, (address, target))]));
     }
 
     async fn opened(&self, port: PublishedPort) -> Result<(), String> {
-        let mut tried = self.shared.tried.subscribe();
-        let tried = tried.wait_for(|tried| tried.contains_key(&port)).await;
-        tried.map_err(|error| error.to_string())?[&port].clone()
+        let mut results = self.shared.bind_results.subscribe();
+        let results = results.wait_for(|results| results.contains_key(&port)).await;
+        results.map_err(|error| error.to_string())?[&port].clone()
     }
 
     async fn remove(&self, port: PublishedPort) {
-        self.wanted.send_if_modified(|wanted| wanted.standalone.remove(&port).is_some());
-        let mut tried = self.shared.tried.subscribe();
-        let mut wanted = self.wanted.subscribe();
+        self.desired.send_if_modified(|desired| desired.standalone.remove(&port).is_some());
+        let mut results = self.shared.bind_results.subscribe();
+        let mut desired = self.desired.subscribe();
         // A service may have waited for the port, which then stays open.
-        let is_wanted = |wanted: &super::Wanted| {
-            wanted.table.contains_key(&port) || wanted.host.contains_key(&port) || wanted.standalone.contains_key(&port)
+        let is_wanted = |desired: &super::DesiredPorts| {
+            desired.table.contains_key(&port)
+                || desired.host.contains_key(&port)
+                || desired.standalone.contains_key(&port)
         };
         tokio::select! {
-            () = async { drop(tried.wait_for(|tried| !tried.contains_key(&port)).await) } => {}
-            () = async { drop(wanted.wait_for(is_wanted).await) } => {}
+            () = async { drop(results.wait_for(|results| !results.contains_key(&port)).await) } => {}
+            () = async { drop(desired.wait_for(is_wanted).await) } => {}
         }
     }
 }

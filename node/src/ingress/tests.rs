@@ -23,7 +23,7 @@ pub(super) use ports::reserve_port;
 const HERE: NodeId = NodeId(1);
 const THERE: NodeId = NodeId(2);
 const LOCALHOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Carries tunnels to the other ingresses of this process.
 #[derive(Default)]
@@ -158,7 +158,7 @@ async fn wait_for<F: Future<Output = bool>>(what: &str, condition: impl Fn() -> 
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("waited in vain for {what}"));
+    timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("waited in vain for {what}"));
 }
 
 /// Connects and returns the name of the task that answered.
@@ -168,7 +168,7 @@ async fn connect(port: u16) -> io::Result<(TcpStream, u8)> {
         let name = stream.read_u8().await?;
         Ok((stream, name))
     };
-    timeout(PATIENCE, connect).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    timeout(TIMEOUT, connect).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 async fn connect_when_open(port: u16) -> (TcpStream, u8) {
@@ -176,7 +176,7 @@ async fn connect_when_open(port: u16) -> (TcpStream, u8) {
     loop {
         match connect(port).await {
             Ok(connected) => return connected,
-            Err(error) => assert!(start.elapsed() < PATIENCE, "{error}"),
+            Err(error) => assert!(start.elapsed() < TIMEOUT, "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -229,7 +229,7 @@ async fn a_tunnel_reaches_only_published_ports_of_local_tasks() {
         tokio::spawn(async move { far.serve_tunnel(far_end, std::future::pending()).await });
         let got = match tunnel::request(&mut near_end, TaskId(id), container_port).await {
             Ok(()) => None,
-            Err(TunnelError::Answered(refusal)) => Some(refusal),
+            Err(TunnelError::Refused(refusal)) => Some(refusal),
             Err(error) => panic!("{error}"),
         };
         assert_eq!(got, want, "task {id}");
@@ -238,7 +238,7 @@ async fn a_tunnel_reaches_only_published_ports_of_local_tasks() {
 }
 
 #[tokio::test]
-async fn a_dead_task_behind_a_tunnel_is_an_answer_not_a_connection() {
+async fn a_tunnel_to_a_dead_task_is_refused() {
     let task = EchoTask::start(b'a').await;
     let port = reserve_port();
     let far = ingress();
@@ -248,7 +248,7 @@ async fn a_dead_task_behind_a_tunnel_is_an_answer_not_a_connection() {
     let (mut near_end, far_end) = tokio::io::duplex(1024);
     tokio::spawn(async move { far.serve_tunnel(far_end, std::future::pending()).await });
     let result = tunnel::request(&mut near_end, TaskId(1), address.port()).await;
-    assert!(matches!(result, Err(TunnelError::Answered(tunnel::Refusal::Refused))), "{result:?}");
+    assert!(matches!(result, Err(TunnelError::Refused(tunnel::Refusal::Refused))), "{result:?}");
 }
 
 #[tokio::test]
@@ -284,7 +284,7 @@ async fn a_task_that_is_about_to_be_stopped_gets_no_connection_from_anywhere() {
             break stream;
         }
     };
-    let retired = far.serving().retire(TaskId(1), Duration::ZERO).await;
+    let retired = far.tracker().retire(TaskId(1), Duration::ZERO).await;
     assert!(retired.left >= 1, "the connection that it has is counted");
     let begun = a.served.load(Ordering::SeqCst);
     for _ in 0..50 {
@@ -293,12 +293,12 @@ async fn a_task_that_is_about_to_be_stopped_gets_no_connection_from_anywhere() {
     assert_eq!(a.served.load(Ordering::SeqCst), begun);
     echo(&mut open, b"and it goes on").await;
     drop(open);
-    assert_eq!(far.serving().retire(TaskId(1), PATIENCE).await.left, 0);
+    assert_eq!(far.tracker().retire(TaskId(1), TIMEOUT).await.left, 0);
     // The same on the node where the task runs.
     let (stream, _) = connect(port).await.unwrap();
-    assert!(near.serving().retire(TaskId(2), Duration::ZERO).await.left >= 1);
+    assert!(near.tracker().retire(TaskId(2), Duration::ZERO).await.left >= 1);
     drop(stream);
-    assert_eq!(near.serving().retire(TaskId(2), PATIENCE).await.left, 0);
+    assert_eq!(near.tracker().retire(TaskId(2), TIMEOUT).await.left, 0);
 }
 
 #[tokio::test]
@@ -355,12 +355,13 @@ async fn a_client_that_nobody_will_serve_is_not_kept_waiting() {
     let nobody = Route { is_awaited: false, ..route(&[]) };
     ingress.apply(BTreeMap::from([(tcp(port), nobody)]), BTreeMap::new());
     wait_for("port open", || async { TcpStream::connect((LOCALHOST, port)).await.is_ok() }).await;
-    let refused = tokio::time::timeout(forward::CONNECT_WAIT / 2, connect(port)).await.expect("it waits for nothing");
+    let refused =
+        tokio::time::timeout(forward::CONNECT_TIMEOUT / 2, connect(port)).await.expect("it waits for nothing");
     assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
 }
 
 #[tokio::test]
-async fn either_side_may_end_first() {
+async fn either_side_may_half_close_first() {
     let task = EchoTask::start(b'a').await;
     let port = reserve_port();
     let (near, far) = two_nodes();
@@ -372,7 +373,7 @@ async fn either_side_may_end_first() {
         stream.write_all(b"last words").await.unwrap();
         stream.shutdown().await.unwrap();
         let mut rest = Vec::new();
-        timeout(PATIENCE, stream.read_to_end(&mut rest)).await.unwrap().unwrap();
+        timeout(TIMEOUT, stream.read_to_end(&mut rest)).await.unwrap().unwrap();
         assert_eq!(rest, b"last wordsbye", "{nodes}");
     }
     wait_for("connections to end", || async { near.metrics().all.open.get() == 0 }).await;
@@ -396,14 +397,14 @@ async fn a_broken_task_connection_is_a_reset_not_an_end() {
     });
     let mut stream = TcpStream::connect((LOCALHOST, port)).await.unwrap();
     stream.write_u8(1).await.unwrap();
-    let result = timeout(PATIENCE, stream.read_u8()).await.unwrap();
+    let result = timeout(TIMEOUT, stream.read_u8()).await.unwrap();
     assert_eq!(result.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     assert_eq!(ingress.metrics().all.given_up.get(), 0);
     server.abort();
 }
 
 #[tokio::test]
-async fn bulk_arrives_whole_and_a_slow_reader_stops_the_writer() {
+async fn bulk_data_arrives_intact_with_backpressure() {
     const BYTES: usize = 64 << 20;
     let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -440,7 +441,7 @@ async fn bulk_arrives_whole_and_a_slow_reader_stops_the_writer() {
     .await;
     assert!(sent.load(Ordering::SeqCst) < BYTES / 2);
     let mut all = Vec::with_capacity(BYTES);
-    timeout(PATIENCE, stream.read_to_end(&mut all)).await.unwrap().unwrap();
+    timeout(TIMEOUT, stream.read_to_end(&mut all)).await.unwrap().unwrap();
     assert_eq!(all.len(), BYTES);
     assert!(all.iter().all(|byte| *byte == 7));
 }
@@ -481,13 +482,13 @@ async fn a_task_gets_the_address_of_its_client_on_request() {
         let mut stream = client.connect(SocketAddr::new(LOCALHOST, port)).await.unwrap();
         stream.write_all(b"!").await.unwrap();
         let mut got = vec![0; want.len() + 1];
-        timeout(PATIENCE, stream.read_exact(&mut got)).await.unwrap().unwrap();
+        timeout(TIMEOUT, stream.read_exact(&mut got)).await.unwrap().unwrap();
         assert_eq!(got, [&want[..], b"!"].concat(), "{version:?} on {node}");
     }
 }
 
 #[tokio::test]
-async fn changing_the_table_keeps_connections_and_draws_no_new_ones_to_what_left() {
+async fn a_removed_backend_keeps_its_connections_and_gets_no_new_ones() {
     let a = EchoTask::start(b'a').await;
     let b = EchoTask::start(b'b').await;
     let port = reserve_port();
@@ -566,12 +567,12 @@ async fn a_taken_port_is_reported_and_opened_once_it_is_free() {
     let port = squatter.local_addr().unwrap().port();
     ingress.apply(BTreeMap::from([(tcp(port), route(&[(1, HERE, task.address)]))]), BTreeMap::new());
     let mut errors = ingress.port_errors();
-    let reported = timeout(PATIENCE, errors.wait_for(|errors| errors.contains_key(&tcp(port)))).await.unwrap().unwrap()
+    let reported = timeout(TIMEOUT, errors.wait_for(|errors| errors.contains_key(&tcp(port)))).await.unwrap().unwrap()
         [&tcp(port)]
         .clone();
     assert!(reported.contains("in use"), "{reported}");
     drop(squatter);
-    timeout(PATIENCE, errors.wait_for(BTreeMap::is_empty)).await.unwrap().unwrap();
+    timeout(TIMEOUT, errors.wait_for(BTreeMap::is_empty)).await.unwrap().unwrap();
     assert_eq!(connect(port).await.unwrap().1, b'a');
 }
 
@@ -598,7 +599,7 @@ async fn a_port_is_opened_on_the_address_of_its_service_alone() {
     assert!(!answers("127.0.0.7").await);
     let mut errors = ingress.port_errors();
     apply("192.0.2.1"); // TEST-NET-1, which no machine has
-    let reported = timeout(PATIENCE, errors.wait_for(|errors| !errors.is_empty())).await.unwrap().unwrap().clone();
+    let reported = timeout(TIMEOUT, errors.wait_for(|errors| !errors.is_empty())).await.unwrap().unwrap().clone();
     assert!(reported[&tcp(port)].contains("192.0.2.1: "), "{reported:?}");
     apply("127.0.0.7");
     wait_for("the first address again", || answers("127.0.0.7")).await;
@@ -617,7 +618,7 @@ fn a_node_that_publishes_on_one_address_opens_no_other() {
         (Some("10.0.0.1"), Some("10.0.0.2"), Err(())),
         (Some("10.0.0.1"), Some("0.0.0.0"), Err(())),
     ] {
-        let got = listener::address(own.map(ip), wanted.map(ip)).map_err(drop);
+        let got = listener::listen_address(own.map(ip), wanted.map(ip)).map_err(drop);
         assert_eq!(got, want.map(|address: Option<&str>| address.map(ip)), "{own:?} {wanted:?}");
     }
 }
@@ -633,7 +634,7 @@ async fn a_host_port_leads_to_the_local_task_alone() {
     let far = ingress.clone();
     tokio::spawn(async move { far.serve_tunnel(far_end, std::future::pending()).await });
     let result = tunnel::request(&mut near_end, TaskId::default(), task.address.port()).await;
-    assert!(matches!(result, Err(TunnelError::Answered(tunnel::Refusal::NoSuchTask))));
+    assert!(matches!(result, Err(TunnelError::Refused(tunnel::Refusal::NoSuchTask))));
     ingress.apply(BTreeMap::new(), BTreeMap::new());
     wait_for("port closed", || async { TcpStream::connect((LOCALHOST, port)).await.is_err() }).await;
 }

@@ -22,10 +22,10 @@ use crate::connection_tracker::Connection;
 const MESSAGE_BYTES_MAX: usize = 64;
 
 /// Timeout for the near node's request, after which the stream is dropped.
-const REQUEST_WAIT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for connecting to the task, after which the near node gets [`Refusal::TimedOut`].
-const TASK_CONNECT_WAIT: Duration = Duration::from_secs(2);
+const TASK_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The first message, from the near node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,7 +64,7 @@ pub enum Refusal {
 pub enum TunnelError {
     /// The far node did not connect. On the far node itself: the refusal that it sent.
     #[error("tunnel was not connected: {0}")]
-    Answered(Refusal),
+    Refused(Refusal),
     /// The other node sent something that is not a tunnel message.
     #[error("malformed tunnel message")]
     Malformed(#[from] CodecError),
@@ -84,7 +84,7 @@ where
     send(stream, &Request { task, port }).await?;
     match receive(stream).await? {
         Reply::Connected => Ok(()),
-        Reply::NotConnected(refusal) => Err(TunnelError::Answered(refusal)),
+        Reply::NotConnected(refusal) => Err(TunnelError::Refused(refusal)),
     }
 }
 
@@ -99,27 +99,27 @@ pub async fn serve_tunnel<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let Some((address, connection)) = asked_for(&mut stream, resolve).await? else {
+    let Some((address, connection)) = read_request(&mut stream, resolve).await? else {
         return refuse(&mut stream, Refusal::NoSuchTask).await;
     };
-    let task = match timeout(TASK_CONNECT_WAIT, relay::dial(address, None)).await {
+    let task = match timeout(TASK_CONNECT_TIMEOUT, relay::dial(address, None)).await {
         Err(_) => return refuse(&mut stream, Refusal::TimedOut).await,
         Ok(Err(_)) => return refuse(&mut stream, Refusal::Refused).await,
         Ok(Ok(task)) => task,
     };
     confirm(&mut stream).await?;
     // Not counted here, as the near node counts the connection's bytes.
-    relay::relay(task, relay::Party::Task, stream, (|_| {}, |_| {}), relay::either(gone, connection.task_ended()))
+    relay::relay(task, relay::Party::Task, stream, (|_| {}, |_| {}), relay::either(gone, connection.task_exited()))
         .await?;
     Ok(())
 }
 
 /// Reads the near node's request and returns what `resolve` has for it.
-pub(super) async fn asked_for<S: AsyncRead + Unpin, T>(
+pub(super) async fn read_request<S: AsyncRead + Unpin, T>(
     stream: &mut S,
     resolve: impl Fn(TaskId, u16) -> Option<T>,
 ) -> Result<Option<T>, TunnelError> {
-    let request: Request = timeout(REQUEST_WAIT, receive(stream)).await.map_err(|_| TunnelError::Silent)??;
+    let request: Request = timeout(REQUEST_TIMEOUT, receive(stream)).await.map_err(|_| TunnelError::Silent)??;
     Ok(resolve(request.task, request.port))
 }
 
@@ -141,9 +141,9 @@ pub(super) async fn refuse<S: AsyncRead + AsyncWrite + Unpin>(
         send(stream, &Reply::NotConnected(refusal)).await?;
         stream.shutdown().await
     };
-    match timeout(REQUEST_WAIT, answer).await {
+    match timeout(REQUEST_TIMEOUT, answer).await {
         Err(_) => Err(TunnelError::Silent),
-        Ok(result) => result.map_err(TunnelError::Io).and(Err(TunnelError::Answered(refusal))),
+        Ok(result) => result.map_err(TunnelError::Io).and(Err(TunnelError::Refused(refusal))),
     }
 }
 

@@ -8,7 +8,7 @@ use shoal_protocol::TaskId;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::listener::{ACCEPT_RETRY, open_port};
+use super::listener::{ACCEPT_RETRY_DELAY, open_port};
 use super::port::Port;
 use super::{Shared, datagrams};
 
@@ -16,7 +16,7 @@ mod flow;
 
 pub(super) use flow::Upstream;
 
-use flow::{Flow, Way};
+use flow::{Flow, Path};
 use shoal_network::port_socket::{PortSocket, Received};
 
 /// Opens a UDP port and forwards its datagrams until `closing` is cancelled. The caller ends the flows.
@@ -38,7 +38,7 @@ async fn receive(shared: Arc<Shared>, port: Arc<Port>) {
             Err(error) => {
                 shared.metrics.accept_errors.add(1);
                 debug!(port = %port.published, %error, "failed to receive");
-                tokio::time::sleep(ACCEPT_RETRY).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -52,11 +52,11 @@ fn forward(shared: &Arc<Shared>, port: &Arc<Port>, socket: &Arc<PortSocket>, key
         let now = (shared.config.clock)();
         let sent = shared
             .flows()
-            .sent(&key, |task| port.keeps(task, now), now)
+            .sent(&key, |task| port.keeps_flow(task, now), now)
             .map(|(id, upstream)| (id, upstream.task(), upstream.send(shared, key.client.ip(), datagram)));
         let (id, task, sent) = match sent {
             Some(sent) => sent,
-            None => match begin(shared, port, socket, key, &mut tried, datagram) {
+            None => match start_flow(shared, port, socket, key, &mut tried, datagram) {
                 Some(sent) => sent,
                 None => {
                     port.metrics.add(|port| &port.given_up, 1);
@@ -80,7 +80,7 @@ fn forward(shared: &Arc<Shared>, port: &Arc<Port>, socket: &Arc<PortSocket>, key
 type Sent = (FlowId, TaskId, std::io::Result<bool>);
 
 /// Begins a flow with its first datagram; `None` if every backend was tried.
-fn begin(
+fn start_flow(
     shared: &Arc<Shared>,
     port: &Arc<Port>,
     socket: &Arc<PortSocket>,
@@ -88,22 +88,22 @@ fn begin(
     tried: &mut BTreeSet<TaskId>,
     datagram: &[u8],
 ) -> Option<Sent> {
-    let (counted, way) = loop {
-        let counted = port.choose(tried, (shared.config.clock)())?;
-        match Way::to(shared, &counted, key.client) {
-            Ok(way) => break (counted, way),
+    let (selected, path) = loop {
+        let selected = port.choose(tried, (shared.config.clock)())?;
+        match Path::to(shared, &selected, key.client) {
+            Ok(path) => break (selected, path),
             Err(error) => {
-                debug!(port = %port.published, task = %counted.task, %error, "failed to open a socket for a flow");
-                tried.insert(counted.task);
+                debug!(port = %port.published, task = %selected.task, %error, "failed to open a socket for a flow");
+                tried.insert(selected.task);
             }
         }
     };
     let now = (shared.config.clock)();
-    let task = counted.task;
+    let task = selected.task;
     let mut sent = None;
     let ended = shared.flows().begin(key, task, now, |id| {
         let flow = Flow::new(shared, port, socket, key, id, task);
-        let upstream = Upstream::start(flow, counted, way);
+        let upstream = Upstream::start(flow, selected, path);
         sent = Some((id, task, upstream.send(shared, key.client.ip(), datagram)));
         upstream
     });

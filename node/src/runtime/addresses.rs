@@ -26,19 +26,19 @@ const RESOLVED: &str = "addresses";
 const FLAGS: &str = "address-flags";
 
 /// Interval at which the machine's addresses and routes are read even if the kernel reports no change.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Debounce delay after a change, since a DHCP client may remove an address and add it again.
-const SETTLE_FOR: Duration = Duration::from_secs(3);
+const DEBOUNCE: Duration = Duration::from_secs(3);
 
 /// Watches the machine's addresses and routes until the receiver is dropped.
 pub(super) fn watch() -> watch::Receiver<Machine> {
-    let mut changes = RuleChanges::of_addresses();
+    let mut changes = RuleChanges::addresses();
     let (sender, receiver) = watch::channel(machine::addresses());
     tokio::spawn(async move {
         while !sender.is_closed() {
-            if timeout(LOOK_EVERY, changes.changed()).await.is_ok() {
-                sleep(SETTLE_FOR).await;
+            if timeout(POLL_INTERVAL, changes.changed()).await.is_ok() {
+                sleep(DEBOUNCE).await;
             }
             let now = machine::addresses();
             sender.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
@@ -54,12 +54,12 @@ pub(super) fn choose(
     settings: &BTreeMap<String, String>,
     is_member: bool,
 ) -> Result<Addresses, String> {
-    let chosen = Addresses::choose(&said(settings, config), config, &machine::addresses());
+    let chosen = Addresses::choose(&given(settings, config), config, &machine::addresses());
     chosen.or_else(|error| resolved(settings).filter(|_| is_member).ok_or(error))
 }
 
 /// Returns provisional addresses for a node that is in no cluster yet. They need not be reachable.
-pub(super) fn for_now(config: &Config, settings: &BTreeMap<String, String>) -> Addresses {
+pub(super) fn provisional(config: &Config, settings: &BTreeMap<String, String>) -> Addresses {
     let none = Addresses { listen: config.listen_addr, advertised: config.listen_addr };
     choose(config, settings, true).unwrap_or(none)
 }
@@ -69,7 +69,7 @@ fn resolved(settings: &BTreeMap<String, String>) -> Option<Addresses> {
     Some(Addresses { listen: listen.parse().ok()?, advertised: advertised.parse().ok()? })
 }
 
-fn said(settings: &BTreeMap<String, String>, config: &Config) -> GivenAddresses {
+fn given(settings: &BTreeMap<String, String>, config: &Config) -> GivenAddresses {
     if settings.get(FLAGS) != Some(&flags(config)) {
         return GivenAddresses::default();
     }
@@ -84,10 +84,10 @@ fn flags(config: &Config) -> String {
 
 impl Daemon {
     /// Chooses the addresses for a membership that is about to begin.
-    pub(super) fn locate(&mut self, said: GivenAddresses) -> Result<(), MembershipError> {
-        let chosen = Addresses::choose(&said, &self.config, &machine::addresses());
+    pub(super) fn choose_addresses(&mut self, given: GivenAddresses) -> Result<(), MembershipError> {
+        let chosen = Addresses::choose(&given, &self.config, &machine::addresses());
         self.addresses = chosen.map_err(MembershipError::Invalid)?;
-        let GivenAddresses { listen, advertise } = said;
+        let GivenAddresses { listen, advertise } = given;
         for (name, text) in [(LISTEN, listen), (ADVERTISE, advertise), (FLAGS, flags(&self.config))] {
             self.settings.insert(name.to_owned(), text);
         }
@@ -99,7 +99,7 @@ impl Daemon {
     /// The advertised address is kept as long as the machine has it, because a VPN may take over the default route
     /// without reaching any other node. The transport and gossip keep the address from the daemon's start and reconnect
     /// by themselves.
-    pub(super) async fn moved(&mut self) {
+    pub(super) async fn handle_network_change(&mut self) {
         let machine = self.machine.borrow_and_update().clone();
         if self.member.is_none() {
             return;
@@ -112,9 +112,9 @@ impl Daemon {
             && has(now.ip())
             && !has(before.ip())
         {
-            tracing::warn!(%before, %now, "this machine has another address");
+            tracing::warn!(%before, %now, "this machine's address has changed");
             self.addresses.advertised = now;
-            self.note_addresses().await;
+            self.store_addresses().await;
         }
         if let Some(member) = &mut self.member {
             let status = member.control().own_status().clone();
@@ -125,7 +125,7 @@ impl Daemon {
     }
 
     /// Stores the chosen addresses, for a start at which they cannot be determined.
-    pub(super) async fn note_addresses(&mut self) {
+    pub(super) async fn store_addresses(&mut self) {
         let Addresses { listen, advertised } = self.addresses;
         let ip = advertised.ip();
         if !ip.is_loopback() && !machine::addresses().interfaces.iter().any(|(_, own)| *own == ip) {

@@ -10,7 +10,7 @@ use shoal_api::listen::{ListenError, Listening, TcpSocket, Tls};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::readiness::{Complaints, RETRY};
+use super::readiness::{RETRY_INTERVAL, ThrottledLog};
 use crate::config::Config;
 
 /// Serves everything that the configuration names. Fails if a socket can never be opened, or must not be.
@@ -18,18 +18,18 @@ pub(super) async fn serve(
     config: &Config,
     tls: Option<Tls>,
     router: &Router,
-    ended: &CancellationToken,
+    shutdown: &CancellationToken,
 ) -> Result<Vec<JoinHandle<()>>, ListenError> {
-    let mut serving = Vec::new();
+    let mut servers = Vec::new();
     let tls = Arc::new(tls);
-    for (host, reads_only) in config.all_hosts() {
+    for (host, is_read_only) in config.all_hosts() {
         let open = {
             let host = host.clone();
             let tls = tls.clone();
             move || {
                 let host = host.clone();
                 let tls = tls.clone();
-                async move { Listening::open(&host, tls.as_ref().as_ref(), reads_only).await }
+                async move { Listening::open(&host, tls.as_ref().as_ref(), is_read_only).await }
             }
         };
         let first = match open().await {
@@ -38,10 +38,10 @@ pub(super) async fn serve(
             Err(error) => return Err(error),
         };
         let router = router.clone();
-        let ended = ended.clone();
-        serving.push(tokio::spawn(async move {
-            let Some(socket) = ended.run_until_cancelled(opened(first, open)).await else { return };
-            socket.serve(router, ended.cancelled_owned()).await;
+        let shutdown = shutdown.clone();
+        servers.push(tokio::spawn(async move {
+            let Some(socket) = shutdown.run_until_cancelled(retry_until_open(first, open)).await else { return };
+            socket.serve(router, shutdown.cancelled_owned()).await;
         }));
     }
     if let Some(address) = config.metrics_addr {
@@ -51,25 +51,25 @@ pub(super) async fn serve(
         };
         let first = open().await;
         let router = router.clone();
-        let ended = ended.clone();
-        serving.push(tokio::spawn(async move {
-            let Some(socket) = ended.run_until_cancelled(opened(first, open)).await else { return };
-            socket.serve_metrics(router, ended.cancelled_owned()).await;
+        let shutdown = shutdown.clone();
+        servers.push(tokio::spawn(async move {
+            let Some(socket) = shutdown.run_until_cancelled(retry_until_open(first, open)).await else { return };
+            socket.serve_metrics(router, shutdown.cancelled_owned()).await;
         }));
     }
-    Ok(serving)
+    Ok(servers)
 }
 
 /// Returns the socket of the first attempt or, if that failed, of the first later one that succeeds.
-async fn opened<T, E: Display>(first: Result<T, E>, open: impl AsyncFn() -> Result<T, E>) -> T {
+async fn retry_until_open<T, E: Display>(first: Result<T, E>, open: impl AsyncFn() -> Result<T, E>) -> T {
     let mut attempt = first;
-    let mut complaints = Complaints::default();
+    let mut warnings = ThrottledLog::default();
     loop {
         match attempt {
             Ok(socket) => return socket,
-            Err(error) => complaints.log(&error.to_string()),
+            Err(error) => warnings.log(&error.to_string()),
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
         attempt = open().await;
     }
 }

@@ -15,10 +15,10 @@ use super::member::Member;
 pub const COMMANDS_MAX: usize = 256;
 
 /// A closure that reads `Control` on the event loop. It blocks the loop, so it has to be quick.
-pub type Look = Box<dyn FnOnce(Option<&Control>, Now) + Send>;
+pub type ReadControl = Box<dyn FnOnce(Option<&Control>, Now) + Send>;
 
 /// A closure that reads or changes the [`Member`] on the event loop. It has to be quick too.
-pub(super) type AskMember = Box<dyn FnOnce(Option<&mut Member>) + Send>;
+pub(super) type WithMember = Box<dyn FnOnce(Option<&mut Member>) + Send>;
 
 /// Receives the result of a change of this node's membership.
 pub type Reply = oneshot::Sender<Result<(), MembershipError>>;
@@ -26,9 +26,9 @@ pub type Reply = oneshot::Sender<Result<(), MembershipError>>;
 /// A request to the event loop.
 pub(super) enum Command {
     /// Runs a closure on `Control`, which is `None` outside a cluster.
-    Look(Look),
+    ReadControl(ReadControl),
     /// Runs a function on this node's membership, which is `None` outside a cluster.
-    Ask(AskMember),
+    WithMember(WithMember),
     /// Creates a new cluster.
     Init {
         /// The parameters of the cluster.
@@ -108,12 +108,12 @@ pub enum MembershipError {
 }
 
 /// A command with the tracing span of its sender, so that the loop's log messages carry the number of the request.
-pub(super) type Asked = (tracing::Span, Command);
+pub(super) type TracedCommand = (tracing::Span, Command);
 
 /// Sends commands to the event loop. Cheap to clone.
 #[derive(Clone)]
 pub struct Loop {
-    commands: mpsc::Sender<Asked>,
+    commands: mpsc::Sender<TracedCommand>,
 }
 
 /// The error for commands after the event loop has ended, because the daemon is shutting down.
@@ -123,7 +123,7 @@ pub struct LoopEnded;
 
 impl Loop {
     /// Creates the sender of commands, and the receiver for the event loop.
-    pub(super) fn new() -> (Self, mpsc::Receiver<Asked>) {
+    pub(super) fn new() -> (Self, mpsc::Receiver<TracedCommand>) {
         let (commands, receiver) = mpsc::channel(COMMANDS_MAX);
         (Self { commands }, receiver)
     }
@@ -131,12 +131,12 @@ impl Loop {
     /// Runs a closure on `Control` and returns its result.
     pub async fn read_control<T: Send + 'static>(
         &self,
-        look: impl FnOnce(Option<&Control>, Now) -> T + Send + 'static,
+        read: impl FnOnce(Option<&Control>, Now) -> T + Send + 'static,
     ) -> Result<T, LoopEnded> {
         let (sender, receiver) = oneshot::channel();
-        let command = Command::Look(Box::new(move |control, now| {
+        let command = Command::ReadControl(Box::new(move |control, now| {
             // The caller may have gone away meanwhile.
-            let _ = sender.send(look(control, now));
+            let _ = sender.send(read(control, now));
         }));
         self.send(command).await?;
         receiver.await.map_err(|_| LoopEnded)
@@ -145,11 +145,11 @@ impl Loop {
     /// Runs a function on this node's membership, and waits for the result that it sends.
     pub(super) async fn ask_member<T: Send + 'static>(
         &self,
-        ask: impl FnOnce(&mut Member, oneshot::Sender<Result<T, WriteError>>) + Send + 'static,
+        call: impl FnOnce(&mut Member, oneshot::Sender<Result<T, WriteError>>) + Send + 'static,
     ) -> Result<T, WriteError> {
         let command = |reply: oneshot::Sender<_>| {
-            Command::Ask(Box::new(move |member| match member {
-                Some(member) => ask(member, reply),
+            Command::WithMember(Box::new(move |member| match member {
+                Some(member) => call(member, reply),
                 None => drop(reply.send(Err(WriteError::NoCluster))),
             }))
         };
@@ -187,14 +187,14 @@ mod tests {
     async fn log_lines_of_a_command_name_its_request() {
         use tracing::Instrument;
         let logged = Logged::capture();
-        let (asker, mut commands) = Loop::new();
+        let (handle, mut commands) = Loop::new();
         let request =
-            async move { asker.read_control(|_, _| ()).await }.instrument(tracing::info_span!("request", id = 7));
+            async move { handle.read_control(|_, _| ()).await }.instrument(tracing::info_span!("request", id = 7));
         let answer = async {
             let (span, command) = commands.recv().await.unwrap();
             span.in_scope(|| tracing::info!("working"));
-            if let Command::Look(look) = command {
-                look(None, Now::default());
+            if let Command::ReadControl(read) = command {
+                read(None, Now::default());
             }
         };
         let (result, ()) = tokio::join!(request, answer);

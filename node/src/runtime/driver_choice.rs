@@ -29,12 +29,12 @@ const FAKE_CAPACITY: Capacity = Capacity { nano_cpus: 2_000_000_000, memory_byte
 /// Returns true if a Docker Engine runs this node's containers, as far as that is decided before the node joins a
 /// cluster.
 pub fn is_docker(config: &Config, settings: &BTreeMap<String, String>) -> bool {
-    let kept = settings.get(SETTING).map(String::as_str);
-    matches!((config.driver, kept), (DriverChoice::Docker, _) | (DriverChoice::Auto, Some(DOCKER)))
+    let stored = settings.get(SETTING).map(String::as_str);
+    matches!((config.driver, stored), (DriverChoice::Docker, _) | (DriverChoice::Auto, Some(DOCKER)))
 }
 
 /// An opened driver, with the choice to store.
-pub struct Opened {
+pub struct OpenedDriver {
     pub driver: Arc<dyn Driver>,
     /// The choice that `auto` made now, to be stored under [`SETTING`]; `None` if there is nothing to store.
     pub chosen: Option<&'static str>,
@@ -50,7 +50,7 @@ pub async fn open(
     cluster: ClusterId,
     storage: &StorageOnDemand,
     overlay: &Overlay,
-) -> Result<Opened, DriverError> {
+) -> Result<OpenedDriver, DriverError> {
     let docker = || async {
         let config = DockerConfig {
             host: Some(config.docker_host.clone()),
@@ -79,15 +79,15 @@ pub async fn open(
         };
         Ok::<Arc<dyn Driver>, DriverError>(Arc::new(EmbeddedDriver::open(config, storage.get().await?).await?))
     };
-    let kept = settings.get(SETTING).map(String::as_str);
-    let (driver, chosen) = match (config.driver, kept) {
+    let stored = settings.get(SETTING).map(String::as_str);
+    let (driver, chosen) = match (config.driver, stored) {
         (DriverChoice::Docker, _) | (DriverChoice::Auto, Some(DOCKER)) => (docker().await?, None),
         (DriverChoice::Embedded, _) | (DriverChoice::Auto, Some("embedded")) => (embedded().await?, None),
         (DriverChoice::Fake, _) => {
             let fake: Arc<dyn Driver> = Arc::new(FakeDriver::new(hostname, FAKE_CAPACITY));
             (fake, None)
         }
-        (DriverChoice::Auto, _) if config.is_in_place_of_engine() => (embedded().await?, Some("embedded")),
+        (DriverChoice::Auto, _) if config.serves_docker_socket() => (embedded().await?, Some("embedded")),
         (DriverChoice::Auto, _) => match tokio::time::timeout(ENGINE_TIMEOUT, docker()).await {
             Ok(Ok(driver)) => (driver, Some(DOCKER)),
             Ok(Err(error)) => {
@@ -101,5 +101,5 @@ pub async fn open(
         },
     };
     tracing::info!(engine = driver.engine(), "container driver opened");
-    Ok(Opened { driver, chosen })
+    Ok(OpenedDriver { driver, chosen })
 }

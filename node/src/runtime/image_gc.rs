@@ -14,29 +14,29 @@ use super::clock;
 use super::command::Loop;
 
 /// Bounds of the interval between two collections.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+const INTERVAL_MAX: Duration = Duration::from_secs(30);
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Spawns the garbage collector, unless the rules keep all images.
-pub(super) fn begin(event_loop: Loop, rules: Rules) {
+pub(super) fn spawn(event_loop: Loop, rules: Rules) {
     if rules.keep_all() {
         return;
     }
-    let pause = rules.kept.map_or(PAUSE_MAX, |kept| (kept / 4).clamp(PAUSE_MIN, PAUSE_MAX));
+    let interval = rules.kept.map_or(INTERVAL_MAX, |retention| (retention / 4).clamp(INTERVAL_MIN, INTERVAL_MAX));
     tokio::spawn(async move {
         loop {
-            tokio::time::sleep(PAUSE_MIN).await;
-            let _ = tokio::time::timeout(pause - PAUSE_MIN, short_of_room(&event_loop, rules)).await;
+            tokio::time::sleep(INTERVAL_MIN).await;
+            let _ = tokio::time::timeout(interval - INTERVAL_MIN, wait_for_disk_pressure(&event_loop, rules)).await;
             let Some((inventory, images)) = needed_images(&event_loop).await else { continue };
             if let Err(error) = inventory.remove_idle(images, rules).await {
-                tracing::warn!(%error, "failed to remove images that nothing needs; this is tried again");
+                tracing::warn!(%error, "failed to remove unused images; retrying");
             }
         }
     });
 }
 
 /// Completes when pulls have filled the disk, so that the next collection runs early.
-async fn short_of_room(event_loop: &Loop, rules: Rules) {
+async fn wait_for_disk_pressure(event_loop: &Loop, rules: Rules) {
     match event_loop.read_member(|member| Ok(member.shells().driver.inventory())).await {
         Ok(Some(inventory)) => inventory.short_of_room(rules).await,
         Ok(None) | Err(_) => std::future::pending().await,

@@ -21,20 +21,20 @@ pub(super) struct LayerSources(pub(super) Loop);
 impl Neighbours for LayerSources {
     async fn to_ask(&self, image: &str) -> Vec<NodeId> {
         let image = image.to_owned();
-        let look = self.0.read_control(move |control, _| {
+        let candidates = self.0.read_control(move |control, _| {
             control.map(|control| {
                 sources::to_ask(control.store(), control.me(), &image, |node| control.nodes().health(node))
             })
         });
-        look.await.ok().flatten().unwrap_or_default()
+        candidates.await.ok().flatten().unwrap_or_default()
     }
 
     async fn layer(&self, node: NodeId, diff_id: &str) -> Option<Files> {
         let transport = self.0.read_member(|member| Ok(member.shells().transport)).await.ok()?;
         let request =
             Request::get(format!("/shoal/layers/{diff_id}")).header(header::HOST, "shoal").body(Body::empty());
-        let answer =
-            call_peer(&transport, node, request.ok()?).await.ok().filter(|answer| answer.status().is_success())?;
-        Some(answer.into_body().into_data_stream().map_err(io::Error::other).boxed())
+        let response =
+            call_peer(&transport, node, request.ok()?).await.ok().filter(|response| response.status().is_success())?;
+        Some(response.into_body().into_data_stream().map_err(io::Error::other).boxed())
     }
 }

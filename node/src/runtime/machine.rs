@@ -21,7 +21,7 @@ pub fn architecture() -> String {
 /// Returns the source address of this machine's default route; `None` without a route.
 ///
 /// Connecting a datagram socket sends nothing. The destination is in TEST-NET-1 (RFC 5737), which no host uses.
-pub fn routed_address() -> Option<IpAddr> {
+pub fn default_route_address() -> Option<IpAddr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
     socket.local_addr().ok().map(|address: SocketAddr| address.ip()).filter(|ip| !ip.is_unspecified())
@@ -62,11 +62,11 @@ pub fn addresses() -> Machine {
     used.sort_unstable();
     used.dedup();
     used.truncate(RANGES_MAX);
-    Machine { interfaces, route: routed_address(), ranges: used }
+    Machine { interfaces, route: default_route_address(), ranges: used }
 }
 
 /// Reports a state to systemd if it started this daemon with `Type=notify`. Source: sd_notify(3).
-pub fn notify(state: &str) -> io::Result<()> {
+pub fn sd_notify(state: &str) -> io::Result<()> {
     use std::os::linux::net::SocketAddrExt;
     use std::os::unix::net::{SocketAddr, UnixDatagram};
 

@@ -18,9 +18,9 @@ use shoal_protocol::{NodeId, ObjectId, TaskId, Time};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::clock;
-use super::keys::fetcher::FileAsk;
-use super::keys::renewal::{Outcome, Renewing};
-use super::metrics::Notes;
+use super::keys::fetcher::FileRequest;
+use super::keys::renewal::{Outcome, Renewer};
+use super::metrics::Telemetry;
 use super::shells::Shells;
 use crate::agent::AgentHandle;
 use crate::disk::KnownPeer;
@@ -35,9 +35,9 @@ pub(super) mod persist;
 mod port_errors;
 mod transport_events;
 
-use drain::Draining;
-use event_publisher::Reporter;
-use peer_discovery::Finder;
+use drain::Drainer;
+use event_publisher::EventPublisher;
+use peer_discovery::PeerDiscovery;
 use port_errors::by_number;
 
 /// Timeout for a probe over a new connection.
@@ -54,27 +54,27 @@ pub(super) enum MemberEvent {
     /// Gossip has changed the known addresses.
     Gossip,
     /// A node announced itself on the local link. The announcement is not authenticated.
-    Heard(NodeId, SocketAddr),
+    Announcement(NodeId, SocketAddr),
     /// A task of this node needs a secret, a config or registry credentials.
-    File(FileAsk),
+    File(FileRequest),
     /// An attempt to renew this node's certificate has ended.
     Renewed(Box<Outcome>),
     /// A manager has drained or resumed this node at its request, or has failed to.
-    Draining(Result<Ask, String>),
+    Drain(Result<Ask, String>),
     PortErrors,
     /// The set of this node's volumes has changed.
     Volumes,
     /// A shell has stopped, so the daemon cannot continue.
-    Ended(&'static str),
+    ShellStopped(&'static str),
 }
 
 /// A shell has stopped. That never happens in normal operation: the cause is a bug, or a panic that was logged before.
 #[derive(Debug, thiserror::Error)]
 #[error("the daemon's {0} has stopped; tasks keep running and are adopted when shoald is started again")]
-pub(super) struct ShellEnded(&'static str);
+pub(super) struct ShellStopped(&'static str);
 
 /// The receiver of a write's result.
-pub(super) enum Waiting {
+pub(super) enum WriteWaiter {
     /// A client of the API, with the span of its request.
     Api(oneshot::Sender<Result<Written, WriteError>>, tracing::Span),
     /// This node, which rotates keys.
@@ -87,21 +87,21 @@ pub(super) enum Waiting {
 }
 
 /// Receives a standalone container's network attachments, or the reason why it has to wait.
-pub(super) type Places = watch::Sender<Result<Vec<Attachment>, String>>;
+pub(super) type AttachmentsSender = watch::Sender<Result<Vec<Attachment>, String>>;
 
 /// The callers that wait for a result from `Control`.
 #[derive(Default)]
 pub(super) struct Waiters {
-    writes: BTreeMap<RequestId, Waiting>,
+    writes: BTreeMap<RequestId, WriteWaiter>,
     last_write: RequestId,
-    reservations: BTreeMap<TaskId, Places>,
+    reservations: BTreeMap<TaskId, AttachmentsSender>,
 }
 
 /// The reason why a member has to stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ending {
+pub(super) enum StopReason {
     /// The cluster continues from this node's state in a new lineage.
-    Succession,
+    NewLineage,
     /// This node was removed from the cluster.
     Removed,
 }
@@ -109,19 +109,19 @@ pub(super) enum Ending {
 /// The state of a node that is in a cluster.
 pub(super) struct Member {
     pub(super) control: Control,
-    pub(super) reporter: Reporter,
+    pub(super) publisher: EventPublisher,
     pub(super) membership: Membership,
     pub(super) transport: TransportHandle,
     pub(super) gossip: Gossip,
-    pub(super) finder: Finder,
-    pub(super) renewing: Renewing,
-    pub(super) departing: Draining,
+    pub(super) discovery: PeerDiscovery,
+    pub(super) renewer: Renewer,
+    pub(super) drainer: Drainer,
     /// The API, for requests of other nodes.
     pub(super) router: axum::Router,
     pub(super) agent: AgentHandle,
     pub(super) ingress: IngressHandle,
     pub(super) shells: Shells,
-    pub(super) notes: Notes,
+    pub(super) telemetry: Telemetry,
     pub(super) persist: mpsc::Sender<(u64, PersistBatch)>,
     /// The addresses of the other nodes, to be stored.
     pub(super) peers: watch::Sender<Vec<KnownPeer>>,
@@ -130,7 +130,7 @@ pub(super) struct Member {
     /// The incarnation of each peer that `Control` considers connected. The transport may already have a newer one.
     pub(super) incarnations: BTreeMap<NodeId, u64>,
     pub(super) driver_reports: mpsc::Receiver<(TaskId, DriverReport)>,
-    pub(super) file_asks: mpsc::Receiver<FileAsk>,
+    pub(super) file_requests: mpsc::Receiver<FileRequest>,
     pub(super) gossiped: watch::Receiver<Advertised>,
     pub(super) port_errors: watch::Receiver<BTreeMap<PublishedPort, String>>,
     pub(super) volumes: watch::Receiver<BTreeMap<String, Option<NodeId>>>,
@@ -148,8 +148,8 @@ impl Member {
 
     /// Returns when [`Member::tick`] is due.
     pub(super) fn timeout(&self) -> Time {
-        let departing = self.departing.timeout(&self.control);
-        let others = [Some(self.finder.timeout()), self.renewing.timeout(), departing];
+        let drain = self.drainer.timeout(&self.control);
+        let others = [Some(self.discovery.timeout()), self.renewer.timeout(), drain];
         others.into_iter().flatten().fold(self.control.poll_timeout(), Time::min)
     }
 
@@ -157,16 +157,16 @@ impl Member {
     pub(super) async fn next(&mut self) -> MemberEvent {
         // Unbiased, so that no input can starve the others.
         tokio::select! {
-            event = self.events.recv() => event.map_or(MemberEvent::Ended("store"), MemberEvent::Event),
-            event = self.transport_events.recv() => event.map_or(MemberEvent::Ended("transport"), MemberEvent::Transport),
+            event = self.events.recv() => event.map_or(MemberEvent::ShellStopped("store"), MemberEvent::Event),
+            event = self.transport_events.recv() => event.map_or(MemberEvent::ShellStopped("transport"), MemberEvent::Transport),
             report = self.driver_reports.recv() => {
-                report.map_or(MemberEvent::Ended("agent"), |(task, report)| MemberEvent::Driver(task, report))
+                report.map_or(MemberEvent::ShellStopped("agent"), |(task, report)| MemberEvent::Driver(task, report))
             }
-            Some(ask) = self.file_asks.recv() => MemberEvent::File(ask),
-            news = self.gossiped.changed() => news.map_or(MemberEvent::Ended("gossip"), |()| MemberEvent::Gossip),
-            (node, address) = self.finder.next() => MemberEvent::Heard(node, address),
-            renewed = self.renewing.next() => MemberEvent::Renewed(Box::new(renewed)),
-            answer = self.departing.next() => MemberEvent::Draining(answer),
+            Some(request) = self.file_requests.recv() => MemberEvent::File(request),
+            changed = self.gossiped.changed() => changed.map_or(MemberEvent::ShellStopped("gossip"), |()| MemberEvent::Gossip),
+            (node, address) = self.discovery.next() => MemberEvent::Announcement(node, address),
+            renewed = self.renewer.next() => MemberEvent::Renewed(Box::new(renewed)),
+            answer = self.drainer.next() => MemberEvent::Drain(answer),
             Ok(()) = self.port_errors.changed() => MemberEvent::PortErrors,
             Ok(()) = self.volumes.changed() => MemberEvent::Volumes,
         }
@@ -177,32 +177,34 @@ impl Member {
     }
 
     pub(super) fn handle(&mut self, event: Event) {
-        let began = Instant::now();
+        let started = Instant::now();
         self.control.handle_event(event, clock::now());
-        let took = began.elapsed();
+        let took = started.elapsed();
         let News { notices, counts, changes } = self.control.take_news();
-        self.notes.decided(counts, took);
-        notices.into_iter().for_each(|notice| self.notes.record(notice));
+        self.telemetry.record_event(counts, took);
+        notices.into_iter().for_each(|notice| self.telemetry.record_notice(notice));
         if !changes.is_empty() {
             self.shells.changed.send_replace(());
-            self.reporter.publish(&self.control, &changes, clock::now().wall);
+            self.publisher.publish(&self.control, &changes, clock::now().wall);
         }
     }
 
-    pub(super) fn find(&mut self, event: discovery::Event) {
-        self.finder.handle(event, clock::now().time);
+    pub(super) fn handle_discovery(&mut self, event: discovery::Event) {
+        self.discovery.handle(event, clock::now().time);
     }
 
-    pub(super) fn handle_input(&mut self, event: MemberEvent) -> Result<(), ShellEnded> {
+    pub(super) fn handle_input(&mut self, event: MemberEvent) -> Result<(), ShellStopped> {
         match event {
             MemberEvent::Event(event) => self.handle(event),
-            MemberEvent::Transport(event) => self.transport_event(event),
+            MemberEvent::Transport(event) => self.handle_transport_event(event),
             MemberEvent::Driver(task, report) => self.handle(Event::Driver { task, report }),
-            MemberEvent::Gossip => self.take_gossip(),
-            MemberEvent::Heard(node, address) => self.find(discovery::Event::Heard { node, address }),
-            MemberEvent::File(ask) => self.answer_file(ask),
+            MemberEvent::Gossip => self.apply_gossip(),
+            MemberEvent::Announcement(node, address) => {
+                self.handle_discovery(discovery::Event::Heard { node, address })
+            }
+            MemberEvent::File(request) => self.handle_file_request(request),
             MemberEvent::Renewed(renewed) => {
-                if let Some(membership) = self.renewing.ended(*renewed, clock::now()) {
+                if let Some(membership) = self.renewer.handle_result(*renewed, clock::now()) {
                     let granted = membership.granted;
                     if granted.role != self.membership.role() {
                         tracing::info!(role = %granted.role, "this node has a new role");
@@ -211,7 +213,7 @@ impl Member {
                     self.handle(Event::Granted(granted));
                 }
             }
-            MemberEvent::Draining(answer) => self.departing.answered(answer, clock::now().time),
+            MemberEvent::Drain(answer) => self.drainer.handle_result(answer, clock::now().time),
             MemberEvent::PortErrors => {
                 let port_errors = by_number(&self.port_errors.borrow_and_update());
                 let status = self.control.own_status().clone();
@@ -222,13 +224,13 @@ impl Member {
                 let status = self.control.own_status().clone();
                 self.handle(Event::Status(Box::new(NodeStatus { volumes, ..status })));
             }
-            MemberEvent::Ended(shell) => return Err(ShellEnded(shell)),
+            MemberEvent::ShellStopped(shell) => return Err(ShellStopped(shell)),
         }
         Ok(())
     }
 
     /// Applies the gossiped addresses of nodes that are not connected. An address from a live link takes precedence.
-    fn take_gossip(&mut self) {
+    fn apply_gossip(&mut self) {
         let mut advertised = self.gossiped.borrow_and_update().clone();
         advertised.retain(|node, _| !self.control.nodes().connected().contains_key(node));
         advertised.into_iter().for_each(|(node, address)| self.handle(Event::Address { node, address }));
@@ -241,36 +243,36 @@ impl Member {
         if refusal.as_deref() != self.control.storage_refusal() {
             self.handle(Event::Storage(refusal));
         }
-        self.request(write, Waiting::Api(reply, tracing::Span::current()));
+        self.submit_write(write, WriteWaiter::Api(reply, tracing::Span::current()));
     }
 
-    pub(super) fn request(&mut self, write: Write, waiting: Waiting) {
+    pub(super) fn submit_write(&mut self, write: Write, waiter: WriteWaiter) {
         self.waiters.last_write += 1;
         let request = self.waiters.last_write;
-        self.waiters.writes.insert(request, waiting);
+        self.waiters.writes.insert(request, waiter);
         tracing::debug!(write = request, "write started");
         self.handle(Event::Request { request, write });
     }
 
     /// Reserves an address in each of these networks for a standalone container.
-    pub(super) fn reserve(&mut self, id: TaskId, networks: BTreeSet<ObjectId>, places: Places) {
-        self.waiters.reservations.insert(id, places);
+    pub(super) fn reserve(&mut self, id: TaskId, networks: BTreeSet<ObjectId>, attachments: AttachmentsSender) {
+        self.waiters.reservations.insert(id, attachments);
         self.handle(Event::Reserve { id, networks });
     }
 
     /// Performs the pending actions of `Control`. Returns a reason if the member has to stop.
-    pub(super) async fn perform(&mut self) -> Option<Ending> {
-        self.find(discovery::Event::Tick);
+    pub(super) async fn perform_actions(&mut self) -> Option<StopReason> {
+        self.handle_discovery(discovery::Event::Tick);
         self.renew_if_due();
-        self.depart_if_due();
-        let mut ending = None;
+        self.request_drain_if_due();
+        let mut stop_reason = None;
         while let Some(action) = self.control.poll_action() {
             match action {
                 Action::Send { to, message, bulk } => {
-                    let priority = if bulk { Priority::Bulk } else { Priority::Own };
-                    self.notes.sending(to, &message);
+                    let priority = if bulk { Priority::Bulk } else { Priority::High };
+                    self.telemetry.record_sent(to, &message);
                     if let Some(&incarnation) = self.incarnations.get(&to) {
-                        self.transport.send_to_run(to, incarnation, &message, priority);
+                        self.transport.send_to_incarnation(to, incarnation, &message, priority);
                     }
                 }
                 Action::Spread { to, message } => self.transport.send_all(&to, &message),
@@ -284,45 +286,45 @@ impl Member {
                 Action::Adopt { task } => self.agent.adopt(task),
                 Action::Probe { node, address, request } => self.probe(node, address, request),
                 Action::Overlay(plan) => self.shells.overlay.apply(*plan),
-                Action::OpenNetworks(places) => self.open_networks(places),
+                Action::OpenNetworks(attachments) => self.open_networks(attachments),
                 Action::Routes { ingress, host } => self.ingress.apply(ingress, host),
                 Action::Peers { known, far, is_star, banned } => {
-                    self.gossip.set_resting(is_star);
-                    self.keep_peers(known, far, banned);
+                    self.gossip.set_paused(is_star);
+                    self.set_peers(known, far, banned);
                 }
-                Action::Trust(trust) => self.trust(trust),
+                Action::Trust(trust) => self.set_trust(trust),
                 Action::Rotate => self.rotate_keys(),
                 Action::Reseal { secret } => self.reseal(secret),
                 Action::ResealCredentials { service } => self.reseal_credentials(service),
-                Action::Succeed => ending = Some(Ending::Succession),
-                Action::Removed => ending = Some(Ending::Removed),
+                Action::Succeed => stop_reason = Some(StopReason::NewLineage),
+                Action::Removed => stop_reason = Some(StopReason::Removed),
             }
         }
-        self.waiters.reservations.retain(|id, waiting| match self.control.reserved(*id) {
-            Some(places) => waiting.send(places.clone()).is_ok() && places.is_err(),
-            None => !waiting.is_closed(),
+        self.waiters.reservations.retain(|id, waiter| match self.control.reserved(*id) {
+            Some(attachments) => waiter.send(attachments.clone()).is_ok() && attachments.is_err(),
+            None => !waiter.is_closed(),
         });
-        self.notes.see(&self.control, clock::now().time);
-        ending
+        self.telemetry.update_gauges(&self.control, clock::now().time);
+        stop_reason
     }
 
     fn reply(&mut self, request: RequestId, result: Result<Written, WriteError>) {
         match self.waiters.writes.remove(&request) {
-            Some(Waiting::Api(reply, asker)) => {
-                asker.in_scope(|| match &result {
+            Some(WriteWaiter::Api(reply, span)) => {
+                span.in_scope(|| match &result {
                     Ok(Written { index, .. }) => tracing::debug!(write = request, index, "write succeeded"),
                     Err(error) => tracing::debug!(write = request, %error, "write failed"),
                 });
                 let _ = reply.send(result);
             }
-            Some(Waiting::Keys) => {
+            Some(WriteWaiter::Keys) => {
                 if let Err(error) = result {
                     tracing::warn!(%error, "failed to rotate the cluster's keys; retrying");
                 }
             }
-            Some(Waiting::Join { request, role, reply }) => {
+            Some(WriteWaiter::Join { request, role, reply }) => {
                 let answer = match result {
-                    Ok(written) => self.admitted(&request, role, written.index),
+                    Ok(written) => self.join_reply(&request, role, written.index),
                     Err(error) => Err(JoinRefusal::Unavailable(error.to_string())),
                 };
                 match &answer {
@@ -338,12 +340,12 @@ impl Member {
     }
 
     /// Creates or repairs the engine's part of networks.
-    fn open_networks(&self, places: Vec<Attachment>) {
+    fn open_networks(&self, attachments: Vec<Attachment>) {
         let Some(engine) = self.shells.driver.clone().standalone() else { return };
         tokio::spawn(async move {
-            for place in places {
-                if let Err(error) = engine.open_network(&place).await {
-                    tracing::warn!(network = place.name, %error, "failed to set up a network in the Docker Engine; its containers are cut off");
+            for attachment in attachments {
+                if let Err(error) = engine.open_network(&attachment).await {
+                    tracing::warn!(network = attachment.name, %error, "failed to set up a network in the Docker Engine; its containers are cut off");
                 }
             }
         });
@@ -352,7 +354,7 @@ impl Member {
     fn probe(&self, node: NodeId, address: Option<SocketAddr>, request: u64) {
         let transport = self.transport.clone();
         let sender = self.shells.events.clone();
-        let probed = self.notes.probes();
+        let probed = self.telemetry.probe_recorder();
         tokio::spawn(async move {
             let alive = match address {
                 Some(address) => transport.probe(node, address, PROBE_TIMEOUT).await,
@@ -364,7 +366,7 @@ impl Member {
         });
     }
 
-    fn keep_peers(
+    fn set_peers(
         &mut self,
         known: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
         far: BTreeSet<NodeId>,
@@ -378,46 +380,50 @@ impl Member {
         }
         self.transport.set_banned(banned);
         let near = || known.iter().filter(|(node, _)| !far.contains(node));
-        self.find(discovery::Event::Known { near: near().map(|(node, _)| *node).collect(), far: far.clone() });
-        let book: Vec<_> = near().map(|(id, addresses)| KnownPeer { id: *id, addresses: addresses.clone() }).collect();
-        if *self.peers.borrow() != book {
-            self.peers.send_replace(book);
+        self.handle_discovery(discovery::Event::Known {
+            near: near().map(|(node, _)| *node).collect(),
+            far: far.clone(),
+        });
+        let address_book: Vec<_> =
+            near().map(|(id, addresses)| KnownPeer { id: *id, addresses: addresses.clone() }).collect();
+        if *self.peers.borrow() != address_book {
+            self.peers.send_replace(address_book);
         }
         self.transport.set_far(far);
         self.transport.set_peers(known);
     }
 
     /// Requests to be drained or resumed, if that is due.
-    fn depart_if_due(&mut self) {
-        let due = self.departing.ask_if_due(&self.control, &self.transport, clock::now().time);
+    fn request_drain_if_due(&mut self) {
+        let due = self.drainer.request_if_due(&self.control, &self.transport, clock::now().time);
         if let Some((write, reply)) = due {
             self.write(write, reply);
         }
     }
 
-    /// Starts to drain this node; `wait` is the upper bound on the time for that.
-    pub(super) fn depart(&mut self, wait: Duration) {
-        self.departing.leave(wait, clock::now().time);
+    /// Starts to drain this node; `timeout` is the upper bound on the time for that.
+    pub(super) fn start_drain(&mut self, timeout: Duration) {
+        self.drainer.start(timeout, clock::now().time);
     }
 
     /// Returns how the drain has ended; `None` while it is in progress.
-    pub(super) fn may_end(&self) -> Option<End> {
-        self.departing.end(&self.control, clock::now().time)
+    pub(super) fn drain_outcome(&self) -> Option<End> {
+        self.drainer.outcome(&self.control, clock::now().time)
     }
 
     /// Tells the other nodes that this node leaves or, if `restarting`, comes back soon.
-    pub(super) fn leave(&mut self, restarting: bool) {
+    pub(super) fn announce_leave(&mut self, restarting: bool) {
         self.handle(Event::Leave { restarting });
     }
 
     /// Handles inputs until it is cancelled.
-    pub(super) async fn settle(&mut self) {
+    pub(super) async fn run_until_cancelled(&mut self) {
         loop {
             let event = self.next().await;
             if self.handle_input(event).is_err() {
                 return;
             }
-            self.perform().await;
+            self.perform_actions().await;
         }
     }
 

@@ -16,10 +16,9 @@ use shoal_control::core::{Boot, Control, Event, Faults, LeftBehind, bootstrap};
 use shoal_control::lease;
 use shoal_control::overlay::plan;
 use shoal_control::task::DriverReport;
-use shoal_identity::{AtRest, IdentityError, Membership, NodeKey, UnlockKey, create_cluster};
+use shoal_identity::{IdentityError, Membership, NodeKey, create_cluster};
 use shoal_network::overlay::Overlay;
 use shoal_protocol::catalog::Report;
-use shoal_protocol::codec;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::record::{Key, Record};
 use shoal_protocol::subnet::Subnet;
@@ -29,10 +28,10 @@ use tokio::sync::{mpsc, watch};
 
 use super::command::MembershipError;
 use super::keys::fetcher;
-use super::keys::renewal::Renewing;
-use super::member::drain::Draining;
-use super::member::event_publisher::Reporter;
-use super::member::peer_discovery::Finder;
+use super::keys::renewal::Renewer;
+use super::member::drain::Drainer;
+use super::member::event_publisher::EventPublisher;
+use super::member::peer_discovery::PeerDiscovery;
 use super::member::{EVENTS_MAX, Member, Waiters, persist};
 use super::shells::{Shells, TransportTunnels};
 use super::volume_sources::TransportSources;
@@ -40,7 +39,7 @@ use super::{Daemon, clock, driver_choice, standalone};
 use crate::agent::{Agent, AgentHandle};
 use crate::config::DriverChoice;
 use crate::connection_tracker::ConnectionTracker;
-use crate::disk::{Batch, DiskError, KnownPeer, Loaded};
+use crate::disk::Batch;
 use crate::gossip::{Advertised, Gossip, GossipConfig};
 use crate::ingress::{self, CONNECTIONS_MAX, Ingress, IngressConfig, IngressHandle};
 use crate::transport::{self, Priority, TransportConfig, TransportEvent, TransportHandle};
@@ -49,19 +48,18 @@ mod autolock;
 mod join;
 mod leave;
 mod recovery;
+mod storage;
 
-pub(super) use autolock::Locked;
-pub(super) use join::{Joined, Joining, next_joined};
-pub(super) use leave::{LeavePhase, PARTING_MAX};
+pub(super) use autolock::LockedState;
+pub(super) use join::{JoinResult, PendingJoin, wait_for_join};
+pub(super) use leave::{CLEANUP_TIMEOUT, LeavePhase};
+pub(super) use storage::StoredState;
 
 /// Upper bound on queued frames of gossip. Further ones are dropped, which is safe as gossip repeats itself.
 const GOSSIP_MAX: usize = 64;
 
-/// The setting with the addresses of members by which this node joined, for later lookups.
-const SEEDS: &str = "seeds";
-
 /// The initial state of a membership.
-pub(super) struct Start {
+pub(super) struct InitialState {
     pub(super) key: NodeKey,
     pub(super) membership: Membership,
     pub(super) records: Vec<Record>,
@@ -72,42 +70,6 @@ pub(super) struct Start {
     pub(super) addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
     pub(super) transport: Option<(TransportHandle, mpsc::Receiver<TransportEvent>)>,
     pub(super) seeds: Vec<String>,
-}
-
-/// A membership as it was stored on disk.
-pub(super) struct Stored {
-    pub(super) key: NodeKey,
-    pub(super) membership: Membership,
-    pub(super) records: Vec<Record>,
-    pub(super) leases: Option<lease::Durable>,
-    pub(super) catalog: Option<Report>,
-    pub(super) left_behind: Option<LeftBehind>,
-    pub(super) addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
-}
-
-impl Stored {
-    /// Decodes the stored state. Needs `unlock` if its keys are sealed.
-    pub(super) fn read(loaded: Loaded, unlock: Option<&UnlockKey>) -> anyhow::Result<Self> {
-        let damaged = "the store of this node is damaged: move its data directory away and join the cluster again";
-        let identity = loaded.identity.context(damaged)?;
-        let membership = loaded.cluster.context(damaged)?;
-        let (key, membership) = AtRest::open(&identity, &membership, unlock).context(damaged)?;
-        Ok(Self {
-            key,
-            membership,
-            records: loaded.records,
-            leases: loaded.leases.as_deref().map(codec::decode).transpose().context(damaged)?,
-            catalog: loaded.catalog.as_deref().map(codec::decode).transpose().context(damaged)?,
-            left_behind: loaded.left_behind.as_deref().map(codec::decode).transpose().context(damaged)?,
-            addresses: loaded.peers.into_iter().map(|peer| (peer.id, peer.addresses.into_iter().collect())).collect(),
-        })
-    }
-
-    /// Returns true if the certificate has expired and only a token can replace it. A manager signs its own.
-    pub(super) fn needs_token(&self) -> anyhow::Result<bool> {
-        let expires = self.membership.verify(&self.key.public_key())?.expires;
-        Ok(expires <= clock::now().wall && self.membership.manager_key.is_none())
-    }
 }
 
 /// Returns the volumes that a node reported last, according to its own disk.
@@ -122,9 +84,9 @@ fn reported_volumes(records: &[Record], node: NodeId) -> Reported {
 impl Daemon {
     /// Creates a new cluster with this node as its first manager.
     pub(super) async fn init(&mut self, founding: Founding) -> Result<(), MembershipError> {
-        self.may_begin()?;
+        self.ensure_no_membership()?;
         let Founding { settings, shown, availability, addresses } = founding;
-        self.locate(addresses)?;
+        self.choose_addresses(addresses)?;
         let failed = |error: anyhow::Error| MembershipError::Failed(format!("{error:#}"));
         let wall = clock::now().wall;
         let key = NodeKey::generate();
@@ -133,7 +95,7 @@ impl Daemon {
         let cluster = ClusterObject { shown, ..cluster }.with_default_rule();
         let (records, leases) = bootstrap::first_records(key.node_id(), availability, cluster, wall)
             .map_err(|error| MembershipError::Failed(error.to_string()))?;
-        let start = Start {
+        let start = InitialState {
             key,
             membership,
             records,
@@ -145,9 +107,9 @@ impl Daemon {
             transport: None,
             seeds: Vec::new(),
         };
-        if let Err(error) = self.begin(start, true).await {
+        if let Err(error) = self.start_member(start, true).await {
             // Otherwise the next start would fail in the same way, and the user could not leave the cluster.
-            if let Err(error) = self.forget().await {
+            if let Err(error) = self.delete_cluster_data().await {
                 tracing::error!(%error, "failed to remove the cluster's data from the disk");
             }
             return Err(failed(error));
@@ -156,46 +118,49 @@ impl Daemon {
     }
 
     /// Resumes a stored membership.
-    pub(super) async fn resume(&mut self, stored: Stored) -> anyhow::Result<()> {
-        let Stored { key, membership, records, leases, catalog, left_behind, addresses } = stored;
+    pub(super) async fn resume(&mut self, stored: StoredState) -> anyhow::Result<()> {
+        let StoredState { key, membership, records, leases, catalog, left_behind, addresses } = stored;
         let seeds = self.seeds();
         let transport = None;
         let restarted = true;
-        let start =
-            Start { key, membership, records, leases, catalog, left_behind, restarted, addresses, transport, seeds };
-        self.begin(start, false).await
-    }
-
-    /// Returns the addresses at which to look for members: those of `--join` or, without any, those by which the node
-    /// joined.
-    pub(super) fn seeds(&self) -> Vec<String> {
-        let joined_by = self.settings.get(SEEDS).map_or("", String::as_str);
-        let joined_by = joined_by.split(',').filter(|seed| !seed.is_empty()).map(str::to_owned);
-        if self.config.join.is_empty() { joined_by.collect() } else { self.config.join.clone() }
+        let start = InitialState {
+            key,
+            membership,
+            records,
+            leases,
+            catalog,
+            left_behind,
+            restarted,
+            addresses,
+            transport,
+            seeds,
+        };
+        self.start_member(start, false).await
     }
 
     /// Starts `Control` and the shells of a member.
-    pub(super) async fn begin(&mut self, start: Start, is_new: bool) -> anyhow::Result<()> {
+    pub(super) async fn start_member(&mut self, start: InitialState, is_new: bool) -> anyhow::Result<()> {
         let node = start.key.node_id();
         let cluster = start.membership.cluster()?;
-        self.note_membership(&start, is_new).await?;
+        self.record_membership(&start, is_new).await?;
         let (driver, overlay) = self.open_driver(node, cluster, &start.records).await?;
         let status = self.node_status(driver.as_ref(), reported_volumes(&start.records, node)).await?;
-        let found = standalone::find_all(node, &driver).await?;
+        let found = standalone::startup_events(node, &driver).await?;
 
         let expires = expiry(&start.membership, &start.key.public_key())?;
         let opened = self.open_transport(start.key.clone(), &start.membership, start.transport).await;
-        let (transport, transport_events) = or_undo(opened, driver.as_ref(), is_new && !start.restarted).await?;
+        let (transport, transport_events) = undo_on_error(opened, driver.as_ref(), is_new && !start.restarted).await?;
         let (gossip, gossiped) = self.start_gossip(node, cluster, &start.addresses, &transport).await?;
         let now = clock::now();
         let seed = self.incarnation ^ node.0 as u64 ^ now.wall.0;
-        let finder = Finder::start(&self.config, node, cluster, transport.clone(), start.seeds, seed, now.time);
-        let renewing = Renewing::start(start.key, expires, self.disk.clone(), seed, now);
+        let discovery =
+            PeerDiscovery::start(&self.config, node, cluster, transport.clone(), start.seeds, seed, now.time);
+        let renewer = Renewer::start(start.key, expires, self.disk.clone(), seed, now);
         let ingress = self.start_ingress(node, seed, driver.returns_answers(), &transport);
-        let (files, file_asks) = fetcher::start(node, transport.clone(), self.config.socket());
+        let (files, file_requests) = fetcher::start(node, transport.clone(), self.config.socket());
         let (reports, driver_reports) = mpsc::channel(EVENTS_MAX);
         let (sender, events) = mpsc::channel(EVENTS_MAX);
-        let (agent, moves) = self.start_agent(node, &driver, &transport, files, ingress.serving(), reports)?;
+        let (agent, moves) = self.start_agent(node, &driver, &transport, files, ingress.tracker(), reports)?;
         let boot = Boot {
             me: node,
             cluster,
@@ -216,19 +181,19 @@ impl Daemon {
         };
         let control = Control::new(boot, clock::now());
         let member = Member {
-            reporter: Reporter::new(self.events.clone(), &control, self.engine.get().is_none(), clock::now().wall),
+            publisher: EventPublisher::new(self.events.clone(), &control, self.engine.get().is_none(), wall_clock()),
             control,
             membership: start.membership,
             port_errors: ingress.port_errors(),
             volumes: Moves::watch(moves.as_ref(), status.volumes),
-            shells: Shells::new(node, driver, overlay, transport.clone(), &renewing, sender.clone(), moves),
-            notes: self.metrics.notes(),
+            shells: Shells::new(node, driver, overlay, transport.clone(), &renewer, sender.clone(), moves),
+            telemetry: self.metrics.telemetry(),
             incarnations: Default::default(),
-            renewing,
-            departing: Draining::new(node, clock::now().time),
+            renewer,
+            drainer: Drainer::new(node, clock::now().time),
             transport,
             gossip,
-            finder,
+            discovery,
             router: self.router.clone(),
             agent,
             ingress,
@@ -237,7 +202,7 @@ impl Daemon {
             events,
             transport_events,
             driver_reports,
-            file_asks,
+            file_requests,
             gossiped,
             waiters: Waiters::default(),
         };
@@ -250,7 +215,7 @@ impl Daemon {
         let node = member.shells.node;
         found.into_iter().for_each(|event| member.handle(event));
         standalone::watch(member.shells.driver.clone(), member.shells.events.clone());
-        standalone::keep(&member.shells, &member.ingress, self.events.clone(), self.config.socket());
+        standalone::manage(&member.shells, &member.ingress, self.events.clone(), self.config.socket());
         tracing::info!(%node, %cluster, role = %member.membership.role(), "this node is a member");
         self.member = Some(member);
     }
@@ -271,7 +236,7 @@ impl Daemon {
             driver_choice::open(&self.config, &hostname, &self.settings, node, cluster, &self.storage, &overlay);
         let opened = opened.await?;
         if let Some(chosen) = opened.chosen {
-            self.keep_choice(chosen).await?;
+            self.store_driver_choice(chosen).await?;
         }
         Ok((Measured::wrap(opened.driver, self.metrics.driver.clone()), overlay))
     }
@@ -283,30 +248,36 @@ impl Daemon {
         driver: &Arc<dyn driver::Driver>,
         transport: &TransportHandle,
         files: TaskFiles,
-        serving: Arc<ConnectionTracker>,
+        tracker: Arc<ConnectionTracker>,
         reports: mpsc::Sender<(TaskId, DriverReport)>,
     ) -> anyhow::Result<(AgentHandle, Option<Arc<Moves>>)> {
         let sources = || Arc::new(TransportSources(transport.clone()));
         let moves = driver.volumes().map(|volumes| Moves::open(node, &self.config.data_dir, volumes, sources()));
         let moves = moves.transpose().context("failed to read the pending volume moves")?;
-        Ok((Agent::spawn(driver.clone(), files, moves.clone(), serving, reports), moves))
+        Ok((Agent::spawn(driver.clone(), files, moves.clone(), tracker, reports), moves))
     }
 
-    async fn keep_choice(&mut self, chosen: &str) -> anyhow::Result<()> {
+    async fn store_driver_choice(&mut self, chosen: &str) -> anyhow::Result<()> {
         self.settings.insert(driver_choice::SETTING.to_owned(), chosen.to_owned());
         let batch = Batch { settings: self.settings.clone(), ..Batch::default() };
         self.disk.write(batch).await.context("failed to store the choice of driver")?;
-        super::note_engine(&self.engine, &self.config, &self.settings);
+        super::init_engine_client(&self.engine, &self.config, &self.settings);
         Ok(())
     }
 
     /// Chooses the Docker Engine before there is a cluster, if the driver is not configured and an engine answers. So
     /// images that users load now are stored where tasks look for them.
-    pub(super) async fn find_engine(&mut self) -> anyhow::Result<()> {
-        let is_open = self.config.driver == DriverChoice::Auto && !self.settings.contains_key(driver_choice::SETTING);
-        let address = self.config.docker_host.parse().ok().filter(|_| is_open && !self.config.is_in_place_of_engine());
+    pub(super) async fn detect_engine(&mut self) -> anyhow::Result<()> {
+        let is_undecided =
+            self.config.driver == DriverChoice::Auto && !self.settings.contains_key(driver_choice::SETTING);
+        let address =
+            self.config.docker_host.parse().ok().filter(|_| is_undecided && !self.config.serves_docker_socket());
         let Some(address) = address else { return Ok(()) };
-        if Engine::new(address).answers().await { self.keep_choice(driver_choice::DOCKER).await } else { Ok(()) }
+        if Engine::new(address).answers().await {
+            self.store_driver_choice(driver_choice::DOCKER).await
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns the transport with which the node joined, or starts one.
@@ -326,7 +297,7 @@ impl Daemon {
             listen: self.addresses.listen,
             advertise: self.addresses.advertised,
             membership: Some(membership.clone()),
-            clock: wall,
+            clock: wall_clock,
         };
         Ok((self.links.runtime().spawn(transport::spawn(config, sender)).await??, events))
     }
@@ -348,7 +319,7 @@ impl Daemon {
             seeds: addresses.values().flatten().copied().collect(),
         };
         let gossip = Gossip::spawn(config, outbound, known).await?;
-        tokio::spawn(carry_gossip(frames, transport.clone()));
+        tokio::spawn(send_gossip(frames, transport.clone()));
         Ok((gossip, receiver))
     }
 
@@ -361,7 +332,7 @@ impl Daemon {
     ) -> IngressHandle {
         let config = IngressConfig {
             node,
-            publish_addr: self.config.publishes(),
+            publish_addr: self.config.publish_address(),
             connections_max: CONNECTIONS_MAX,
             flows_max: ingress::flows_max(),
             seed,
@@ -373,41 +344,6 @@ impl Daemon {
             containers,
         };
         Ingress::spawn(config, Arc::new(TransportTunnels(transport.clone())))
-    }
-
-    /// Stores the membership if it is new, and writes the node's ID to a file for users.
-    async fn note_membership(&mut self, start: &Start, is_new: bool) -> anyhow::Result<()> {
-        if is_new {
-            self.store_membership(start).await?;
-        }
-        self.note_addresses().await;
-        let file = self.config.data_dir.join("node-id");
-        std::fs::write(file, format!("{}\n", start.key.node_id())).context("failed to write node-id")
-    }
-
-    async fn store_membership(&mut self, start: &Start) -> anyhow::Result<()> {
-        self.settings.insert(SEEDS.to_owned(), start.seeds.join(","));
-        let leases = start.leases.as_ref().map(codec::encode).transpose()?;
-        let catalog = start.catalog.as_ref().map(codec::encode).transpose()?;
-        let peers = start
-            .addresses
-            .iter()
-            .map(|(id, addresses)| KnownPeer { id: *id, addresses: addresses.iter().copied().collect() });
-        let AtRest { identity, membership } = AtRest::new(&start.key, &start.membership)?;
-        let batch = Batch {
-            forget_cluster: true,
-            // A member that returned with a token may have had its keys unencrypted on disk.
-            scrub: start.membership.lock.is_some(),
-            identity: Some(identity),
-            cluster: Some(membership),
-            records: start.records.clone(),
-            leases,
-            catalog,
-            peers: Some(peers.collect()),
-            settings: self.settings.clone(),
-            ..Batch::default()
-        };
-        self.disk.write(batch).await.context("failed to store the membership")
     }
 
     fn hostname(&self) -> String {
@@ -422,24 +358,13 @@ impl Daemon {
             memory_bytes: capacity.memory_bytes,
             engine: driver.engine(),
             volumes: driver.volumes().map_or_else(Reported::new, |_| reported),
-            ..super::own_status(&self.config, self.addresses.advertised)
+            ..super::base_status(&self.config, self.addresses.advertised)
         })
-    }
-
-    /// Deletes the cluster's data from the disk.
-    pub(super) async fn forget(&mut self) -> Result<(), DiskError> {
-        self.settings.insert(SEEDS.to_owned(), String::new());
-        self.forget_addresses();
-        let settings = self.settings.clone();
-        let batch = Batch { forget_cluster: true, identity: Some(Vec::new()), settings, ..Batch::default() };
-        self.disk.write(batch).await?;
-        let _ = std::fs::remove_file(self.config.data_dir.join("node-id"));
-        Ok(())
     }
 }
 
 /// Removes the driver's setup if the membership cannot begin and is the node's first.
-async fn or_undo<T>(opened: anyhow::Result<T>, driver: &dyn driver::Driver, is_first: bool) -> anyhow::Result<T> {
+async fn undo_on_error<T>(opened: anyhow::Result<T>, driver: &dyn driver::Driver, is_first: bool) -> anyhow::Result<T> {
     if opened.is_err()
         && is_first
         && let Err(error) = driver.close().await
@@ -459,7 +384,7 @@ fn expiry(membership: &Membership, public_key: &[u8; 32]) -> Result<WallTime, Id
 }
 
 /// Sends gossip frames to the connected nodes that they are for.
-async fn carry_gossip(mut frames: mpsc::Receiver<(SocketAddr, Vec<u8>)>, transport: TransportHandle) {
+async fn send_gossip(mut frames: mpsc::Receiver<(SocketAddr, Vec<u8>)>, transport: TransportHandle) {
     while let Some((address, bytes)) = frames.recv().await {
         if let Some(node) = transport.node_at(address) {
             transport.send(node, &PeerMessage::Gossip(bytes), Priority::Bulk);
@@ -468,6 +393,6 @@ async fn carry_gossip(mut frames: mpsc::Receiver<(SocketAddr, Vec<u8>)>, transpo
 }
 
 /// Returns the wall clock's time, by which certificates expire.
-pub(super) fn wall() -> WallTime {
+pub(super) fn wall_clock() -> WallTime {
     clock::now().wall
 }

@@ -49,8 +49,8 @@ impl ShellMetrics {
     }
 
     /// Returns the recorder for the events of a membership.
-    pub(super) fn notes(&self) -> Notes {
-        Notes::new(self.member.clone(), self.health.clone())
+    pub(super) fn telemetry(&self) -> Telemetry {
+        Telemetry::new(self.member.clone(), self.health.clone())
     }
 }
 
@@ -140,24 +140,24 @@ impl MemberMetrics {
     /// Creates the counters and registers them. Series with few labels exist from the start, so that a monitor also
     /// sees the first increase.
     pub(super) fn register(registry: &mut Registry, incarnation: u64) -> Self {
-        let own = Self::default();
-        own.incarnation.set(incarnation);
+        let metrics = Self::default();
+        metrics.incarnation.set(incarnation);
         for outcome in [ANSWERED, SILENT] {
-            own.probes.get_or_create(&outcome).inc_by(0);
+            metrics.probes.get_or_create(&outcome).inc_by(0);
         }
         for outcome in [EQUAL, DIFFERENT] {
-            own.digests.get_or_create(&outcome).inc_by(0);
+            metrics.digests.get_or_create(&outcome).inc_by(0);
         }
         for reason in [EXPIRED, GIVEN_BACK] {
-            own.leases_lost.get_or_create(&reason).inc_by(0);
+            metrics.leases_lost.get_or_create(&reason).inc_by(0);
         }
         for direction in [SENT, RECEIVED] {
-            own.repair_records.get_or_create(&direction).inc_by(0);
+            metrics.repair_records.get_or_create(&direction).inc_by(0);
         }
-        own.register_membership(registry);
-        own.register_state(registry);
-        own.register_work(registry);
-        own
+        metrics.register_membership(registry);
+        metrics.register_state(registry);
+        metrics.register_work(registry);
+        metrics
     }
 
     fn register_membership(&self, registry: &mut Registry) {
@@ -227,20 +227,20 @@ impl MemberMetrics {
 
 /// Records the events of a membership as metrics and log messages.
 #[derive(Debug)]
-pub(super) struct Notes {
+pub(super) struct Telemetry {
     health: HealthMetrics,
     metrics: MemberMetrics,
     /// Time of the last unanswered ping, for each connected node.
     pings: BTreeMap<NodeId, Instant>,
 }
 
-impl Notes {
+impl Telemetry {
     pub(super) fn new(metrics: MemberMetrics, health: HealthMetrics) -> Self {
         Self { health, metrics, pings: BTreeMap::new() }
     }
 
     /// Records the counts and the processing time of one event.
-    pub(super) fn decided(&self, counts: Counts, took: Duration) {
+    pub(super) fn record_event(&self, counts: Counts, took: Duration) {
         self.metrics.decisions.observe(took.as_secs_f64());
         if counts.services_planned > 0 {
             self.metrics.reconciles.observe(took.as_secs_f64());
@@ -251,14 +251,14 @@ impl Notes {
     }
 
     /// Records the present numbers of connections and records.
-    pub(super) fn see(&self, control: &Control, now: Time) {
+    pub(super) fn update_gauges(&self, control: &Control, now: Time) {
         self.metrics.links.set(control.nodes().connected().len() as u64);
         self.metrics.records.set(control.store().len() as u64);
         self.metrics.disagreement.set(control.disagrees_for(now).as_secs_f64());
     }
 
     /// Records a message that is about to be sent.
-    pub(super) fn sending(&mut self, to: NodeId, message: &PeerMessage) {
+    pub(super) fn record_sent(&mut self, to: NodeId, message: &PeerMessage) {
         if matches!(message, PeerMessage::Ping { .. }) {
             self.metrics.pings.inc();
             if self.pings.insert(to, Instant::now()).is_some() {
@@ -268,7 +268,7 @@ impl Notes {
     }
 
     /// Records a message that was received. If it answers a ping, returns the time that this took.
-    pub(super) fn heard(&mut self, from: NodeId, message: &PeerMessage) -> Option<Duration> {
+    pub(super) fn record_received(&mut self, from: NodeId, message: &PeerMessage) -> Option<Duration> {
         if !matches!(message, PeerMessage::Pong { .. }) {
             return None;
         }
@@ -278,20 +278,20 @@ impl Notes {
     }
 
     /// Records a message of a kind that this version does not know.
-    pub(super) fn skipped(&self, from: NodeId, number: u32) {
+    pub(super) fn record_unknown(&self, from: NodeId, number: u32) {
         self.metrics.unknown.inc();
         tracing::debug!(node = %from, number, "skipped a message of a kind that this version does not know");
     }
 
     /// Records that a connection ended.
-    pub(super) fn parted(&mut self, node: NodeId) {
+    pub(super) fn record_disconnect(&mut self, node: NodeId) {
         if self.pings.remove(&node).is_some() {
             self.metrics.pings_unanswered.inc();
         }
     }
 
     /// Returns a function that records the result of a probe.
-    pub(super) fn probes(&self) -> impl Fn(NodeId, bool) + Send + 'static {
+    pub(super) fn probe_recorder(&self) -> impl Fn(NodeId, bool) + Send + 'static {
         let probes = self.metrics.probes.clone();
         move |node, is_alive| {
             probes.get_or_create(if is_alive { &ANSWERED } else { &SILENT }).inc();
@@ -300,7 +300,7 @@ impl Notes {
     }
 
     /// Logs and counts a notice.
-    pub(super) fn record(&self, notice: Notice) {
+    pub(super) fn record_notice(&self, notice: Notice) {
         match notice {
             Notice::Health { node, health } => self.health.record(node, health),
             Notice::LeaseAcquired { lease, epoch } => self.lease_acquired(lease, epoch),
@@ -326,7 +326,7 @@ impl Notes {
     }
 }
 
-impl Drop for Notes {
+impl Drop for Telemetry {
     /// Resets the gauges, as there are no connections or records outside a cluster.
     fn drop(&mut self) {
         self.metrics.links.set(0);

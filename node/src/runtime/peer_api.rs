@@ -34,17 +34,18 @@ pub(super) async fn call_peer(
 /// checks, layers by digest, the list of volumes, volumes offered to it, and task logs (a worker only those of its own
 /// services). Managers may also list and load images, manage volumes, and exec, attach or copy files in task
 /// containers. Everything else goes through the replicated state or a lease holder.
-fn is_open_to_peers(method: &Method, path: &str, is_manager: bool) -> bool {
-    let of_task = path.strip_prefix("/tasks/").and_then(|rest| rest.split_once('/')).map(|(_, what)| what);
-    let is_exec = of_task.is_some_and(|what| matches!(what, "exec" | "attach" | "resize") || what.starts_with("exec/"));
+fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
+    let task_route = path.strip_prefix("/tasks/").and_then(|rest| rest.split_once('/')).map(|(_, what)| what);
+    let is_exec =
+        task_route.is_some_and(|what| matches!(what, "exec" | "attach" | "resize") || what.starts_with("exec/"));
     let is_volume = path.starts_with("/shoal/volumes/") && !path.ends_with("/move");
     let move_step = path.strip_prefix("/shoal/moves/").and_then(|rest| rest.split_once('/')).map(|(_, step)| step);
     match *method {
-        Method::GET | Method::HEAD | Method::PUT if of_task == Some("archive") => is_manager,
+        Method::GET | Method::HEAD | Method::PUT if task_route == Some("archive") => is_manager,
         Method::GET if matches!(path, "/shoal/networks/check" | "/shoal/stats" | "/shoal/volumes") => true,
         Method::GET if path.starts_with("/shoal/layers/") => true,
         Method::GET if path == "/shoal/tagged" => is_manager,
-        Method::GET => of_task == Some("logs") || is_manager && (is_volume || is_exec || path == "/shoal/images"),
+        Method::GET => task_route == Some("logs") || is_manager && (is_volume || is_exec || path == "/shoal/images"),
         Method::POST => {
             matches!(path, "/shoal/self/drain" | "/shoal/self/resume")
                 || matches!(move_step, Some("files" | "give" | "confirm" | "decline"))
@@ -58,7 +59,7 @@ fn is_open_to_peers(method: &Method, path: &str, is_manager: bool) -> bool {
 /// Serves this node's API to another node over one connection.
 pub(super) async fn serve_peer(stream: PeerStream, router: Router, from: NodeId, role: Role) {
     let guard = axum::middleware::from_fn(move |mut request: Request, next: axum::middleware::Next| async move {
-        if is_open_to_peers(request.method(), request.uri().path(), role == Role::Manager) {
+        if is_allowed_for_peer(request.method(), request.uri().path(), role == Role::Manager) {
             request.extensions_mut().insert(FromPeer(from, role));
             next.run(request).await
         } else {
@@ -75,7 +76,7 @@ mod tests {
 
     /// Guards against CVE-2026-115539, in which a worker gains a manager's privileges.
     #[test]
-    fn other_nodes_may_ask_for_little() {
+    fn peers_may_call_only_allowed_routes() {
         for (method, path, manager, want) in [
             (Method::GET, "/tasks/abc/logs", false, true),
             (Method::GET, "/shoal/networks/check", false, true),
@@ -123,7 +124,7 @@ mod tests {
             (Method::POST, "/shoal/services/web/move", true, false),
             (Method::DELETE, "/services/web", true, false),
         ] {
-            assert_eq!(is_open_to_peers(&method, path, manager), want, "{method} {path} {manager}");
+            assert_eq!(is_allowed_for_peer(&method, path, manager), want, "{method} {path} {manager}");
         }
     }
 }

@@ -19,10 +19,10 @@ use crate::config::Config;
 use crate::disk::Loaded;
 
 /// Time between two attempts.
-pub(super) const RETRY: Duration = Duration::from_secs(1);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time between two log lines about an attempt that keeps failing.
-const LOG_EVERY: Duration = Duration::from_secs(600);
+const LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Why this node does not take part in its cluster yet, as a text for users. Shared with the API.
 #[derive(Debug, Clone, Default)]
@@ -39,13 +39,13 @@ impl Missing {
     }
 }
 
-/// Logs the first failure of an attempt that is repeated, and then one in [`LOG_EVERY`].
+/// Logs the first failure of an attempt that is repeated, and then one in [`LOG_INTERVAL`].
 #[derive(Debug, Default)]
-pub(super) struct Complaints(Option<Instant>);
+pub(super) struct ThrottledLog(Option<Instant>);
 
-impl Complaints {
+impl ThrottledLog {
     pub(super) fn log(&mut self, reason: &str) {
-        if self.0.is_none_or(|last| last.elapsed() >= LOG_EVERY) {
+        if self.0.is_none_or(|last| last.elapsed() >= LOG_INTERVAL) {
             tracing::warn!("{reason}; trying again every second");
             self.0 = Some(Instant::now());
         }
@@ -54,19 +54,19 @@ impl Complaints {
 
 /// A delayed start: the loaded state, and the task that waits for the prerequisites.
 #[derive(Default)]
-pub(super) struct Waiting {
+pub(super) struct PendingStart {
     missing: Missing,
     held: Option<(Loaded, JoinHandle<()>)>,
 }
 
-impl Waiting {
+impl PendingStart {
     /// Returns the reason that the API gives.
     pub(super) fn missing(&self) -> Missing {
         self.missing.clone()
     }
 
     /// Returns the loaded state once all prerequisites are ready. Cancel safe.
-    pub(super) async fn over(&mut self) -> Loaded {
+    pub(super) async fn ready(&mut self) -> Loaded {
         let Some((_, task)) = &mut self.held else { return std::future::pending().await };
         if let Err(error) = task.await {
             tracing::error!(%error, "failed to wait for this node's prerequisites; starting anyway");
@@ -78,13 +78,13 @@ impl Waiting {
 }
 
 /// The configuration from which the prerequisites follow.
-struct Needs {
+struct Prerequisites {
     config: Config,
     settings: BTreeMap<String, String>,
     is_member: bool,
 }
 
-impl Needs {
+impl Prerequisites {
     async fn check(&self) -> Result<(), String> {
         let addresses = addresses::choose(&self.config, &self.settings, self.is_member)?;
         if let Err(error) = TcpListener::bind(addresses.listen).await {
@@ -104,16 +104,16 @@ impl Needs {
 
     async fn wait(self, missing: Missing) {
         let started = Instant::now();
-        let mut complaints = Complaints::default();
+        let mut warnings = ThrottledLog::default();
         while let Err(reason) = self.check().await {
-            complaints.log(&reason);
+            warnings.log(&reason);
             if missing.get().as_ref() != Some(&reason) {
-                let _ = machine::notify(&format!("STATUS=waiting: {reason}"));
+                let _ = machine::sd_notify(&format!("STATUS=waiting: {reason}"));
                 missing.set(Some(reason));
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
-        let _ = machine::notify("STATUS=");
+        let _ = machine::sd_notify("STATUS=");
         tracing::info!(waited = ?started.elapsed(), "this node's prerequisites are ready");
     }
 }
@@ -121,13 +121,13 @@ impl Needs {
 impl Daemon {
     /// Begins or resumes the membership that the configuration or the disk asks for, or waits until the machine is
     /// ready for it.
-    pub(super) async fn take_part_when_possible(&mut self, loaded: Loaded) -> anyhow::Result<()> {
+    pub(super) async fn enter_cluster_when_ready(&mut self, loaded: Loaded) -> anyhow::Result<()> {
         let is_member = loaded.cluster.is_some();
-        let needs = Needs { config: self.config.clone(), settings: self.settings.clone(), is_member };
-        let Err(reason) = needs.check().await else { return self.take_part(loaded).await };
-        self.waiting.missing.set(Some(reason));
-        let task = tokio::spawn(needs.wait(self.waiting.missing()));
-        self.waiting.held = Some((loaded, task));
+        let prerequisites = Prerequisites { config: self.config.clone(), settings: self.settings.clone(), is_member };
+        let Err(reason) = prerequisites.check().await else { return self.enter_cluster(loaded).await };
+        self.pending_start.missing.set(Some(reason));
+        let task = tokio::spawn(prerequisites.wait(self.pending_start.missing()));
+        self.pending_start.held = Some((loaded, task));
         Ok(())
     }
 }

@@ -14,16 +14,16 @@ use shoal_protocol::{NodeId, WallTime};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use super::keys::renewal::Renewing;
+use super::keys::renewal::Renewer;
 use crate::disk::Disk;
 use crate::ingress::{TunnelStream, Tunnels};
 use crate::transport::TransportHandle;
 
 /// How long containers may take to stop gracefully when the node leaves its cluster.
-const STOP_MAX: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time limit for removing what a driver has set up.
-const CLOSE_MAX: Duration = Duration::from_secs(60);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The shells that the API uses directly.
 #[derive(Clone)]
@@ -54,25 +54,25 @@ impl Shells {
         driver: Arc<dyn Driver>,
         overlay: Overlay,
         transport: TransportHandle,
-        renewing: &Renewing,
+        renewer: &Renewer,
         events: mpsc::Sender<Event>,
         moves: Option<Arc<Moves>>,
     ) -> Self {
         overlay.use_links(TransportLinks(transport.clone()));
-        let disk = renewing.disk.clone();
-        let certificate = renewing.expires();
+        let disk = renewer.disk.clone();
+        let certificate = renewer.expires();
         Self { node, driver, overlay, transport, disk, certificate, events, changed: watch::Sender::new(()), moves }
     }
 }
 
 /// Stops and removes all containers of a node, and then everything that its driver has set up on this machine.
-/// Containers that have not ended after [`STOP_MAX`] are killed.
+/// Containers that have not ended after [`STOP_TIMEOUT`] are killed.
 pub(super) async fn stop_all(driver: &Arc<dyn Driver>) {
     let found = driver.list().await.unwrap_or_else(|error| {
         tracing::error!(%error, "failed to list this node's containers; they stay in the engine");
         Vec::new()
     });
-    let ends = found.into_iter().map(|found| {
+    let stops = found.into_iter().map(|found| {
         let driver = driver.clone();
         async move {
             if let Err(error) = driver.stop(found.task).await {
@@ -83,13 +83,13 @@ pub(super) async fn stop_all(driver: &Arc<dyn Driver>) {
             }
         }
     });
-    if timeout(STOP_MAX, futures::future::join_all(ends)).await.is_err() {
-        tracing::warn!("killing containers that have not stopped within {STOP_MAX:?}");
+    if timeout(STOP_TIMEOUT, futures::future::join_all(stops)).await.is_err() {
+        tracing::warn!("killing containers that have not stopped within {STOP_TIMEOUT:?}");
     }
-    match timeout(CLOSE_MAX, driver.close()).await {
+    match timeout(CLOSE_TIMEOUT, driver.close()).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::error!(%error, "failed to remove the driver's setup on this machine"),
-        Err(_) => tracing::error!("failed to remove the driver's setup on this machine within {CLOSE_MAX:?}"),
+        Err(_) => tracing::error!("failed to remove the driver's setup on this machine within {CLOSE_TIMEOUT:?}"),
     }
 }
 

@@ -6,11 +6,11 @@ use anyhow::Context;
 use shoal_control::drain::End;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::membership::PARTING_MAX;
-use super::{Daemon, FAREWELL, machine};
+use super::membership::CLEANUP_TIMEOUT;
+use super::{Daemon, FLUSH_TIMEOUT, machine};
 
 /// Upper bound on the time for the shutdown itself, which is announced to the service manager.
-const STOP_LIMIT: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The signals that end the daemon.
 pub(super) struct Signals {
@@ -34,32 +34,32 @@ impl Signals {
 
 impl Daemon {
     /// Starts a graceful shutdown. Returns true if the daemon has to wait for a drain or for containers to stop.
-    pub(super) fn begins_to_leave(&mut self) -> bool {
+    pub(super) fn start_shutdown(&mut self) -> bool {
         if self.leave.is_stopping_containers() {
             tracing::info!(
                 "shutting down: waiting for this node's containers to stop; a second signal ends the daemon at once"
             );
-            let _ = machine::notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={}", PARTING_MAX.as_micros()));
-            self.leaving = true;
+            let _ = machine::sd_notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={}", CLEANUP_TIMEOUT.as_micros()));
+            self.is_shutting_down = true;
             return true;
         }
         let wait = Duration::from_secs(self.config.drain_timeout);
         match &mut self.member {
-            Some(member) if self.config.drain_on_exit => member.depart(wait),
+            Some(member) if self.config.drain_on_exit => member.start_drain(wait),
             Some(_) | None => return false,
         }
         tracing::info!(?wait, "shutting down: draining this node first; a second signal ends the daemon at once");
         // The service manager's own timeout may be shorter.
-        let limit = (wait + STOP_LIMIT).as_micros();
-        let _ = machine::notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={limit}"));
-        self.leaving = true;
+        let limit = (wait + STOP_TIMEOUT).as_micros();
+        let _ = machine::sd_notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={limit}"));
+        self.is_shutting_down = true;
         true
     }
 
     /// Returns true once the node is drained or the wait for that is over, and logs the outcome.
-    pub(super) fn has_left(&self) -> bool {
+    pub(super) fn is_ready_to_exit(&self) -> bool {
         let Some(member) = &self.member else { return !self.leave.is_stopping_containers() };
-        match member.may_end() {
+        match member.drain_outcome() {
             None => return false,
             Some(End::Empty) => tracing::info!("no task is left on this node"),
             Some(End::Alone) => tracing::warn!("no other node takes tasks; this node's tasks keep running"),
@@ -74,11 +74,11 @@ impl Daemon {
     }
 
     /// Tells the other nodes that this one restarts, and gives the messages time to be sent.
-    pub(super) async fn farewell(&mut self) {
+    pub(super) async fn announce_restart(&mut self) {
         if let Some(member) = &mut self.member {
-            member.leave(true);
-            member.perform().await;
-            let _ = tokio::time::timeout(FAREWELL, member.settle()).await;
+            member.announce_leave(true);
+            member.perform_actions().await;
+            let _ = tokio::time::timeout(FLUSH_TIMEOUT, member.run_until_cancelled()).await;
             member.close().await;
         }
     }

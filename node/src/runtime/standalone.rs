@@ -30,20 +30,20 @@ use crate::ingress::IngressHandle;
 
 /// Interval at which the engine's containers are listed without an event. The engine sends none when a stopped
 /// container is connected.
-const LOOK_EVERY: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Debounce delay after a change.
-const SETTLE: Duration = Duration::from_millis(50);
+const DEBOUNCE: Duration = Duration::from_millis(50);
 
 /// Delay before reconnecting to an unreachable engine.
-const RETRY_AFTER: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Timeout for reserving addresses.
-const ADDRESS_MAX: Duration = Duration::from_secs(10);
+const RESERVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the startup events that list the existing containers. Also removes leftover secret and config files of tasks
 /// that are not running, as those tasks are prepared again.
-pub(super) async fn find_all(node: NodeId, driver: &Arc<dyn Driver>) -> anyhow::Result<[Event; 2]> {
+pub(super) async fn startup_events(node: NodeId, driver: &Arc<dyn Driver>) -> anyhow::Result<[Event; 2]> {
     let tasks = driver.list().await.context("failed to list this node's containers")?;
     let running = tasks.iter().filter(|found| matches!(found.state, FoundState::Running(_)));
     files::clear(node, &running.filter(|_| driver.needs_mount_sources()).map(|found| found.task).collect());
@@ -60,19 +60,19 @@ pub(super) fn watch(driver: Arc<dyn Driver>, events: mpsc::Sender<Event>) {
     tokio::spawn(async move {
         tokio::select! {
             () = events.closed() => {}
-            () = follow(engine.as_ref(), &events) => {}
+            () = report_changes(engine.as_ref(), &events) => {}
         }
     });
 }
 
 /// Runs the embedded driver's management of standalone containers until the member stops.
-pub(super) fn keep(shells: &Shells, ingress: &IngressHandle, hub: Arc<Hub>, socket: Option<PathBuf>) {
+pub(super) fn manage(shells: &Shells, ingress: &IngressHandle, hub: Arc<Hub>, socket: Option<PathBuf>) {
     let Some(keeper) = shells.driver.clone().keeper() else { return };
     let tell = move |LocalEvent { kind, action, id, attributes }| {
         hub.publish(events::Event { kind, action, id, attributes, scope: Scope::Local, time: clock::now().wall });
     };
     let moves = shells.moves.clone();
-    let admit = Box::new(move |volumes| admit(moves.clone(), volumes).boxed());
+    let admit = Box::new(move |volumes| wait_for_volumes(moves.clone(), volumes).boxed());
     let serving = keeper.serve(Surroundings { ports: Box::new(ingress.clone()), tell: Box::new(tell), admit, socket });
     let events = shells.events.clone();
     tokio::spawn(async move {
@@ -83,12 +83,12 @@ pub(super) fn keep(shells: &Shells, ingress: &IngressHandle, hub: Arc<Hub>, sock
     });
 }
 
-async fn admit(moves: Option<Arc<Moves>>, volumes: BTreeSet<String>) -> Result<Box<dyn Send>, String> {
+async fn wait_for_volumes(moves: Option<Arc<Moves>>, volumes: BTreeSet<String>) -> Result<Box<dyn Send>, String> {
     let Some(moves) = moves.filter(|_| !volumes.is_empty()) else { return Ok(Box::new(())) };
     Ok(Box::new(moves.admit(volumes).await.map_err(|withheld| withheld.to_string())?))
 }
 
-async fn follow(engine: &dyn StandaloneContainers, events: &mpsc::Sender<Event>) {
+async fn report_changes(engine: &dyn StandaloneContainers, events: &mpsc::Sender<Event>) {
     let mut had_any = true;
     loop {
         let mut changes = engine.changes();
@@ -103,13 +103,13 @@ async fn follow(engine: &dyn StandaloneContainers, events: &mpsc::Sender<Event>)
                 }
                 Err(error) => tracing::warn!(%error, "failed to look for containers in the cluster's networks"),
             }
-            if let Ok(None) = timeout(LOOK_EVERY, changes.next()).await {
+            if let Ok(None) = timeout(POLL_INTERVAL, changes.next()).await {
                 break;
             }
-            sleep(SETTLE).await;
+            sleep(DEBOUNCE).await;
             while let Some(Some(())) = changes.next().now_or_never() {}
         }
-        sleep(RETRY_AFTER).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -122,17 +122,17 @@ pub(super) async fn reserve(
     let unsupported = || ApiError::unsupported("connecting containers to networks with this node's driver");
     let engine = shells.driver.standalone().ok_or_else(unsupported)?;
     let id = TaskId(rand::random());
-    let places = wait_for_places(event_loop, id, networks).await?;
+    let places = wait_for_attachments(event_loop, id, networks).await?;
     let mut opened = Vec::with_capacity(places.len());
-    for mut place in places {
-        place.ipv6 = ipv6_of(&place);
-        let name = engine.open_network(&place).await.map_err(|error| ApiError::internal(error.to_string()))?;
-        opened.push((place, name));
+    for mut attachment in places {
+        attachment.ipv6 = ipv6_of(&attachment);
+        let name = engine.open_network(&attachment).await.map_err(|error| ApiError::internal(error.to_string()))?;
+        opened.push((attachment, name));
     }
     Ok(Reserved { id, node: shells.node, places: opened })
 }
 
-async fn wait_for_places(
+async fn wait_for_attachments(
     event_loop: &Loop,
     id: TaskId,
     networks: BTreeSet<ObjectId>,
@@ -145,6 +145,6 @@ async fn wait_for_places(
     };
     event_loop.ask_member(reserve).await?;
     // After a timeout, the last reason for waiting becomes the error.
-    let _ = timeout(ADDRESS_MAX, places.wait_for(Result::is_ok)).await;
+    let _ = timeout(RESERVE_TIMEOUT, places.wait_for(Result::is_ok)).await;
     places.borrow().clone().map_err(ApiError::unavailable)
 }

@@ -17,7 +17,7 @@ use super::peer_api::call_peer;
 use crate::transport::TransportHandle;
 
 /// Timeout for a node to begin its response. Before that, the node checks who uses the volume, or writes to its disk.
-const ANSWER_MAX: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Requests volumes from other nodes.
 pub(super) struct TransportSources(pub(super) TransportHandle);
@@ -27,15 +27,15 @@ impl TransportSources {
         let request =
             Request::builder().method(Method::POST).uri(path).header(header::HOST, "shoal").body(Body::empty());
         let request = request.map_err(|error| MoveError::Failed(error.to_string()))?;
-        let answer = tokio::time::timeout(ANSWER_MAX, call_peer(&self.0, node, request)).await;
-        let answer = answer.map_err(|_| MoveError::Unreachable(format!("node {node} does not answer")))?;
-        let answer = answer.map_err(|error| MoveError::Unreachable(error.message))?;
-        match answer.status() {
-            status if status.is_success() => Ok(answer),
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, call_peer(&self.0, node, request)).await;
+        let response = response.map_err(|_| MoveError::Unreachable(format!("node {node} does not answer")))?;
+        let response = response.map_err(|error| MoveError::Unreachable(error.message))?;
+        match response.status() {
+            status if status.is_success() => Ok(response),
             StatusCode::NOT_FOUND => Err(MoveError::Unknown),
-            StatusCode::CONFLICT => Err(MoveError::InUse(read_refusal(answer).await)),
-            StatusCode::SERVICE_UNAVAILABLE => Err(MoveError::Unreachable(read_refusal(answer).await)),
-            _ => Err(MoveError::Failed(read_refusal(answer).await)),
+            StatusCode::CONFLICT => Err(MoveError::InUse(read_refusal(response).await)),
+            StatusCode::SERVICE_UNAVAILABLE => Err(MoveError::Unreachable(read_refusal(response).await)),
+            _ => Err(MoveError::Failed(read_refusal(response).await)),
         }
     }
 }
@@ -43,12 +43,12 @@ impl TransportSources {
 #[async_trait]
 impl Sources for TransportSources {
     async fn files(&self, node: NodeId, ticket: &str, have: u64, last: bool) -> Result<(u64, Files), MoveError> {
-        let answer =
+        let response =
             self.request(node, format!("/shoal/moves/{ticket}/files?have={have}&last={}", u8::from(last))).await?;
-        let copy = answer.headers().get(COPY_HEADER).and_then(|copy| copy.to_str().ok()?.parse().ok());
+        let copy = response.headers().get(COPY_HEADER).and_then(|copy| copy.to_str().ok()?.parse().ok());
         let copy =
             copy.ok_or_else(|| MoveError::Failed(format!("node {node} sent the volume without a copy number")))?;
-        Ok((copy, answer.into_body().into_data_stream().map_err(io::Error::other).boxed()))
+        Ok((copy, response.into_body().into_data_stream().map_err(io::Error::other).boxed()))
     }
 
     async fn give(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {

@@ -24,12 +24,12 @@ use tokio::time::Instant as TokioInstant;
 
 use super::behaviour::{OpenReply, Streams};
 use super::handshake::Outcome;
-use super::handshake_limits::Handshakes;
+use super::handshake_limits::HandshakeLimits;
 use super::link::{Link, Peer};
 use super::multiaddr::{multiaddr, public_key, socket_address};
 use super::protocols::{API, CONTROL, DATAGRAMS, FRAMED, HELLO, JOIN, PACKETS, RENEW, SECRET, TUNNEL, names};
-use super::rate_limiter::Limiter;
-use super::state::{Admission, Shared};
+use super::rate_limiter::RateLimiter;
+use super::state::{Admission, SharedState};
 use super::stream::PeerStream;
 use super::wire::Purpose;
 use super::{Refusal, TransportConfig, TransportError, TransportEvent};
@@ -40,12 +40,12 @@ mod dial;
 mod link_streams;
 mod on_demand;
 
-pub(crate) use admission::outdated;
+pub(crate) use admission::outdated_message;
 use connection::{Connection, State};
 use dial::Dial;
 
 /// Time that a connecting node has to complete the handshake or to begin to join.
-const UNADMITTED_MAX: Duration = HANDSHAKE_MAX;
+const ADMISSION_TIMEOUT: Duration = HANDSHAKE_MAX;
 
 /// Maximum number of a connection's streams whose protocol is being negotiated. More are reset.
 const NEGOTIATING_MAX: usize = 64;
@@ -72,10 +72,10 @@ const SECRETS: Limits = Limits::new(8, 2);
 pub(super) const OUTBOX: Limits = Limits::new(1024, 512);
 
 /// Capacity of the queue from spawned tasks to the event loop. Tasks wait while it is full.
-const NOTES_MAX: usize = 256;
+const TASK_EVENTS_MAX: usize = 256;
 
 /// Interval at which links with expired certificates are looked for.
-const EXPIRY_CHECK: Duration = Duration::from_secs(60);
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A request of a handle to the event loop.
 #[derive(Debug)]
@@ -93,17 +93,17 @@ pub(super) enum Command {
 }
 
 /// A message of a spawned task to the event loop.
-enum Note {
+enum TaskEvent {
     /// The outcome of a handshake with a node that this one dialled.
-    Introduced { connection: ConnectionId, member: Option<NodeId>, address: SocketAddr, outcome: Outcome },
+    OutboundHandshake { connection: ConnectionId, member: Option<NodeId>, address: SocketAddr, outcome: Outcome },
     /// The first message of a handshake from a node that dialled. It has to be answered on the stream.
-    Heard { connection: ConnectionId, purpose: Purpose, peer: Result<Peer, Refusal>, stream: PeerStream },
+    InboundHandshake { connection: ConnectionId, purpose: Purpose, peer: Result<Peer, Refusal>, stream: PeerStream },
     /// The control stream that this node opened.
     Control { connection: ConnectionId, stream: Stream, level: Level },
     /// A link ended, perhaps because the peer violated the protocol.
     LinkEnded { link: Arc<Link>, violation: Option<String> },
     /// A joining node was served.
-    Served { connection: ConnectionId, source: IpAddr, admitted: bool },
+    JoinServed { connection: ConnectionId, source: IpAddr, admitted: bool },
     /// The connection is not needed any more.
     Close(ConnectionId),
 }
@@ -112,24 +112,24 @@ enum Note {
 #[behaviour(prelude = "libp2p::swarm::derive_prelude")]
 pub(super) struct Behaviour {
     limits: connection_limits::Behaviour,
-    handshakes: Handshakes,
+    handshakes: HandshakeLimits,
     pub(super) streams: Streams,
 }
 
 type Libp2pEvent = swarm::SwarmEvent<BehaviourEvent>;
 
-struct Service {
+struct EventLoop {
     swarm: Swarm<Behaviour>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     events: mpsc::Sender<TransportEvent>,
     outbox: VecDeque<(TransportEvent, Place<NodeId>)>,
-    outbox_room: Room<NodeId>,
-    notes: mpsc::Sender<Note>,
+    outbox_limit: Room<NodeId>,
+    task_events: mpsc::Sender<TaskEvent>,
     connections: BTreeMap<ConnectionId, Connection>,
     dialling: BTreeMap<ConnectionId, (SocketAddr, Dial)>,
     dialer: Dialer,
     /// The callers that wait for a link to a far member.
-    awaited: BTreeMap<NodeId, Vec<oneshot::Sender<()>>>,
+    link_waiters: BTreeMap<NodeId, Vec<oneshot::Sender<()>>>,
     /// The far members whose links were unused at the last check, and the time of the next one.
     unused: BTreeSet<NodeId>,
     unused_check: Instant,
@@ -137,13 +137,13 @@ struct Service {
     started: Instant,
     /// For each node, the reader of its newest link until that has delivered its last event.
     readers: BTreeMap<NodeId, JoinHandle<bool>>,
-    limiter: Limiter,
+    limiter: RateLimiter,
     joins: Room<IpAddr>,
     secrets: Room<NodeId>,
     refusals: BTreeMap<SocketAddr, (String, Instant)>,
     /// Members that have no protocol in common with this node, each with its incarnation.
     incompatible: BTreeMap<NodeId, u64>,
-    complained: Option<Instant>,
+    last_warning: Option<Instant>,
     expiry_check: Instant,
 }
 
@@ -152,7 +152,7 @@ pub(super) fn start(
     config: TransportConfig,
     events: mpsc::Sender<TransportEvent>,
     commands: mpsc::Receiver<Command>,
-) -> Result<Arc<Shared>, TransportError> {
+) -> Result<Arc<SharedState>, TransportError> {
     let TransportConfig { key, listen, mut advertise, membership, clock } = config;
     // libp2p listens with SO_REUSEPORT, with which two daemons could share a port unnoticed. So the port is first bound
     // without it, which fails if it is taken.
@@ -163,48 +163,48 @@ pub(super) fn start(
     }
     let admission = Admission::new(membership)?;
     let incarnation = u64::from_le_bytes(shoal_identity::random()?);
-    let shared = Shared::new(key.public_key(), listen, advertise, incarnation, clock, admission);
-    let mut swarm = build(&key)?;
+    let shared = SharedState::new(key.public_key(), listen, advertise, incarnation, clock, admission);
+    let mut swarm = build_swarm(&key)?;
     swarm
         .listen_on(multiaddr(listen))
         .map_err(|error| TransportError::Listen { address: listen, source: io::Error::other(error) })?;
-    let (notes, noted) = mpsc::channel(NOTES_MAX);
-    let service = Service {
+    let (task_events, task_receiver) = mpsc::channel(TASK_EVENTS_MAX);
+    let service = EventLoop {
         swarm,
         shared: shared.clone(),
         events,
         outbox: VecDeque::new(),
-        outbox_room: Room::new(OUTBOX),
-        notes,
+        outbox_limit: Room::new(OUTBOX),
+        task_events,
         connections: BTreeMap::new(),
         dialling: BTreeMap::new(),
         dialer: Dialer::new(shared.node, rand::random()),
-        awaited: BTreeMap::new(),
+        link_waiters: BTreeMap::new(),
         unused: BTreeSet::new(),
         unused_check: Instant::now(),
         started: Instant::now(),
         readers: BTreeMap::new(),
-        limiter: Limiter::default(),
+        limiter: RateLimiter::default(),
         joins: Room::new(JOINS),
         secrets: Room::new(SECRETS),
         refusals: BTreeMap::new(),
         incompatible: BTreeMap::new(),
-        complained: None,
-        expiry_check: Instant::now() + EXPIRY_CHECK,
+        last_warning: None,
+        expiry_check: Instant::now() + EXPIRY_CHECK_INTERVAL,
     };
-    tokio::spawn(service.run(commands, noted));
+    tokio::spawn(service.run(commands, task_receiver));
     Ok(shared)
 }
 
 /// Creates libp2p's `Swarm`, which does not listen yet.
-pub(super) fn build(key: &NodeKey) -> Result<Swarm<Behaviour>, TransportError> {
+pub(super) fn build_swarm(key: &NodeKey) -> Result<Swarm<Behaviour>, TransportError> {
     let pair = key.libp2p();
     let noise = noise::Config::new(&pair).map_err(|error| TransportError::Noise(error.to_string()))?;
     let mut yamux = yamux::Config::default();
     yamux.set_max_num_streams(YAMUX_STREAMS_MAX);
     let tcp = tcp::tokio::Transport::new(tcp::Config::new().nodelay(true));
     let transport = TransportTimeout::with_outgoing_timeout(tcp, REACH_MAX)
-        .and_then(dial::first_bytes)
+        .and_then(dial::wait_for_first_bytes)
         .upgrade(Version::V1Lazy)
         .authenticate(noise)
         .multiplex(yamux)
@@ -218,7 +218,7 @@ pub(super) fn build(key: &NodeKey) -> Result<Swarm<Behaviour>, TransportError> {
     let others = others.into_iter().chain(FRAMED.map(|(_, framed)| framed));
     let behaviour = Behaviour {
         limits: connection_limits::Behaviour::new(limits),
-        handshakes: Handshakes::default(),
+        handshakes: HandshakeLimits::default(),
         streams: Streams::new(others.into_iter().chain(names(&JOIN)).chain(names(&CONTROL)).collect()),
     };
     // The opener of each protocol writes first, so the protocol's name can be sent together with its first bytes.
@@ -228,15 +228,15 @@ pub(super) fn build(key: &NodeKey) -> Result<Swarm<Behaviour>, TransportError> {
     Ok(Swarm::new(transport, behaviour, pair.public().to_peer_id(), config))
 }
 
-impl Service {
-    async fn run(mut self, mut commands: mpsc::Receiver<Command>, mut noted: mpsc::Receiver<Note>) {
+impl EventLoop {
+    async fn run(mut self, mut commands: mpsc::Receiver<Command>, mut task_receiver: mpsc::Receiver<TaskEvent>) {
         let closing = self.shared.closing.clone();
         loop {
             let wake = TokioInstant::from_std(self.next_timer());
             let events = self.events.clone();
             tokio::select! {
                 event = self.swarm.select_next_some() => self.on_event(event),
-                note = noted.recv() => self.on_note(note.expect("the loop itself holds a sender")),
+                event = task_receiver.recv() => self.on_task_event(event.expect("the loop itself holds a sender")),
                 command = commands.recv() => match command {
                     Some(command) => self.on_command(command),
                     None => break,
@@ -244,7 +244,7 @@ impl Service {
                 () = self.shared.changed.notified() => self.on_change(),
                 () = tokio::time::sleep_until(wake) => self.on_timer(),
                 permit = events.reserve(), if !self.outbox.is_empty() => match permit {
-                    Ok(permit) => if let Some((event, _place)) = self.outbox.pop_front() { permit.send(event) },
+                    Ok(permit) => if let Some((event, _permit)) = self.outbox.pop_front() { permit.send(event) },
                     Err(_) => break,
                 },
                 () = closing.cancelled() => break,
@@ -291,30 +291,32 @@ impl Service {
             return;
         };
         let dial = self.dialling.remove(&connection);
-        let deadline = Some(Instant::now() + UNADMITTED_MAX);
+        let deadline = Some(Instant::now() + ADMISSION_TIMEOUT);
         let entry = Connection { peer, public_key, remote, dialled: dial.is_some(), state: State::New, deadline };
         self.connections.insert(connection, entry);
         match dial {
-            None => self.close_surplus(),
+            None => self.evict_unadmitted(),
             Some((address, dial)) => self.on_dialled(connection, peer, public_key, address, dial),
         }
     }
 
-    fn on_note(&mut self, note: Note) {
-        match note {
-            Note::Introduced { connection, member, address, outcome } => {
-                self.on_introduced(connection, member, address, outcome);
+    fn on_task_event(&mut self, event: TaskEvent) {
+        match event {
+            TaskEvent::OutboundHandshake { connection, member, address, outcome } => {
+                self.on_outbound_handshake(connection, member, address, outcome);
             }
-            Note::Heard { connection, purpose, peer, stream } => self.on_heard(connection, purpose, peer, stream),
-            Note::Control { connection, stream, level } => {
+            TaskEvent::InboundHandshake { connection, purpose, peer, stream } => {
+                self.on_inbound_handshake(connection, purpose, peer, stream)
+            }
+            TaskEvent::Control { connection, stream, level } => {
                 if let Some(Connection { state: State::Admitted(peer), .. }) = self.connections.get(&connection) {
                     let peer = *peer;
                     self.start_link(connection, peer, stream, level);
                 }
             }
-            Note::LinkEnded { link, violation } => {
+            TaskEvent::LinkEnded { link, violation } => {
                 let node = link.peer.certificate.node;
-                if let Some(reason) = violation.filter(|_| self.may_complain()) {
+                if let Some(reason) = violation.filter(|_| self.may_warn()) {
                     tracing::error!(%node, %reason, "closed a connection on which the peer broke the protocol");
                 }
                 self.close(link.connection);
@@ -322,16 +324,16 @@ impl Service {
                     self.dialer.unlinked(node, self.time());
                 }
             }
-            Note::Served { connection, source, admitted } => {
+            TaskEvent::JoinServed { connection, source, admitted } => {
                 if admitted {
                     self.limiter.refund(source);
                 }
                 // The joining node closes the connection once it has the answer. The deadline closes it otherwise.
                 if let Some(entry) = self.connections.get_mut(&connection) {
-                    entry.deadline = Some(Instant::now() + UNADMITTED_MAX);
+                    entry.deadline = Some(Instant::now() + ADMISSION_TIMEOUT);
                 }
             }
-            Note::Close(connection) => self.close(connection),
+            TaskEvent::Close(connection) => self.close(connection),
         }
     }
 
@@ -350,27 +352,27 @@ impl Service {
     }
 
     fn on_change(&mut self) {
-        let wanted = self.shared.take_wanted();
-        if let Some(far) = wanted.far {
+        let changes = self.shared.take_changes();
+        if let Some(far) = changes.far {
             self.dialer.set_far(far);
         }
-        if let Some(peers) = wanted.peers {
+        if let Some(peers) = changes.peers {
             let addresses = peers.values().flatten().map(SocketAddr::ip);
             self.swarm.behaviour_mut().handshakes.set_members(addresses);
             let now = self.time();
             let shared = &self.shared;
             self.dialer.set(peers, |node| shared.link(node).is_some(), now);
         }
-        for address in wanted.dials {
+        for address in changes.dials {
             self.dial_seed(address);
         }
-        if wanted.retry {
+        if changes.retry {
             self.dialer.try_again(self.time());
         }
-        if wanted.check {
+        if changes.recheck_admission {
             self.check_admissions();
         }
-        if wanted.introduce {
+        if changes.refresh_certificate {
             self.refresh_links();
         }
     }
@@ -378,15 +380,15 @@ impl Service {
     fn on_timer(&mut self) {
         self.dial_members();
         let now = Instant::now();
-        let is_over = |connection: &Connection| connection.deadline.is_some_and(|deadline| deadline <= now);
-        let over: Vec<_> =
-            self.connections.iter().filter(|(_, connection)| is_over(connection)).map(|(id, _)| *id).collect();
-        for id in over {
+        let is_expired = |connection: &Connection| connection.deadline.is_some_and(|deadline| deadline <= now);
+        let expired: Vec<_> =
+            self.connections.iter().filter(|(_, connection)| is_expired(connection)).map(|(id, _)| *id).collect();
+        for id in expired {
             self.close(id);
         }
         self.close_unused(now);
         if self.expiry_check <= now {
-            self.expiry_check = now + EXPIRY_CHECK;
+            self.expiry_check = now + EXPIRY_CHECK_INTERVAL;
             self.check_admissions();
             self.readers.retain(|_, reader| !reader.is_finished());
         }
@@ -398,20 +400,20 @@ impl Service {
         let trust = admission.credentials().map(|(_, trust)| trust);
         let now = (self.shared.clock)();
         let lowest = admission.level();
-        let fits = |certificate: &Certificate| {
+        let is_admitted = |certificate: &Certificate| {
             !admission.banned.contains(&certificate.node) && trust.is_some_and(|trust| trust.fits(certificate, now))
         };
-        let mut unfit = Vec::new();
+        let mut rejected = Vec::new();
         for (id, connection) in &self.connections {
             match &connection.state {
-                State::Admitted(peer) if !fits(&peer.certificate) => unfit.push(*id),
-                State::Linked(link) if !fits(&link.certificate()) || link.level < lowest => link.close(),
-                State::New | State::Greeting | State::Closing | State::Joining => {}
+                State::Admitted(peer) if !is_admitted(&peer.certificate) => rejected.push(*id),
+                State::Linked(link) if !is_admitted(&link.certificate()) || link.level < lowest => link.close(),
+                State::New | State::Handshaking | State::Closing | State::Joining => {}
                 State::Admitted(_) | State::Linked(_) => {}
             }
         }
         drop(admission);
-        for id in unfit {
+        for id in rejected {
             self.close(id);
         }
     }
@@ -452,17 +454,17 @@ impl Service {
 
     /// Queues an event for the owner, or drops it if `cause` has exceeded its share of the queue.
     fn emit(&mut self, cause: NodeId, event: TransportEvent) {
-        if let Some(place) = self.outbox_room.try_take(cause) {
-            self.outbox.push_back((event, place));
+        if let Some(permit) = self.outbox_limit.try_take(cause) {
+            self.outbox.push_back((event, permit));
         }
     }
 
     /// Returns true if another log message about a misbehaving peer is allowed: one a second.
-    fn may_complain(&mut self) -> bool {
+    fn may_warn(&mut self) -> bool {
         let now = Instant::now();
-        let may = self.complained.is_none_or(|last| now - last >= Duration::from_secs(1));
+        let may = self.last_warning.is_none_or(|last| now - last >= Duration::from_secs(1));
         if may {
-            self.complained = Some(now);
+            self.last_warning = Some(now);
         }
         may
     }

@@ -72,15 +72,15 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Framed<S> {
         let Some(reader) = self.reader.as_mut().filter(|_| buffer.remaining() > 0) else { return Poll::Ready(Ok(())) };
         let frame = &mut self.incoming;
         while frame.header_left > 0 {
-            frame.header_left -= ready!(poll_some(reader, cx, frame.rest_of_header()))?;
+            frame.header_left -= ready!(poll_read_some(reader, cx, frame.rest_of_header()))?;
             frame.body_left = u16::from_be_bytes(frame.header).into();
         }
         if frame.body_left == 0 {
             self.watch_for_reset();
             return Poll::Ready(Ok(()));
         }
-        let room = buffer.initialize_unfilled_to(frame.body_left.min(buffer.remaining()));
-        let count = ready!(poll_some(reader, cx, room))?;
+        let unfilled = buffer.initialize_unfilled_to(frame.body_left.min(buffer.remaining()));
+        let count = ready!(poll_read_some(reader, cx, unfilled))?;
         buffer.advance(count);
         frame.body_left -= count;
         if frame.body_left == 0 {
@@ -102,17 +102,25 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Framed<S> {
 }
 
 /// Reads at least one byte.
-fn poll_some(reader: &mut (impl AsyncRead + Unpin), cx: &mut Context<'_>, room: &mut [u8]) -> Poll<io::Result<usize>> {
-    let mut room = ReadBuf::new(room);
-    ready!(Pin::new(reader).poll_read(cx, &mut room))?;
-    Poll::Ready(match room.filled().len() {
+fn poll_read_some(
+    reader: &mut (impl AsyncRead + Unpin),
+    cx: &mut Context<'_>,
+    unfilled: &mut [u8],
+) -> Poll<io::Result<usize>> {
+    let mut unfilled = ReadBuf::new(unfilled);
+    ready!(Pin::new(reader).poll_read(cx, &mut unfilled))?;
+    Poll::Ready(match unfilled.filled().len() {
         0 => Err(io::Error::new(io::ErrorKind::ConnectionReset, "the other node has dropped the stream")),
         count => Ok(count),
     })
 }
 
 /// Writes at least one byte.
-fn poll_put(writer: &mut (impl AsyncWrite + Unpin), cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+fn poll_write_some(
+    writer: &mut (impl AsyncWrite + Unpin),
+    cx: &mut Context<'_>,
+    bytes: &[u8],
+) -> Poll<io::Result<usize>> {
     Poll::Ready(match ready!(Pin::new(writer).poll_write(cx, bytes))? {
         0 => Err(io::ErrorKind::WriteZero.into()),
         count => Ok(count),
@@ -151,19 +159,19 @@ impl<S: AsyncWrite> AsyncWrite for Framed<S> {
         if outgoing.body_left == 0 {
             let body = &bytes[..bytes.len().min(BODY_BYTES_MAX)];
             let mut frame = Frame::new(body.len());
-            let count = ready!(poll_put(writer, cx, &[&frame.header, body].concat()))?;
-            let of_body = count.saturating_sub(HEADER_BYTES);
-            frame.header_left -= count - of_body;
-            frame.body_left -= of_body;
+            let count = ready!(poll_write_some(writer, cx, &[&frame.header, body].concat()))?;
+            let body_written = count.saturating_sub(HEADER_BYTES);
+            frame.header_left -= count - body_written;
+            frame.body_left -= body_written;
             *outgoing = frame;
-            if of_body > 0 {
-                return Poll::Ready(Ok(of_body));
+            if body_written > 0 {
+                return Poll::Ready(Ok(body_written));
             }
         }
         while outgoing.header_left > 0 {
-            outgoing.header_left -= ready!(poll_put(writer, cx, outgoing.rest_of_header()))?;
+            outgoing.header_left -= ready!(poll_write_some(writer, cx, outgoing.rest_of_header()))?;
         }
-        let count = ready!(poll_put(writer, cx, &bytes[..bytes.len().min(outgoing.body_left)]))?;
+        let count = ready!(poll_write_some(writer, cx, &bytes[..bytes.len().min(outgoing.body_left)]))?;
         outgoing.body_left -= count;
         Poll::Ready(Ok(count))
     }
@@ -181,7 +189,7 @@ impl<S: AsyncWrite> AsyncWrite for Framed<S> {
             *outgoing = Frame::new(0);
         }
         while outgoing.header_left > 0 {
-            outgoing.header_left -= ready!(poll_put(writer, cx, outgoing.rest_of_header()))?;
+            outgoing.header_left -= ready!(poll_write_some(writer, cx, outgoing.rest_of_header()))?;
         }
         Pin::new(writer).poll_flush(cx)
     }

@@ -9,12 +9,12 @@ use tokio::time::timeout;
 
 use super::Refusal;
 use super::link::Peer;
-use super::state::Shared;
+use super::state::SharedState;
 use super::stream::PeerStream;
 use super::wire::{self, Hello, HelloReply, Purpose};
 
 /// Timeout for writing an answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The outcome of a handshake for the node that dialled.
 #[derive(Debug)]
@@ -24,20 +24,20 @@ pub(super) enum Outcome {
     /// The other node refuses. It may have proved that it belongs to the same cluster.
     Refused(Refusal, Option<Certificate>),
     /// This node refuses the other one's certificate.
-    Unfit(Refusal),
+    Untrusted(Refusal),
     /// There was no valid answer.
     Failed(io::Error),
 }
 
 /// Performs the handshake on a connection that this node dialled, and verifies the answer.
-pub(super) async fn introduce(
-    shared: &Shared,
+pub(super) async fn initiate(
+    shared: &SharedState,
     public_key: &[u8; 32],
     purpose: Purpose,
     stream: &mut PeerStream,
 ) -> Outcome {
     let Some(introduction) = shared.introduction() else {
-        return Outcome::Unfit(Refusal::NotInCluster);
+        return Outcome::Untrusted(Refusal::NotInCluster);
     };
     let exchange = async {
         wire::write(stream, &Hello { purpose, introduction }).await?;
@@ -51,7 +51,7 @@ pub(super) async fn introduce(
             Outcome::Refused(reason, by)
         }
         Ok(Ok(HelloReply::Welcome(theirs))) => match shared.admit(&theirs.certificate, public_key) {
-            Err(refusal) => Outcome::Unfit(refusal),
+            Err(refusal) => Outcome::Untrusted(refusal),
             Ok(certificate) => Outcome::Admitted(Peer {
                 certificate,
                 incarnation: theirs.incarnation,
@@ -63,8 +63,8 @@ pub(super) async fn introduce(
 }
 
 /// Reads the first message of a handshake from the node that dialled, and verifies it. Does not answer yet.
-pub(super) async fn listen(
-    shared: &Shared,
+pub(super) async fn read_hello(
+    shared: &SharedState,
     public_key: &[u8; 32],
     stream: &mut PeerStream,
 ) -> io::Result<(Purpose, Result<Peer, Refusal>)> {
@@ -80,11 +80,11 @@ pub(super) async fn listen(
 }
 
 /// Answers a handshake with this node's own certificate or with a refusal.
-pub(super) async fn answer(shared: &Shared, refusal: Option<Refusal>, stream: &mut PeerStream) -> io::Result<()> {
+pub(super) async fn reply(shared: &SharedState, refusal: Option<Refusal>, stream: &mut PeerStream) -> io::Result<()> {
     let reply = match (refusal, shared.introduction()) {
         (None, Some(introduction)) => HelloReply::Welcome(introduction),
         (None, None) => HelloReply::Refused(Refusal::NotInCluster, None),
         (Some(refusal), own) => HelloReply::Refused(refusal, own.map(|own| own.certificate)),
     };
-    timeout(ANSWER_TIMEOUT, wire::write(stream, &reply)).await?
+    timeout(REPLY_TIMEOUT, wire::write(stream, &reply)).await?
 }

@@ -29,56 +29,56 @@ use super::multiaddr::socket_address;
 const HANDSHAKES: Limits = Limits::new(64, 32);
 
 /// Burst and refill interval for members' handshakes that yield no link. Further ones are refused.
-const IN_VAIN: (u32, Duration) = (256, Duration::from_millis(20));
+const MEMBER_RATE: (u32, Duration) = (256, Duration::from_millis(20));
 
 /// Maximum number of nodes that have proved their key but are not admitted yet. When there are more, one of their
 /// connections is closed.
-const STRANGERS_MAX: usize = 32;
+const UNADMITTED_MAX: usize = 32;
 
 /// A connection from a node that is not admitted yet.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Stranger<K> {
+pub(super) struct Unadmitted<K> {
     pub(super) id: K,
     pub(super) source: IpAddr,
     /// True if the node asks to join.
-    pub(super) joins: bool,
+    pub(super) is_joining: bool,
 }
 
 /// Returns the connection to evict if there are too many. `unadmitted` is ordered from oldest to newest.
 ///
 /// It is the oldest connection of the address that has most of them, but those that ask to join go last. Among
 /// addresses with equally many, those of members go last.
-pub(super) fn surplus<K: Copy>(strangers: &[Stranger<K>], is_member: impl Fn(IpAddr) -> bool) -> Option<K> {
-    if strangers.len() <= STRANGERS_MAX {
+pub(super) fn choose_victim<K: Copy>(unadmitted: &[Unadmitted<K>], is_member: impl Fn(IpAddr) -> bool) -> Option<K> {
+    if unadmitted.len() <= UNADMITTED_MAX {
         return None;
     }
-    let count = |source| strangers.iter().filter(|other| network(other.source) == network(source)).count();
-    let first = strangers.iter().min_by_key(|one| (Reverse(count(one.source)), is_member(one.source), one.joins));
+    let count = |source| unadmitted.iter().filter(|other| network(other.source) == network(source)).count();
+    let first = unadmitted.iter().min_by_key(|one| (Reverse(count(one.source)), is_member(one.source), one.is_joining));
     first.map(|one| one.id)
 }
 
 /// A libp2p behaviour that refuses connections while too many handshakes are unfinished.
 #[derive(Debug)]
-pub(super) struct Handshakes {
-    under_way: BTreeMap<ConnectionId, Place<IpAddr>>,
-    of_strangers: Room<IpAddr>,
-    of_members: Room<IpAddr>,
+pub(super) struct HandshakeLimits {
+    pending: BTreeMap<ConnectionId, Place<IpAddr>>,
+    other_permits: Room<IpAddr>,
+    member_permits: Room<IpAddr>,
     members: BTreeSet<IpAddr>,
     /// The rate limit for members' handshakes. Successful ones are refunded.
-    in_vain: TokenBucket,
+    member_rate: TokenBucket,
     /// The origin of the rate limit's clock.
     started: Instant,
 }
 
-impl Default for Handshakes {
+impl Default for HandshakeLimits {
     fn default() -> Self {
-        let in_vain = TokenBucket::new(IN_VAIN.0, IN_VAIN.1);
+        let member_rate = TokenBucket::new(MEMBER_RATE.0, MEMBER_RATE.1);
         Self {
-            under_way: BTreeMap::new(),
-            of_strangers: Room::new(HANDSHAKES),
-            of_members: Room::new(HANDSHAKES),
+            pending: BTreeMap::new(),
+            other_permits: Room::new(HANDSHAKES),
+            member_permits: Room::new(HANDSHAKES),
             members: BTreeSet::new(),
-            in_vain,
+            member_rate,
             started: Instant::now(),
         }
     }
@@ -89,7 +89,7 @@ impl Default for Handshakes {
 #[error("too many handshakes at once")]
 struct TooMany;
 
-impl Handshakes {
+impl HandshakeLimits {
     /// Replaces the addresses of members.
     pub(super) fn set_members(&mut self, addresses: impl Iterator<Item = IpAddr>) {
         self.members = addresses.map(network).collect();
@@ -103,24 +103,24 @@ impl Handshakes {
     /// Notes that a connection from this address has become a link.
     pub(super) fn succeeded(&mut self, source: IpAddr) {
         if self.is_member(source) {
-            self.in_vain.refund();
+            self.member_rate.refund();
         }
     }
 
-    fn begin(&mut self, id: ConnectionId, source: IpAddr) -> Result<(), TooMany> {
+    fn try_start(&mut self, id: ConnectionId, source: IpAddr) -> Result<(), TooMany> {
         let source = network(source);
         let is_member = self.members.contains(&source);
-        let room = if is_member { &self.of_members } else { &self.of_strangers };
-        let place = room.try_take(source).ok_or(TooMany)?;
-        if is_member && !self.in_vain.take(Time(0) + self.started.elapsed()) {
+        let permits = if is_member { &self.member_permits } else { &self.other_permits };
+        let permit = permits.try_take(source).ok_or(TooMany)?;
+        if is_member && !self.member_rate.take(Time(0) + self.started.elapsed()) {
             return Err(TooMany);
         }
-        self.under_way.insert(id, place);
+        self.pending.insert(id, permit);
         Ok(())
     }
 }
 
-impl NetworkBehaviour for Handshakes {
+impl NetworkBehaviour for HandshakeLimits {
     type ConnectionHandler = dummy::ConnectionHandler;
     type ToSwarm = Infallible;
 
@@ -131,7 +131,7 @@ impl NetworkBehaviour for Handshakes {
         remote: &Multiaddr,
     ) -> Result<(), ConnectionDenied> {
         let source = socket_address(remote).ok_or_else(|| ConnectionDenied::new(TooMany))?;
-        self.begin(id, source.ip()).map_err(ConnectionDenied::new)
+        self.try_start(id, source.ip()).map_err(ConnectionDenied::new)
     }
 
     fn handle_established_inbound_connection(
@@ -141,7 +141,7 @@ impl NetworkBehaviour for Handshakes {
         _: &Multiaddr,
         _: &Multiaddr,
     ) -> Result<dummy::ConnectionHandler, ConnectionDenied> {
-        self.under_way.remove(&id);
+        self.pending.remove(&id);
         Ok(dummy::ConnectionHandler)
     }
 
@@ -158,7 +158,7 @@ impl NetworkBehaviour for Handshakes {
 
     fn on_swarm_event(&mut self, event: FromSwarm<'_>) {
         if let FromSwarm::ListenFailure(ListenFailure { connection_id, .. }) = event {
-            self.under_way.remove(&connection_id);
+            self.pending.remove(&connection_id);
         }
     }
 
@@ -177,17 +177,17 @@ mod tests {
 
     const MEMBER: [u8; 4] = [10, 0, 0, 1];
 
-    fn stranger(id: usize, source: impl Into<IpAddr>) -> Stranger<usize> {
-        Stranger { id, source: source.into(), joins: false }
+    fn stranger(id: usize, source: impl Into<IpAddr>) -> Unadmitted<usize> {
+        Unadmitted { id, source: source.into(), is_joining: false }
     }
 
     #[test]
     fn the_address_with_most_connections_loses_the_oldest() {
         let alone = |id: usize| stranger(id, [10, 1, 0, u8::try_from(id).unwrap()]);
         let greedy = |id| stranger(id, [10, 9, 9, 9]);
-        let joins = |id| Stranger { joins: true, ..greedy(id) };
+        let joins = |id| Unadmitted { is_joining: true, ..greedy(id) };
         let member = |id| stranger(id, MEMBER);
-        for (name, strangers, want) in [
+        for (name, unadmitted, want) in [
             ("room for all", (0..32).map(greedy).collect::<Vec<_>>(), None),
             ("one address has all", (0..33).map(greedy).collect(), Some(0)),
             ("one address has all but one", [alone(0)].into_iter().chain((1..33).map(greedy)).collect(), Some(1)),
@@ -196,17 +196,17 @@ mod tests {
             ("a member's is the oldest", [member(0)].into_iter().chain((1..33).map(alone)).collect(), Some(1)),
             ("a member's address has most", [alone(0)].into_iter().chain((1..33).map(member)).collect(), Some(1)),
         ] {
-            assert_eq!(surplus(&strangers, |source| source == IpAddr::from(MEMBER)), want, "{name}");
+            assert_eq!(choose_victim(&unadmitted, |source| source == IpAddr::from(MEMBER)), want, "{name}");
         }
     }
 
     #[test]
     fn handshakes_of_strangers_leave_places_for_members() {
-        let mut handshakes = Handshakes::default();
+        let mut handshakes = HandshakeLimits::default();
         handshakes.set_members([IpAddr::from(MEMBER)].into_iter());
         let mut ids = (0..).map(ConnectionId::new_unchecked);
         let mut begin = |source: [u8; 4], count: usize| {
-            (0..count).filter(|_| handshakes.begin(ids.next().unwrap(), source.into()).is_ok()).count()
+            (0..count).filter(|_| handshakes.try_start(ids.next().unwrap(), source.into()).is_ok()).count()
         };
         assert_eq!(begin([10, 9, 9, 9], 400), HANDSHAKES.each);
         assert_eq!(begin([10, 1, 0, 1], 1), 1, "another address has its share");
@@ -215,14 +215,14 @@ mod tests {
     }
 
     #[test]
-    fn members_that_connect_in_vain_are_held_to_a_pace() {
-        let mut handshakes = Handshakes::default();
+    fn failed_handshakes_of_members_are_rate_limited() {
+        let mut handshakes = HandshakeLimits::default();
         handshakes.set_members([IpAddr::from(MEMBER)].into_iter());
         let mut ids = (0..).map(ConnectionId::new_unchecked);
         let mut connect = |succeeds: bool| {
             let id = ids.next().unwrap();
-            let begun = handshakes.begin(id, MEMBER.into()).is_ok();
-            handshakes.under_way.remove(&id);
+            let begun = handshakes.try_start(id, MEMBER.into()).is_ok();
+            handshakes.pending.remove(&id);
             if succeeds {
                 handshakes.succeeded(MEMBER.into());
             }

@@ -21,10 +21,12 @@ use tokio::time::timeout;
 use super::event_loop::Command;
 use super::multiaddr::public_key;
 use super::protocols;
-use super::state::{self, Shared};
+use super::state::{self, SharedState};
 use super::stream::PeerStream;
-use super::wire::{self, HELLO_TIMEOUT, JoinAnswer, JoinAsk, RenewAnswer};
-use super::{JoinRefusal, JoinReply, JoinRequest, PORT_DEFAULT, Renewed, TransportEvent, TransportHandle, decide};
+use super::wire::{self, HELLO_TIMEOUT, JoinResponse, JoinStep, RenewResponse};
+use super::{
+    JoinRefusal, JoinReply, JoinRequest, PORT_DEFAULT, Renewed, TransportEvent, TransportHandle, request_decision,
+};
 
 /// Time that the managers have to decide about a joining node, which takes a write by quorum.
 pub const DECISION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -36,7 +38,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of addresses that are asked in one attempt to join: seeds, and managers that workers name.
-const ASKED_MAX: usize = 32;
+const ADDRESSES_MAX: usize = 32;
 
 /// Maximum number of managers that a worker names.
 const MANAGERS_MAX: usize = 16;
@@ -96,38 +98,38 @@ impl TransportHandle {
         token: &JoinToken,
         availability: Availability,
     ) -> Result<JoinReply, JoinError> {
-        let mut last = JoinError::NoSeeds;
+        let mut last_error = JoinError::NoSeeds;
         let mut queue = VecDeque::new();
         for seed in seeds {
             match resolve(seed).await {
                 Ok(addresses) => queue.extend(addresses),
-                Err(source) => last = JoinError::Unresolvable { seed: seed.clone(), source },
+                Err(source) => last_error = JoinError::Unresolvable { seed: seed.clone(), source },
             }
         }
-        let mut asked = BTreeSet::new();
+        let mut tried = BTreeSet::new();
         while let Some(address) = queue.pop_front() {
-            if asked.len() >= ASKED_MAX || !asked.insert(address) {
+            if tried.len() >= ADDRESSES_MAX || !tried.insert(address) {
                 continue;
             }
             match self.request_admission(address, token, availability).await {
                 Ok(Answer::Admitted(reply)) => return Ok(reply),
                 Ok(Answer::Managers(managers)) => {
                     if managers.is_empty() {
-                        last = JoinError::Refused { address, reason: JoinRefusal::NoManager };
+                        last_error = JoinError::Refused { address, reason: JoinRefusal::NoManager };
                     }
                     queue.extend(managers);
                 }
                 Err(error) if error.is_final() => return Err(error),
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// Resolves the names of seeds and dials the addresses, except those of this node and of linked nodes.
     pub async fn dial_seeds(&self, seeds: &[String]) {
         let mut addresses = BTreeSet::new();
-        for seed in seeds.iter().take(ASKED_MAX) {
+        for seed in seeds.iter().take(ADDRESSES_MAX) {
             match resolve(seed).await {
                 Ok(found) => addresses.extend(found),
                 Err(error) => tracing::debug!(%seed, %error, "failed to resolve a seed"),
@@ -136,7 +138,7 @@ impl TransportHandle {
         let linked: BTreeSet<_> = self.peers().into_iter().map(|peer| peer.address).collect();
         let own = [self.advertise_address(), self.listen_address()];
         let worth_dialling = |address: &SocketAddr| !linked.contains(address) && !own.contains(address);
-        addresses.into_iter().filter(worth_dialling).take(ASKED_MAX).for_each(|address| self.dial(address));
+        addresses.into_iter().filter(worth_dialling).take(ADDRESSES_MAX).for_each(|address| self.dial(address));
     }
 
     /// Asks a linked manager for a new certificate, and verifies that it is valid for this node's key.
@@ -144,11 +146,11 @@ impl TransportHandle {
         let mut stream = self.open(manager, protocols::RENEW).await?;
         let exchange = async {
             wire::write(&mut stream, &()).await?;
-            wire::read::<RenewAnswer>(&mut stream).await
+            wire::read::<RenewResponse>(&mut stream).await
         };
         match timeout(DECISION_TIMEOUT + HELLO_TIMEOUT, exchange).await.map_err(io::Error::from)?? {
-            RenewAnswer::Refused(reason) => Err(RenewError::Refused(reason)),
-            RenewAnswer::Renewed(renewed) => match self.shared.admit(&renewed.certificate, &self.shared.public_key) {
+            RenewResponse::Refused(reason) => Err(RenewError::Refused(reason)),
+            RenewResponse::Renewed(renewed) => match self.shared.admit(&renewed.certificate, &self.shared.public_key) {
                 Ok(_) => Ok(renewed),
                 Err(refusal) => Err(RenewError::Refused(refusal.to_string())),
             },
@@ -163,7 +165,7 @@ impl TransportHandle {
     ) -> Result<Answer, JoinError> {
         let unreachable = |source| JoinError::Unreachable { address, source };
         let (peer, connection) = self.connect(address).await.map_err(unreachable)?;
-        let answer = self.ask_on(peer, connection, address, token, availability).await;
+        let answer = self.join_over(peer, connection, address, token, availability).await;
         let _ = self.commands.send(Command::Close { connection }).await;
         answer
     }
@@ -175,7 +177,7 @@ impl TransportHandle {
         timeout(CONNECT_TIMEOUT, connected).await?.map_err(|_| gone(()))?
     }
 
-    async fn ask_on(
+    async fn join_over(
         &self,
         peer: PeerId,
         connection: ConnectionId,
@@ -188,14 +190,14 @@ impl TransportHandle {
         let untrusted = |reason: String| JoinError::Untrusted { address, reason };
         let public_key = public_key(&peer).ok_or_else(|| untrusted("its key is not Ed25519".into()))?;
         let open = self.open_on(peer, connection, protocols::names(&protocols::JOIN).collect());
-        let stream = within(HELLO_TIMEOUT, open).await.map_err(unreachable)?;
+        let stream = with_timeout(HELLO_TIMEOUT, open).await.map_err(unreachable)?;
         let mut stream = PeerStream::new(stream);
 
-        let answer = within(HELLO_TIMEOUT, exchange(&mut stream, &JoinAsk::Root)).await.map_err(unreachable)?;
+        let answer = with_timeout(HELLO_TIMEOUT, exchange(&mut stream, &JoinStep::Root)).await.map_err(unreachable)?;
         let (root_pem, certificate, managers) = match answer {
-            JoinAnswer::Root { root_pem, certificate, managers } => (root_pem, certificate, managers),
-            JoinAnswer::Refused(reason) => return Err(refused(reason)),
-            JoinAnswer::Admitted(_) => return Err(untrusted("it violated the protocol".into())),
+            JoinResponse::Root { root_pem, certificate, managers } => (root_pem, certificate, managers),
+            JoinResponse::Refused(reason) => return Err(refused(reason)),
+            JoinResponse::Admitted(_) => return Err(untrusted("it violated the protocol".into())),
         };
         let root = Root::from_pem(&root_pem).map_err(|error| untrusted(error.to_string()))?;
         if !token.is_for_root(root.der()) {
@@ -210,12 +212,12 @@ impl TransportHandle {
 
         let secret = token.secret.clone();
         let advertise = self.shared.advertise;
-        let ask = JoinAsk::Admit { secret, advertise, availability };
-        let deciding = exchange(&mut stream, &ask);
-        match within(DECISION_TIMEOUT + HELLO_TIMEOUT, deciding).await.map_err(unreachable)? {
-            JoinAnswer::Root { .. } => Err(untrusted("it violated the protocol".into())),
-            JoinAnswer::Refused(reason) => Err(refused(reason)),
-            JoinAnswer::Admitted(reply) => {
+        let request = JoinStep::Admit { secret, advertise, availability };
+        let deciding = exchange(&mut stream, &request);
+        match with_timeout(DECISION_TIMEOUT + HELLO_TIMEOUT, deciding).await.map_err(unreachable)? {
+            JoinResponse::Root { .. } => Err(untrusted("it violated the protocol".into())),
+            JoinResponse::Refused(reason) => Err(refused(reason)),
+            JoinResponse::Admitted(reply) => {
                 let own = root
                     .verify(&reply.membership.certificate, &self.shared.public_key)
                     .map_err(|error| untrusted(error.to_string()))?;
@@ -256,26 +258,27 @@ enum Answer {
 
 /// Serves a joining node. Returns true if it was admitted.
 pub(super) async fn serve(
-    shared: &Shared,
+    shared: &SharedState,
     public_key: [u8; 32],
     source: SocketAddr,
     level: Level,
     events: &mpsc::Sender<TransportEvent>,
     stream: &mut PeerStream,
 ) -> io::Result<bool> {
-    let JoinAsk::Root = within(HELLO_TIMEOUT, wire::read(stream)).await? else {
+    let JoinStep::Root = with_timeout(HELLO_TIMEOUT, wire::read(stream)).await? else {
         return Err(wire::invalid("the secret was sent before the root was requested"));
     };
-    let (answer, role) = introduction(shared);
-    within(HELLO_TIMEOUT, wire::write(stream, &answer)).await?;
+    let (answer, role) = root_response(shared);
+    with_timeout(HELLO_TIMEOUT, wire::write(stream, &answer)).await?;
     if role != Some(Role::Manager) {
         return Ok(false);
     }
-    let JoinAsk::Admit { secret, advertise, availability } = within(HELLO_TIMEOUT, wire::read(stream)).await? else {
+    let JoinStep::Admit { secret, advertise, availability } = with_timeout(HELLO_TIMEOUT, wire::read(stream)).await?
+    else {
         return Err(wire::invalid("the root was requested twice"));
     };
     let node = NodeId::from_public_key(&public_key);
-    let address = reachable(advertise, source);
+    let address = dial_address(advertise, source);
     let request = JoinRequest { node, public_key, address, source: source.ip(), secret, availability, level };
     let decision = match shared.admission().banned.contains(&node) {
         true => Err(JoinRefusal::Banned),
@@ -283,59 +286,61 @@ pub(super) async fn serve(
     };
     let decision = match decision {
         Err(refusal) => Err(refusal),
-        Ok(()) => decide(events, DECISION_TIMEOUT, |reply| TransportEvent::Join { request, reply })
+        Ok(()) => request_decision(events, DECISION_TIMEOUT, |reply| TransportEvent::Join { request, reply })
             .await
             .unwrap_or_else(|| Err(JoinRefusal::Unavailable("the managers did not decide in time".into()))),
     };
     let admitted = decision.is_ok();
     let answer = match decision {
-        Ok(reply) => JoinAnswer::Admitted(reply),
-        Err(refusal) => JoinAnswer::Refused(refusal),
+        Ok(reply) => JoinResponse::Admitted(reply),
+        Err(refusal) => JoinResponse::Refused(refusal),
     };
-    within(HELLO_TIMEOUT, wire::write(stream, &answer)).await?;
+    with_timeout(HELLO_TIMEOUT, wire::write(stream, &answer)).await?;
     Ok(admitted)
 }
 
 /// Tells a joining node that too many others try to join.
 pub(super) async fn refuse_busy(stream: &mut PeerStream) -> io::Result<()> {
     // A stream that is closed before everything was read is reset, and the answer with it.
-    within(HELLO_TIMEOUT, wire::read::<JoinAsk>(stream)).await?;
-    within(HELLO_TIMEOUT, wire::write(stream, &JoinAnswer::Refused(JoinRefusal::Busy))).await
+    with_timeout(HELLO_TIMEOUT, wire::read::<JoinStep>(stream)).await?;
+    with_timeout(HELLO_TIMEOUT, wire::write(stream, &JoinResponse::Refused(JoinRefusal::Busy))).await
 }
 
 /// Serves a member that wants a new certificate.
 pub(super) async fn serve_renewal(
-    shared: &Shared,
+    shared: &SharedState,
     public_key: [u8; 32],
     events: &mpsc::Sender<TransportEvent>,
     stream: &mut PeerStream,
 ) -> io::Result<()> {
-    let () = within(HELLO_TIMEOUT, wire::read(stream)).await?;
-    let is_manager = matches!(introduction(shared).1, Some(Role::Manager));
+    let () = with_timeout(HELLO_TIMEOUT, wire::read(stream)).await?;
+    let is_manager = matches!(root_response(shared).1, Some(Role::Manager));
     let from = NodeId::from_public_key(&public_key);
     let decision = match is_manager {
-        false => Some(Err("this node is no manager".to_owned())),
-        true => decide(events, DECISION_TIMEOUT, |reply| TransportEvent::Renew { from, public_key, reply }).await,
+        false => Some(Err("this node is not a manager".to_owned())),
+        true => {
+            request_decision(events, DECISION_TIMEOUT, |reply| TransportEvent::Renew { from, public_key, reply }).await
+        }
     };
     let answer = match decision.unwrap_or_else(|| Err("the managers did not decide in time".into())) {
-        Ok(renewed) => RenewAnswer::Renewed(renewed),
-        Err(reason) => RenewAnswer::Refused(reason),
+        Ok(renewed) => RenewResponse::Renewed(renewed),
+        Err(reason) => RenewResponse::Refused(reason),
     };
-    within(HELLO_TIMEOUT, wire::write(stream, &answer)).await
+    with_timeout(HELLO_TIMEOUT, wire::write(stream, &answer)).await
 }
 
 /// Returns this node's first answer to a joining node, and its own role.
-fn introduction(shared: &Shared) -> (JoinAnswer, Option<Role>) {
+fn root_response(shared: &SharedState) -> (JoinResponse, Option<Role>) {
     let links = shared.links();
     let admission = shared.admission();
     let Some((membership, trust)) = admission.credentials() else {
-        return (JoinAnswer::Refused(JoinRefusal::NotInCluster), None);
+        return (JoinResponse::Refused(JoinRefusal::NotInCluster), None);
     };
     let managers = match membership.role() {
         Role::Manager => Vec::new(),
         Role::Worker => links
             .iter()
-            .map(|link| state::info(link))
+            .map(|link| state::peer_info(link))
             .filter(|peer| peer.granted.role == Role::Manager)
             .map(|peer| peer.address)
             .take(MANAGERS_MAX)
@@ -343,24 +348,24 @@ fn introduction(shared: &Shared) -> (JoinAnswer, Option<Role>) {
     };
     let root_pem = trust.newest().pem().to_owned();
     let certificate = membership.certificate.clone();
-    (JoinAnswer::Root { root_pem, certificate, managers }, Some(membership.role()))
+    (JoinResponse::Root { root_pem, certificate, managers }, Some(membership.role()))
 }
 
 /// Returns the address at which to dial a joining node. If it does not know its own IP address, the source address is
 /// used.
-fn reachable(advertise: SocketAddr, source: SocketAddr) -> SocketAddr {
+fn dial_address(advertise: SocketAddr, source: SocketAddr) -> SocketAddr {
     match advertise.ip().is_unspecified() {
         true => SocketAddr::new(source.ip(), advertise.port()),
         false => advertise,
     }
 }
 
-async fn exchange(stream: &mut PeerStream, ask: &JoinAsk) -> io::Result<JoinAnswer> {
-    wire::write(stream, ask).await?;
+async fn exchange(stream: &mut PeerStream, request: &JoinStep) -> io::Result<JoinResponse> {
+    wire::write(stream, request).await?;
     wire::read(stream).await
 }
 
-async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_timeout<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(limit, work).await?
 }
 

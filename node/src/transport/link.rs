@@ -42,20 +42,20 @@ const BATCH_BYTES: usize = 64 << 10;
 const READ_BYTES: usize = 8 << 10;
 
 /// Interval after which a keep-alive is sent on an idle link.
-const SIGN_OF_LIFE_EVERY: Duration = Duration::from_secs(1);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time without received data after which a link is closed and dialled again.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(4);
 
 /// Silence is measured in steps of this length. It exceeds [`KEEPALIVE_INTERVAL`], so no step elapses on a healthy
 /// link.
-const SILENCE_PART: Duration = Duration::from_millis(1334);
+const SILENCE_STEP: Duration = Duration::from_millis(1334);
 
 /// A step that overruns by more than this is not counted: this node was stalled and may have unread data.
-const PART_LATE_MAX: Duration = Duration::from_millis(500);
+const STEP_OVERRUN_MAX: Duration = Duration::from_millis(500);
 
 /// A link that received data within this time is considered to work.
-const FRESH: Duration = Duration::from_millis(2500);
+const HEALTHY_SILENCE_MAX: Duration = Duration::from_millis(2500);
 
 /// Limits on the streams that one side may open besides the control stream, in total and per node. Both sides together
 /// stay below Yamux's limit, which would close the connection.
@@ -86,16 +86,16 @@ pub(super) struct Link {
     /// The highest level that both nodes support.
     pub(super) level: Level,
     /// The certificate that the peer presented last.
-    shown: Mutex<Certificate>,
-    own: mpsc::Sender<Queued>,
+    certificate: Mutex<Certificate>,
+    high: mpsc::Sender<Queued>,
     bulk: mpsc::Sender<Queued>,
     queued: Arc<AtomicUsize>,
     closing: CancellationToken,
     replaced: AtomicBool,
     /// When the last stream was opened on the link; `None` if none was.
-    carried: Mutex<Option<Instant>>,
+    last_stream: Mutex<Option<Instant>>,
     started: Instant,
-    heard_ms: AtomicU64,
+    last_read_ms: AtomicU64,
     /// Round-trip time of the last ping in microseconds; 0 before the first reply.
     round_trip_us: AtomicU64,
 }
@@ -115,7 +115,7 @@ impl Drop for Queued {
 
 /// The receiving ends of a link's queues.
 pub(super) struct Queues {
-    own: mpsc::Receiver<Queued>,
+    high: mpsc::Receiver<Queued>,
     bulk: mpsc::Receiver<Queued>,
 }
 
@@ -128,7 +128,7 @@ impl Link {
         peer: Peer,
         level: Level,
     ) -> (Arc<Self>, Queues) {
-        let (own, own_queue) = mpsc::channel(QUEUE_FRAMES_MAX);
+        let (high, high_queue) = mpsc::channel(QUEUE_FRAMES_MAX);
         let (bulk, bulk_queue) = mpsc::channel(QUEUE_FRAMES_MAX);
         let link = Self {
             connection,
@@ -136,28 +136,28 @@ impl Link {
             remote,
             peer,
             level,
-            shown: Mutex::new(peer.certificate),
-            own,
+            certificate: Mutex::new(peer.certificate),
+            high,
             bulk,
             queued: Arc::default(),
             closing: CancellationToken::new(),
             replaced: AtomicBool::new(false),
-            carried: Mutex::default(),
+            last_stream: Mutex::default(),
             started: Instant::now(),
-            heard_ms: AtomicU64::new(0),
+            last_read_ms: AtomicU64::new(0),
             round_trip_us: AtomicU64::new(0),
         };
-        (Arc::new(link), Queues { own: own_queue, bulk: bulk_queue })
+        (Arc::new(link), Queues { high: high_queue, bulk: bulk_queue })
     }
 
     /// Returns the certificate that the peer presented last.
     pub(super) fn certificate(&self) -> Certificate {
-        *self.shown.lock()
+        *self.certificate.lock()
     }
 
     /// Records that the peer has presented a new certificate.
-    pub(super) fn shows(&self, certificate: Certificate) {
-        *self.shown.lock() = certificate;
+    pub(super) fn set_certificate(&self, certificate: Certificate) {
+        *self.certificate.lock() = certificate;
     }
 
     /// Returns the round-trip time of the last ping; `None` before the first reply.
@@ -166,14 +166,14 @@ impl Link {
     }
 
     /// Records the round-trip time of a ping.
-    pub(super) fn answered_in(&self, round_trip: Duration) {
+    pub(super) fn record_round_trip(&self, round_trip: Duration) {
         self.round_trip_us.store((round_trip.as_micros() as u64).max(1), Ordering::Relaxed);
     }
 
     /// Queues a frame. Returns false and drops the frame if the queue is full.
     pub(super) fn send(&self, frame: Bytes, priority: Priority) -> bool {
         let (queue, limit) = match priority {
-            Priority::Own => (&self.own, QUEUE_BYTES_MAX),
+            Priority::High => (&self.high, QUEUE_BYTES_MAX),
             Priority::Bulk => (&self.bulk, BULK_BYTES_MAX),
         };
         let before = self.queued.fetch_add(frame.len(), Ordering::Relaxed);
@@ -187,14 +187,14 @@ impl Link {
     }
 
     /// Records that a stream was opened. Returns a token that is cancelled when the link closes.
-    pub(super) fn carry(&self) -> CancellationToken {
-        *self.carried.lock() = Some(Instant::now());
+    pub(super) fn register_stream(&self) -> CancellationToken {
+        *self.last_stream.lock() = Some(Instant::now());
         self.closing.clone()
     }
 
     /// Returns true if a stream was opened within this time.
-    pub(super) fn has_carried_within(&self, time: Duration) -> bool {
-        self.carried.lock().is_some_and(|at| at.elapsed() < time)
+    pub(super) fn has_stream_within(&self, time: Duration) -> bool {
+        self.last_stream.lock().is_some_and(|at| at.elapsed() < time)
     }
 
     /// Ends the link because another one to the same process replaces it. The owner gets no event.
@@ -212,7 +212,7 @@ impl Link {
         if new.incarnation != self.peer.incarnation || new.dialled == self.peer.dialled {
             return true;
         }
-        new.dialled == (own < new.certificate.node) || self.silence() > FRESH
+        new.dialled == (own < new.certificate.node) || self.silence() > HEALTHY_SILENCE_MAX
     }
 
     /// Spawns the link's tasks. The returned task ends after the link's last event was delivered, and returns true if
@@ -264,10 +264,10 @@ impl Link {
         let mut silence = Duration::ZERO;
         loop {
             buffer.reserve(READ_BYTES);
-            let began = Instant::now();
-            match tokio::time::timeout(SILENCE_PART, reader.read_buf(&mut buffer)).await {
+            let started = Instant::now();
+            match tokio::time::timeout(SILENCE_STEP, reader.read_buf(&mut buffer)).await {
                 Err(_) => {
-                    silence += silence_in(began.elapsed());
+                    silence += counted_silence(started.elapsed());
                     if silence >= SILENCE_MAX {
                         return None;
                     }
@@ -276,7 +276,7 @@ impl Link {
                 Ok(Err(_)) | Ok(Ok(0)) => return None,
                 Ok(Ok(_)) => silence = Duration::ZERO,
             }
-            self.heard_ms.store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
+            self.last_read_ms.store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
             loop {
                 match take_message(&mut buffer) {
                     Ok(Some(received)) => {
@@ -309,9 +309,9 @@ impl Link {
             }
             let mut next = tokio::select! {
                 biased;
-                queued = queues.own.recv() => queued,
+                queued = queues.high.recv() => queued,
                 queued = queues.bulk.recv() => queued,
-                () = tokio::time::sleep(SIGN_OF_LIFE_EVERY) => {
+                () = tokio::time::sleep(KEEPALIVE_INTERVAL) => {
                     batch.extend_from_slice(&[0; LENGTH_BYTES]);
                     None
                 }
@@ -320,7 +320,7 @@ impl Link {
                 batch.extend_from_slice(&wire::length(&queued.frame));
                 batch.extend_from_slice(&queued.frame);
                 next = match batch.len() {
-                    ..BATCH_BYTES => queues.own.try_recv().or_else(|_| queues.bulk.try_recv()).ok(),
+                    ..BATCH_BYTES => queues.high.try_recv().or_else(|_| queues.bulk.try_recv()).ok(),
                     BATCH_BYTES.. => None,
                 };
             }
@@ -328,13 +328,13 @@ impl Link {
     }
 
     fn silence(&self) -> Duration {
-        self.started.elapsed().saturating_sub(Duration::from_millis(self.heard_ms.load(Ordering::Relaxed)))
+        self.started.elapsed().saturating_sub(Duration::from_millis(self.last_read_ms.load(Ordering::Relaxed)))
     }
 }
 
 /// Returns how much of a timed-out read counts as silence of the peer.
-fn silence_in(waited: Duration) -> Duration {
-    if waited < SILENCE_PART + PART_LATE_MAX { SILENCE_PART } else { Duration::ZERO }
+fn counted_silence(waited: Duration) -> Duration {
+    if waited < SILENCE_STEP + STEP_OVERRUN_MAX { SILENCE_STEP } else { Duration::ZERO }
 }
 
 /// A complete message.
@@ -376,9 +376,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_in_which_this_node_did_not_listen_is_no_silence() {
+    fn a_local_stall_does_not_count_as_silence() {
         for (waited_ms, want_ms) in [(1334, 1334), (1833, 1334), (1834, 0), (4000, 0), (60_000, 0)] {
-            assert_eq!(silence_in(Duration::from_millis(waited_ms)), Duration::from_millis(want_ms), "{waited_ms}");
+            assert_eq!(
+                counted_silence(Duration::from_millis(waited_ms)),
+                Duration::from_millis(want_ms),
+                "{waited_ms}"
+            );
         }
     }
 

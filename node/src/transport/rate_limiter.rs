@@ -22,13 +22,13 @@ const ADDRESSES_MAX: usize = 1024;
 
 /// A rate limiter with one token bucket for each source address.
 #[derive(Debug, Default)]
-pub(super) struct Limiter {
+pub(super) struct RateLimiter {
     buckets: BTreeMap<IpAddr, TokenBucket>,
     /// The first attempt, from which the buckets count their time.
     origin: Option<Instant>,
 }
 
-impl Limiter {
+impl RateLimiter {
     /// Counts an attempt and returns true if it is allowed.
     pub(super) fn allow(&mut self, source: IpAddr, now: Instant) -> bool {
         let source = network(source);
@@ -59,7 +59,7 @@ mod tests {
         let source = [10, 0, 0, 1].into();
         let other = [10, 0, 0, 2].into();
         let start = Instant::now();
-        let mut limiter = Limiter::default();
+        let mut limiter = RateLimiter::default();
         let allowed = (0..100).filter(|_| limiter.allow(source, start)).count();
         assert_eq!(allowed, BURST as usize);
         assert!(limiter.allow(other, start));
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn a_stranger_with_many_addresses_keeps_no_node_from_joining() {
         let start = Instant::now();
-        let mut limiter = Limiter::default();
+        let mut limiter = RateLimiter::default();
         let in_one_network = |host: u64| IpAddr::V6((0x2001_0db8_u128 << 96 | u128::from(host)).into());
         assert_eq!((0..100).filter(|host| limiter.allow(in_one_network(*host), start)).count(), BURST as usize);
         for address in 0..5000u32 {

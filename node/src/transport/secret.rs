@@ -17,10 +17,10 @@ use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use super::protocols;
-use super::state::Shared;
+use super::state::SharedState;
 use super::stream::PeerStream;
-use super::wire::{self, HELLO_TIMEOUT, SecretAnswer, SecretAsk};
-use super::{TransportEvent, TransportHandle, decide};
+use super::wire::{self, HELLO_TIMEOUT, SecretRequest, SecretResponse};
+use super::{TransportEvent, TransportHandle, request_decision};
 
 /// Identifies data that only managers can decrypt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,33 +47,35 @@ impl TransportHandle {
     pub async fn secret(&self, manager: NodeId, task: TaskId, what: Hidden) -> Result<Zeroizing<Vec<u8>>, SecretError> {
         let mut stream = self.open(manager, protocols::SECRET).await?;
         let exchange = async {
-            wire::write(&mut stream, &SecretAsk { task, what }).await?;
-            wire::read_at_most::<SecretAnswer>(FRAME_BYTES_MAX, &mut stream).await
+            wire::write(&mut stream, &SecretRequest { task, what }).await?;
+            wire::read_at_most::<SecretResponse>(FRAME_BYTES_MAX, &mut stream).await
         };
         match timeout(HELLO_TIMEOUT * 2, exchange).await.map_err(io::Error::from)?? {
-            SecretAnswer::Secret(bytes) => Ok(Zeroizing::new(bytes)),
-            SecretAnswer::NotYet(reason) => Err(Withheld::NotYet(reason).into()),
-            SecretAnswer::Refused(reason) => Err(Withheld::Refused(reason).into()),
+            SecretResponse::Secret(bytes) => Ok(Zeroizing::new(bytes)),
+            SecretResponse::NotYet(reason) => Err(Withheld::NotYet(reason).into()),
+            SecretResponse::Refused(reason) => Err(Withheld::Refused(reason).into()),
         }
     }
 }
 
 /// Serves a member that wants a secret.
 pub(super) async fn serve(
-    shared: &Shared,
+    shared: &SharedState,
     from: NodeId,
     events: &mpsc::Sender<TransportEvent>,
-    room: &Room<NodeId>,
+    limit: &Room<NodeId>,
     stream: &mut PeerStream,
 ) -> io::Result<()> {
-    let SecretAsk { task, what } = timeout(HELLO_TIMEOUT, wire::read(stream)).await??;
+    let SecretRequest { task, what } = timeout(HELLO_TIMEOUT, wire::read(stream)).await??;
     let not_yet = |reason: &str| Err(Withheld::NotYet(reason.to_owned()));
     // Held until the answer is sent, which bounds the number of opened secrets in memory.
-    let place = timeout(HELLO_TIMEOUT, room.acquire(from)).await;
-    let decision = match place {
-        _ if !is_manager(shared) => not_yet("the asked node is no manager"),
+    let permit = timeout(HELLO_TIMEOUT, limit.acquire(from)).await;
+    let decision = match permit {
+        _ if !is_manager(shared) => not_yet("the contacted node is not a manager"),
         Ok(_) => {
-            match decide(events, HELLO_TIMEOUT, |reply| TransportEvent::Secret { from, task, what, reply }).await {
+            match request_decision(events, HELLO_TIMEOUT, |reply| TransportEvent::Secret { from, task, what, reply })
+                .await
+            {
                 Some(decision) => decision,
                 None => not_yet("the manager did not decide in time"),
             }
@@ -81,18 +83,18 @@ pub(super) async fn serve(
         Err(_) => not_yet("the manager is serving too many secret requests; try again"),
     };
     let answer = match decision {
-        Ok(mut bytes) => SecretAnswer::Secret(std::mem::take(&mut *bytes)),
-        Err(Withheld::NotYet(reason)) => SecretAnswer::NotYet(reason),
-        Err(Withheld::Refused(reason)) => SecretAnswer::Refused(reason),
+        Ok(mut bytes) => SecretResponse::Secret(std::mem::take(&mut *bytes)),
+        Err(Withheld::NotYet(reason)) => SecretResponse::NotYet(reason),
+        Err(Withheld::Refused(reason)) => SecretResponse::Refused(reason),
     };
     let written = timeout(HELLO_TIMEOUT, wire::write(stream, &answer)).await;
-    if let SecretAnswer::Secret(bytes) = answer {
+    if let SecretResponse::Secret(bytes) = answer {
         drop(Zeroizing::new(bytes));
     }
     written?
 }
 
-fn is_manager(shared: &Shared) -> bool {
+fn is_manager(shared: &SharedState) -> bool {
     let admission = shared.admission();
     admission.credentials().is_some_and(|(membership, _)| membership.role() == Role::Manager)
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use shoal_control::core::Trust as Document;
+use shoal_control::core::Trust as ReplicatedTrust;
 use shoal_identity::{Certificate, Membership, Trust};
 use shoal_network::room::Room;
 use shoal_protocol::{Level, NodeId, WallTime};
@@ -21,7 +21,7 @@ pub(super) const DIALS_MAX: usize = 64;
 
 /// The shared state. No lock is held across an `await`.
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct SharedState {
     pub(super) node: NodeId,
     pub(super) public_key: [u8; 32],
     pub(super) listen: SocketAddr,
@@ -36,7 +36,7 @@ pub(super) struct Shared {
     pub(super) accepted: Room<NodeId>,
     links: RwLock<BTreeMap<NodeId, Arc<Link>>>,
     admission: RwLock<Admission>,
-    wanted: Mutex<Wanted>,
+    pending: Mutex<PendingChanges>,
 }
 
 /// The data that decides which nodes are admitted.
@@ -45,7 +45,7 @@ pub(super) struct Admission {
     /// This node's membership in its cluster.
     membership: Option<Membership>,
     /// The roots and members in the replicated state.
-    document: Document,
+    replicated: ReplicatedTrust,
     /// The result of combining both.
     trust: Option<Trust>,
     pub(super) banned: BTreeSet<NodeId>,
@@ -54,15 +54,15 @@ pub(super) struct Admission {
 /// Changes that the owner has requested from the event loop. A newer request replaces an older one, so nothing queues
 /// up.
 #[derive(Debug, Default)]
-pub(super) struct Wanted {
+pub(super) struct PendingChanges {
     pub(super) peers: Option<BTreeMap<NodeId, Vec<SocketAddr>>>,
     pub(super) far: Option<BTreeSet<NodeId>>,
     pub(super) dials: BTreeSet<SocketAddr>,
-    pub(super) check: bool,
+    pub(super) recheck_admission: bool,
     /// True if nodes that refused this one, or were refused, may be admitted now.
     pub(super) retry: bool,
     /// True if the present certificate is to be presented on all links.
-    pub(super) introduce: bool,
+    pub(super) refresh_certificate: bool,
 }
 
 impl Admission {
@@ -74,21 +74,21 @@ impl Admission {
 
     /// Replaces this node's membership.
     pub(super) fn set_membership(&mut self, membership: Option<Membership>) -> Result<(), TransportError> {
-        self.trust = membership.as_ref().map(|own| Trust::with(own, &self.document)).transpose()?;
+        self.trust = membership.as_ref().map(|own| Trust::with(own, &self.replicated)).transpose()?;
         self.membership = membership;
         Ok(())
     }
 
     /// Replaces the roots and members of the replicated state.
-    pub(super) fn set_document(&mut self, document: Document) -> Result<(), TransportError> {
-        self.trust = self.membership.as_ref().map(|own| Trust::with(own, &document)).transpose()?;
-        self.document = document;
+    pub(super) fn set_replicated(&mut self, replicated: ReplicatedTrust) -> Result<(), TransportError> {
+        self.trust = self.membership.as_ref().map(|own| Trust::with(own, &replicated)).transpose()?;
+        self.replicated = replicated;
         Ok(())
     }
 
     /// Returns the lowest level that a linked node has to know.
     pub(super) fn level(&self) -> Level {
-        self.document.level.max(Level::FIRST)
+        self.replicated.level.max(Level::FIRST)
     }
 
     /// Returns this node's membership and its trust in others; `None` outside of a cluster.
@@ -97,7 +97,7 @@ impl Admission {
     }
 }
 
-impl Shared {
+impl SharedState {
     pub(super) fn new(
         public_key: [u8; 32],
         listen: SocketAddr,
@@ -119,7 +119,7 @@ impl Shared {
             accepted: Room::new(STREAMS),
             links: RwLock::default(),
             admission: RwLock::new(admission),
-            wanted: Mutex::default(),
+            pending: Mutex::default(),
         })
     }
 
@@ -174,19 +174,19 @@ impl Shared {
     }
 
     /// Requests changes and wakes the event loop.
-    pub(super) fn change(&self, change: impl FnOnce(&mut Wanted)) {
-        change(&mut self.wanted.lock());
+    pub(super) fn change(&self, change: impl FnOnce(&mut PendingChanges)) {
+        change(&mut self.pending.lock());
         self.changed.notify_one();
     }
 
     /// Takes the requested changes.
-    pub(super) fn take_wanted(&self) -> Wanted {
-        std::mem::take(&mut *self.wanted.lock())
+    pub(super) fn take_changes(&self) -> PendingChanges {
+        std::mem::take(&mut *self.pending.lock())
     }
 }
 
 /// Returns the public information about a link's peer.
-pub(super) fn info(link: &Link) -> PeerInfo {
+pub(super) fn peer_info(link: &Link) -> PeerInfo {
     let certificate = link.certificate();
     PeerInfo {
         node: certificate.node,

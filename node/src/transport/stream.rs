@@ -19,7 +19,7 @@ use super::framing::Framed;
 pub struct PeerStream {
     inner: Box<dyn Duplex>,
     gone: CancellationToken,
-    _place: Option<Place<NodeId>>,
+    _permit: Option<Place<NodeId>>,
 }
 
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -29,17 +29,17 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 impl PeerStream {
     /// Returns a stream that does not depend on a link.
     pub(super) fn new(stream: Stream) -> Self {
-        Self { inner: Box::new(stream.compat()), gone: CancellationToken::new(), _place: None }
+        Self { inner: Box::new(stream.compat()), gone: CancellationToken::new(), _permit: None }
     }
 
     /// Returns a stream that fails once `ended` is cancelled. Without that, streams of a dead connection would hang:
     /// libp2p tries to send what is left before it closes the connection, which may take minutes to fail.
-    pub(super) fn bound(stream: Stream, ended: CancellationToken, place: Place<NodeId>, is_framed: bool) -> Self {
-        let stream = Bound::new(stream.compat(), ended);
+    pub(super) fn on_link(stream: Stream, ended: CancellationToken, permit: Place<NodeId>, is_framed: bool) -> Self {
+        let stream = Cancellable::new(stream.compat(), ended);
         let gone = CancellationToken::new();
         let inner: Box<dyn Duplex> =
             if is_framed { Box::new(Framed::new(stream, gone.clone())) } else { Box::new(stream) };
-        Self { inner, gone, _place: Some(place) }
+        Self { inner, gone, _permit: Some(permit) }
     }
 
     /// Returns a token that is cancelled once the stream was read to EOF and the peer has dropped it. EOF alone could
@@ -77,30 +77,32 @@ impl AsyncWrite for PeerStream {
 
 /// A stream that fails once a token is cancelled. Data that has arrived by then can still be read.
 #[derive(Debug)]
-struct Bound<S> {
+struct Cancellable<S> {
     inner: S,
-    ended: Ended,
+    ended: Cancellation,
 }
 
 /// One future for each half of the stream, as two tasks may poll the halves and a future wakes only one of them.
 #[derive(Debug)]
-struct Ended {
+struct Cancellation {
     reader: Pin<Box<WaitForCancellationFutureOwned>>,
     writer: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
-impl<S> Bound<S> {
+impl<S> Cancellable<S> {
     fn new(inner: S, ended: CancellationToken) -> Self {
-        let ended =
-            Ended { reader: Box::pin(ended.clone().cancelled_owned()), writer: Box::pin(ended.cancelled_owned()) };
+        let ended = Cancellation {
+            reader: Box::pin(ended.clone().cancelled_owned()),
+            writer: Box::pin(ended.cancelled_owned()),
+        };
         Self { inner, ended }
     }
 
     /// Turns a pending operation into an error once the link has ended.
-    fn or_broken<T>(
+    fn fail_if_cancelled<T>(
         &mut self,
         polled: Poll<io::Result<T>>,
-        side: fn(&mut Ended) -> &mut Pin<Box<WaitForCancellationFutureOwned>>,
+        side: fn(&mut Cancellation) -> &mut Pin<Box<WaitForCancellationFutureOwned>>,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<T>> {
         if polled.is_pending() && side(&mut self.ended).as_mut().poll(cx).is_ready() {
@@ -113,27 +115,27 @@ impl<S> Bound<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Bound<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for Cancellable<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.inner).poll_read(cx, buffer);
-        self.or_broken(polled, |ended| &mut ended.reader, cx)
+        self.fail_if_cancelled(polled, |ended| &mut ended.reader, cx)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Bound<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for Cancellable<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.inner).poll_write(cx, bytes);
-        self.or_broken(polled, |ended| &mut ended.writer, cx)
+        self.fail_if_cancelled(polled, |ended| &mut ended.writer, cx)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.inner).poll_flush(cx);
-        self.or_broken(polled, |ended| &mut ended.writer, cx)
+        self.fail_if_cancelled(polled, |ended| &mut ended.writer, cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.inner).poll_shutdown(cx);
-        self.or_broken(polled, |ended| &mut ended.writer, cx)
+        self.fail_if_cancelled(polled, |ended| &mut ended.writer, cx)
     }
 }
 
@@ -149,11 +151,11 @@ mod tests {
     const WAIT: Duration = Duration::from_secs(20);
 
     /// Returns a stream that is full, as its other end is not read, with that other end.
-    async fn full() -> (Bound<tokio::io::DuplexStream>, tokio::io::DuplexStream, CancellationToken) {
+    async fn full() -> (Cancellable<tokio::io::DuplexStream>, tokio::io::DuplexStream, CancellationToken) {
         let (near, mut far) = tokio::io::duplex(4);
         far.write_all(b"left").await.unwrap();
         let token = CancellationToken::new();
-        let mut stream = Bound::new(near, token.clone());
+        let mut stream = Cancellable::new(near, token.clone());
         stream.write_all(b"full").await.unwrap();
         (stream, far, token)
     }

@@ -69,7 +69,7 @@ pub(crate) enum HelloReply {
 /// Requests of a joining node. There are two steps, so that the secret is sent only to a manager of the token's
 /// cluster.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum JoinAsk {
+pub(crate) enum JoinStep {
     /// Asks for the cluster's root and the node's certificate.
     Root,
     /// Asks to be admitted.
@@ -83,10 +83,10 @@ pub(crate) enum JoinAsk {
     },
 }
 
-/// Answers to [`JoinAsk`].
+/// Answers to [`JoinStep`].
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum JoinAnswer {
-    /// The answer to [`JoinAsk::Root`].
+pub(crate) enum JoinResponse {
+    /// The answer to [`JoinStep::Root`].
     Root {
         /// The cluster's root, PEM.
         root_pem: String,
@@ -95,7 +95,7 @@ pub(crate) enum JoinAnswer {
         /// Addresses of managers, if the answering node is a worker and so cannot admit others.
         managers: Vec<SocketAddr>,
     },
-    /// The answer to [`JoinAsk::Admit`].
+    /// The answer to [`JoinStep::Admit`].
     Admitted(JoinReply),
     /// The request is refused.
     Refused(JoinRefusal),
@@ -103,7 +103,7 @@ pub(crate) enum JoinAnswer {
 
 /// The answer of a manager to a member that wants a new certificate.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum RenewAnswer {
+pub(crate) enum RenewResponse {
     /// The new certificate.
     Renewed(Renewed),
     /// The reason for refusing it.
@@ -112,7 +112,7 @@ pub(crate) enum RenewAnswer {
 
 /// The request of a member that prepares a task.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct SecretAsk {
+pub(crate) struct SecretRequest {
     /// The task, which must run on the asking node.
     pub(super) task: TaskId,
     /// The data that the task needs.
@@ -121,7 +121,7 @@ pub(crate) struct SecretAsk {
 
 /// The answer of a manager. It has no `Debug`, so that secrets are not logged by accident.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum SecretAnswer {
+pub(crate) enum SecretResponse {
     /// The requested data.
     Secret(#[serde(with = "serde_bytes")] Vec<u8>),
     /// The reason why the data is not available yet. The node may ask again.

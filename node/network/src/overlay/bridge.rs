@@ -25,7 +25,7 @@ use tokio::task::JoinHandle;
 
 use super::nftables;
 use super::router::{PORT_PREFIX, Router, blocks, set_up_link};
-use crate::kernel::{self, delete_link, link_index, namespace_id, nft, other_end_of};
+use crate::kernel::{self, delete_link, link_index, namespace_id, nft, veth_peer};
 use crate::rule_changes::RuleChanges;
 
 /// The prefix of all names that [`name`] returns.
@@ -37,13 +37,13 @@ pub fn name(network: ObjectId, subnet: Subnet) -> String {
 }
 
 /// Returns the names of the veth pair between a node's router and a bridge: the router's end, then the host's.
-fn port(node: NodeId, bridge: &str) -> (String, String) {
+fn veth_names(node: NodeId, bridge: &str) -> (String, String) {
     let digest = &kernel::digest(&format!("{node} {bridge}"))[..12];
     (format!("{PORT_PREFIX}{digest}"), format!("shu{digest}"))
 }
 
 /// The host's network namespace, for use from the router thread.
-pub(super) struct Machine {
+pub(super) struct HostNamespace {
     namespace: File,
     pub(super) handle: Handle,
     connection: JoinHandle<()>,
@@ -53,7 +53,7 @@ pub(super) struct Machine {
     pub(super) changes: RuleChanges,
 }
 
-impl Drop for Machine {
+impl Drop for HostNamespace {
     fn drop(&mut self) {
         self.connection.abort();
     }
@@ -67,7 +67,7 @@ pub(super) struct ContainerPort {
     pub(super) inner: u32,
 }
 
-impl Machine {
+impl HostNamespace {
     /// Opens the machine's network namespace from a thread of `runtime`, since the calling one may be in the router's
     /// already.
     pub(super) async fn new(runtime: runtime::Handle) -> io::Result<Self> {
@@ -81,16 +81,16 @@ impl Machine {
     }
 
     /// Sets the rules for bridges again if another program has removed them.
-    pub(super) async fn keep_rules(&self, node: NodeId) -> io::Result<()> {
+    pub(super) async fn restore_rules(&self, node: NodeId) -> io::Result<()> {
         if self.rules.is_empty() {
             return Ok(());
         }
-        let listed = self.run(nftables::listing_bridges(node)).await.unwrap_or_default();
+        let listed = self.run_nft(nftables::list_bridge_rules(node)).await.unwrap_or_default();
         if listed.contains("ether daddr set") || !self.rules.contains("ether daddr set") {
             return Ok(());
         }
         tracing::warn!("another program has removed the packet rules for bridges; setting them again");
-        self.run(self.rules.clone()).await.map(drop)
+        self.run_nft(self.rules.clone()).await.map(drop)
     }
 
     /// Connects the router to a network's bridge, or repairs the existing connection.
@@ -105,13 +105,13 @@ impl Machine {
         let controller = controller.ok_or_else(|| {
             io::Error::other(format!("{bridge} is not on this machine: does the engine run elsewhere?"))
         })?;
-        let (inner, outer) = port(node, bridge);
+        let (inner, outer) = veth_names(node, bridge);
         if link_index(router.handle(), &inner).await?.is_none() || link_index(&self.handle, &outer).await?.is_none() {
-            self.add_port(router, node, network.mtu, &inner, &outer).await?;
+            self.add_veth(router, node, network.mtu, &inner, &outer).await?;
         }
         let index = set_up_link(router.handle(), &inner, network.ipv6).await?;
         for block in blocks(network.subnet, network.ipv6) {
-            router.lead(block, index).await?;
+            router.route_to(block, index).await?;
         }
         // An engine that was restarted may have created its bridge again, so the port is attached each time.
         let attached = LinkUnspec::new_with_name(&outer).controller(controller).up().build();
@@ -119,7 +119,7 @@ impl Machine {
     }
 
     /// Creates a veth pair between the router and the host.
-    pub(super) async fn add_port(
+    pub(super) async fn add_veth(
         &self,
         router: &Router,
         node: NodeId,
@@ -132,13 +132,19 @@ impl Machine {
         let mtu = u32::from(mtu);
         let peer = LinkUnspec::new_with_name(outer).mtu(mtu).setns_by_fd(self.namespace.as_raw_fd()).build();
         let message = LinkVeth::new(inner, outer).set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
-        let message = message.mtu(mtu).address(nftables::own_address(node).to_vec()).build();
+        let message = message.mtu(mtu).address(nftables::router_mac(node).to_vec()).build();
         router.handle().link().add(message).execute().await.map_err(io::Error::other)
     }
 
     /// Returns a container's port on a network's bridge, if it has one. Uses only data that the container cannot forge.
-    pub(super) async fn port(&self, container: &File, place: &Attachment) -> io::Result<Option<ContainerPort>> {
-        let Some(bridge) = link_index(&self.handle, &name(place.network, place.subnet)).await? else { return Ok(None) };
+    pub(super) async fn container_port(
+        &self,
+        container: &File,
+        attachment: &Attachment,
+    ) -> io::Result<Option<ContainerPort>> {
+        let Some(bridge) = link_index(&self.handle, &name(attachment.network, attachment.subnet)).await? else {
+            return Ok(None);
+        };
         let links: Vec<LinkMessage> =
             self.handle.link().get().execute().try_collect().await.map_err(io::Error::other)?;
         // This must follow the link dump, during which the kernel assigns namespace IDs.
@@ -148,11 +154,11 @@ impl Machine {
                 && link.attributes.contains(&LinkAttribute::LinkNetNsId(namespace))
         };
         let port = links.iter().find(is_port);
-        Ok(port.and_then(|port| Some(ContainerPort { index: port.header.index, inner: other_end_of(port)? })))
+        Ok(port.and_then(|port| Some(ContainerPort { index: port.header.index, inner: veth_peer(port)? })))
     }
 
     /// Moves an interface into the calling thread's namespace, and renames it.
-    pub(super) async fn give(&self, index: u32, name: &str) -> io::Result<()> {
+    pub(super) async fn move_to_router(&self, index: u32, name: &str) -> io::Result<()> {
         let router = File::open("/proc/thread-self/ns/net")?;
         let moved = LinkUnspec::new_with_index(index).name(name.to_owned()).setns_by_fd(router.as_raw_fd()).build();
         self.handle.link().set(moved).execute().await.map_err(io::Error::other)
@@ -165,10 +171,10 @@ impl Machine {
         router: &Router,
         node: NodeId,
         plan: &Plan,
-        is_thorough: bool,
+        is_resync: bool,
     ) -> io::Result<()> {
         let networks = || plan.networks.iter().map(|(id, network)| (name(*id, network.subnet), network));
-        for (bridge, network) in networks().filter(|_| is_thorough) {
+        for (bridge, network) in networks().filter(|_| is_resync) {
             if link_index(&self.handle, &bridge).await?.is_some()
                 && let Err(error) = self.connect(router, node, network, &bridge).await
             {
@@ -179,15 +185,15 @@ impl Machine {
         if ports.is_empty() && self.rules.is_empty() {
             return Ok(()); // there is no engine, or its containers were never in a network
         }
-        let wanted: BTreeSet<String> = networks().map(|(bridge, _)| port(node, &bridge).0).collect();
+        let wanted: BTreeSet<String> = networks().map(|(bridge, _)| veth_names(node, &bridge).0).collect();
         for port in ports.keys().filter(|port| !wanted.contains(*port)) {
             delete_link(router.handle(), port).await?;
         }
-        set_proxies(router, proxies(node, plan, &ports, &router.connected())).await?;
-        let rules = nftables::of_bridges(node, plan);
-        if is_thorough || rules != self.rules {
+        set_ndp_proxies(router, ndp_proxies(node, plan, &ports, &router.connected())).await?;
+        let rules = nftables::bridge_rules(node, plan);
+        if is_resync || rules != self.rules {
             self.rules.clear();
-            self.run(rules.clone()).await?;
+            self.run_nft(rules.clone()).await?;
             self.rules = rules;
         }
         Ok(())
@@ -196,23 +202,23 @@ impl Machine {
     /// Removes the rules and the router's interface to the machine, which the kernel would remove only some time after
     /// the router.
     pub(super) async fn close(&self, node: NodeId) -> io::Result<()> {
-        let rules = self.run(nftables::without_bridges(node)).await;
-        delete_link(&self.handle, &way_out(node)).await.and(rules).map(drop)
+        let rules = self.run_nft(nftables::delete_bridge_rules(node)).await;
+        delete_link(&self.handle, &egress_interface(node)).await.and(rules).map(drop)
     }
 
-    async fn run(&self, rules: String) -> io::Result<String> {
+    async fn run_nft(&self, rules: String) -> io::Result<String> {
         self.runtime.spawn(async move { nft(&rules).await }).await.map_err(io::Error::other)?
     }
 }
 
 /// Returns the name of the machine's interface to a node's router.
-pub(super) fn way_out(node: NodeId) -> String {
+pub(super) fn egress_interface(node: NodeId) -> String {
     format!("shm{}", &kernel::digest(&node.to_string())[..12])
 }
 
 /// Returns the IPv6 addresses for which the router answers, each with the index of the port: virtual addresses, and
 /// those of tasks that are `connected` with the router directly, on other nodes, or gone.
-fn proxies(
+fn ndp_proxies(
     node: NodeId,
     plan: &Plan,
     ports: &BTreeMap<String, u32>,
@@ -221,7 +227,7 @@ fn proxies(
     let mut proxies = BTreeSet::new();
     for (id, network) in &plan.networks {
         let Some(ipv6) = network.ipv6 else { continue };
-        let Some(index) = ports.get(&port(node, &name(*id, network.subnet)).0) else { continue };
+        let Some(index) = ports.get(&veth_names(node, &name(*id, network.subnet)).0) else { continue };
         let here = network.here.keys(); // also those that are not among the tasks yet
         let addresses = network.services.keys().chain(network.tasks.keys()).chain(here).chain(&plan.gone);
         let is_elsewhere = |address: &&Ipv4Addr| {
@@ -232,7 +238,7 @@ fn proxies(
     proxies
 }
 
-async fn set_proxies(router: &Router, mut wanted: BTreeSet<(u32, IpAddr)>) -> io::Result<()> {
+async fn set_ndp_proxies(router: &Router, mut wanted: BTreeSet<(u32, IpAddr)>) -> io::Result<()> {
     if !kernel::has_ipv6() {
         return Ok(());
     }
@@ -262,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_router_answers_for_what_is_elsewhere() {
+    fn the_router_proxies_addresses_that_are_not_on_the_bridge() {
         let address = |last| Ipv4Addr::new(10, 0, 1, last);
         let subnet = "10.0.1.0/24".parse().unwrap();
         let network = |ipv6: Option<&str>| PlannedNetwork {
@@ -274,7 +280,7 @@ mod tests {
         };
         let node = NodeId(1);
         let id = ObjectId(1);
-        let ports = BTreeMap::from([(port(node, &name(id, subnet)).0, 7)]);
+        let ports = BTreeMap::from([(veth_names(node, &name(id, subnet)).0, 7)]);
         let none = BTreeSet::new();
         let moved = BTreeSet::from([address(2)]);
         let elsewhere = ["fd00:1::a00:107", "fd00:1::a00:109", "fd00:1::a00:1fe"];
@@ -286,8 +292,8 @@ mod tests {
             let networks = BTreeMap::from([(id, network(ipv6))]);
             let plan = Plan { networks, gone: BTreeSet::from([address(7)]), ..Plan::default() };
             let want = want.into_iter().map(|address| (7, address.parse().unwrap())).collect();
-            assert_eq!(proxies(node, &plan, &ports, connected), want, "{ipv6:?}");
-            assert_eq!(proxies(node, &plan, &BTreeMap::new(), connected), BTreeSet::new(), "there is no engine");
+            assert_eq!(ndp_proxies(node, &plan, &ports, connected), want, "{ipv6:?}");
+            assert_eq!(ndp_proxies(node, &plan, &BTreeMap::new(), connected), BTreeSet::new(), "there is no engine");
         }
     }
 }

@@ -18,30 +18,30 @@ use super::nftables::mark;
 
 /// Message types for deleting and for listing tracked connections. Source: `linux/netfilter/nfnetlink_conntrack.h`, as
 /// for the attributes.
-const DELETE: u16 = 0x0102;
-const LIST: u16 = 0x0101;
-const MARK: u16 = 8;
-const MARK_MASK: u16 = 21;
+const IPCTNL_MSG_CT_DELETE: u16 = 0x0102;
+const IPCTNL_MSG_CT_GET: u16 = 0x0101;
+const CTA_MARK: u16 = 8;
+const CTA_MARK_MASK: u16 = 21;
 /// Nested attributes of the original direction's tuple.
-const ORIGINAL: u16 = 1;
-const ADDRESSES: u16 = 1;
-const PORTS: u16 = 2;
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_IP: u16 = 1;
+const CTA_TUPLE_PROTO: u16 = 2;
 /// Nested attributes that hold the TCP state.
-const ABOUT: u16 = 4;
-const OF_TCP: u16 = 1;
-const STATE: u16 = 1;
+const CTA_PROTOINFO: u16 = 4;
+const CTA_PROTOINFO_TCP: u16 = 1;
+const CTA_PROTOINFO_TCP_STATE: u16 = 1;
 
 /// The first state in which both ends of a TCP connection have closed it. Source: `linux/netfilter/nf_conntrack_tcp.h`.
 const LAST_ACK: u8 = 6;
 
 /// The sysctl that lets conntrack pick up TCP connections in mid-stream.
-const TAKES_UP: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_loose";
+const TCP_LOOSE: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_loose";
 
 /// Flags for an acknowledged request and for a dump, and the message types that end a reply. Source: `linux/netlink.h`.
-const REQUEST_WITH_ANSWER: u16 = 0x0005;
-const REQUEST_FOR_LIST: u16 = 0x0301;
-const ERROR: u16 = 2;
-const DONE: u16 = 3;
+const REQUEST_ACK: u16 = 0x0005;
+const REQUEST_DUMP: u16 = 0x0301;
+const NLMSG_ERROR: u16 = 2;
+const NLMSG_DONE: u16 = 3;
 
 /// Size of the request in bytes.
 const LENGTH: u16 = 36;
@@ -67,14 +67,14 @@ pub(super) struct Connection {
 
 /// A filter that matches the marks with `value` in the bits of `mask`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Marks {
+struct MarkFilter {
     value: u32,
     mask: u32,
 }
 
-impl Marks {
+impl MarkFilter {
     /// Returns the narrowest filter that matches the marks of these addresses.
-    fn like(addresses: &[Ipv4Addr]) -> Self {
+    fn covering(addresses: &[Ipv4Addr]) -> Self {
         let first = addresses.first().map_or(0, |address| mark(*address));
         let mask = addresses.iter().fold(u32::MAX, |mask, address| mask & !(first ^ mark(*address)));
         Self { value: first & mask, mask }
@@ -84,13 +84,13 @@ impl Marks {
 /// Stops conntrack from picking up TCP connections in mid-stream. Otherwise a client's segments after [`delete`] would
 /// be tracked as a connection to the router itself, and a later connection from the same port would be refused. The
 /// sysctl exists only once a rule has loaded conntrack.
-pub(super) fn take_up_no_open_connections() -> io::Result<()> {
-    fs::write(TAKES_UP, "0")
+pub(super) fn disable_tcp_loose() -> io::Result<()> {
+    fs::write(TCP_LOOSE, "0")
 }
 
 /// Deletes the entries for connections to a task through a virtual address, or to a virtual address without tasks.
-pub(super) fn forget(address: Ipv4Addr) -> io::Result<()> {
-    let socket = send_request(Marks::like(&[address]), DELETE, REQUEST_WITH_ANSWER)?;
+pub(super) fn delete(address: Ipv4Addr) -> io::Result<()> {
+    let socket = send_request(MarkFilter::covering(&[address]), IPCTNL_MSG_CT_DELETE, REQUEST_ACK)?;
     let mut answer = [0; 1024];
     let (length, _) = recv(&socket, &mut answer, RecvFlags::empty())?;
     match error_of(&answer[..length]) {
@@ -110,7 +110,7 @@ pub(super) fn tracked(addresses: &[Ipv4Addr]) -> io::Result<BTreeMap<Ipv4Addr, V
         return Ok(found);
     }
     let marked: BTreeMap<u32, Ipv4Addr> = addresses.iter().map(|address| (mark(*address), *address)).collect();
-    let socket = send_request(Marks::like(addresses), LIST, REQUEST_FOR_LIST)?;
+    let socket = send_request(MarkFilter::covering(addresses), IPCTNL_MSG_CT_GET, REQUEST_DUMP)?;
     let mut buffer = vec![0; LIST_BYTES];
     loop {
         let (length, _) = recv(&socket, &mut buffer, RecvFlags::empty())?;
@@ -118,12 +118,12 @@ pub(super) fn tracked(addresses: &[Ipv4Addr]) -> io::Result<BTreeMap<Ipv4Addr, V
         while let Some(size) = rest.first_chunk().map(|size| u32::from_ne_bytes(*size) as usize) {
             let Some(message) = rest.get(..size.max(HEADER)) else { break };
             match u16::from_ne_bytes([message[4], message[5]]) {
-                DONE => return Ok(found),
-                ERROR => return Err(io::Error::from_raw_os_error(-error_of(message).unwrap_or(-libc::EPROTO))),
+                NLMSG_DONE => return Ok(found),
+                NLMSG_ERROR => return Err(io::Error::from_raw_os_error(-error_of(message).unwrap_or(-libc::EPROTO))),
                 _ => {
                     let attributes = message.get(HEADERS..).unwrap_or_default();
                     if let Some(address) = mark_of(attributes).and_then(|mark| marked.get(&mark)) {
-                        found.entry(*address).or_default().extend(connection(attributes));
+                        found.entry(*address).or_default().extend(parse_connection(attributes));
                     }
                 }
             }
@@ -132,18 +132,18 @@ pub(super) fn tracked(addresses: &[Ipv4Addr]) -> io::Result<BTreeMap<Ipv4Addr, V
     }
 }
 
-fn send_request(marks: Marks, kind: u16, flags: u16) -> io::Result<OwnedFd> {
+fn send_request(marks: MarkFilter, kind: u16, flags: u16) -> io::Result<OwnedFd> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(NETFILTER))?;
     sendto(&socket, &request(marks, kind, flags), SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
     Ok(socket)
 }
 
-fn request(marks: Marks, kind: u16, flags: u16) -> Vec<u8> {
+fn request(marks: MarkFilter, kind: u16, flags: u16) -> Vec<u8> {
     let mut bytes = u32::from(LENGTH).to_ne_bytes().to_vec();
     bytes.extend([kind, flags].map(u16::to_ne_bytes).concat());
     // Sequence number, port ID, and a header that names no address family.
     bytes.extend([0; 12]);
-    for (attribute, value) in [(MARK, marks.value), (MARK_MASK, marks.mask)] {
+    for (attribute, value) in [(CTA_MARK, marks.value), (CTA_MARK_MASK, marks.mask)] {
         bytes.extend([8, attribute].map(u16::to_ne_bytes).concat());
         bytes.extend(value.to_be_bytes());
     }
@@ -156,15 +156,17 @@ fn error_of(message: &[u8]) -> Option<i32> {
 }
 
 fn mark_of(attributes: &[u8]) -> Option<u32> {
-    attribute(attributes, MARK)?.first_chunk().map(|mark| u32::from_be_bytes(*mark))
+    attribute(attributes, CTA_MARK)?.first_chunk().map(|mark| u32::from_be_bytes(*mark))
 }
 
 /// Reads the attributes of a tracked connection; `None` if it is not of TCP, or closed.
-fn connection(attributes: &[u8]) -> Option<Connection> {
-    let state = *attribute(attribute(attribute(attributes, ABOUT)?, OF_TCP)?, STATE)?.first()?;
-    let original = attribute(attributes, ORIGINAL)?;
-    let addresses = attribute(original, ADDRESSES)?;
-    let ports = attribute(original, PORTS)?;
+fn parse_connection(attributes: &[u8]) -> Option<Connection> {
+    let state =
+        *attribute(attribute(attribute(attributes, CTA_PROTOINFO)?, CTA_PROTOINFO_TCP)?, CTA_PROTOINFO_TCP_STATE)?
+            .first()?;
+    let original = attribute(attributes, CTA_TUPLE_ORIG)?;
+    let addresses = attribute(original, CTA_TUPLE_IP)?;
+    let ports = attribute(original, CTA_TUPLE_PROTO)?;
     let address = |ipv4, ipv6| {
         let ipv4 = attribute(addresses, ipv4).and_then(|bytes| <[u8; 4]>::try_from(bytes).ok()).map(IpAddr::from);
         ipv4.or_else(|| attribute(addresses, ipv6).and_then(|bytes| <[u8; 16]>::try_from(bytes).ok()).map(IpAddr::from))
@@ -195,7 +197,7 @@ impl Connection {
     /// Provokes an ACK from the client, which the router answers with a reset. A client that only reads would otherwise
     /// never notice that its server is gone. It is sent out-of-window segments from the server's address, which it must
     /// acknowledge. Source: RFC 9293, 3.10.7.4, "first, check sequence number".
-    pub(super) fn wake(&self) -> io::Result<()> {
+    pub(super) fn provoke_ack(&self) -> io::Result<()> {
         // At least one of the two is outside the client's window.
         for sequence in [0, 1 << 31] {
             let packet = self.segment(sequence);
@@ -241,17 +243,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_have_the_length_that_they_say() {
-        assert_eq!(request(Marks::like(&[Ipv4Addr::new(10, 0, 1, 2)]), DELETE, 0).len(), usize::from(LENGTH));
+    fn the_length_field_matches_the_request() {
+        assert_eq!(
+            request(MarkFilter::covering(&[Ipv4Addr::new(10, 0, 1, 2)]), IPCTNL_MSG_CT_DELETE, 0).len(),
+            usize::from(LENGTH)
+        );
     }
 
     #[test]
-    fn a_request_for_one_address_means_no_other_and_one_for_several_means_them_all() {
+    fn a_mark_filter_is_exact_for_one_address_and_covers_several() {
         let [a, b, far] = [[10, 0, 1, 2], [10, 0, 1, 7], [10, 0, 9, 2]].map(Ipv4Addr::from);
-        let means = |marks: Marks| [a, b, far].map(|address| mark(address) & marks.mask == marks.value);
-        assert_eq!(Marks::like(&[a]), Marks { value: mark(a), mask: u32::MAX });
-        assert_eq!(means(Marks::like(&[a, b])), [true, true, false]);
-        assert_eq!(means(Marks::like(&[far, b, a])), [true; 3]);
+        let means = |marks: MarkFilter| [a, b, far].map(|address| mark(address) & marks.mask == marks.value);
+        assert_eq!(MarkFilter::covering(&[a]), MarkFilter { value: mark(a), mask: u32::MAX });
+        assert_eq!(means(MarkFilter::covering(&[a, b])), [true, true, false]);
+        assert_eq!(means(MarkFilter::covering(&[far, b, a])), [true; 3]);
     }
 
     #[test]
@@ -270,11 +275,11 @@ mod tests {
             [attribute(3, &[0; 4]), nested(1, &[addresses, ports]), about].concat()
         };
         let want = Connection { client: "10.0.1.2:32769".parse().unwrap(), server: "10.0.1.254:80".parse().unwrap() };
-        assert_eq!(connection(&tracked(TCP, 3)), Some(want));
-        assert_eq!(connection(&tracked(TCP, 7)), None, "closed by both");
-        assert_eq!(connection(&tracked(17, 3)), None, "a datagram");
+        assert_eq!(parse_connection(&tracked(TCP, 3)), Some(want));
+        assert_eq!(parse_connection(&tracked(TCP, 7)), None, "closed by both");
+        assert_eq!(parse_connection(&tracked(17, 3)), None, "a datagram");
         let whole = tracked(TCP, 3);
-        assert!((0..whole.len()).all(|length| connection(&whole[..length]).is_none()), "cut off");
+        assert!((0..whole.len()).all(|length| parse_connection(&whole[..length]).is_none()), "cut off");
     }
 
     #[test]

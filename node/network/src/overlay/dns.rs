@@ -46,26 +46,26 @@ const PORT: u16 = 53;
 const TTL: u32 = 1;
 
 /// Maximum number of a container's queries that are forwarded at the same time. More are answered with a failure.
-const PASSED_ON_MAX: usize = 128;
+const FORWARDS_MAX: usize = 128;
 
 /// Maximum number of concurrent TCP connections of a container. More wait.
 const CONNECTIONS_MAX: usize = 16;
 
 /// Timeout for a whole TCP connection.
-const CONNECTION_MAX: Duration = Duration::from_secs(10);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Delay after a failed receive or accept.
-const AFTER_FAILURE: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// All DNS servers of this node. They stop when this is dropped.
-pub(super) struct Names {
+pub(super) struct DnsServers {
     plans: watch::Receiver<Arc<Plan>>,
     /// Runtime whose threads are in the machine's own network namespace.
     host: Handle,
     /// The servers in containers' network namespaces.
-    inside: BTreeMap<TaskId, Answering>,
+    containers: BTreeMap<TaskId, DnsServerHandle>,
     /// The servers at the gateway addresses of networks.
-    gateways: BTreeMap<Ipv4Addr, Answering>,
+    gateways: BTreeMap<Ipv4Addr, DnsServerHandle>,
 }
 
 /// The DNS server at one address. Each has its own limits, so that one container does not affect the others.
@@ -73,27 +73,27 @@ struct Server {
     plans: watch::Receiver<Arc<Plan>>,
     host: Handle,
     address: Ipv4Addr,
-    asker: Asker,
-    passed_on: Semaphore,
+    client: Client,
+    forwards: Semaphore,
     connections: Arc<Semaphore>,
 }
 
 /// How a server identifies its client.
 #[derive(Debug, Clone, Copy)]
-enum Asker {
+enum Client {
     /// One task of this node.
     Task(TaskId),
     /// The task that has the source address.
-    Source,
+    BySource,
     /// A container that is in none of the cluster's networks.
-    Outsider,
+    Unattached,
 }
 
 /// A DNS server, which stops when this is dropped.
 #[derive(Debug)]
-pub struct Answering(Vec<JoinHandle<()>>);
+pub struct DnsServerHandle(Vec<JoinHandle<()>>);
 
-impl Drop for Answering {
+impl Drop for DnsServerHandle {
     fn drop(&mut self) {
         self.0.iter().for_each(JoinHandle::abort);
     }
@@ -101,85 +101,82 @@ impl Drop for Answering {
 
 /// Starts a DNS forwarder in the network namespace of a process, for a container outside the cluster's networks. It
 /// sends all queries to the host's servers, from the calling runtime.
-pub async fn answer_outsider(pid: u32) -> io::Result<Answering> {
-    let sockets = Sockets::open_within(&namespace::of_process(pid)?).await?;
+pub async fn answer_outsider(pid: u32) -> io::Result<DnsServerHandle> {
+    let sockets = Sockets::open_in_container(&namespace::of_process(pid)?).await?;
     let (_, no_plan) = watch::channel(Arc::default());
-    Names::new(no_plan, Handle::current()).serve(sockets, RESOLVER, Asker::Outsider)
+    DnsServers::new(no_plan, Handle::current()).serve(sockets, RESOLVER, Client::Unattached)
 }
 
-impl Names {
+impl DnsServers {
     pub(super) fn new(plans: watch::Receiver<Arc<Plan>>, host: Handle) -> Self {
-        Self { plans, host, inside: BTreeMap::new(), gateways: BTreeMap::new() }
+        Self { plans, host, containers: BTreeMap::new(), gateways: BTreeMap::new() }
     }
 
     /// Stops the servers in namespaces of containers that are gone. A namespace ends only when its last socket is
     /// closed.
     pub(super) fn apply(&mut self, plan: &Plan) {
-        self.inside
+        self.containers
             .retain(|task, _| plan.networks.values().any(|network| network.here.values().any(|here| here == task)));
         self.gateways.retain(|gateway, _| plan.networks.values().any(|network| network.gateway == *gateway));
     }
 
     /// Returns true if a container has a server in its namespace.
-    pub(super) fn answers(&self, task: TaskId) -> bool {
-        self.inside.contains_key(&task)
+    pub(super) fn has_server(&self, task: TaskId) -> bool {
+        self.containers.contains_key(&task)
     }
 
     /// Stops the server in the namespace of a container.
-    pub(super) fn forget(&mut self, task: TaskId) {
-        self.inside.remove(&task);
+    pub(super) fn stop(&mut self, task: TaskId) {
+        self.containers.remove(&task);
     }
 
     /// Starts servers at the gateway addresses of networks.
-    pub(super) fn listen(&mut self, plan: &Plan) -> io::Result<()> {
+    pub(super) fn start_on_gateways(&mut self, plan: &Plan) -> io::Result<()> {
         for gateway in plan.networks.values().map(|network| network.gateway) {
             if !self.gateways.contains_key(&gateway) {
-                let answering = self.serve(Sockets::open(gateway, PORT)?, gateway, Asker::Source)?;
-                self.gateways.insert(gateway, answering);
+                let server = self.serve(Sockets::open(gateway, PORT)?, gateway, Client::BySource)?;
+                self.gateways.insert(gateway, server);
             }
         }
         Ok(())
     }
 
     /// Starts a server whose sockets are in a container's network namespace.
-    pub(super) async fn answer(&mut self, task: TaskId, namespace: &File) -> io::Result<()> {
+    pub(super) async fn start_in_container(&mut self, task: TaskId, namespace: &File) -> io::Result<()> {
         let takes_port = self.plans.borrow().goes_back;
-        let simply = || namespace::within(namespace, || Sockets::open(RESOLVER, PORT));
-        let sockets = match takes_port.then(simply) {
+        let bind_directly = || namespace::run_in(namespace, || Sockets::open(RESOLVER, PORT));
+        let sockets = match takes_port.then(bind_directly) {
             Some(Ok(sockets)) => sockets,
             // Port 53 is bound directly only while a downgrade is possible and the container does not use the port.
-            Some(Err(_)) | None => Sockets::open_within(namespace).await?,
+            Some(Err(_)) | None => Sockets::open_in_container(namespace).await?,
         };
-        let answering = self.serve(sockets, RESOLVER, Asker::Task(task))?;
-        self.inside.insert(task, answering);
+        let server = self.serve(sockets, RESOLVER, Client::Task(task))?;
+        self.containers.insert(task, server);
         Ok(())
     }
 
-    fn serve(&self, sockets: Sockets, address: Ipv4Addr, asker: Asker) -> io::Result<Answering> {
+    fn serve(&self, sockets: Sockets, address: Ipv4Addr, client: Client) -> io::Result<DnsServerHandle> {
         let server = Arc::new(Server {
             plans: self.plans.clone(),
             host: self.host.clone(),
             address,
-            asker,
-            passed_on: Semaphore::new(PASSED_ON_MAX),
+            client,
+            forwards: Semaphore::new(FORWARDS_MAX),
             connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
         });
-        let udp = PortSocket::on_one(sockets.udp)?;
+        let udp = PortSocket::from_bound(sockets.udp)?;
         let tcp = TcpListener::from_std(sockets.tcp)?;
-        Ok(Answering(vec![
-            tokio::spawn(server.clone().take_datagrams(udp)),
-            tokio::spawn(server.take_connections(tcp)),
-        ]))
+        Ok(DnsServerHandle(vec![tokio::spawn(server.clone().serve_udp(udp)), tokio::spawn(server.serve_tcp(tcp))]))
     }
 }
 
 impl Server {
-    async fn take_datagrams(self: Arc<Self>, socket: PortSocket) {
+    async fn serve_udp(self: Arc<Self>, socket: PortSocket) {
         let socket = Arc::new(socket);
         let mut buffer = vec![0; usize::from(u16::MAX)];
         loop {
             let Ok(Received { bytes, client, .. }) = socket.receive(&mut buffer).await else {
-                sleep(AFTER_FAILURE).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             };
             let server = self.clone();
@@ -195,21 +192,21 @@ impl Server {
         }
     }
 
-    async fn take_connections(self: Arc<Self>, listener: TcpListener) {
-        while let Ok(turn) = self.connections.clone().acquire_owned().await {
+    async fn serve_tcp(self: Arc<Self>, listener: TcpListener) {
+        while let Ok(permit) = self.connections.clone().acquire_owned().await {
             let Ok((stream, from)) = listener.accept().await else {
-                sleep(AFTER_FAILURE).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             };
             let server = self.clone();
             tokio::spawn(async move {
-                let _ = timeout(CONNECTION_MAX, server.converse(stream, from.ip())).await;
-                drop(turn);
+                let _ = timeout(CONNECTION_TIMEOUT, server.serve_connection(stream, from.ip())).await;
+                drop(permit);
             });
         }
     }
 
-    async fn converse(&self, mut stream: TcpStream, from: IpAddr) -> io::Result<()> {
+    async fn serve_connection(&self, mut stream: TcpStream, from: IpAddr) -> io::Result<()> {
         loop {
             let mut question = vec![0; usize::from(stream.read_u16().await?)];
             stream.read_exact(&mut question).await?;
@@ -221,44 +218,44 @@ impl Server {
 
     /// Returns the answer to a query. Returns `None` for anything else, and if the asking task is not known (yet): the
     /// client will ask again.
-    async fn answer(&self, question: Vec<u8>, from: IpAddr, is_stream: bool) -> Option<Vec<u8>> {
+    async fn answer(&self, question: Vec<u8>, from: IpAddr, is_tcp: bool) -> Option<Vec<u8>> {
         let plan = self.plans.borrow().clone();
-        let task = match (self.asker, from) {
-            (Asker::Outsider, _) => None,
-            (Asker::Task(task), _) => Some(task),
-            (Asker::Source, IpAddr::V4(from)) => Some(plan.container(from)?),
-            (Asker::Source, IpAddr::V6(_)) => return None,
+        let task = match (self.client, from) {
+            (Client::Unattached, _) => None,
+            (Client::Task(task), _) => Some(task),
+            (Client::BySource, IpAddr::V4(from)) => Some(plan.container(from)?),
+            (Client::BySource, IpAddr::V6(_)) => return None,
         };
         if task.is_some_and(|task| !plan.has(task)) {
             return None;
         }
         let message =
             Message::from_vec(&question).ok().filter(|message| message.metadata.message_type == MessageType::Query)?;
-        if let Some(answer) = task.and_then(|task| answer(&message, &plan, task)) {
-            return write(answer, if is_stream { u16::MAX } else { message.max_payload() });
+        if let Some(answer) = task.and_then(|task| resolve_locally(&message, &plan, task)) {
+            return encode(answer, if is_tcp { u16::MAX } else { message.max_payload() });
         }
-        let servers = task.and_then(|task| plan.servers.get(&task)).map_or_else(upstream::of_machine, |servers| {
+        let servers = task.and_then(|task| plan.servers.get(&task)).map_or_else(upstream::host_servers, |servers| {
             servers.iter().filter_map(|server| server.parse().ok()).collect()
         });
-        let passed_on = match self.passed_on.try_acquire() {
+        let forwarded = match self.forwards.try_acquire() {
             Ok(_permit) if !servers.is_empty() => {
-                self.host.spawn(upstream::forward(question, servers, is_stream)).await.ok().flatten()
+                self.host.spawn(upstream::forward(question, servers, is_tcp)).await.ok().flatten()
             }
             Ok(_) | Err(_) => None,
         };
-        passed_on.or_else(|| failure(&message).to_vec().ok())
+        forwarded.or_else(|| servfail(&message).to_vec().ok())
     }
 }
 
 /// Answers a query from the data of a container's networks; `None` if they do not know the name.
-fn answer(question: &Message, plan: &Plan, asker: TaskId) -> Option<Message> {
+fn resolve_locally(question: &Message, plan: &Plan, client: TaskId) -> Option<Message> {
     let query = question.queries.first().filter(|query| query.query_class == DNSClass::IN)?;
     let mut records = Vec::new();
     if query.query_type == RecordType::PTR {
-        let name = plan.name_of(asker, query.name.parse_arpa_name().ok()?.addr())??;
+        let name = plan.name_of(client, query.name.parse_arpa_name().ok()?.addr())??;
         records.push(RData::PTR(PTR(Name::from_ascii(format!("{name}.")).ok()?)));
     } else {
-        let Lookup::Addresses(mut addresses) = plan.look_up(asker, &query.name.to_ascii()) else { return None };
+        let Lookup::Addresses(mut addresses) = plan.look_up(client, &query.name.to_ascii()) else { return None };
         addresses.shuffle(&mut rand::rng());
         match query.query_type {
             RecordType::A => records.extend(addresses.into_iter().map(|address| RData::A(A(address)))),
@@ -275,7 +272,7 @@ fn answer(question: &Message, plan: &Plan, asker: TaskId) -> Option<Message> {
 
 /// Encodes a response. Records that do not fit are dropped and the truncation flag is set, so that the client can retry
 /// over TCP.
-fn write(mut answer: Message, bytes_max: u16) -> Option<Vec<u8>> {
+fn encode(mut answer: Message, bytes_max: u16) -> Option<Vec<u8>> {
     loop {
         let bytes = answer.to_vec().ok()?;
         if bytes.len() <= usize::from(bytes_max) || answer.answers.is_empty() {
@@ -297,7 +294,7 @@ fn response(question: &Message, code: ResponseCode) -> Message {
     answer
 }
 
-fn failure(question: &Message) -> Message {
+fn servfail(question: &Message) -> Message {
     response(question, ResponseCode::ServFail)
 }
 
@@ -311,7 +308,7 @@ mod tests {
 
     use super::*;
 
-    const ASKER: TaskId = TaskId(7);
+    const CLIENT: TaskId = TaskId(7);
 
     fn question(name: &str, kind: RecordType) -> Message {
         let mut question = Message::new(1, MessageType::Query, OpCode::Query);
@@ -326,26 +323,26 @@ mod tests {
         let gateway = Ipv4Addr::new(10, 0, 1, 1);
         let network = PlannedNetwork {
             ipv6: ipv6.map(|subnet| subnet.parse().unwrap()),
-            here: BTreeMap::from([(address, ASKER)]),
+            here: BTreeMap::from([(address, CLIENT)]),
             names: BTreeMap::from([("web".to_owned(), BTreeSet::from([address]))]),
             tasks: BTreeMap::from([(address, "web.1".to_owned())]),
             ..PlannedNetwork::new("skynet".to_owned(), "10.0.1.0/24".parse().unwrap(), gateway)
         };
         let plan = Plan { networks: BTreeMap::from([(ObjectId(1), network)]), ..Plan::default() };
-        let answer = answer(&question(name, kind), &plan, ASKER)?;
+        let answer = resolve_locally(&question(name, kind), &plan, CLIENT)?;
         assert_eq!(answer.metadata.response_code, ResponseCode::NoError);
         Some(answer.answers.iter().map(|record| record.data.to_string()).collect())
     }
 
     #[test]
-    fn a_client_gets_as_many_addresses_as_it_takes() {
+    fn responses_are_truncated_to_the_clients_payload_size() {
         let mut asked = question("tasks.web.", RecordType::A);
         let mut all = response(&asked, ResponseCode::NoError);
         assert!(all.edns.is_none());
         let address = |last| RData::A(A(Ipv4Addr::new(10, 0, 1, last)));
         all.add_answers((0..=99).map(|last| Record::from_rdata(asked.queries[0].name.clone(), TTL, address(last))));
         for (bytes_max, want) in [(512, 20..40), (1232, 60..80), (u16::MAX, 100..101)] {
-            let bytes = write(all.clone(), bytes_max).unwrap();
+            let bytes = encode(all.clone(), bytes_max).unwrap();
             let got = Message::from_vec(&bytes).unwrap();
             assert!(
                 bytes.len() <= usize::from(bytes_max) && want.contains(&got.answers.len()),
@@ -360,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn names_have_addresses_of_ipv6_where_their_network_has() {
+    fn names_have_aaaa_records_in_networks_with_ipv6() {
         let ipv6 = Some("fd00:1::/64");
         let reverse = "2.0.1.0.0.0.a.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.1.0.0.0.0.0.d.f.ip6.arpa.";
         for (name, kind, ipv6, want) in [

@@ -16,7 +16,7 @@ pub(super) const INTERFACE: &str = "machine";
 
 /// The firewall mark of egress packets, and the number of their routing table. Both are private to the router's
 /// namespace.
-pub(super) const LEAVING: u32 = 1;
+pub(super) const EGRESS_MARK: u32 = 1;
 
 /// A container's NAT mapping for traffic to and from the host.
 #[derive(Debug, Clone, PartialEq, Eq)]

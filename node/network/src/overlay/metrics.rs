@@ -18,8 +18,8 @@ struct ReasonLabels {
 /// The counters of a node's overlay networks. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct OverlayMetrics {
-    pub(super) sent: Passed,
-    pub(super) received: Passed,
+    pub(super) sent: Traffic,
+    pub(super) received: Traffic,
     /// Packets for a node that has too many waiting packets already.
     pub(super) congested: Counter,
     /// Packets for a node that cannot be reached.
@@ -30,12 +30,12 @@ pub struct OverlayMetrics {
 
 /// Packets in one direction.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Passed {
+pub(super) struct Traffic {
     packets: Counter,
     bytes: Counter,
 }
 
-impl Passed {
+impl Traffic {
     /// Counts one packet. The kernel may hand over several segments of a TCP connection as one packet.
     pub(super) fn count(&self, bytes: usize) {
         self.packets.inc();
@@ -49,14 +49,14 @@ impl OverlayMetrics {
         let packets = Family::<DirectionLabels, Counter>::default();
         let bytes = Family::<DirectionLabels, Counter>::default();
         let dropped = Family::<ReasonLabels, Counter>::default();
-        let passed = |direction| {
+        let traffic = |direction| {
             let labels = DirectionLabels { direction };
-            Passed { packets: packets.get_or_create_owned(&labels), bytes: bytes.get_or_create_owned(&labels) }
+            Traffic { packets: packets.get_or_create_owned(&labels), bytes: bytes.get_or_create_owned(&labels) }
         };
         let lost = |reason| dropped.get_or_create_owned(&ReasonLabels { reason });
         let metrics = Self {
-            sent: passed("sent"),
-            received: passed("received"),
+            sent: traffic("sent"),
+            received: traffic("received"),
             congested: lost("congested"),
             unreachable: lost("unreachable"),
             forged: lost("forged"),

@@ -14,33 +14,33 @@ use shoal_protocol::NodeId;
 use crate::kernel::{RUNTIME_DIR, create_runtime_dir};
 
 /// The network namespace of the calling thread.
-const OWN: &str = "/proc/thread-self/ns/net";
+const CURRENT: &str = "/proc/thread-self/ns/net";
 
-fn place(node: NodeId) -> PathBuf {
+fn mount_path(node: NodeId) -> PathBuf {
     Path::new(RUNTIME_DIR).join(format!("router-{}", &node.to_string()[..8]))
 }
 
 /// Returns true if a node has a router.
 pub(super) fn exists(node: NodeId) -> bool {
-    place(node).exists()
+    mount_path(node).exists()
 }
 
 /// Moves this thread into the router's namespace of a node, which is created if it does not exist. Returns true if it
 /// was created.
 pub(super) fn enter(node: NodeId) -> io::Result<bool> {
     create_runtime_dir()?;
-    let place = place(node);
-    match File::open(&place).map(|file| join(&file)) {
+    let path = mount_path(node);
+    match File::open(&path).map(|file| join(&file)) {
         Ok(Ok(())) => return Ok(false),
         // The file exists without a mount: an earlier attempt was interrupted, or the machine was rebooted.
         Ok(Err(error)) if Errno::from_io_error(&error) != Some(Errno::INVAL) => return Err(error),
         Ok(Err(_)) => {}
-        Err(error) if error.kind() == io::ErrorKind::NotFound => drop(File::create(&place)?),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => drop(File::create(&path)?),
         Err(error) => return Err(error),
     }
     // SAFETY: only the network namespace is unshared, file descriptor tables stay shared.
     unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?;
-    mount_bind(OWN, &place)?;
+    mount_bind(CURRENT, &path)?;
     Ok(true)
 }
 
@@ -50,7 +50,7 @@ fn join(namespace: impl AsFd) -> io::Result<()> {
 }
 
 /// Runs a function in a network namespace, on a thread of its own: one that has joined a namespace stays there.
-pub(super) fn within<T: Send>(namespace: &File, run: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+pub(super) fn run_in<T: Send>(namespace: &File, run: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     thread::scope(|scope| {
         let thread = thread::Builder::new().spawn_scoped(scope, || join(namespace).and_then(|()| run()))?;
         thread.join().map_err(|_| io::Error::other("a thread in the network of a container panicked"))?
@@ -64,12 +64,12 @@ pub(super) fn of_process(pid: u32) -> io::Result<File> {
 
 /// Removes a node's router with all its interfaces, including their ends in containers.
 pub(super) fn remove(node: NodeId) -> io::Result<()> {
-    let place = place(node);
-    match unmount(&place, UnmountFlags::DETACH) {
+    let path = mount_path(node);
+    match unmount(&path, UnmountFlags::DETACH) {
         Ok(()) | Err(Errno::INVAL | Errno::NOENT) => {}
         Err(error) => return Err(error.into()),
     }
-    match fs::remove_file(&place) {
+    match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Ok(()) | Err(_) => Ok(()),
     }

@@ -20,7 +20,7 @@ use shoal_protocol::NodeId;
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::subnet::Subnet;
 
-use super::egress::{self, LEAVING, WayOut};
+use super::egress::{self, EGRESS_MARK, WayOut};
 use super::tun;
 
 /// The sets and maps of the table, with their declarations. All data that changes is in them.
@@ -58,17 +58,17 @@ struct Table {
     elements: BTreeMap<&'static str, BTreeSet<String>>,
     /// The distinct numbers of tasks behind virtual addresses. For each number there is a chain that draws one of that
     /// many tasks.
-    draws: BTreeSet<usize>,
+    backend_counts: BTreeSet<usize>,
 }
 
 impl Rules {
     /// Derives the rules from the node's plan and its containers' egress mappings.
-    pub(super) fn new<'a>(plan: &Plan, ways: impl IntoIterator<Item = &'a WayOut>) -> Self {
+    pub(super) fn new<'a>(plan: &Plan, mappings: impl IntoIterator<Item = &'a WayOut>) -> Self {
         let mut rules = Self::default();
-        for WayOut { inside, outside, .. } in ways {
+        for WayOut { inside, outside, .. } in mappings {
             rules.ipv4.extend("inside", [format!("{outside} : {inside}")]);
             rules.ipv4.extend("outside", [format!("{inside} : {outside}")]);
-            rules.ipv4.extend("leaving", [format!("{inside} : {LEAVING}")]);
+            rules.ipv4.extend("leaving", [format!("{inside} : {EGRESS_MARK}")]);
         }
         for network in plan.networks.values() {
             rules.ipv4.add(network, &plan.gone, None);
@@ -80,34 +80,34 @@ impl Rules {
     }
 
     /// Returns the text that replaces all rules in one transaction. Open connections are not affected.
-    pub(super) fn whole(&self) -> String {
-        self.ipv4.whole() + &self.whole_ipv6()
+    pub(super) fn render(&self) -> String {
+        self.ipv4.render() + &self.render_ipv6()
     }
 
     /// Returns the commands that turn `earlier` into these rules. They cover only the difference, and may be empty.
-    pub(super) fn since(&self, earlier: &Self) -> String {
+    pub(super) fn render_diff(&self, earlier: &Self) -> String {
         let is_first = earlier.ipv6 == Table::default();
-        let ipv6 = if is_first { self.whole_ipv6() } else { in_ipv6(&self.ipv6.since(&earlier.ipv6)) };
-        self.ipv4.since(&earlier.ipv4) + &ipv6
+        let ipv6 = if is_first { self.render_ipv6() } else { to_ipv6(&self.ipv6.render_diff(&earlier.ipv6)) };
+        self.ipv4.render_diff(&earlier.ipv4) + &ipv6
     }
 
-    fn whole_ipv6(&self) -> String {
-        if self.ipv6 == Table::default() { String::new() } else { in_ipv6(&self.ipv6.whole()) + IPV6_CHAINS }
+    fn render_ipv6(&self) -> String {
+        if self.ipv6 == Table::default() { String::new() } else { to_ipv6(&self.ipv6.render()) + IPV6_CHAINS }
     }
 }
 
 /// Converts rules from IPv4 to IPv6, except for the addresses: `nft` has other keywords for the same.
-fn in_ipv6(rules: &str) -> String {
+fn to_ipv6(rules: &str) -> String {
     rules.replace("ip ", "ip6 ").replace("ipv4_addr", "ipv6_addr")
 }
 
 /// Returns the text of an address, or of the one that belongs to it in a network's IPv6 block.
-fn written(address: Ipv4Addr, ipv6: Option<Ipv6Subnet>) -> String {
+fn format_address(address: Ipv4Addr, ipv6: Option<Ipv6Subnet>) -> String {
     ipv6.map_or_else(|| address.to_string(), |ipv6| ipv6.ipv6_of(address).to_string())
 }
 
 /// Returns the set element that allows traffic within a subnet.
-fn within(subnet: Subnet, ipv6: Option<Ipv6Subnet>) -> String {
+fn same_subnet(subnet: Subnet, ipv6: Option<Ipv6Subnet>) -> String {
     let block = ipv6.map_or_else(|| subnet.to_string(), |ipv6| ipv6.part(subnet).to_string());
     format!("{block} . {block}")
 }
@@ -115,27 +115,27 @@ fn within(subnet: Subnet, ipv6: Option<Ipv6Subnet>) -> String {
 impl Table {
     /// Adds the data of a network; for IPv6 `ipv6` is its block.
     fn add(&mut self, network: &PlannedNetwork, gone: &BTreeSet<Ipv4Addr>, ipv6: Option<Ipv6Subnet>) {
-        let written = |address: &Ipv4Addr| written(*address, ipv6);
+        let text_of = |address: &Ipv4Addr| format_address(*address, ipv6);
         let subnet = network.subnet;
-        let gateway = written(&network.gateway);
-        self.extend("same", [within(subnet, ipv6)]);
-        let here: Vec<String> = network.here.keys().map(written).collect();
+        let gateway = text_of(&network.gateway);
+        self.extend("same", [same_subnet(subnet, ipv6)]);
+        let here: Vec<String> = network.here.keys().map(text_of).collect();
         self.extend("gateways", here.first().map(|task| format!("{gateway} : {task}")));
         // The gateway of the task's own network: replies to that of another one would not return through the router.
         self.extend("own", here.iter().map(|task| format!("{task} . {task} : {gateway}")));
-        self.extend("gone", gone.range(subnet.host(0)..=subnet.host(u32::MAX)).map(written));
+        self.extend("gone", gone.range(subnet.host(0)..=subnet.host(u32::MAX)).map(text_of));
         self.extend(
             "marks",
-            network.services.keys().map(|service| format!("{} : {}", written(service), mark(*service))),
+            network.services.keys().map(|service| format!("{} : {}", text_of(service), mark(*service))),
         );
         for (service, tasks) in network.services.iter().filter(|(_, tasks)| !tasks.is_empty()) {
-            let service = written(service);
+            let service = text_of(service);
             let count = tasks.len();
-            self.draws.insert(count);
+            self.backend_counts.insert(count);
             self.extend("services", [format!("{service} : goto draw{count}")]);
             let numbered = tasks.iter().enumerate();
-            self.extend("tasks", numbered.map(|(number, task)| format!("{service} . {number} : {}", written(task))));
-            self.extend("marks", tasks.iter().map(|task| format!("{} : {}", written(task), mark(*task))));
+            self.extend("tasks", numbered.map(|(number, task)| format!("{service} . {number} : {}", text_of(task))));
+            self.extend("marks", tasks.iter().map(|task| format!("{} : {}", text_of(task), mark(*task))));
         }
     }
 
@@ -144,7 +144,7 @@ impl Table {
     }
 
     /// Returns the elements of a set that other rules do not have.
-    fn without<'a>(&'a self, other: &'a Self, set: &str) -> Vec<&'a str> {
+    fn difference<'a>(&'a self, other: &'a Self, set: &str) -> Vec<&'a str> {
         let (Some(own), others) = (self.elements.get(set), other.elements.get(set)) else { return Vec::new() };
         match others {
             Some(others) => own.difference(others).map(String::as_str).collect(),
@@ -152,16 +152,18 @@ impl Table {
         }
     }
 
-    fn whole(&self) -> String {
+    fn render(&self) -> String {
         let mut text = "table ip shoal {}\ndelete table ip shoal\ntable ip shoal {\n".to_owned();
         for (set, declaration) in SETS {
-            let elements = match self.without(&Self::default(), set).join(", ") {
+            let elements = match self.difference(&Self::default(), set).join(", ") {
                 none if none.is_empty() => none,
                 some => format!(" elements = {{ {some} }}"),
             };
             let _ = writeln!(text, "{declaration}{elements} }}");
         }
-        self.draws.iter().for_each(|count| text.push_str(&format!("chain draw{count} {{ {}; }}\n", draw(*count))));
+        self.backend_counts
+            .iter()
+            .for_each(|count| text.push_str(&format!("chain draw{count} {{ {}; }}\n", balance_rule(*count))));
         let machine = egress::INTERFACE;
         let tunnel = tun::NAME;
         // Every packet traverses the first rules of `leave` and `forward`, so they use comparisons, which are cheaper
@@ -172,7 +174,7 @@ impl Table {
              iifname \"{tunnel}\" accept; iifname \"{machine}\" accept;\n\
              ip saddr . ip daddr @same accept; meta mark set ip saddr map @leaving; }}\n\
              chain prerouting {{ type nat hook prerouting priority -100; iifname \"{machine}\" dnat to ip daddr map @inside;\n\
-             meta mark {LEAVING} accept; ip daddr vmap @services; }}\n\
+             meta mark {EGRESS_MARK} accept; ip daddr vmap @services; }}\n\
              chain postrouting {{ type nat hook postrouting priority 100; oifname \"{machine}\" snat to ip saddr map @outside;\n\
              snat to ip saddr . ip daddr map @own;\n\
              oifname \"{tunnel}\" snat to ip saddr map @gateways; }}\n\
@@ -181,28 +183,32 @@ impl Table {
              ct state established,related accept;\n\
              ct state new ct mark set ip daddr map @marks;\n\
              ip saddr . ip daddr @same accept;\n\
-             iifname \"{machine}\" ct status dnat accept; oifname \"{machine}\" meta mark {LEAVING} accept; }}\n\
+             iifname \"{machine}\" ct status dnat accept; oifname \"{machine}\" meta mark {EGRESS_MARK} accept; }}\n\
              chain input {{ type filter hook input priority 0; ct state new ct mark set ip daddr map @marks; }}\n}}\n",
         );
         text
     }
 
-    fn since(&self, earlier: &Self) -> String {
+    fn render_diff(&self, earlier: &Self) -> String {
         let mut text = String::new();
-        for count in self.draws.difference(&earlier.draws) {
+        for count in self.backend_counts.difference(&earlier.backend_counts) {
             // The rule is added in a separate command, since `nft` finds the map only then.
-            let _ = writeln!(text, "add chain ip shoal draw{count}\nadd rule ip shoal draw{count} {}", draw(*count));
+            let _ = writeln!(
+                text,
+                "add chain ip shoal draw{count}\nadd rule ip shoal draw{count} {}",
+                balance_rule(*count)
+            );
         }
         // To change the value of an element, it has to be deleted before it is added. So all deletions come first.
         for (verb, from, to) in [("delete", earlier, self), ("add", self, earlier)] {
             for (set, _) in SETS {
-                let elements = from.without(to, set);
+                let elements = from.difference(to, set);
                 if !elements.is_empty() {
                     let _ = writeln!(text, "{verb} element ip shoal {set} {{ {} }}", elements.join(", "));
                 }
             }
         }
-        for count in earlier.draws.difference(&self.draws) {
+        for count in earlier.backend_counts.difference(&self.backend_counts) {
             let _ = writeln!(text, "delete chain ip shoal draw{count}");
         }
         text
@@ -210,7 +216,7 @@ impl Table {
 }
 
 /// Returns the rule that sends a connection to one of `count` tasks.
-fn draw(count: usize) -> String {
+fn balance_rule(count: usize) -> String {
     format!("dnat to ip daddr . numgen random mod {count} map @tasks")
 }
 
@@ -221,41 +227,42 @@ pub(super) fn mark(address: Ipv4Addr) -> u32 {
 }
 
 /// Returns the rules for bridges, which are set in the machine's own network.
-pub(super) fn of_bridges(node: NodeId, plan: &Plan) -> String {
-    let mac = own_address(node).map(|byte| format!("{byte:02x}")).join(":");
-    let turned = |networks: Vec<(&PlannedNetwork, Option<Ipv6Subnet>)>| {
-        let from = networks.iter().flat_map(|(network, ipv6)| network.here.keys().map(|task| written(*task, *ipv6)));
+pub(super) fn bridge_rules(node: NodeId, plan: &Plan) -> String {
+    let mac = router_mac(node).map(|byte| format!("{byte:02x}")).join(":");
+    let redirect = |networks: Vec<(&PlannedNetwork, Option<Ipv6Subnet>)>| {
+        let from =
+            networks.iter().flat_map(|(network, ipv6)| network.here.keys().map(|task| format_address(*task, *ipv6)));
         let from = from.collect::<Vec<_>>().join(", ");
         let rule = format!("ip saddr {{ {from} }} ether daddr set {mac}\n");
         if from.is_empty() { String::new() } else { rule }
     };
-    let ipv4 = turned(plan.networks.values().map(|network| (network, None)).collect());
+    let ipv4 = redirect(plan.networks.values().map(|network| (network, None)).collect());
     let with_ipv6 = plan.networks.values().filter(|network| network.ipv6.is_some());
-    let ipv6 = in_ipv6(&turned(with_ipv6.map(|network| (network, network.ipv6)).collect()));
+    let ipv6 = to_ipv6(&redirect(with_ipv6.map(|network| (network, network.ipv6)).collect()));
     // Neighbour discovery is not redirected, as it has to reach the container that is asked.
     let neighbours =
         if ipv6.is_empty() { "" } else { "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept\n" };
     format!(
         "{}table bridge {} {{\nchain prerouting {{ type filter hook prerouting priority -300;\niifname \"shu*\" accept\n\
          {ipv4}{neighbours}{ipv6}}}\n}}\n",
-        without_bridges(node),
+        delete_bridge_rules(node),
         table(node),
     )
 }
 
 /// Returns the command that lists the rules for bridges.
-pub(super) fn listing_bridges(node: NodeId) -> String {
+pub(super) fn list_bridge_rules(node: NodeId) -> String {
     format!("list table bridge {}\n", table(node))
 }
 
 /// Returns the commands that remove the rules for bridges.
-pub(super) fn without_bridges(node: NodeId) -> String {
+pub(super) fn delete_bridge_rules(node: NodeId) -> String {
     let table = table(node);
     format!("table bridge {table} {{}}\ndelete table bridge {table}\n")
 }
 
 /// Returns the MAC address of a node's router on Docker bridges.
-pub(super) fn own_address(node: NodeId) -> [u8; 6] {
+pub(super) fn router_mac(node: NodeId) -> [u8; 6] {
     let digest = Sha256::digest(format!("router {node}"));
     [0x02, digest[0], digest[1], digest[2], digest[3], digest[4]]
 }
@@ -292,8 +299,8 @@ mod tests {
     }
 
     #[test]
-    fn virtual_addresses_lead_to_good_tasks_alone() {
-        let text = rules(&[(254, &[2, 9]), (253, &[])]).whole();
+    fn virtual_addresses_balance_over_healthy_tasks_only() {
+        let text = rules(&[(254, &[2, 9]), (253, &[])]).render();
         for line in [
             "chain draw2 { dnat to ip daddr . numgen random mod 2 map @tasks; }",
             "elements = { 10.0.1.254 . 0 : 10.0.1.2, 10.0.1.254 . 1 : 10.0.1.9 }",
@@ -311,12 +318,12 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_as_long_as_what_it_changes() {
+    fn an_update_contains_only_the_difference() {
         let before = rules(&[(254, &[2, 9]), (253, &[3, 4])]);
         let after = rules(&[(254, &[2]), (253, &[3, 4])]);
-        assert_eq!(before.since(&before), "");
+        assert_eq!(before.render_diff(&before), "");
         assert_eq!(
-            after.since(&before),
+            after.render_diff(&before),
             "add chain ip shoal draw1\n\
              add rule ip shoal draw1 dnat to ip daddr . numgen random mod 1 map @tasks\n\
              delete element ip shoal marks { 10.0.1.9 : 167772425 }\n\
@@ -324,15 +331,15 @@ mod tests {
              delete element ip shoal services { 10.0.1.254 : goto draw2 }\n\
              add element ip shoal services { 10.0.1.254 : goto draw1 }\n"
         );
-        assert!(rules(&[]).since(&after).ends_with("delete chain ip shoal draw1\ndelete chain ip shoal draw2\n"));
+        assert!(rules(&[]).render_diff(&after).ends_with("delete chain ip shoal draw1\ndelete chain ip shoal draw2\n"));
     }
 
     #[test]
     fn ipv6_has_the_same_rules_for_its_own_addresses() {
         let ipv4 = rules(&[(254, &[2, 9])]);
         let both = Rules::new(&plan(&[(254, &[2, 9])], Some("fd00:1::/64")), []);
-        let text = both.whole();
-        let added = text.strip_prefix(&ipv4.whole()).unwrap();
+        let text = both.render();
+        let added = text.strip_prefix(&ipv4.render()).unwrap();
         for line in [
             "table ip6 shoal {}\ndelete table ip6 shoal\n",
             "chain draw2 { dnat to ip6 daddr . numgen random mod 2 map @tasks; }",
@@ -346,22 +353,22 @@ mod tests {
             assert!(added.contains(line), "{line}: {added}");
         }
         assert!(!added.contains("ip saddr") && !added.contains("10.0.1."), "{added}");
-        assert_eq!(both.since(&ipv4), added, "the first network with IPv6");
-        assert_eq!(both.since(&both), "");
-        let fewer = Rules::new(&plan(&[(254, &[2])], Some("fd00:1::/64")), []).since(&both);
+        assert_eq!(both.render_diff(&ipv4), added, "the first network with IPv6");
+        assert_eq!(both.render_diff(&both), "");
+        let fewer = Rules::new(&plan(&[(254, &[2])], Some("fd00:1::/64")), []).render_diff(&both);
         assert!(
             fewer.contains("delete element ip6 shoal tasks { fd00:1::a00:1fe . 1 : fd00:1::a00:109 }\n"),
             "{fewer}"
         );
-        assert!(!ipv4.since(&both).contains("add"));
+        assert!(!ipv4.render_diff(&both).contains("add"));
     }
 
     #[test]
-    fn packets_of_containers_on_a_bridge_are_turned_to_the_router() {
-        let text = |ipv6| of_bridges(NodeId(1), &plan(&[], ipv6));
-        let turned = "ip saddr { 10.0.1.2 } ether daddr set 02:";
-        assert!(text(None).contains(turned) && !text(None).contains("ip6"), "{}", text(None));
-        let turned = "ip6 saddr { fd00:1::a00:102 } ether daddr set 02:";
-        assert!(text(Some("fd00:1::/64")).contains(turned), "{}", text(Some("fd00:1::/64")));
+    fn packets_on_a_bridge_are_redirected_to_the_router() {
+        let text = |ipv6| bridge_rules(NodeId(1), &plan(&[], ipv6));
+        let redirect = "ip saddr { 10.0.1.2 } ether daddr set 02:";
+        assert!(text(None).contains(redirect) && !text(None).contains("ip6"), "{}", text(None));
+        let redirect = "ip6 saddr { fd00:1::a00:102 } ether daddr set 02:";
+        assert!(text(Some("fd00:1::/64")).contains(redirect), "{}", text(Some("fd00:1::/64")));
     }
 }

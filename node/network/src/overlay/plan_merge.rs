@@ -6,33 +6,33 @@ use shoal_control::overlay::{Plan, PlannedNetwork};
 
 /// The two plans of a node.
 #[derive(Default)]
-pub(super) struct Parts {
+pub(super) struct PlanParts {
     /// `None` until the node has its full state. The previous daemon's setup stays untouched until then.
     pub(super) cluster: Option<Arc<Plan>>,
     pub(super) local: Plan,
 }
 
-impl Parts {
+impl PlanParts {
     /// Returns the merged plan. The router cannot separate overlapping subnets, so a cluster network shadows a local
     /// one.
-    pub(super) fn joined(&self) -> Option<Arc<Plan>> {
-        let mut joined = self.cluster.clone()?;
+    pub(super) fn merged(&self) -> Option<Arc<Plan>> {
+        let mut merged = self.cluster.clone()?;
         if self.local.networks.is_empty() {
-            return Some(joined);
+            return Some(merged);
         }
-        let plan = Arc::make_mut(&mut joined);
-        let apart = self.local.networks.iter().filter(|(_, network)| self.hiding(network).is_none());
-        plan.networks.extend(apart.map(|(id, network)| (*id, network.clone())));
+        let plan = Arc::make_mut(&mut merged);
+        let disjoint = self.local.networks.iter().filter(|(_, network)| self.shadowed_by(network).is_none());
+        plan.networks.extend(disjoint.map(|(id, network)| (*id, network.clone())));
         plan.servers.extend(self.local.servers.clone());
-        Some(joined)
+        Some(merged)
     }
 
     /// Returns a warning for the operator if a local network is shadowed.
     pub(super) fn collision(&self) -> Option<String> {
-        self.local.networks.values().find_map(|own| {
-            let name = &own.name;
-            let subnet = own.subnet;
-            let other = &self.hiding(own)?.name;
+        self.local.networks.values().find_map(|local| {
+            let name = &local.name;
+            let subnet = local.subnet;
+            let other = &self.shadowed_by(local)?.name;
             Some(format!(
                 "containers in this node's network {name} ({subnet}) are cut off, as the cluster's network {other} has \
                  the same addresses: create one of them with another --subnet, and restart the containers"
@@ -40,8 +40,8 @@ impl Parts {
         })
     }
 
-    fn hiding(&self, own: &PlannedNetwork) -> Option<&PlannedNetwork> {
-        self.cluster.as_ref()?.networks.values().find(|network| network.subnet.overlaps(own.subnet))
+    fn shadowed_by(&self, local: &PlannedNetwork) -> Option<&PlannedNetwork> {
+        self.cluster.as_ref()?.networks.values().find(|network| network.subnet.overlaps(local.subnet))
     }
 }
 
@@ -62,12 +62,12 @@ mod tests {
 
     #[test]
     fn local_networks_wait_for_the_clusters_plan_and_give_way_to_it() {
-        let mut parts = Parts { cluster: None, local: plan(&[(1, "172.18.0.0/24"), (2, "172.18.1.0/24")]) };
-        assert_eq!(parts.joined(), None);
+        let mut parts = PlanParts { cluster: None, local: plan(&[(1, "172.18.0.0/24"), (2, "172.18.1.0/24")]) };
+        assert_eq!(parts.merged(), None);
         parts.cluster = Some(Arc::new(plan(&[(3, "10.0.1.0/24")])));
-        assert_eq!((parts.joined().unwrap().networks.len(), parts.collision()), (3, None));
+        assert_eq!((parts.merged().unwrap().networks.len(), parts.collision()), (3, None));
         parts.cluster = Some(Arc::new(plan(&[(3, "172.18.1.128/25")])));
-        assert_eq!(*parts.joined().unwrap(), plan(&[(1, "172.18.0.0/24"), (3, "172.18.1.128/25")]));
+        assert_eq!(*parts.merged().unwrap(), plan(&[(1, "172.18.0.0/24"), (3, "172.18.1.128/25")]));
         assert!(parts.collision().unwrap().contains("n2 (172.18.1.0/24) are cut off"));
     }
 }

@@ -17,25 +17,25 @@ use tokio::time::timeout;
 const PORT: u16 = 1;
 
 /// Timeout for a task's answer. The kernel repeats the connection request once within this time.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of tasks that are checked at the same time.
-const AT_ONCE: usize = 64;
+const CONCURRENCY: usize = 64;
 
 /// Maximum number of tasks that are checked. The others are left out of the result.
 const TASKS_MAX: usize = 1024;
 
 /// Connects to all tasks and returns how long each took to answer.
-pub(super) async fn all(neighbours: Vec<Neighbour>) -> Vec<TaskReach> {
-    let asked = stream::iter(neighbours.into_iter().take(TASKS_MAX)).map(|task| async move {
-        let began = Instant::now();
-        let milliseconds = match timeout(ANSWER_MAX, connect(&task)).await {
-            Ok(Ok(())) => Some(began.elapsed().as_secs_f64() * 1e3),
+pub(super) async fn probe_all(neighbours: Vec<Neighbour>) -> Vec<TaskReach> {
+    let probes = stream::iter(neighbours.into_iter().take(TASKS_MAX)).map(|task| async move {
+        let started = Instant::now();
+        let milliseconds = match timeout(PROBE_TIMEOUT, connect(&task)).await {
+            Ok(Ok(())) => Some(started.elapsed().as_secs_f64() * 1e3),
             Ok(Err(_)) | Err(_) => None,
         };
         TaskReach { network: task.network, task: task.task, address: task.address.to_string(), milliseconds }
     });
-    asked.buffered(AT_ONCE).collect().await
+    probes.buffered(CONCURRENCY).collect().await
 }
 
 async fn connect(task: &Neighbour) -> io::Result<()> {

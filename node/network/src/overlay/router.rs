@@ -39,10 +39,10 @@ mod veths;
 const LOOPBACK: u32 = 1;
 
 /// Number of the kernel's main routing table.
-const MAIN_ROUTES: u8 = 254;
+const MAIN_TABLE: u8 = 254;
 
 /// Metric of the routes that refuse packets, so that they come last. IPv6 routes have 1024 by default.
-const LAST: u32 = 2000;
+const UNREACHABLE_METRIC: u32 = 2000;
 
 /// Maximum size of a packet between nodes in bytes. Networks may have an MTU up to this.
 const TUNNEL_MTU: u32 = 9216;
@@ -58,11 +58,11 @@ type AnyRoute = RouteMessageBuilder<IpAddr>;
 
 /// The target of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum RouteTarget {
     /// Through the tunnel to another node.
     Tunnel,
     /// Refused as unreachable.
-    Refused,
+    Unreachable,
 }
 
 /// The router, as used by the thread in its namespace.
@@ -75,11 +75,11 @@ pub(super) struct Router {
     /// The containers that have interfaces to the router.
     containers: BTreeMap<TaskId, Container>,
     /// The egress mappings of containers that have no interface to the host.
-    pub(super) ways: BTreeMap<TaskId, WayOut>,
+    pub(super) egress: BTreeMap<TaskId, WayOut>,
     /// Addresses of lost tasks whose tracked connections have been removed.
     gone: BTreeSet<Ipv4Addr>,
     /// Virtual addresses without tasks. Their conntrack entries point at the router itself.
-    idle: BTreeSet<Ipv4Addr>,
+    empty_vips: BTreeSet<Ipv4Addr>,
 }
 
 impl Drop for Router {
@@ -101,7 +101,7 @@ impl Router {
             ("conf/default/send_redirects", "0"),
             ("conf/all/rp_filter", "0"),
         ] {
-            write(&format!("/proc/sys/net/ipv4/{setting}"), value)?;
+            write_sysctl(&format!("/proc/sys/net/ipv4/{setting}"), value)?;
         }
         // IPv6 is enabled only on the loopback interface and on those for networks that have it.
         disable_ipv6("default")?;
@@ -110,16 +110,16 @@ impl Router {
             // Set for all interfaces, as hosts also send solicitations to the router directly for addresses that it
             // answers for.
             for setting in ["forwarding", "proxy_ndp"] {
-                write(&format!("/proc/sys/net/ipv6/conf/all/{setting}"), "1")?;
+                write_sysctl(&format!("/proc/sys/net/ipv6/conf/all/{setting}"), "1")?;
             }
         }
         let (connection, handle, _) = rtnetlink::new_connection()?;
         let connection = tokio::spawn(connection);
         let containers = BTreeMap::new();
-        let ways = BTreeMap::new();
+        let egress = BTreeMap::new();
         let gone = BTreeSet::new();
-        let idle = BTreeSet::new();
-        let router = Self { handle, connection, tunnel: 0, rules: None, containers, ways, gone, idle };
+        let empty_vips = BTreeSet::new();
+        let router = Self { handle, connection, tunnel: 0, rules: None, containers, egress, gone, empty_vips };
         router.up(LinkUnspec::new_with_index(LOOPBACK)).await?;
         Ok(router)
     }
@@ -131,7 +131,7 @@ impl Router {
     /// Brings up the interface to other nodes, which must exist.
     pub(super) async fn bring_up_tunnel(&mut self) -> io::Result<()> {
         self.tunnel = index(&self.handle, tun::NAME).await?;
-        enable_ipv6(tun::NAME).and(tun::trust_sources())?;
+        enable_ipv6(tun::NAME).and(tun::disable_rp_filter())?;
         self.up(LinkUnspec::new_with_index(self.tunnel).mtu(TUNNEL_MTU)).await
     }
 
@@ -141,49 +141,50 @@ impl Router {
 
     /// Reconciles the router with a plan. Packet rules are diffed against the last applied ones. If `is_resync`, all
     /// rules and veths are set up again instead.
-    pub(super) async fn apply(&mut self, plan: &Plan, is_thorough: bool) -> io::Result<()> {
-        self.cut_off_hidden(plan).await?;
+    pub(super) async fn apply(&mut self, plan: &Plan, is_resync: bool) -> io::Result<()> {
+        self.detach_shadowed(plan).await?;
         self.containers.retain(|task, _| plan.has(*task));
-        self.ways.retain(|task, _| plan.has(*task));
-        if is_thorough {
+        self.egress.retain(|task, _| plan.has(*task));
+        if is_resync {
             self.repair().await;
         }
         let mut addresses = BTreeSet::new();
-        let mut ways = BTreeMap::new();
+        let mut routes = BTreeMap::new();
         for network in plan.networks.values() {
             let own = std::iter::once(&network.gateway).chain(network.services.keys());
             let own = own.flat_map(|address| blocks(Subnet::new(*address, 32), network.ipv6));
             addresses.extend(own.map(|(address, _)| address));
-            ways.extend(blocks(network.subnet, network.ipv6).map(|block| (block, Way::Refused)));
+            routes.extend(blocks(network.subnet, network.ipv6).map(|block| (block, RouteTarget::Unreachable)));
         }
         let away = plan.away.keys().flat_map(|share| blocks(share.subnet(), plan.ipv6_beside(share.first)));
-        ways.extend(away.map(|block| (block, Way::Tunnel)));
+        routes.extend(away.map(|block| (block, RouteTarget::Tunnel)));
         self.set_addresses(LOOPBACK, addresses).await?;
         if let Some(machine) = link_index(&self.handle, egress::INTERFACE).await? {
-            self.set_addresses(machine, self.ways.values().map(|way| way.outside.into()).collect()).await?;
+            self.set_addresses(machine, self.egress.values().map(|egress| egress.outside.into()).collect()).await?;
         }
-        self.set_ways(ways).await?;
-        self.set_rules(Rules::new(plan, self.ways.values()), is_thorough).await?;
+        self.set_routes(routes).await?;
+        self.set_rules(Rules::new(plan, self.egress.values()), is_resync).await?;
         let gone = &plan.gone;
-        let idle = idle(plan);
-        let changed: Vec<Ipv4Addr> = gone.difference(&self.gone).chain(self.idle.difference(&idle)).copied().collect();
+        let empty_vips = empty_vips(plan);
+        let changed: Vec<Ipv4Addr> =
+            gone.difference(&self.gone).chain(self.empty_vips.difference(&empty_vips)).copied().collect();
         for (address, connections) in conntrack::tracked(&changed)? {
             // This thread also answers DNS, and each removal blocks it.
             tokio::task::yield_now().await;
-            conntrack::forget(address)?;
+            conntrack::delete(address)?;
             let is_here = |client: IpAddr| plan.ipv4_of(client).is_some_and(|client| plan.container(client).is_some());
             for connection in connections.iter().filter(|connection| is_here(connection.client.ip())) {
-                if let Err(error) = connection.wake() {
+                if let Err(error) = connection.provoke_ack() {
                     tracing::debug!(client = %connection.client, %error, "failed to tell a client that its server is gone");
                 }
             }
         }
-        (self.gone, self.idle) = (gone.clone(), idle);
+        (self.gone, self.empty_vips) = (gone.clone(), empty_vips);
         Ok(())
     }
 
-    async fn set_rules(&mut self, rules: Rules, is_thorough: bool) -> io::Result<()> {
-        let change = self.rules.take().filter(|_| !is_thorough).map(|earlier| rules.since(&earlier));
+    async fn set_rules(&mut self, rules: Rules, is_resync: bool) -> io::Result<()> {
+        let change = self.rules.take().filter(|_| !is_resync).map(|earlier| rules.render_diff(&earlier));
         let is_done = match change.as_deref() {
             Some("") => true,
             Some(change) => {
@@ -196,9 +197,9 @@ impl Router {
             None => false,
         };
         if !is_done {
-            nft(&rules.whole()).await?;
-            if let Err(error) = conntrack::take_up_no_open_connections() {
-                tracing::warn!(%error, "after a node was lost, connections from a port that a client used before may be refused for 10 s");
+            nft(&rules.render()).await?;
+            if let Err(error) = conntrack::disable_tcp_loose() {
+                tracing::warn!(%error, "failed to disable nf_conntrack_tcp_loose; after a node is lost, connections from reused client ports may be refused for 10 s");
             }
         }
         self.rules = Some(rules);
@@ -222,22 +223,23 @@ impl Router {
         Ok(())
     }
 
-    async fn set_ways(&self, mut wanted: BTreeMap<Block, Way>) -> io::Result<()> {
+    async fn set_routes(&self, mut wanted: BTreeMap<Block, RouteTarget>) -> io::Result<()> {
         let found = self.handle.route().get(RouteMessageBuilder::<IpAddr>::new().build()).execute();
         let found: Vec<RouteMessage> = found.try_collect().await.map_err(io::Error::other)?;
         for message in found {
-            let Some((block, way)) = self.way_of(&message) else { continue };
-            if wanted.get(&block) == Some(&way) {
+            let Some((block, target)) = self.parse_route(&message) else { continue };
+            if wanted.get(&block) == Some(&target) {
                 wanted.remove(&block);
             } else {
                 unless(ESRCH, self.handle.route().del(message).execute().await)?;
             }
         }
-        for (block, way) in wanted {
-            match way {
-                Way::Tunnel => self.lead(block, self.tunnel).await?,
-                Way::Refused => {
-                    self.add_route(block, |route| route.kind(RouteType::Unreachable).priority(LAST)).await?
+        for (block, target) in wanted {
+            match target {
+                RouteTarget::Tunnel => self.route_to(block, self.tunnel).await?,
+                RouteTarget::Unreachable => {
+                    self.add_route(block, |route| route.kind(RouteType::Unreachable).priority(UNREACHABLE_METRIC))
+                        .await?
                 }
             }
         }
@@ -245,37 +247,41 @@ impl Router {
     }
 
     /// Adds a route for a block of addresses to an interface.
-    pub(super) async fn lead(&self, block: Block, interface: u32) -> io::Result<()> {
+    pub(super) async fn route_to(&self, block: Block, interface: u32) -> io::Result<()> {
         self.add_route(block, |route| route.output_interface(interface).scope(RouteScope::Link)).await
     }
 
-    async fn add_route(&self, (first, prefix): Block, way: impl FnOnce(AnyRoute) -> AnyRoute) -> io::Result<()> {
+    async fn add_route(&self, (first, prefix): Block, configure: impl FnOnce(AnyRoute) -> AnyRoute) -> io::Result<()> {
         let route = AnyRoute::new().destination_prefix(first, prefix).map_err(io::Error::other)?;
-        self.handle.route().add(way(route).build()).replace().execute().await.map_err(io::Error::other)
+        self.handle.route().add(configure(route).build()).replace().execute().await.map_err(io::Error::other)
     }
 
     /// Returns the content of a route that [`Router::apply`] manages; `None` for others. Routes to containers are not
     /// managed there, as they vanish with their interfaces.
-    fn way_of(&self, message: &RouteMessage) -> Option<(Block, Way)> {
-        let is_ours = message.header.protocol != RouteProtocol::Kernel && message.header.table == MAIN_ROUTES;
+    fn parse_route(&self, message: &RouteMessage) -> Option<(Block, RouteTarget)> {
+        let is_ours = message.header.protocol != RouteProtocol::Kernel && message.header.table == MAIN_TABLE;
         let address = message.attributes.iter().find_map(|attribute| match attribute {
             RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
             RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
             _ => None,
         });
-        let way = if message.attributes.contains(&RouteAttribute::Oif(self.tunnel)) {
-            Way::Tunnel
+        let target = if message.attributes.contains(&RouteAttribute::Oif(self.tunnel)) {
+            RouteTarget::Tunnel
         } else if message.header.kind == RouteType::Unreachable {
-            Way::Refused
+            RouteTarget::Unreachable
         } else {
             return None;
         };
-        Some(((address.filter(|_| is_ours)?, message.header.destination_prefix_length), way))
+        Some(((address.filter(|_| is_ours)?, message.header.destination_prefix_length), target))
     }
 
     /// Returns the addresses of containers that have interfaces to the router.
     pub(super) fn connected(&self) -> BTreeSet<Ipv4Addr> {
-        self.containers.values().flat_map(|container| &container.places).map(|(_, place)| place.address).collect()
+        self.containers
+            .values()
+            .flat_map(|container| &container.attachments)
+            .map(|(_, attachment)| attachment.address)
+            .collect()
     }
 
     /// Returns the router's ports into bridges: interface indexes by name.
@@ -288,7 +294,7 @@ impl Router {
 }
 
 /// Returns the virtual addresses that have no tasks.
-fn idle(plan: &Plan) -> BTreeSet<Ipv4Addr> {
+fn empty_vips(plan: &Plan) -> BTreeSet<Ipv4Addr> {
     let services = plan.networks.values().flat_map(|network| &network.services);
     services.filter(|(_, tasks)| tasks.is_empty()).map(|(service, _)| *service).collect()
 }
@@ -297,13 +303,13 @@ fn idle(plan: &Plan) -> BTreeSet<Ipv4Addr> {
 pub(super) struct Container {
     namespace: File,
     /// Its attachments, each with the name of the interface in the container.
-    places: Vec<(String, Attachment)>,
+    attachments: Vec<(String, Attachment)>,
 }
 
 impl Container {
     /// Returns the container of the embedded driver that a process belongs to.
-    pub(super) fn new(pid: u32, places: Vec<(String, Attachment)>) -> io::Result<Self> {
-        Ok(Self { namespace: namespace::of_process(pid)?, places })
+    pub(super) fn new(pid: u32, attachments: Vec<(String, Attachment)>) -> io::Result<Self> {
+        Ok(Self { namespace: namespace::of_process(pid)?, attachments })
     }
 
     /// Returns the container's network namespace.
@@ -321,10 +327,10 @@ async fn index(handle: &Handle, name: &str) -> io::Result<u32> {
 pub(super) async fn set_up_link(handle: &Handle, name: &str, ipv6: Option<Ipv6Subnet>) -> io::Result<u32> {
     if ipv6.is_some() {
         enable_ipv6(name)?;
-        write(&format!("/proc/sys/net/ipv6/neigh/{name}/proxy_delay"), "0")?;
+        write_sysctl(&format!("/proc/sys/net/ipv6/neigh/{name}/proxy_delay"), "0")?;
     }
     for (kind, key, value) in [("conf", "proxy_arp", "1"), ("conf", "rp_filter", "1"), ("neigh", "proxy_delay", "0")] {
-        write(&format!("/proc/sys/net/ipv4/{kind}/{name}/{key}"), value)?;
+        write_sysctl(&format!("/proc/sys/net/ipv4/{kind}/{name}/{key}"), value)?;
     }
     handle.link().set(LinkUnspec::new_with_name(name).up().build()).execute().await.map_err(io::Error::other)?;
     index(handle, name).await
@@ -343,6 +349,6 @@ fn address_of(message: &AddressMessage) -> Option<IpAddr> {
     })
 }
 
-fn write(path: &str, value: &str) -> io::Result<()> {
+fn write_sysctl(path: &str, value: &str) -> io::Result<()> {
     fs::write(path, value).map_err(|error| io::Error::new(error.kind(), format!("failed to write {path}: {error}")))
 }

@@ -14,36 +14,36 @@ use tokio::runtime::{self, Handle};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
-use super::bridge::Machine;
-use super::dns::Names;
+use super::bridge::HostNamespace;
+use super::dns::DnsServers;
 use super::router::{Container, Router};
-use super::tunnel::Packets;
+use super::tunnel::Tunnel;
 use super::{Incoming, LinksCell, OverlayMetrics, WayOut, namespace, reachability};
 
 /// Debounce delay after a change of the plan.
-const SETTLE: Duration = Duration::from_millis(10);
+const DEBOUNCE: Duration = Duration::from_millis(10);
 
 /// Interval at which everything is set up again, in case another program changed it.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Error text for a bridge of a network that is not in the plan.
-pub(super) const UNUSED: &str = "no task needs the network any more";
+pub(super) const NETWORK_UNUSED: &str = "no task needs the network any more";
 
 /// Delay before a retry after a failure.
-const RETRY_AFTER: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// A request to the router's thread.
 pub(super) enum Request {
     /// Adds interfaces to a container, and a DNS server for it.
     Connect { task: TaskId, container: Container, reply: oneshot::Sender<io::Result<()>> },
     /// Connects the router to a bridge of Docker Engine.
-    Bridge { place: Attachment, bridge: String, reply: oneshot::Sender<io::Result<()>> },
+    Bridge { attachment: Attachment, bridge: String, reply: oneshot::Sender<io::Result<()>> },
     /// Routes a container's external traffic through the router.
-    LeadOut { task: TaskId, way: WayOut, reply: oneshot::Sender<io::Result<()>> },
+    AddEgress { task: TaskId, egress: WayOut, reply: oneshot::Sender<io::Result<()>> },
     /// Takes over a container that an earlier daemon has connected, and starts its DNS server.
     Adopt { task: TaskId, container: Container },
     /// Changes the networks of a running container.
-    Rewire { task: TaskId, change: Rewiring, reply: oneshot::Sender<io::Result<()>> },
+    Rewire { task: TaskId, change: AttachmentChange, reply: oneshot::Sender<io::Result<()>> },
     /// Forgets a container that has exited but keeps its addresses.
     Release { task: TaskId, reply: oneshot::Sender<io::Result<()>> },
     /// Takes over a running container of Docker Engine from its bridges.
@@ -57,11 +57,11 @@ pub(super) enum Request {
 }
 
 /// The networks of a running container after a change.
-pub(super) struct Rewiring {
+pub(super) struct AttachmentChange {
     pub(super) container: Container,
     /// The attachment to remove.
-    pub(super) left: Option<Attachment>,
-    pub(super) way: Option<WayOut>,
+    pub(super) detached: Option<Attachment>,
+    pub(super) egress: Option<WayOut>,
 }
 
 /// Starts the thread. It ends with the last sender of plans or requests.
@@ -70,12 +70,23 @@ pub(super) fn spawn(
     plans: watch::Receiver<Arc<Plan>>,
     requests: mpsc::Receiver<Request>,
     links: LinksCell,
-    carrier: Handle,
+    packet_runtime: Handle,
     metrics: OverlayMetrics,
 ) -> io::Result<()> {
     let on_bridges = BTreeMap::new();
     let host = Handle::current();
-    let worker = Worker { node, plans, requests, links, metrics, on_bridges, host, carrier, open: None, due: None };
+    let worker = Worker {
+        node,
+        plans,
+        requests,
+        links,
+        metrics,
+        on_bridges,
+        host,
+        packet_runtime,
+        open: None,
+        next_resync: None,
+    };
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     thread::Builder::new().name("overlay".to_owned()).spawn(move || runtime.block_on(worker.run())).map(drop)
 }
@@ -93,26 +104,26 @@ struct Worker {
     /// Runtime whose threads are in the machine's own network namespace.
     host: Handle,
     /// Runtime that carries packets.
-    carrier: Handle,
+    packet_runtime: Handle,
     /// `None` until a container needs the router.
-    open: Option<Open>,
+    open: Option<DataPlane>,
     /// Time of the next full resync. `None` until there is a plan, so that the previous daemon's setup stays untouched.
-    due: Option<Instant>,
+    next_resync: Option<Instant>,
 }
 
 /// The parts that exist once a container needs them.
-struct Open {
-    machine: Machine,
+struct DataPlane {
+    host: HostNamespace,
     router: Router,
-    packets: Packets,
-    names: Names,
+    tunnel: Tunnel,
+    dns: DnsServers,
 }
 
 /// Waits until the machine's packet rules have changed. Cancel safe.
-async fn rules_changed(open: &mut Option<Open>) -> &Machine {
-    let Some(Open { machine, .. }) = open else { return std::future::pending().await };
-    machine.changes.changed().await;
-    machine
+async fn rules_changed(open: &mut Option<DataPlane>) -> &HostNamespace {
+    let Some(DataPlane { host, .. }) = open else { return std::future::pending().await };
+    host.changes.changed().await;
+    host
 }
 
 impl Worker {
@@ -120,19 +131,19 @@ impl Worker {
         loop {
             tokio::select! {
                 request = self.requests.recv() => match request {
-                    Some(request) => self.perform(request).await,
+                    Some(request) => self.handle_request(request).await,
                     None => return,
                 },
                 changed = self.plans.changed() => {
                     if changed.is_err() {
                         return;
                     }
-                    tokio::time::sleep(SETTLE).await;
-                    self.check_router().await;
+                    tokio::time::sleep(DEBOUNCE).await;
+                    self.reconcile_or_log().await;
                 }
-                () = sleep_until(self.due.unwrap_or_else(Instant::now)), if self.due.is_some() => self.check_router().await,
-                machine = rules_changed(&mut self.open) => {
-                    if let Err(error) = machine.keep_rules(self.node).await {
+                () = sleep_until(self.next_resync.unwrap_or_else(Instant::now)), if self.next_resync.is_some() => self.reconcile_or_log().await,
+                host = rules_changed(&mut self.open) => {
+                    if let Err(error) = host.restore_rules(self.node).await {
                         tracing::warn!(%error, "failed to restore the packet rules for bridges");
                     }
                 }
@@ -140,7 +151,7 @@ impl Worker {
         }
     }
 
-    async fn check_router(&mut self) {
+    async fn reconcile_or_log(&mut self) {
         if let Err(error) = self.reconcile().await {
             tracing::error!(%error, "failed to set up the cluster's networks on this node; trying again");
         }
@@ -149,15 +160,15 @@ impl Worker {
     /// Changes the router to match the newest plan. After a failure everything is set up again soon.
     async fn reconcile(&mut self) -> io::Result<()> {
         let now = Instant::now();
-        let due = self.due.filter(|due| *due > now);
-        let result = self.compare(due.is_none()).await;
+        let due = self.next_resync.filter(|due| *due > now);
+        let result = self.apply_plan(due.is_none()).await;
         // Frequent plan changes must not postpone the resync.
-        let due = due.unwrap_or(now + LOOK_EVERY);
-        self.due = Some(if result.is_err() { due.min(now + RETRY_AFTER) } else { due });
+        let due = due.unwrap_or(now + RESYNC_INTERVAL);
+        self.next_resync = Some(if result.is_err() { due.min(now + RETRY_DELAY) } else { due });
         result
     }
 
-    async fn compare(&mut self, is_thorough: bool) -> io::Result<()> {
+    async fn apply_plan(&mut self, is_resync: bool) -> io::Result<()> {
         let plan = self.plans.borrow_and_update().clone();
         // A router that an earlier daemon left is changed as well.
         if self.open.is_none() && plan.networks.is_empty() && !namespace::exists(self.node) {
@@ -167,55 +178,59 @@ impl Worker {
         let node = self.node;
         self.open().await?;
         let Some(open) = &mut self.open else { return Ok(()) };
-        open.names.apply(&plan);
-        if is_thorough {
-            open.packets.repair()?;
+        open.dns.apply(&plan);
+        if is_resync {
+            open.tunnel.repair()?;
             open.router.bring_up_tunnel().await?;
-            if let Some(way) = open.router.ways.values().next() {
-                open.machine.lead_out(&open.router, node, way).await?;
+            if let Some(egress) = open.router.egress.values().next() {
+                open.host.connect_egress(&open.router, node, egress).await?;
             }
         }
-        open.router.apply(&plan, is_thorough).await?;
-        open.names.listen(&plan)?;
+        open.router.apply(&plan, is_resync).await?;
+        open.dns.start_on_gateways(&plan)?;
         for (task, namespace) in self.on_bridges.extract_if(.., |task, _| plan.has(*task)) {
             // Several engine versions (23.0.11, 25.0.5 and later, 26.0 and 26.1.0 to 26.1.2) forward no DNS queries for
             // containers without external connectivity. Source: moby, commit 77a47dba3b.
             if plan.servers.get(&task).is_some_and(Vec::is_empty)
-                && let Err(error) = open.names.answer(task, &namespace).await
+                && let Err(error) = open.dns.start_in_container(task, &namespace).await
             {
-                tracing::warn!(%task, %error, "failed to start the DNS server of a container; the engine's may not know services");
+                tracing::warn!(%task, %error, "failed to start the DNS server of a container; it may be unable to resolve service names");
             }
-            open.router.take_over(task, namespace, &plan, &open.machine).await;
+            open.router.take_over(task, namespace, &plan, &open.host).await;
         }
-        if is_thorough {
+        if is_resync {
             self.on_bridges.clear(); // the others have ended
         }
-        open.machine.apply(&open.router, node, &plan, is_thorough).await
+        open.host.apply(&open.router, node, &plan, is_resync).await
     }
 
-    async fn open(&mut self) -> io::Result<&mut Open> {
+    async fn open(&mut self) -> io::Result<&mut DataPlane> {
         if self.open.is_none() {
-            let machine = Machine::new(self.host.clone()).await?;
+            let host = HostNamespace::new(self.host.clone()).await?;
             let mut router = Router::open(self.node).await?;
-            let packets =
-                Packets::start(self.carrier.clone(), self.plans.clone(), self.links.clone(), self.metrics.clone())?;
+            let tunnel = Tunnel::start(
+                self.packet_runtime.clone(),
+                self.plans.clone(),
+                self.links.clone(),
+                self.metrics.clone(),
+            )?;
             router.bring_up_tunnel().await?;
-            let names = Names::new(self.plans.clone(), self.host.clone());
-            self.open = Some(Open { machine, router, packets, names });
+            let dns = DnsServers::new(self.plans.clone(), self.host.clone());
+            self.open = Some(DataPlane { host, router, tunnel, dns });
         }
         self.open.as_mut().ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    async fn perform(&mut self, request: Request) {
+    async fn handle_request(&mut self, request: Request) {
         match request {
             Request::Connect { task, container, reply } => {
                 let _ = reply.send(self.connect(task, container).await);
             }
-            Request::Bridge { place, bridge, reply } => {
-                let _ = reply.send(self.bridge(&place, &bridge).await);
+            Request::Bridge { attachment, bridge, reply } => {
+                let _ = reply.send(self.bridge(&attachment, &bridge).await);
             }
-            Request::LeadOut { task, way, reply } => {
-                let _ = reply.send(self.lead_out(task, way).await);
+            Request::AddEgress { task, egress, reply } => {
+                let _ = reply.send(self.add_egress(task, egress).await);
             }
             Request::Adopt { task, container } => {
                 if let Err(error) = self.adopt(task, container).await {
@@ -230,12 +245,12 @@ impl Worker {
             }
             Request::TakeOver { task, namespace, reply } => {
                 self.on_bridges.insert(task, namespace);
-                let _ = reply.send(if self.due.is_some() { self.reconcile().await } else { Ok(()) });
+                let _ = reply.send(if self.next_resync.is_some() { self.reconcile().await } else { Ok(()) });
             }
             // Without a router there is no container on this node that could receive the packets.
             Request::Receive { from, stream } => {
                 if let Some(open) = &mut self.open {
-                    open.packets.receive(from, stream);
+                    open.tunnel.receive(from, stream);
                 }
             }
             Request::Reach { service, mut reply } => {
@@ -243,7 +258,7 @@ impl Worker {
                 // Runs beside other requests. The sockets belong to the namespace of this thread.
                 tokio::spawn(async move {
                     tokio::select! {
-                        found = reachability::all(neighbours) => drop(reply.send(Ok(found))),
+                        found = reachability::probe_all(neighbours) => drop(reply.send(Ok(found))),
                         () = reply.closed() => {}
                     }
                 });
@@ -257,67 +272,71 @@ impl Worker {
     async fn connect(&mut self, task: TaskId, container: Container) -> io::Result<()> {
         self.reconcile().await?;
         let open = self.open().await?;
-        open.names.answer(task, container.namespace()).await?;
+        open.dns.start_in_container(task, container.namespace()).await?;
         open.router.connect(task, container).await
     }
 
-    async fn lead_out(&mut self, task: TaskId, way: WayOut) -> io::Result<()> {
+    async fn add_egress(&mut self, task: TaskId, egress: WayOut) -> io::Result<()> {
         let node = self.node;
-        let has_plan = self.due.is_some();
+        let has_plan = self.next_resync.is_some();
         let open = self.open().await?;
         // All containers share one interface to the host, so a starting daemon sets it up only once.
-        if has_plan || open.router.ways.is_empty() {
-            open.machine.lead_out(&open.router, node, &way).await?;
+        if has_plan || open.router.egress.is_empty() {
+            open.host.connect_egress(&open.router, node, &egress).await?;
         }
-        open.router.ways.insert(task, way);
+        open.router.egress.insert(task, egress);
         if has_plan { self.reconcile().await } else { Ok(()) }
     }
 
     async fn adopt(&mut self, task: TaskId, container: Container) -> io::Result<()> {
         let open = self.open().await?;
-        let answering = open.names.answer(task, container.namespace()).await;
+        let started = open.dns.start_in_container(task, container.namespace()).await;
         open.router.adopt(task, container);
-        answering
+        started
     }
 
-    async fn rewire(&mut self, task: TaskId, Rewiring { container, left, way }: Rewiring) -> io::Result<()> {
-        self.open().await?.router.ways.remove(&task);
-        match way {
-            Some(way) => self.lead_out(task, way).await?,
-            None if self.due.is_some() => self.reconcile().await?,
+    async fn rewire(
+        &mut self,
+        task: TaskId,
+        AttachmentChange { container, detached, egress }: AttachmentChange,
+    ) -> io::Result<()> {
+        self.open().await?.router.egress.remove(&task);
+        match egress {
+            Some(egress) => self.add_egress(task, egress).await?,
+            None if self.next_resync.is_some() => self.reconcile().await?,
             None => {}
         }
         let open = self.open().await?;
-        if left.is_none() && !open.names.answers(task) {
-            open.names.answer(task, container.namespace()).await?;
+        if detached.is_none() && !open.dns.has_server(task) {
+            open.dns.start_in_container(task, container.namespace()).await?;
         }
-        open.router.rewire(task, container, left).await
+        open.router.rewire(task, container, detached).await
     }
 
     async fn release(&mut self, task: TaskId) -> io::Result<()> {
         let Some(open) = &mut self.open else { return Ok(()) };
-        open.names.forget(task);
+        open.dns.stop(task);
         open.router.release(task);
-        if self.due.is_some() { self.reconcile().await } else { Ok(()) }
+        if self.next_resync.is_some() { self.reconcile().await } else { Ok(()) }
     }
 
-    async fn bridge(&mut self, place: &Attachment, bridge: &str) -> io::Result<()> {
+    async fn bridge(&mut self, attachment: &Attachment, bridge: &str) -> io::Result<()> {
         let node = self.node;
         let plan = self.plans.borrow().clone();
-        let network = plan.networks.get(&place.network).ok_or_else(|| io::Error::other(UNUSED))?;
+        let network = plan.networks.get(&attachment.network).ok_or_else(|| io::Error::other(NETWORK_UNUSED))?;
         let open = self.open().await?;
-        open.machine.connect(&open.router, node, network, bridge).await?;
+        open.host.connect(&open.router, node, network, bridge).await?;
         self.reconcile().await
     }
 
     async fn close(&mut self) -> io::Result<()> {
-        self.due = None;
+        self.next_resync = None;
         if namespace::exists(self.node) {
-            let machine = match self.open.take() {
-                Some(open) => open.machine,
-                None => Machine::new(self.host.clone()).await?,
+            let host = match self.open.take() {
+                Some(open) => open.host,
+                None => HostNamespace::new(self.host.clone()).await?,
             };
-            if let Err(error) = machine.close(self.node).await {
+            if let Err(error) = host.close(self.node).await {
                 tracing::debug!(%error, "found no packet rules for bridges to remove");
             }
         }

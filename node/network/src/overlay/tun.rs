@@ -26,7 +26,7 @@ const OFFLOADS: c_uint = 0x01 | 0x02 | 0x04 | 0x08;
 
 /// A request about an interface: its name and flags. Source: `linux/if.h`, `struct ifreq`.
 #[repr(C)]
-struct Request {
+struct IfReq {
     name: [c_char; libc::IFNAMSIZ],
     flags: c_short,
     rest: [u8; 22],
@@ -34,7 +34,7 @@ struct Request {
 
 /// Disables reverse path filtering on the interface, which must be in this thread's network namespace. The daemon
 /// already checks source addresses, so this saves a route lookup per packet.
-pub(super) fn trust_sources() -> io::Result<()> {
+pub(super) fn disable_rp_filter() -> io::Result<()> {
     let set = |setting, value| fs::write(format!("/proc/sys/net/ipv4/conf/{NAME}/{setting}"), value);
     set("rp_filter", "0").and(set("accept_local", "1"))
 }
@@ -46,10 +46,10 @@ pub(super) fn open() -> io::Result<OwnedFd> {
     let device = options.read(true).write(true).custom_flags(libc::O_NONBLOCK | libc::O_CLOEXEC).open(DEVICE);
     let device = device.map_err(|error| io::Error::new(error.kind(), format!("failed to open {DEVICE}: {error}")))?;
     let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
-    let mut request = Request { name: [0; libc::IFNAMSIZ], flags: flags as c_short, rest: [0; 22] };
+    let mut request = IfReq { name: [0; libc::IFNAMSIZ], flags: flags as c_short, rest: [0; 22] };
     request.name.iter_mut().zip(NAME.bytes()).for_each(|(to, from)| *to = from as c_char);
     let call = |result: c_int| if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) };
-    // SAFETY: `Request` has the layout of `ifreq`, of which the kernel reads and writes name and flags. The other calls
+    // SAFETY: `IfReq` has the layout of `ifreq`, of which the kernel reads and writes name and flags. The other calls
     // take a number.
     unsafe {
         call(libc::ioctl(device.as_raw_fd(), libc::TUNSETIFF, &raw mut request))?;

@@ -26,19 +26,19 @@ use super::tun::{self, HEADER_BYTES};
 use super::{Incoming, LinksCell, OverlayMetrics};
 
 /// Upper bound on packets that wait for one node: 8 MiB if all have the maximum size.
-const WAITING_MAX: usize = 128;
+const QUEUE_MAX: usize = 128;
 
 /// Time without packets after which a stream is closed.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Delay before a failed stream to a node is reopened. Packets for the node are dropped meanwhile.
-const UNREACHABLE: Duration = Duration::from_millis(200);
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 /// Size of the buffers for reading from and writing to a stream, in bytes.
 const BUFFER_BYTES: usize = 128 * 1024;
 
 /// The tasks that carry packets. Dropping this stops them.
-pub(super) struct Packets {
+pub(super) struct Tunnel {
     runtime: Handle,
     tun: Arc<AsyncFd<OwnedFd>>,
     plans: watch::Receiver<Arc<Plan>>,
@@ -49,14 +49,14 @@ pub(super) struct Packets {
     receiving: BTreeMap<NodeId, JoinHandle<()>>,
 }
 
-impl Drop for Packets {
+impl Drop for Tunnel {
     fn drop(&mut self) {
         self.sending.abort();
         self.receiving.values().for_each(JoinHandle::abort);
     }
 }
 
-impl Packets {
+impl Tunnel {
     /// Opens the interface for packets to other nodes, which are carried on `runtime`. The router still has to bring
     /// the interface up.
     pub(super) fn start(
@@ -68,7 +68,7 @@ impl Packets {
         let entered = runtime.enter();
         // SAFETY: the descriptor is owned, so it stays open and the same for as long as it is registered.
         let tun = Arc::new(unsafe { AsyncFd::register(tun::open()?) }.map_err(io::Error::from)?);
-        let sending = tokio::spawn(send(tun.clone(), plans.clone(), links.clone(), metrics.clone()));
+        let sending = tokio::spawn(dispatch(tun.clone(), plans.clone(), links.clone(), metrics.clone()));
         drop(entered);
         Ok(Self { runtime, tun, plans, links, metrics, sending, receiving: BTreeMap::new() })
     }
@@ -100,7 +100,7 @@ impl Packets {
 }
 
 /// Passes the router's packets on to the nodes that have the destination addresses.
-async fn send(
+async fn dispatch(
     tun: Arc<AsyncFd<OwnedFd>>,
     plans: watch::Receiver<Arc<Plan>>,
     links: LinksCell,
@@ -130,9 +130,9 @@ async fn send(
         let Some(node) = plans.borrow().node_of(to) else { continue };
         let peer = peers.entry(node).or_insert_with(|| mpsc::channel(1).0);
         if peer.is_closed() {
-            let (sender, packets) = mpsc::channel(WAITING_MAX);
+            let (sender, packets) = mpsc::channel(QUEUE_MAX);
             *peer = sender;
-            tokio::spawn(carry(packets, node, links.clone(), metrics.clone()));
+            tokio::spawn(send_to_node(packets, node, links.clone(), metrics.clone()));
         }
         if peer.try_send(Bytes::copy_from_slice(&buffer[..length])).is_err() {
             metrics.congested.inc();
@@ -140,12 +140,12 @@ async fn send(
     }
 }
 
-/// Sends packets to one node until there have been none for [`IDLE_MAX`].
-async fn carry(mut packets: mpsc::Receiver<Bytes>, node: NodeId, links: LinksCell, metrics: OverlayMetrics) {
-    let carried = async {
+/// Sends packets to one node until there have been none for [`IDLE_TIMEOUT`].
+async fn send_to_node(mut packets: mpsc::Receiver<Bytes>, node: NodeId, links: LinksCell, metrics: OverlayMetrics) {
+    let sent = async {
         let links = links.get().ok_or(io::ErrorKind::NotConnected)?;
         let mut stream = BufWriter::with_capacity(BUFFER_BYTES, links.open(node).await?);
-        while let Ok(Some(packet)) = timeout(IDLE_MAX, packets.recv()).await {
+        while let Ok(Some(packet)) = timeout(IDLE_TIMEOUT, packets.recv()).await {
             let length = u16::try_from(packet.len() - HEADER_BYTES).map_err(io::Error::other)?;
             stream.write_u16(length).await?;
             stream.write_all(&packet).await?;
@@ -156,9 +156,9 @@ async fn carry(mut packets: mpsc::Receiver<Bytes>, node: NodeId, links: LinksCel
         }
         stream.shutdown().await
     };
-    if let Err(error) = carried.await {
+    if let Err(error) = sent.await {
         tracing::debug!(%node, %error, "failed to send packets to another node");
-        tokio::time::sleep(UNREACHABLE).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
         metrics.unreachable.inc_by(packets.len() as u64);
     }
 }
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_say_where_they_come_from_and_go() {
+    fn source_and_destination_are_parsed() {
         let mut packet = vec![0; 40];
         packet[0] = 0x45;
         packet[12..20].copy_from_slice(&[10, 0, 1, 2, 10, 0, 1, 9]);

@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::disk::file_io::Medium;
+use crate::disk::file_io::FileIo;
 
 const SEEDS: u64 = 40;
 
@@ -30,7 +30,7 @@ struct Image {
     /// Pages that are marked clean but differ from the disk.
     lost: BTreeSet<u64>,
     /// True if a sync lost data and reported success.
-    has_lied: bool,
+    has_lost_data_silently: bool,
 }
 
 #[derive(Debug)]
@@ -51,7 +51,7 @@ struct State {
 }
 
 #[derive(Debug, Clone)]
-struct Forgetful {
+struct FaultyDisk {
     dir: PathBuf,
     state: Arc<Mutex<State>>,
 }
@@ -60,10 +60,10 @@ struct Forgetful {
 struct OpenFile {
     file: File,
     inode: u64,
-    disk: Forgetful,
+    disk: FaultyDisk,
 }
 
-impl Forgetful {
+impl FaultyDisk {
     fn new(dir: &Path, seed: u64) -> Self {
         let state = State {
             random: StdRng::seed_from_u64(seed),
@@ -83,9 +83,9 @@ impl Forgetful {
         self.state.lock()
     }
 
-    fn mount(&self) -> Mount {
+    fn wrapper(&self) -> FileWrapper {
         let disk = self.clone();
-        Arc::new(move |file: File| -> Box<dyn Medium> {
+        Arc::new(move |file: File| -> Box<dyn FileIo> {
             let inode = file.metadata().unwrap().ino();
             if file.metadata().unwrap().len() == 0 {
                 disk.state().images.insert(inode, Image::default());
@@ -100,9 +100,9 @@ impl Forgetful {
     }
 
     /// Returns true if the disk has silently lost data of the store.
-    fn has_lied(&self) -> bool {
+    fn has_lost_data_silently(&self) -> bool {
         let inode = std::fs::metadata(self.dir.join(STORE_FILE)).unwrap().ino();
-        self.state().images[&inode].has_lied
+        self.state().images[&inode].has_lost_data_silently
     }
 
     /// Records the content that would survive a power failure now.
@@ -110,8 +110,8 @@ impl Forgetful {
         state.until_failure = state.random.random_range(5..120);
         let Ok(file) = File::open(self.dir.join(STORE_FILE)) else { return };
         let image = state.images[&file.metadata().unwrap().ino()].clone();
-        if image.has_lied {
-            return; // nobody can hold what was lost already
+        if image.has_lost_data_silently {
+            return; // no store can preserve data that the disk has silently lost
         }
         let now = file.metadata().unwrap().len();
         let mut bytes = vec![0; if state.random.random() { image.len } else { now } as usize];
@@ -153,7 +153,7 @@ impl OpenFile {
     }
 }
 
-impl Medium for OpenFile {
+impl FileIo for OpenFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
@@ -188,7 +188,8 @@ impl Medium for OpenFile {
 
     fn sync(&self) -> io::Result<()> {
         let mut state = self.act()?;
-        let fails = state.images[&self.inode].has_lied || state.random.random_range(0..100) < state.failing;
+        let fails =
+            state.images[&self.inode].has_lost_data_silently || state.random.random_range(0..100) < state.failing;
         let lies = !fails && state.random.random_range(0..100) < state.lying;
         let dirty: Vec<u64> = state.images[&self.inode].dirty.iter().copied().collect();
         // One sync in ten takes so long that the power fails meanwhile.
@@ -210,13 +211,13 @@ impl Medium for OpenFile {
             return Err(failure(&mut state.random));
         }
         let image = state.images.get_mut(&self.inode).unwrap();
-        (image.len, image.has_lied) = (self.len()?, lies);
+        (image.len, image.has_lost_data_silently) = (self.len()?, lies);
         Ok(())
     }
 
     fn allocate(&self, _: u64) {}
 
-    fn reload(&self) {
+    fn drop_page_cache(&self) {
         let _ = self.sync();
         let mut state = self.disk.state();
         let State { random, images, .. } = &mut *state;
@@ -257,14 +258,14 @@ fn check(bytes: &[u8], acknowledged: &BTreeMap<u128, u64>, what: &str) {
 }
 
 #[tokio::test]
-async fn a_disk_that_failed_is_not_believed() {
+async fn acknowledged_writes_survive_disk_faults_and_power_failures() {
     let mut checked = 0;
     let mut failures = 0;
     for seed in 0..SEEDS {
         let dir = scratch();
-        let disk = Forgetful::new(dir.path(), seed);
+        let disk = FaultyDisk::new(dir.path(), seed);
         let mut random = StdRng::seed_from_u64(seed);
-        let (mut store, _) = open_on(&disk.mount(), dir.path()).unwrap();
+        let (mut store, _) = open_with(&disk.wrapper(), dir.path()).unwrap();
         let mut seq = 0;
         while disk.state().states.len() < STATES {
             let mut often = || if random.random_range(0..4) == 0 { random.random_range(1..60) } else { 0 };
@@ -280,14 +281,14 @@ async fn a_disk_that_failed_is_not_believed() {
                     Err(_) => failures += 1,
                 }
             }
-            if random.random_range(0..8) == 0 && !disk.has_lied() {
+            if random.random_range(0..8) == 0 && !disk.has_lost_data_silently() {
                 // The daemon is killed, or stopped in good order, and starts again before any power failure.
                 disk.state().lying = 0;
                 disk.state().is_killed = random.random();
                 store.close().await;
                 disk.state().is_killed = false;
                 disk.set(0, 0, 0);
-                store = open_on(&disk.mount(), dir.path()).unwrap_or_else(|error| panic!("seed {seed}: {error}")).0;
+                store = open_with(&disk.wrapper(), dir.path()).unwrap_or_else(|error| panic!("seed {seed}: {error}")).0;
             }
         }
         disk.set(0, 0, 0);
@@ -310,8 +311,8 @@ async fn a_disk_that_failed_is_not_believed() {
 #[tokio::test]
 async fn the_warning_of_a_failure_outlives_a_restart() {
     let dir = scratch();
-    let disk = Forgetful::new(dir.path(), 1);
-    let (store, _) = open_on(&disk.mount(), dir.path()).unwrap();
+    let disk = FaultyDisk::new(dir.path(), 1);
+    let (store, _) = open_with(&disk.wrapper(), dir.path()).unwrap();
     assert_eq!(store.failure(), None);
     disk.state().failing = 100;
     store.write(storing(vec![record(1, 1, b"a")])).await.unwrap_err();

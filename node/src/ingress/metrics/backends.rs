@@ -34,9 +34,9 @@ pub struct BackendCounts {
 
 /// A connection that reached a task. It counts as open until this is dropped.
 #[derive(Debug)]
-pub(in super::super) struct Reached(Arc<BackendCounts>);
+pub(in super::super) struct OpenConnection(Arc<BackendCounts>);
 
-impl Reached {
+impl OpenConnection {
     pub(in super::super) fn new(counts: Arc<BackendCounts>) -> Self {
         counts.connections.add(1);
         counts.open.add(1);
@@ -44,7 +44,7 @@ impl Reached {
     }
 }
 
-impl Drop for Reached {
+impl Drop for OpenConnection {
     fn drop(&mut self) {
         self.0.open.sub(1);
     }
@@ -53,13 +53,13 @@ impl Drop for Reached {
 /// The counters of the tasks behind one port.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Backends {
-    tasks: BTreeMap<TaskId, Shown>,
+    tasks: BTreeMap<TaskId, TaskSeries>,
     /// Shared counters of the tasks beyond the limit.
     others: Arc<BackendCounts>,
 }
 
 #[derive(Debug, Clone)]
-struct Shown {
+struct TaskSeries {
     name: Arc<str>,
     counts: Arc<BackendCounts>,
     /// True if the task is not behind the port any more.
@@ -74,35 +74,35 @@ impl Backends {
 
     /// Replaces the tasks behind the port and returns the counters of each. At most `capacity` tasks get their own
     /// counters.
-    pub(super) fn retarget(
+    pub(super) fn set_backends(
         &mut self,
         route: &BTreeMap<TaskId, Backend>,
-        room: usize,
+        capacity: usize,
     ) -> BTreeMap<TaskId, Arc<BackendCounts>> {
-        for (task, shown) in &mut self.tasks {
-            shown.is_gone = !route.contains_key(task);
+        for (task, series) in &mut self.tasks {
+            series.is_gone = !route.contains_key(task);
         }
-        self.forget_gone();
+        self.prune();
         let mut counts = BTreeMap::new();
         for (&task, backend) in route {
-            if self.tasks.len() < room && !self.tasks.contains_key(&task) {
-                let shown = Shown { name: backend.name.clone(), counts: Arc::default(), is_gone: false };
-                self.tasks.insert(task, shown);
+            if self.tasks.len() < capacity && !self.tasks.contains_key(&task) {
+                let series = TaskSeries { name: backend.name.clone(), counts: Arc::default(), is_gone: false };
+                self.tasks.insert(task, series);
             }
-            let own = self.tasks.get(&task).map_or(&self.others, |shown| &shown.counts);
+            let own = self.tasks.get(&task).map_or(&self.others, |series| &series.counts);
             counts.insert(task, own.clone());
         }
         counts
     }
 
     /// Removes tasks that are gone and have no open connection.
-    pub(super) fn forget_gone(&mut self) {
-        self.tasks.retain(|_, shown| !shown.is_gone || shown.counts.open.get() > 0);
+    pub(super) fn prune(&mut self) {
+        self.tasks.retain(|_, series| !series.is_gone || series.counts.open.get() > 0);
     }
 
     /// Returns the name, identifier and counters of each task.
-    fn shown(&self) -> impl Iterator<Item = (String, String, &BackendCounts)> {
-        let own = self.tasks.iter().map(|(task, shown)| (shown.name.to_string(), label(*task), &*shown.counts));
+    fn series(&self) -> impl Iterator<Item = (String, String, &BackendCounts)> {
+        let own = self.tasks.iter().map(|(task, series)| (series.name.to_string(), label(*task), &*series.counts));
         let is_used = self.others.connections.get() + self.others.attempts_failed.get() > 0;
         let others = is_used.then(|| (OTHER.to_owned(), OTHER.to_owned(), &*self.others));
         own.chain(others)
@@ -145,7 +145,7 @@ pub(super) fn encode<'a>(
 ) -> fmt::Result {
     let tasks = ports.flat_map(|(port, backends)| {
         let [number, protocol] = port;
-        backends.shown().map(move |(name, task, counts)| {
+        backends.series().map(move |(name, task, counts)| {
             let labels = [number.clone(), protocol.clone(), ("name", name), ("task", task)];
             (labels, counts)
         })

@@ -3,14 +3,14 @@
 use super::*;
 
 /// The node's connection limit. A client's share of it is one, and a port's is four.
-const PLACES: usize = 8;
+const LIMIT: usize = 8;
 
 #[tokio::test]
 async fn a_client_with_all_places_makes_room_for_others() {
     let task = EchoTask::start(b'a').await;
     let greedy = reserve_port();
     let other = reserve_port();
-    let ingress = Ingress::spawn(config(HERE, PLACES), Arc::<Nodes>::default());
+    let ingress = Ingress::spawn(config(HERE, LIMIT), Arc::<Nodes>::default());
     let open = route(&[(1, HERE, task.address)]);
     ingress.apply(BTreeMap::from([(tcp(greedy), open.clone()), (tcp(other), open)]), BTreeMap::new());
     connect_when_open(other).await;
@@ -18,7 +18,7 @@ async fn a_client_with_all_places_makes_room_for_others() {
     let metrics = ingress.metrics();
     wait_for("the probes to end", || async { metrics.all.open.get() == 0 }).await;
     let mut held = Vec::new();
-    for _ in 0..PLACES {
+    for _ in 0..LIMIT {
         held.push(connect(greedy).await.unwrap().0);
     }
     let later = Instant::now() + Duration::from_millis(2);
@@ -27,16 +27,16 @@ async fn a_client_with_all_places_makes_room_for_others() {
 
     let (mut elsewhere, _) = connect(other).await.expect("another port answers");
     echo(&mut elsewhere, b"hello").await;
-    let ended = timeout(PATIENCE, held[1].read_u8()).await.unwrap().unwrap_err();
+    let ended = timeout(TIMEOUT, held[1].read_u8()).await.unwrap().unwrap_err();
     assert_eq!(ended.kind(), io::ErrorKind::ConnectionReset, "the longest silent one made room");
     echo(&mut held[0], b"still here").await;
     assert_eq!(metrics.connections_evicted.get(), 1);
-    wait_for("its place to be free", || async { metrics.all.open.get() == PLACES as u64 }).await;
+    wait_for("its place to be free", || async { metrics.all.open.get() == LIMIT as u64 }).await;
 
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 9], 0).into()).unwrap();
     let mut stranger = socket.connect(SocketAddr::new(LOCALHOST, greedy)).await.unwrap();
-    let name = timeout(PATIENCE, stranger.read_u8()).await.unwrap();
+    let name = timeout(TIMEOUT, stranger.read_u8()).await.unwrap();
     assert_eq!(name.expect("another client of the port is answered"), b'a');
 }
 
@@ -72,11 +72,11 @@ async fn a_client_with_all_tunnels_to_a_node_makes_room_for_others() {
 async fn a_client_with_many_waiting_connections_leaves_room_for_another() {
     let task = EchoTask::start(b'a').await;
     let port = reserve_port();
-    let ingress = Ingress::spawn(config(HERE, PLACES), Arc::<Nodes>::default());
+    let ingress = Ingress::spawn(config(HERE, LIMIT), Arc::<Nodes>::default());
     publish(&ingress, port, &[(1, HERE, task.address)]).await;
     let count = permit::WAITING.each + 20;
     let mut held = Vec::new();
-    for _ in 0..PLACES + count {
+    for _ in 0..LIMIT + count {
         held.extend(TcpStream::connect((LOCALHOST, port)).await);
     }
     wait_for("them to find no place", || async { ingress.metrics().paused.get() >= count as u64 }).await;
@@ -85,5 +85,5 @@ async fn a_client_with_many_waiting_connections_leaves_room_for_another() {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 9], 0).into()).unwrap();
     let mut other = socket.connect(SocketAddr::new(LOCALHOST, port)).await.unwrap();
-    assert_eq!(timeout(PATIENCE, other.read_u8()).await.unwrap().unwrap(), b'a');
+    assert_eq!(timeout(TIMEOUT, other.read_u8()).await.unwrap().unwrap(), b'a');
 }

@@ -27,14 +27,14 @@ async fn threads_share_a_port_and_leave_it_together() {
         }
         for client in &mut clients {
             client.write_all(b"x").await.unwrap();
-            assert_eq!(timeout(PATIENCE, client.read_u8()).await.unwrap().unwrap(), b'x');
+            assert_eq!(timeout(TIMEOUT, client.read_u8()).await.unwrap().unwrap(), b'x');
         }
         // The port is free for another program at once, while existing connections go on.
         ingress.apply(BTreeMap::new(), BTreeMap::new());
         wait_for("the port to be closed", || async { connect(port).await.is_err() }).await;
         drop(TcpListener::bind((LOCALHOST, port)).await.unwrap());
         clients[0].write_all(b"y").await.unwrap();
-        assert_eq!(timeout(PATIENCE, clients[0].read_u8()).await.unwrap().unwrap(), b'y');
+        assert_eq!(timeout(TIMEOUT, clients[0].read_u8()).await.unwrap().unwrap(), b'y');
     }
     assert!(ingress.port_errors().borrow().is_empty());
     wait_for("all to be counted as closed", || async { counts.open.get() == 0 }).await;
@@ -54,7 +54,7 @@ async fn a_limit_is_one_limit_for_all_threads() {
     wait_for("the port to be full", || async { counts.paused.get() > 0 }).await;
     assert_eq!(counts.open.get(), 1);
     drop(first);
-    assert_eq!(timeout(PATIENCE, second.read_u8()).await.unwrap().unwrap(), b'a');
+    assert_eq!(timeout(TIMEOUT, second.read_u8()).await.unwrap().unwrap(), b'a');
 }
 
 #[tokio::test]
@@ -88,7 +88,7 @@ async fn a_limit_holds_for_all_threads_from_when_it_is_set() {
     assert_eq!(counts.open.get(), 10, "eight there and two on the other port");
     assert_eq!(ninth.try_read(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
     limited(None);
-    assert_eq!(timeout(PATIENCE, ninth.read_u8()).await.unwrap().unwrap(), b'a');
+    assert_eq!(timeout(TIMEOUT, ninth.read_u8()).await.unwrap().unwrap(), b'a');
     for _ in 0..8 {
         held.push(connect_when_open(port).await.0);
     }

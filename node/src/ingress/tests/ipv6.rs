@@ -2,7 +2,7 @@
 
 use std::net::Ipv6Addr;
 
-use super::udp::{EchoDatagrams, ask, client, pair};
+use super::udp::{EchoDatagrams, client, exchange, pair};
 use super::*;
 
 const LOCALHOST_V6: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
@@ -32,6 +32,6 @@ async fn datagrams_reach_tasks_here_and_there() {
     for node in [HERE, THERE] {
         let port = reserve_port();
         let _nodes = pair(port, &[(1, node, a.address)]).await;
-        assert_eq!(ask(&client(port).await, b"hello").await, b'a', "{node}");
+        assert_eq!(exchange(&client(port).await, b"hello").await, b'a', "{node}");
     }
 }

@@ -29,9 +29,9 @@ async fn a_port_accepts_as_many_as_its_service_allows() {
     assert_eq!(third.try_read(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
     assert_eq!(counts.open.get(), 3, "two there and one on the other port");
     drop(first);
-    assert_eq!(timeout(PATIENCE, third.read_u8()).await.unwrap().unwrap(), b'a', "room that became free is used");
+    assert_eq!(timeout(TIMEOUT, third.read_u8()).await.unwrap().unwrap(), b'a', "room that became free is used");
     let mut fourth = TcpStream::connect((LOCALHOST, port)).await.unwrap();
     limited(3);
-    assert_eq!(timeout(PATIENCE, fourth.read_u8()).await.unwrap().unwrap(), b'a', "so is room that was given");
+    assert_eq!(timeout(TIMEOUT, fourth.read_u8()).await.unwrap().unwrap(), b'a', "so is room that was given");
     drop(second);
 }

@@ -4,7 +4,7 @@ use prometheus_client::encoding::text;
 use prometheus_client::registry::Registry;
 
 use super::*;
-use crate::ingress::metrics::{BACKENDS_MAX, Reached};
+use crate::ingress::metrics::{BACKENDS_MAX, OpenConnection};
 
 fn text_of(ingress: &IngressHandle) -> String {
     let mut registry = Registry::default();
@@ -156,7 +156,7 @@ fn tasks_beyond_the_bound_are_counted_together() {
     let second = metrics.port(tcp(81));
     for port in [&first, &second] {
         for counts in port.backends(&route(&tasks).backends).values() {
-            drop(Reached::new(counts.clone()));
+            drop(OpenConnection::new(counts.clone()));
         }
     }
     let shown = || {
@@ -174,7 +174,7 @@ fn tasks_beyond_the_bound_are_counted_together() {
     // A task gets counters of its own as soon as there is room, and is not counted as `other` for ever.
     first.backends(&BTreeMap::new());
     let counts = second.backends(&route(&tasks).backends);
-    drop(Reached::new(counts[&TaskId(600)].clone()));
+    drop(OpenConnection::new(counts[&TaskId(600)].clone()));
     let own = format!("{family}{{port=\"81\",protocol=\"tcp\",name=\"web.1\",task=\"{}\"}} 1\n", TaskId(600));
     assert!(shown().contains(&own));
 }

@@ -45,9 +45,9 @@ pub(super) async fn client(port: u16) -> UdpSocket {
 }
 
 /// Sends a datagram until it is echoed, and returns the name of the task that answered.
-pub(super) async fn ask(client: &UdpSocket, datagram: &[u8]) -> u8 {
+pub(super) async fn exchange(client: &UdpSocket, datagram: &[u8]) -> u8 {
     let mut buffer = vec![0; 1 << 16];
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
         // While the port is not open yet, sending fails.
         let _ = client.send(datagram).await;
@@ -86,9 +86,9 @@ async fn clients_are_spread_and_each_keeps_its_task() {
     let mut clients = Vec::new();
     for _ in 0..40 {
         let client = client(port).await;
-        let name = ask(&client, b"first").await;
+        let name = exchange(&client, b"first").await;
         for datagram in [&b"second"[..], b""] {
-            assert_eq!(ask(&client, datagram).await, name);
+            assert_eq!(exchange(&client, datagram).await, name);
         }
         names.insert(name);
         clients.push(client);
@@ -107,7 +107,7 @@ async fn the_longest_datagram_passes_both_ways() {
         let task = EchoDatagrams::start(b'a').await;
         let port = reserve_port();
         let _nodes = pair(port, &[(1, node, task.address)]).await;
-        assert_eq!(ask(&client(port).await, &vec![7; datagrams::DATAGRAM_BYTES_MAX]).await, b'a');
+        assert_eq!(exchange(&client(port).await, &vec![7; datagrams::DATAGRAM_BYTES_MAX]).await, b'a');
     }
 }
 
@@ -119,14 +119,14 @@ async fn a_task_that_dies_is_replaced_for_its_flows() {
         let port = reserve_port();
         let (near, far) = pair(port, &[(1, node, a.address)]).await;
         let client = client(port).await;
-        assert_eq!(ask(&client, b"hello").await, b'a');
+        assert_eq!(exchange(&client, b"hello").await, b'a');
         for handle in [&near, &far] {
             handle.apply(table(port, &[(1, node, a.address), (2, node, b.address)]), BTreeMap::new());
         }
-        assert_eq!(ask(&client, b"hello").await, b'a', "another task moves no flow");
+        assert_eq!(exchange(&client, b"hello").await, b'a', "another task moves no flow");
         a.kill().await;
         let start = Instant::now();
-        assert_eq!(ask(&client, b"after").await, b'b');
+        assert_eq!(exchange(&client, b"after").await, b'b');
         assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
         assert!(near.metrics().all.ejections.get() >= 1);
         assert_eq!(near.metrics().all.open.get(), 1);
@@ -141,9 +141,9 @@ async fn a_task_that_left_the_route_gets_no_more() {
     let ingress = ingress();
     ingress.apply(table(port, &[(1, HERE, a.address)]), BTreeMap::new());
     let client = client(port).await;
-    assert_eq!(ask(&client, b"hello").await, b'a');
+    assert_eq!(exchange(&client, b"hello").await, b'a');
     ingress.apply(table(port, &[(2, HERE, b.address)]), BTreeMap::new());
-    wait_for("route to move", || async { ask(&client, b"hello").await == b'b' }).await;
+    wait_for("route to move", || async { exchange(&client, b"hello").await == b'b' }).await;
 }
 
 #[tokio::test]
@@ -154,12 +154,12 @@ async fn a_node_that_does_not_answer_is_passed_over() {
     let gone = SocketAddr::new(LOCALHOST, 1);
     ingress.apply(table(port, &[(1, NodeId(99), gone), (2, HERE, task.address)]), BTreeMap::new());
     for _ in 0..10 {
-        assert_eq!(ask(&client(port).await, b"hello").await, b'a');
+        assert_eq!(exchange(&client(port).await, b"hello").await, b'a');
     }
 }
 
 #[tokio::test]
-async fn without_a_backend_nothing_is_said_and_nothing_kept() {
+async fn without_a_backend_there_is_no_reply_and_no_flow() {
     let port = reserve_port();
     let ingress = ingress();
     ingress.apply(table(port, &[]), BTreeMap::new());
@@ -185,14 +185,14 @@ async fn the_table_of_flows_is_bounded() {
     let mut clients = Vec::new();
     for _ in 0..20 {
         let client = client(port).await;
-        assert_eq!(ask(&client, b"hello").await, b'a');
+        assert_eq!(exchange(&client, b"hello").await, b'a');
         clients.push(client);
         assert!(ingress.shared.flows().len() <= 4);
     }
     assert_eq!(ingress.metrics().flows_evicted.get(), 16);
     assert_eq!(ingress.metrics().all.open.get(), 4);
     // A client whose flow was evicted is served again.
-    assert_eq!(ask(&clients[0], b"hello").await, b'a');
+    assert_eq!(exchange(&clients[0], b"hello").await, b'a');
 }
 
 #[tokio::test]
@@ -206,7 +206,7 @@ async fn both_transports_may_publish_one_number() {
         (PublishedPort::udp(port), route(&[(2, HERE, datagrams.address)])),
     ]);
     ingress.apply(table, BTreeMap::new());
-    assert_eq!(ask(&client(port).await, b"hello").await, b'd');
+    assert_eq!(exchange(&client(port).await, b"hello").await, b'd');
     wait_for("port open", || async { connect(port).await.is_ok_and(|(_, name)| name == b's') }).await;
     // A tunnel for one transport does not reach a port of the other.
     for (task, container_port, is_stream) in [(1, stream.address.port(), true), (2, datagrams.address.port(), false)] {
@@ -231,7 +231,7 @@ async fn a_host_port_leads_to_the_local_task() {
     let port = reserve_port();
     let ingress = ingress();
     ingress.apply(BTreeMap::new(), BTreeMap::from([(PublishedPort::udp(port), task.address)]));
-    assert_eq!(ask(&client(port).await, b"hello").await, b'a');
+    assert_eq!(exchange(&client(port).await, b"hello").await, b'a');
 }
 
 #[tokio::test]
@@ -242,10 +242,10 @@ async fn a_taken_port_is_reported_and_a_closed_one_is_free() {
     let port = squatter.local_addr().unwrap().port();
     ingress.apply(table(port, &[(1, HERE, task.address)]), BTreeMap::new());
     let mut errors = ingress.port_errors();
-    let reported = timeout(PATIENCE, errors.wait_for(|errors| !errors.is_empty())).await.unwrap().unwrap().clone();
+    let reported = timeout(TIMEOUT, errors.wait_for(|errors| !errors.is_empty())).await.unwrap().unwrap().clone();
     assert!(reported[&PublishedPort::udp(port)].contains("in use"), "{reported:?}");
     drop(squatter);
-    assert_eq!(ask(&client(port).await, b"hello").await, b'a');
+    assert_eq!(exchange(&client(port).await, b"hello").await, b'a');
     assert!(ingress.port_errors().borrow().is_empty());
     ingress.apply(BTreeMap::new(), BTreeMap::new());
     wait_for("port closed", || async { UdpSocket::bind((LOCALHOST, port)).await.is_ok() }).await;
@@ -264,7 +264,7 @@ async fn a_client_whose_datagrams_wait_for_a_tunnel_leaves_room_for_another() {
     near.apply(table(port, &backends).into_iter().chain(to_silent_node).collect(), BTreeMap::new());
 
     let datagram = vec![0; 60_000];
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while near.metrics().datagrams_dropped.get() == 0 {
         assert!(Instant::now() < deadline, "the client's share does not fill up");
         let _ = client(flooded).await.send(&datagram).await; // the port may not be open yet
@@ -276,6 +276,6 @@ async fn a_client_whose_datagrams_wait_for_a_tunnel_leaves_room_for_another() {
     other.connect((LOCALHOST, port)).await.unwrap();
     other.send(&datagram).await.unwrap();
     let mut answer = [0];
-    timeout(PATIENCE, other.recv(&mut answer)).await.expect("its only datagram is answered").unwrap();
+    timeout(TIMEOUT, other.recv(&mut answer)).await.expect("its only datagram is answered").unwrap();
     assert_eq!(&answer, b"a");
 }

@@ -19,33 +19,33 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout;
 use tracing::{debug, trace};
 
-use super::super::metrics::{BackendCounts, Reached};
-use super::super::port::{Counted, Port};
+use super::super::metrics::{BackendCounts, OpenConnection};
+use super::super::port::{Port, SelectedBackend};
 use super::super::tunnel::{self, TunnelError};
 use super::super::{Shared, TunnelStream};
 use super::datagrams;
 
 /// Timeout for opening a tunnel to a backend's node. After that the backend counts as failed, and the flow's datagrams
 /// are lost.
-const OPEN_WAIT: Duration = Duration::from_secs(1);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Upper bound on datagrams of one flow that wait for its tunnel. More are dropped.
 const QUEUE_MAX: usize = 64;
 
 /// The connection of a flow to its backend. Dropping it ends the flow.
 pub(in super::super) struct Upstream {
-    way: Outward,
-    back: AbortHandle,
-    counted: Counted,
+    sink: Sink,
+    reply_task: AbortHandle,
+    selected: SelectedBackend,
 }
 
 /// How a new flow reaches its backend.
-pub(super) enum Way {
+pub(super) enum Path {
     Task(Arc<UdpSocket>),
     Tunnel,
 }
 
-enum Outward {
+enum Sink {
     Task(Arc<UdpSocket>),
     Tunnel(Sender<Queued>),
 }
@@ -67,52 +67,56 @@ pub(super) struct Flow {
     task: TaskId,
 }
 
-impl Way {
+impl Path {
     /// Chooses a tunnel for a remote backend, or opens a socket to a local one.
-    pub(super) fn to(shared: &Shared, Counted { task, backend, .. }: &Counted, client: SocketAddr) -> io::Result<Self> {
+    pub(super) fn to(
+        shared: &Shared,
+        SelectedBackend { task, backend, .. }: &SelectedBackend,
+        client: SocketAddr,
+    ) -> io::Result<Self> {
         if backend.node != shared.config.node {
             return Ok(Self::Tunnel);
         }
         let task_address = SocketAddr::new(backend.address, backend.port);
-        let socket = datagrams::connect(task_address, shared.source(*task, client))?;
+        let socket = datagrams::connect(task_address, shared.transparent_source(*task, client))?;
         Ok(Self::Task(Arc::new(socket)))
     }
 }
 
 impl Upstream {
     /// Starts the tokio task that returns the backend's answers.
-    pub(super) fn start(flow: Flow, counted: Counted, way: Way) -> Self {
-        let port = counted.port.clone();
-        let (way, back) = match way {
-            Way::Task(socket) => {
+    pub(super) fn start(flow: Flow, selected: SelectedBackend, path: Path) -> Self {
+        let port = selected.port.clone();
+        let (sink, replies) = match path {
+            Path::Task(socket) => {
                 port.metrics.add(|port| &port.connected_local, 1);
-                (Outward::Task(socket.clone()), tokio::spawn(flow.hear_task(socket, counted.reached())))
+                (Sink::Task(socket.clone()), tokio::spawn(flow.relay_local(socket, selected.count_open())))
             }
-            Way::Tunnel => {
+            Path::Tunnel => {
                 let (sender, queue) = mpsc::channel(QUEUE_MAX);
-                let backend = (counted.backend.clone(), counted.counts.clone());
-                (Outward::Tunnel(sender), tokio::spawn(flow.through_tunnel(backend, queue)))
+                let backend = (selected.backend.clone(), selected.counts.clone());
+                (Sink::Tunnel(sender), tokio::spawn(flow.relay_remote(backend, queue)))
             }
         };
         port.metrics.add(|port| &port.accepted, 1);
         port.metrics.add(|port| &port.open, 1);
-        Self { way, back: back.abort_handle(), counted }
+        Self { sink, reply_task: replies.abort_handle(), selected }
     }
 
     /// Returns the task that the flow goes to.
     pub(super) fn task(&self) -> TaskId {
-        self.counted.task
+        self.selected.task
     }
 
     /// Sends a client's datagram to the backend. Returns false if it was dropped. An error means that the backend is
     /// unreachable.
     pub(super) fn send(&self, shared: &Shared, client: IpAddr, datagram: &[u8]) -> io::Result<bool> {
-        let queue = match &self.way {
-            Outward::Task(socket) => return datagrams::send(socket, datagram),
-            Outward::Tunnel(queue) => queue,
+        let queue = match &self.sink {
+            Sink::Task(socket) => return datagrams::send(socket, datagram),
+            Sink::Tunnel(queue) => queue,
         };
         let Some(frame) = datagrams::frame(datagram) else { return Ok(false) };
-        let Some(bytes) = shared.queued_bytes.try_take_many(network(client), frame.len()) else { return Ok(false) };
+        let Some(bytes) = shared.queued_bytes.try_acquire_many(network(client), frame.len()) else { return Ok(false) };
         match queue.try_send(Queued { frame, _bytes: bytes }) {
             Ok(()) => Ok(true),
             Err(mpsc::error::TrySendError::Full(_)) => Ok(false),
@@ -123,14 +127,14 @@ impl Upstream {
 
 impl Drop for Upstream {
     fn drop(&mut self) {
-        self.back.abort();
-        self.counted.port.metrics.sub(|port| &port.open, 1);
+        self.reply_task.abort();
+        self.selected.port.metrics.sub(|port| &port.open, 1);
     }
 }
 
 impl fmt::Debug for Upstream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Upstream").field("task", &self.counted.task).finish_non_exhaustive()
+        f.debug_struct("Upstream").field("task", &self.selected.task).finish_non_exhaustive()
     }
 }
 
@@ -146,27 +150,27 @@ impl Flow {
         Self { shared: shared.clone(), port: port.clone(), socket: Arc::downgrade(socket), key, id, task }
     }
 
-    async fn hear_task(self, socket: Arc<UdpSocket>, _reached: Reached) {
+    async fn relay_local(self, socket: Arc<UdpSocket>, _open: OpenConnection) {
         loop {
             match datagrams::receive(&socket).await {
-                Ok(datagram) => self.answer(&datagram),
+                Ok(datagram) => self.send_to_client(&datagram),
                 Err(error) => return self.fail(&error),
             }
         }
     }
 
-    async fn through_tunnel(self, (backend, counts): (Backend, Arc<BackendCounts>), queue: Receiver<Queued>) {
+    async fn relay_remote(self, (backend, counts): (Backend, Arc<BackendCounts>), queue: Receiver<Queued>) {
         let open = async {
             let mut stream = self.shared.tunnels.open_datagrams(backend.node).await?;
             tunnel::request(&mut stream, self.task, backend.port).await?;
             Ok::<_, TunnelError>(stream)
         };
-        let result = match timeout(OPEN_WAIT, open).await {
+        let result = match timeout(OPEN_TIMEOUT, open).await {
             Err(_) => Err(TunnelError::Silent),
             Ok(Err(error)) => Err(error),
             Ok(Ok(stream)) => {
                 self.port.metrics.add(|port| &port.connected_remote, 1);
-                let _reached = Reached::new(counts);
+                let _open = OpenConnection::new(counts);
                 self.relay(stream, queue).await
             }
         };
@@ -179,24 +183,24 @@ impl Flow {
     /// Relays datagrams in both directions until one of them ends.
     async fn relay(&self, stream: Box<dyn TunnelStream>, queue: Receiver<Queued>) -> Result<(), TunnelError> {
         let (mut from_far, to_far) = tokio::io::split(stream);
-        let back = async {
+        let replies = async {
             while let Some(datagram) = datagrams::read(&mut from_far).await? {
-                self.answer(&datagram);
+                self.send_to_client(&datagram);
             }
             Ok(())
         };
         tokio::select! {
-            result = back => result,
+            result = replies => result,
             result = write_all(queue, to_far) => Ok(result?),
         }
     }
 
     /// Sends a backend's datagram to the client, or drops it if the socket's buffer is full.
-    fn answer(&self, datagram: &[u8]) {
+    fn send_to_client(&self, datagram: &[u8]) {
         let now = (self.shared.config.clock)();
         match self.shared.flows().answered(&self.key, self.id, now) {
             Answer::Late => return,
-            Answer::First => self.port.connected(self.task),
+            Answer::First => self.port.record_success(self.task),
             Answer::Further => {}
         }
         let Some(socket) = self.socket.upgrade() else { return };
@@ -214,8 +218,8 @@ impl Flow {
 /// Ends a flow whose backend failed, unless it has ended already. The client's next datagram gets another backend.
 pub(super) fn end(shared: &Shared, port: &Port, key: &FlowKey, id: FlowId, task: TaskId, error: &dyn fmt::Display) {
     let Some(upstream) = shared.flows().end(key, id) else { return };
-    debug!(port = %port.published, %task, node = %upstream.counted.backend.node, %error, "backend failed a flow");
-    port.failed(task, &upstream.counted.counts, (shared.config.clock)());
+    debug!(port = %port.published, %task, node = %upstream.selected.backend.node, %error, "backend failed a flow");
+    port.record_failure(task, &upstream.selected.counts, (shared.config.clock)());
 }
 
 /// Writes the queued datagrams until the flow ends.

@@ -1,4 +1,5 @@
-//! Fetches the secrets, configs and registry credentials of this node's tasks: from the replicated state, or from a manager if only managers can decrypt them.
+//! Fetches the secrets, configs and registry credentials of this node's tasks: from the replicated state, or from a
+//! manager if only managers can decrypt them.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,45 +17,45 @@ use zeroize::Zeroizing;
 use crate::transport::{Hidden, SecretError, TransportHandle};
 
 /// Upper bound on requests that wait for the event loop; then senders wait.
-const ASKS_MAX: usize = 16;
+const REQUESTS_MAX: usize = 16;
 
 /// Upper bound on managers that are asked for one secret per attempt. They are chosen at random.
-const MANAGERS_ASKED_MAX: usize = 3;
+const MANAGERS_TRIED_MAX: usize = 3;
 
 /// The data of a secret or config, or registry credentials. Erased from memory when dropped.
 pub(super) type Content = Zeroizing<Vec<u8>>;
 
 /// A request of one of this node's tasks.
-pub(in crate::runtime) struct FileAsk {
+pub(in crate::runtime) struct FileRequest {
     pub(super) task: TaskId,
-    pub(super) what: Asked,
-    pub(super) reply: oneshot::Sender<Result<Have, Withheld>>,
+    pub(super) what: Requested,
+    pub(super) reply: oneshot::Sender<Result<Authorized, Withheld>>,
 }
 
 /// The kind of data that a task requests.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Asked {
+pub(super) enum Requested {
     File(Kind, ObjectId),
     Credentials,
 }
 
 /// Data that the task is authorized to read.
-pub(super) struct Have {
-    pub(super) place: Place,
+pub(super) struct Authorized {
+    pub(super) location: Location,
     pub(super) is_template: bool,
 }
 
 /// Where the plaintext is available.
-pub(super) enum Place {
+pub(super) enum Location {
     /// The data are here, decrypted.
-    Here(Content),
+    Local(Content),
     /// The data are encrypted, and one of these managers can decrypt them.
-    Ask(Vec<NodeId>),
+    Managers(Vec<NodeId>),
 }
 
 /// Fetches data for this node's tasks.
 struct Fetcher {
-    asks: mpsc::Sender<FileAsk>,
+    requests: mpsc::Sender<FileRequest>,
     transport: TransportHandle,
 }
 
@@ -63,22 +64,22 @@ pub(in crate::runtime) fn start(
     node: NodeId,
     transport: TransportHandle,
     socket: Option<PathBuf>,
-) -> (TaskFiles, mpsc::Receiver<FileAsk>) {
-    let (asks, asked) = mpsc::channel(ASKS_MAX);
-    (TaskFiles::new(node, Arc::new(Fetcher { asks, transport })).with_socket(socket), asked)
+) -> (TaskFiles, mpsc::Receiver<FileRequest>) {
+    let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
+    (TaskFiles::new(node, Arc::new(Fetcher { requests, transport })).with_socket(socket), receiver)
 }
 
 #[async_trait]
 impl FileSource for Fetcher {
     async fn content(&self, task: TaskId, file: &PlannedFile) -> Result<FileContent, Withheld> {
-        let Have { place, is_template } = self.ask_event_loop(task, Asked::File(file.kind, file.id)).await?;
-        let bytes = self.fetch(task, place, Hidden::Secret(file.id)).await?;
+        let Authorized { location, is_template } = self.authorize(task, Requested::File(file.kind, file.id)).await?;
+        let bytes = self.fetch(task, location, Hidden::Secret(file.id)).await?;
         Ok(FileContent { bytes, is_template })
     }
 
     async fn credentials(&self, task: TaskId) -> Result<Option<RegistryAuth>, Withheld> {
-        let Have { place, .. } = self.ask_event_loop(task, Asked::Credentials).await?;
-        let bytes = self.fetch(task, place, Hidden::Credentials).await?;
+        let Authorized { location, .. } = self.authorize(task, Requested::Credentials).await?;
+        let bytes = self.fetch(task, location, Hidden::Credentials).await?;
         if bytes.is_empty() {
             return Ok(None);
         }
@@ -90,29 +91,31 @@ impl FileSource for Fetcher {
 
 impl Fetcher {
     /// Asks this node's event loop.
-    async fn ask_event_loop(&self, task: TaskId, what: Asked) -> Result<Have, Withheld> {
+    async fn authorize(&self, task: TaskId, what: Requested) -> Result<Authorized, Withheld> {
         let ended = || Withheld::NotYet("the daemon is shutting down".to_owned());
         let (reply, answer) = oneshot::channel();
-        self.asks.send(FileAsk { task, what, reply }).await.map_err(|_| ended())?;
+        self.requests.send(FileRequest { task, what, reply }).await.map_err(|_| ended())?;
         answer.await.map_err(|_| ended())?
     }
 
     /// Returns the data, from a manager if necessary.
-    async fn fetch(&self, task: TaskId, place: Place, what: Hidden) -> Result<Content, Withheld> {
-        let mut managers = match place {
-            Place::Here(bytes) => return Ok(bytes),
-            Place::Ask(managers) => managers,
+    async fn fetch(&self, task: TaskId, location: Location, what: Hidden) -> Result<Content, Withheld> {
+        let mut managers = match location {
+            Location::Local(bytes) => return Ok(bytes),
+            Location::Managers(managers) => managers,
         };
         managers.shuffle(&mut rand::rng());
-        let mut last = "no manager is connected".to_owned();
-        for manager in managers.into_iter().take(MANAGERS_ASKED_MAX) {
+        let mut last_error = "no manager is connected".to_owned();
+        for manager in managers.into_iter().take(MANAGERS_TRIED_MAX) {
             match self.transport.secret(manager, task, what).await {
                 Ok(bytes) => return Ok(bytes),
                 Err(SecretError::Withheld(refused @ Withheld::Refused(_))) => return Err(refused),
-                Err(SecretError::Withheld(Withheld::NotYet(reason))) => last = reason,
-                Err(SecretError::Unreachable(error)) => last = format!("failed to ask manager {manager}: {error}"),
+                Err(SecretError::Withheld(Withheld::NotYet(reason))) => last_error = reason,
+                Err(SecretError::Unreachable(error)) => {
+                    last_error = format!("failed to ask manager {manager}: {error}")
+                }
             }
         }
-        Err(Withheld::NotYet(last))
+        Err(Withheld::NotYet(last_error))
     }
 }

@@ -1,4 +1,5 @@
-//! The certificate authority: a manager admits joining nodes and issues certificates. Also starts this node's own renewal.
+//! The certificate authority: a manager admits joining nodes and issues certificates. Also starts this node's own
+//! renewal.
 
 use shoal_control::core::{Trust, keys};
 use shoal_control::renewal::Source;
@@ -9,14 +10,14 @@ use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::write::Write;
 use tokio::sync::oneshot;
 
-use super::renewal::{Issuer, Wanted};
+use super::renewal::{Issuer, Requirements};
 use crate::runtime::clock;
-use crate::runtime::member::{Member, Waiting};
+use crate::runtime::member::{Member, WriteWaiter};
 use crate::transport::{self, JOIN_PEERS_MAX, JoinRefusal, JoinReply, JoinRequest, Renewed};
 
 impl Member {
     /// Applies a change of the replicated state to the nodes that the transport admits.
-    pub(in crate::runtime) fn trust(&self, trust: Trust) {
+    pub(in crate::runtime) fn set_trust(&self, trust: Trust) {
         if let Err(error) = self.transport.set_trust(trust) {
             tracing::error!(%error, "failed to parse this node's own root certificate");
         }
@@ -24,7 +25,7 @@ impl Member {
 
     /// Handles a node's request to join. The token's secret determines the role. The node is admitted once that is
     /// written.
-    pub(in crate::runtime) fn join_request(
+    pub(in crate::runtime) fn handle_join_request(
         &mut self,
         request: JoinRequest,
         reply: oneshot::Sender<Result<JoinReply, JoinRefusal>>,
@@ -39,11 +40,11 @@ impl Member {
             }
             Ok(_) if request.level < self.control.store().level() => {
                 tracing::warn!(node = %request.node, source = %request.source, "refused a node of an older version");
-                let _ = reply.send(Err(JoinRefusal::Unavailable(transport::outdated())));
+                let _ = reply.send(Err(JoinRefusal::Unavailable(transport::outdated_message())));
             }
             Ok(role) => {
                 let write = Write::AdmitNode { id: request.node, role, availability: request.availability };
-                self.request(write, Waiting::Join { request, role, reply });
+                self.submit_write(write, WriteWaiter::Join { request, role, reply });
             }
             Err(refusal) => {
                 tracing::warn!(node = %request.node, source = %request.source, %refusal, "refused a node's request to join");
@@ -52,7 +53,7 @@ impl Member {
         }
     }
 
-    pub(in crate::runtime) fn admitted(
+    pub(in crate::runtime) fn join_reply(
         &self,
         request: &JoinRequest,
         role: Role,
@@ -86,38 +87,40 @@ impl Member {
     pub(in crate::runtime) fn renew_if_due(&mut self) {
         let now = clock::now();
         let lock = self.control.roles().wanted_lock();
-        let is_locked_right = self.membership.lock.as_ref().map(|lock| lock.number) == lock;
+        let has_current_lock = self.membership.lock.as_ref().map(|lock| lock.number) == lock;
         let lifetime =
             self.control.store().cluster().map_or(CERTIFICATE_DEFAULT, |cluster| cluster.settings.certificate());
-        if !self.renewing.is_due(self.control.roles().is_outdated() || !is_locked_right, lifetime, now) {
+        if !self.renewer.is_due(self.control.roles().is_outdated() || !has_current_lock, lifetime, now) {
             return;
         }
         let role = self.control.roles().wanted();
         let Some(root) = self.wanted_root() else { return };
         // A manager does not sign a change of its own role. Another manager has to.
-        let signs = role == self.membership.role() && self.managers_key().is_ok();
+        let can_sign = role == self.membership.role() && self.managers_key().is_ok();
         let linked = self.transport.peers().into_iter().filter(|peer| peer.granted.role == Role::Manager);
         let managers = linked.map(|peer| peer.node).collect();
-        let source = self.renewing.due(&managers, signs, now);
+        let source = self.renewer.next_source(&managers, can_sign, now);
         let issuer = match source {
             None => return,
             Some(Source::Manager(manager)) => Issuer::Manager(manager),
-            Some(Source::Itself) => Issuer::Itself(self.renew(self.control.me(), &self.renewing.key.public_key())),
+            Some(Source::Itself) => {
+                Issuer::Itself(self.issue_renewal(self.control.me(), &self.renewer.key.public_key()))
+            }
         };
-        let present = self.membership.lock.clone();
-        let expires = *self.renewing.expires().borrow();
-        let wanted = Wanted { role, root, lock, present, expires };
-        self.renewing.begin(self.transport.clone(), wanted, issuer, now.wall);
+        let current_lock = self.membership.lock.clone();
+        let expires = *self.renewer.expires().borrow();
+        let wanted = Requirements { role, root, lock, current_lock, expires };
+        self.renewer.spawn_attempt(self.transport.clone(), wanted, issuer, now.wall);
     }
 
     /// Returns the root under which this node's certificate has to be issued.
     fn wanted_root(&self) -> Option<Root> {
-        let said = self.control.store().cluster().and_then(|cluster| Root::from_pem(&cluster.root_pem).ok());
-        said.or_else(|| self.membership.root().ok())
+        let replicated = self.control.store().cluster().and_then(|cluster| Root::from_pem(&cluster.root_pem).ok());
+        replicated.or_else(|| self.membership.root().ok())
     }
 
     /// Issues a member's next certificate, for the role in which the cluster lists it.
-    pub(in crate::runtime) fn renew(&self, node: NodeId, public_key: &[u8; 32]) -> Result<Renewed, String> {
+    pub(in crate::runtime) fn issue_renewal(&self, node: NodeId, public_key: &[u8; 32]) -> Result<Renewed, String> {
         let store = self.control.store();
         let (Some(record), Some(spec)) = (store.node(node), store.node_spec(node)) else {
             return Err("the cluster does not list this node".to_owned());

@@ -29,7 +29,7 @@ pub(in crate::runtime) enum RenewalError {
     Identity(#[from] IdentityError),
     /// The new certificate has already expired, and earlier than the current one.
     #[error("the new certificate expired at {0}: compare this node's clock with that of the manager")]
-    Ended(WallTime),
+    Expired(WallTime),
     /// The new certificate is for a different role than requested.
     #[error("the new certificate is for a {0}")]
     Role(Role),
@@ -51,8 +51,8 @@ pub(in crate::runtime) enum RenewalError {
 pub(in crate::runtime) type Outcome = Result<(Membership, WallTime), RenewalError>;
 
 /// The state of this node's certificate and its renewal.
-pub(in crate::runtime) struct Renewing {
-    decisions: Renewal,
+pub(in crate::runtime) struct Renewer {
+    state: Renewal,
     pub(in crate::runtime) key: NodeKey,
     pub(in crate::runtime) disk: Disk,
     results: mpsc::Receiver<Outcome>,
@@ -61,12 +61,12 @@ pub(in crate::runtime) struct Renewing {
     expires: watch::Sender<WallTime>,
 }
 
-impl Renewing {
+impl Renewer {
     pub(in crate::runtime) fn start(key: NodeKey, expires: WallTime, disk: Disk, seed: u64, now: Now) -> Self {
         // There is one attempt at a time.
         let (sender, results) = mpsc::channel(1);
-        let decisions = Renewal::new(Validity { expires, lifetime: CERTIFICATE_DEFAULT }, seed, now);
-        Self { decisions, key, disk, results, sender, expires: watch::Sender::new(expires) }
+        let state = Renewal::new(Validity { expires, lifetime: CERTIFICATE_DEFAULT }, seed, now);
+        Self { state, key, disk, results, sender, expires: watch::Sender::new(expires) }
     }
 
     pub(in crate::runtime) fn expires(&self) -> watch::Receiver<WallTime> {
@@ -74,7 +74,7 @@ impl Renewing {
     }
 
     pub(in crate::runtime) fn timeout(&self) -> Option<Time> {
-        self.decisions.poll_timeout()
+        self.state.poll_timeout()
     }
 
     /// Waits for the end of an attempt. Cancel safe.
@@ -88,18 +88,29 @@ impl Renewing {
     /// Returns true if a renewal is due. `outdated` tells that the certificate no longer matches the cluster's state,
     /// and `lifetime` how long new ones last.
     pub(in crate::runtime) fn is_due(&mut self, outdated: bool, lifetime: Duration, now: Now) -> bool {
-        self.decisions.observe(outdated, lifetime, now);
-        self.decisions.poll_timeout().is_some_and(|due| due <= now.time)
+        self.state.observe(outdated, lifetime, now);
+        self.state.poll_timeout().is_some_and(|due| due <= now.time)
     }
 
-    /// Returns the source of the next certificate if a renewal is due. `managers` are connected; `signs` is true if
+    /// Returns the source of the next certificate if a renewal is due. `managers` are connected; `can_sign` is true if
     /// this node can sign its own.
-    pub(in crate::runtime) fn due(&mut self, managers: &BTreeSet<NodeId>, signs: bool, now: Now) -> Option<Source> {
-        self.decisions.poll(managers, signs, now)
+    pub(in crate::runtime) fn next_source(
+        &mut self,
+        managers: &BTreeSet<NodeId>,
+        can_sign: bool,
+        now: Now,
+    ) -> Option<Source> {
+        self.state.poll(managers, can_sign, now)
     }
 
     /// Starts to obtain and store a certificate, in a task beside the event loop.
-    pub(in crate::runtime) fn begin(&self, transport: TransportHandle, wanted: Wanted, from: Issuer, wall: WallTime) {
+    pub(in crate::runtime) fn spawn_attempt(
+        &self,
+        transport: TransportHandle,
+        wanted: Requirements,
+        from: Issuer,
+        wall: WallTime,
+    ) {
         let sender = self.sender.clone();
         let disk = self.disk.clone();
         let key = self.key.clone();
@@ -111,17 +122,17 @@ impl Renewing {
     }
 
     /// Handles the result of an attempt. Returns the membership to use from now on.
-    pub(in crate::runtime) fn ended(&mut self, renewed: Outcome, now: Now) -> Option<Membership> {
+    pub(in crate::runtime) fn handle_result(&mut self, renewed: Outcome, now: Now) -> Option<Membership> {
         match renewed {
             Ok((membership, expires)) => {
                 tracing::info!(%expires, "renewed this node's certificate");
                 self.expires.send_replace(expires);
-                self.decisions.renewed(expires, now);
+                self.state.renewed(expires, now);
                 Some(membership)
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to renew this node's certificate; retrying");
-                self.decisions.failed(now.time);
+                self.state.failed(now.time);
                 None
             }
         }
@@ -130,7 +141,7 @@ impl Renewing {
 
 /// The properties that the next certificate has to have.
 #[derive(Debug, Clone)]
-pub(in crate::runtime) struct Wanted {
+pub(in crate::runtime) struct Requirements {
     /// The role of this node.
     pub(in crate::runtime) role: Role,
     /// The root under which the certificate has to be issued.
@@ -138,7 +149,7 @@ pub(in crate::runtime) struct Wanted {
     /// Number of the unlock key for a manager's disk; `None` if managers are not locked.
     pub(in crate::runtime) lock: Option<u64>,
     /// The unlock key that seals this node's keys on its disk at present.
-    pub(in crate::runtime) present: Option<Lock>,
+    pub(in crate::runtime) current_lock: Option<Lock>,
     /// The expiry time of the current certificate.
     pub(in crate::runtime) expires: WallTime,
 }
@@ -154,12 +165,12 @@ pub(in crate::runtime) enum Issuer {
 async fn obtain(
     transport: &TransportHandle,
     disk: &Disk,
-    wanted: Wanted,
+    wanted: Requirements,
     key: &NodeKey,
     from: Issuer,
     wall: WallTime,
 ) -> Outcome {
-    let Wanted { role, root, lock: wanted_lock, present, expires } = wanted;
+    let Requirements { role, root, lock: wanted_lock, current_lock, expires } = wanted;
     let Renewed { certificate, manager_key, lock } = match from {
         Issuer::Itself(signed) => signed.map_err(RenewalError::Unsigned)?,
         Issuer::Manager(manager) => transport.renew(manager).await?,
@@ -171,7 +182,7 @@ async fn obtain(
     }
     let verified = root.verify(&certificate, &key.public_key()).map_err(IdentityError::from)?;
     if !is_useful(verified.expires, expires, wall) {
-        return Err(RenewalError::Ended(verified.expires));
+        return Err(RenewalError::Expired(verified.expires));
     }
     if verified.granted.role != role {
         return Err(RenewalError::Role(verified.granted.role));
@@ -179,7 +190,7 @@ async fn obtain(
     if lock.as_ref().map(|lock| lock.number) != wanted_lock {
         return Err(RenewalError::Lock);
     }
-    let relocks = lock != present;
+    let relocks = lock != current_lock;
     let renewed =
         Membership { root_pem: root.pem().to_owned(), certificate, granted: verified.granted, manager_key, lock };
     let AtRest { identity, membership } = AtRest::new(key, &renewed)?;
@@ -220,8 +231,14 @@ mod tests {
         WallTime(CLOCK.load(Ordering::SeqCst))
     }
 
-    fn wanted(role: Role, present: &Membership) -> Wanted {
-        Wanted { role, root: present.root().unwrap(), lock: None, present: present.lock.clone(), expires: START }
+    fn wanted(role: Role, present: &Membership) -> Requirements {
+        Requirements {
+            role,
+            root: present.root().unwrap(),
+            lock: None,
+            current_lock: present.lock.clone(),
+            expires: START,
+        }
     }
 
     async fn start(key: &NodeKey, membership: Membership) -> (TransportHandle, mpsc::Receiver<TransportEvent>) {
@@ -267,11 +284,11 @@ mod tests {
         let (disk, _) = disk::open(dir.path()).unwrap();
         let now = Now { time: Time(1), wall: wall() };
         let expires = of_worker.verify(&worker_key.public_key()).unwrap().expires;
-        let mut renewing = Renewing::start(worker_key.clone(), expires, disk.clone(), 7, now);
+        let mut renewing = Renewer::start(worker_key.clone(), expires, disk.clone(), 7, now);
         let managers = BTreeSet::from([manager_key.node_id()]);
         assert!(renewing.is_due(false, CERTIFICATE_DEFAULT, now));
-        assert_eq!(renewing.due(&managers, false, now), Some(Source::Manager(manager_key.node_id())));
-        renewing.begin(
+        assert_eq!(renewing.next_source(&managers, false, now), Some(Source::Manager(manager_key.node_id())));
+        renewing.spawn_attempt(
             worker.clone(),
             wanted(Role::Worker, &of_worker),
             Issuer::Manager(manager_key.node_id()),
@@ -287,7 +304,7 @@ mod tests {
         };
         tokio::time::timeout(DEADLINE, serving).await.unwrap();
         let renewed = tokio::time::timeout(DEADLINE, renewing.next()).await.unwrap();
-        let membership = renewing.ended(renewed, now).unwrap();
+        let membership = renewing.handle_result(renewed, now).unwrap();
         assert_eq!(renewing.expires().borrow().0, wall().0 + 90 * DAY);
         assert_eq!(worker.peers().len(), 1, "the link goes on");
 
@@ -299,7 +316,7 @@ mod tests {
         manager.set_banned(BTreeSet::new());
         let next = async {
             loop {
-                worker.send(manager_key.node_id(), &PeerMessage::Gossip(Vec::new()), Priority::Own);
+                worker.send(manager_key.node_id(), &PeerMessage::Gossip(Vec::new()), Priority::High);
                 // A connection that is no longer admitted is closed at once, long before this timeout.
                 if let Ok(event) = tokio::time::timeout(Duration::from_secs(1), manager_events.recv()).await {
                     return event.unwrap();
@@ -362,7 +379,7 @@ mod tests {
             (None, None),
             (Some(2), Some(&second)),
         ] {
-            let wanted = Wanted { lock: wanted_lock, ..wanted(Role::Manager, &present) };
+            let wanted = Requirements { lock: wanted_lock, ..wanted(Role::Manager, &present) };
             let renewed = Renewed {
                 certificate: locked.certificate.clone(),
                 manager_key: Some(manager_key.clone()),

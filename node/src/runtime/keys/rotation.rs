@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use zeroize::Zeroizing;
 
 use crate::runtime::clock;
-use crate::runtime::member::{Member, Waiting};
+use crate::runtime::member::{Member, WriteWaiter};
 
 impl Member {
     /// Returns the managers' key of the present key generation, and the cluster object.
@@ -26,7 +26,7 @@ impl Member {
         {
             return Ok((key.clone(), cluster));
         }
-        match ManagerKey::sealed_to(&self.renewing.key, cluster) {
+        match ManagerKey::sealed_to(&self.renewer.key, cluster) {
             Some(opened) => Ok((opened.map_err(|error| WriteError::Storage(error.to_string()))?, cluster)),
             None if self.membership.manager_key.is_none() => Err(self.control.roles().not_manager()),
             None => {
@@ -104,19 +104,19 @@ impl Member {
     /// Creates the next key generation and requests the write of it. The key is encrypted for the connected managers;
     /// the others fetch it from a manager later.
     pub(in crate::runtime) fn rotate_keys(&mut self) {
-        match self.next_edition() {
+        match self.next_key_generation() {
             Ok(cluster) => {
                 tracing::info!(
                     key_generation = cluster.key_generation,
                     "replacing the root, the managers' key and the join tokens"
                 );
-                self.request(Write::UpdateCluster { cluster: Box::new(cluster) }, Waiting::Keys);
+                self.submit_write(Write::UpdateCluster { cluster: Box::new(cluster) }, WriteWaiter::Keys);
             }
             Err(error) => tracing::error!(%error, "failed to create new keys for the cluster; retrying"),
         }
     }
 
-    fn next_edition(&self) -> Result<ClusterObject, WriteError> {
+    fn next_key_generation(&self) -> Result<ClusterObject, WriteError> {
         let key = match self.managers_key() {
             Ok((key, _)) => Some(key),
             Err(_) if self.control.is_key_lost() => {
@@ -132,7 +132,7 @@ impl Member {
             .ok_or_else(|| WriteError::NoQuorum("the cluster's settings have not arrived yet".to_owned()))?;
         let me = self.control.me();
         let public_key = |node| match node == me {
-            true => Some(self.renewing.key.public_key()),
+            true => Some(self.renewer.key.public_key()),
             false => self.transport.public_key(node),
         };
         let managers = keys::next_owners(self.control.store(), public_key);

@@ -1,6 +1,7 @@
 //! Encrypts and decrypts secrets and registry credentials, and authorizes tasks to read them.
 //!
-//! [`secret_access`] decides what a task may read. The manager that decrypts the data checks that, for its own tasks too.
+//! [`secret_access`] decides what a task may read. The manager that decrypts the data checks that, for its own tasks
+//! too.
 
 use shoal_control::core::{Withheld, secret_access};
 use shoal_identity::{Purpose, open_secret, seal_secret};
@@ -10,88 +11,94 @@ use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId, TaskId};
 use zeroize::Zeroizing;
 
-use super::fetcher::{Asked, Content, FileAsk, Have, Place};
-use crate::runtime::member::{Member, Waiting};
+use super::fetcher::{Authorized, Content, FileRequest, Location, Requested};
+use crate::runtime::member::{Member, WriteWaiter};
 use crate::transport::Hidden;
 
 impl Member {
     /// Answers a request of one of this node's tasks.
-    pub(in crate::runtime) fn answer_file(&self, ask: FileAsk) {
-        let FileAsk { task, what, reply } = ask;
+    pub(in crate::runtime) fn handle_file_request(&self, request: FileRequest) {
+        let FileRequest { task, what, reply } = request;
         // The task may have given up meanwhile.
         let _ = reply.send(match what {
-            Asked::File(kind, id) => self.file(task, kind, id),
-            Asked::Credentials => self.credentials(task),
+            Requested::File(kind, id) => self.authorize_file(task, kind, id),
+            Requested::Credentials => self.authorize_credentials(task),
         });
     }
 
-    fn credentials(&self, task: TaskId) -> Result<Have, Withheld> {
+    fn authorize_credentials(&self, task: TaskId) -> Result<Authorized, Withheld> {
         let me = self.control.me();
-        let place = match secret_access::credentials_for(self.control.store(), me, task)? {
-            None => Place::Here(Content::default()),
-            Some(_) if !self.opens_secrets() => Place::Ask(self.managers()),
-            Some(_) => Place::Here(self.credentials_of(me, task)?),
+        let location = match secret_access::credentials_for(self.control.store(), me, task)? {
+            None => Location::Local(Content::default()),
+            Some(_) if !self.can_decrypt() => Location::Managers(self.linked_managers()),
+            Some(_) => Location::Local(self.credentials_for(me, task)?),
         };
-        Ok(Have { place, is_template: false })
+        Ok(Authorized { location, is_template: false })
     }
 
     /// Decrypts data for a task if it may have them. The caller has authenticated `node`, or it is this node.
-    pub(in crate::runtime) fn hidden_for(&self, node: NodeId, task: TaskId, what: Hidden) -> Result<Content, Withheld> {
+    pub(in crate::runtime) fn decrypt_for_task(
+        &self,
+        node: NodeId,
+        task: TaskId,
+        what: Hidden,
+    ) -> Result<Content, Withheld> {
         match what {
             Hidden::Secret(id) => self.secret_for(node, task, id),
-            Hidden::Credentials => self.credentials_of(node, task),
+            Hidden::Credentials => self.credentials_for(node, task),
         }
     }
 
-    fn credentials_of(&self, node: NodeId, task: TaskId) -> Result<Content, Withheld> {
-        if !self.opens_secrets() {
-            return Err(Withheld::NotYet("the asked node is no manager".to_owned()));
+    fn credentials_for(&self, node: NodeId, task: TaskId) -> Result<Content, Withheld> {
+        if !self.can_decrypt() {
+            return Err(Withheld::NotYet("the contacted node is not a manager".to_owned()));
         }
         match secret_access::credentials_for(self.control.store(), node, task)? {
             None => Ok(Content::default()),
             Some((service, sealed)) => {
-                let opened = self.open(Purpose::Credentials(service), sealed.key_generation, &sealed.data);
-                opened.map_err(|error| Withheld::NotYet(format!("failed to decrypt the registry credentials: {error}")))
+                let decrypted = self.decrypt(Purpose::Credentials(service), sealed.key_generation, &sealed.data);
+                decrypted
+                    .map_err(|error| Withheld::NotYet(format!("failed to decrypt the registry credentials: {error}")))
             }
         }
     }
 
-    fn file(&self, task: TaskId, kind: Kind, id: ObjectId) -> Result<Have, Withheld> {
+    fn authorize_file(&self, task: TaskId, kind: Kind, id: ObjectId) -> Result<Authorized, Withheld> {
         let me = self.control.me();
         secret_access::may_have(self.control.store(), me, task, kind, id)?;
         let gone = || Withheld::NotYet(format!("{} {id} is gone", kind.name()));
         let head = self.control.store().object(kind, id).ok_or_else(gone)?;
         let spec = FileSpec::parse(kind, &head.spec).map_err(|error| Withheld::Refused(error.to_string()))?;
-        let place = match kind {
-            Kind::Secret if !self.opens_secrets() => Place::Ask(self.managers()),
-            Kind::Secret => Place::Here(self.secret_for(me, task, id)?),
+        let location = match kind {
+            Kind::Secret if !self.can_decrypt() => Location::Managers(self.linked_managers()),
+            Kind::Secret => Location::Local(self.secret_for(me, task, id)?),
             Kind::Config | Kind::Network => {
                 let object = self.control.store().object_with_data(kind, id).ok_or_else(gone)?;
-                Place::Here(Zeroizing::new(object.data))
+                Location::Local(Zeroizing::new(object.data))
             }
         };
-        Ok(Have { place, is_template: spec.is_template() })
+        Ok(Authorized { location, is_template: spec.is_template() })
     }
 
     fn secret_for(&self, node: NodeId, task: TaskId, id: ObjectId) -> Result<Content, Withheld> {
-        if !self.opens_secrets() {
-            return Err(Withheld::NotYet("the asked node is no manager".to_owned()));
+        if !self.can_decrypt() {
+            return Err(Withheld::NotYet("the contacted node is not a manager".to_owned()));
         }
         secret_access::may_have(self.control.store(), node, task, Kind::Secret, id)?;
-        self.open_secret(id).map_err(Withheld::NotYet)
+        self.decrypt_secret(id).map_err(Withheld::NotYet)
     }
 
     /// Decrypts a secret. The caller has to check who may have it.
-    fn open_secret(&self, id: ObjectId) -> Result<Content, String> {
+    fn decrypt_secret(&self, id: ObjectId) -> Result<Content, String> {
         let store = self.control.store();
         let object = store.object_with_data(Kind::Secret, id).ok_or_else(|| format!("secret {id} is gone"))?;
-        let opened = self.open(id.into(), object.head.key_generation, &object.data);
-        opened.map_err(|error| format!("failed to decrypt secret {id}: {error}"))
+        let decrypted = self.decrypt(id.into(), object.head.key_generation, &object.data);
+        decrypted.map_err(|error| format!("failed to decrypt secret {id}: {error}"))
     }
 
-    fn open(&self, purpose: Purpose, key_generation: u64, data: &[u8]) -> Result<Content, String> {
+    fn decrypt(&self, purpose: Purpose, key_generation: u64, data: &[u8]) -> Result<Content, String> {
         let (key, cluster) = self.managers_key().map_err(|error| error.to_string())?;
-        let opened = match key_generation == cluster.key_generation {
+        let decrypted = match key_generation == cluster.key_generation {
             true => open_secret(&key, cluster.id, purpose, data),
             false => self
                 .secrets()
@@ -100,12 +107,12 @@ impl Member {
                 .former_key(key_generation)
                 .and_then(|key| open_secret(key, cluster.id, purpose, data)),
         };
-        opened.map_err(|error| error.to_string())
+        decrypted.map_err(|error| error.to_string())
     }
 
     /// Encrypts the data of a secret, or registry credentials.
     pub(in crate::runtime) fn seal(&self, purpose: Purpose, data: &[u8]) -> Result<Sealed, WriteError> {
-        self.check_opens_secrets()?;
+        self.ensure_can_decrypt()?;
         let (key, cluster) = self.managers_key()?;
         let data =
             seal_secret(&key, cluster.id, purpose, data).map_err(|error| WriteError::Storage(error.to_string()))?;
@@ -114,11 +121,12 @@ impl Member {
 
     /// Encrypts a secret again with the present key, and requests the write of it.
     pub(in crate::runtime) fn reseal(&mut self, id: ObjectId) {
-        let sealed =
-            self.open_secret(id).and_then(|content| self.seal(id.into(), &content).map_err(|error| error.to_string()));
+        let sealed = self
+            .decrypt_secret(id)
+            .and_then(|content| self.seal(id.into(), &content).map_err(|error| error.to_string()));
         match sealed {
             Ok(Sealed { key_generation, data }) => {
-                self.request(Write::ResealSecret { id, key_generation, data }, Waiting::Keys)
+                self.submit_write(Write::ResealSecret { id, key_generation, data }, WriteWaiter::Keys)
             }
             Err(error) => tracing::error!(secret = %id, %error, "failed to encrypt a secret with the new key"),
         }
@@ -128,18 +136,18 @@ impl Member {
     pub(in crate::runtime) fn reseal_credentials(&mut self, id: ServiceId) {
         let Some(service) = self.control.store().service(id) else { return };
         let purpose = Purpose::Credentials(id);
-        let again = |sealed: &Sealed| {
-            let content = self.open(purpose, sealed.key_generation, &sealed.data)?;
+        let reseal = |sealed: &Sealed| {
+            let content = self.decrypt(purpose, sealed.key_generation, &sealed.data)?;
             self.seal(purpose, &content).map_err(|error| error.to_string())
         };
         let version = service.index;
         let both =
-            service.credentials.as_ref().map(again).transpose().and_then(|credentials| {
-                Ok((credentials, service.previous_credentials.as_ref().map(again).transpose()?))
+            service.credentials.as_ref().map(reseal).transpose().and_then(|credentials| {
+                Ok((credentials, service.previous_credentials.as_ref().map(reseal).transpose()?))
             });
         match both {
             Ok((credentials, previous)) => {
-                self.request(Write::ResealCredentials { id, version, credentials, previous }, Waiting::Keys);
+                self.submit_write(Write::ResealCredentials { id, version, credentials, previous }, WriteWaiter::Keys);
             }
             Err(error) => tracing::error!(service = %id, %error, "failed to encrypt credentials with the new key"),
         }
@@ -147,23 +155,23 @@ impl Member {
 
     /// Returns true if a secret has exactly this data.
     pub(in crate::runtime) fn holds(&self, id: ObjectId, data: &[u8]) -> Result<bool, WriteError> {
-        self.check_opens_secrets()?;
-        let opened = self.open_secret(id).map_err(WriteError::Precondition)?;
-        Ok(opened.as_slice() == data)
+        self.ensure_can_decrypt()?;
+        let decrypted = self.decrypt_secret(id).map_err(WriteError::Precondition)?;
+        Ok(decrypted.as_slice() == data)
     }
 
-    fn check_opens_secrets(&self) -> Result<(), WriteError> {
-        if self.opens_secrets() {
+    fn ensure_can_decrypt(&self) -> Result<(), WriteError> {
+        if self.can_decrypt() {
             return Ok(());
         }
         Err(self.control.roles().not_manager())
     }
 
-    fn opens_secrets(&self) -> bool {
+    fn can_decrypt(&self) -> bool {
         self.control.role() == Role::Manager && self.membership.manager_key.is_some()
     }
 
-    fn managers(&self) -> Vec<NodeId> {
+    fn linked_managers(&self) -> Vec<NodeId> {
         let peers = self.transport.peers().into_iter();
         peers.filter(|peer| self.control.roles().is_manager_by(peer.node, peer.granted)).map(|peer| peer.node).collect()
     }

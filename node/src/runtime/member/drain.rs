@@ -18,86 +18,86 @@ use crate::runtime::peer_api;
 use crate::transport::TransportHandle;
 
 /// Timeout for a manager to write the change.
-const ASK_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends the requests that drain or reactivate this node.
-pub(in crate::runtime) struct Draining {
+pub(in crate::runtime) struct Drainer {
     me: NodeId,
-    decisions: Drain,
+    state: Drain,
     /// Number of requests so far; each goes to the next manager.
-    asked: usize,
-    answers: mpsc::Receiver<Result<Ask, String>>,
+    request_count: usize,
+    results: mpsc::Receiver<Result<Ask, String>>,
     sender: mpsc::Sender<Result<Ask, String>>,
 }
 
-impl Draining {
+impl Drainer {
     pub(in crate::runtime) fn new(me: NodeId, now: Time) -> Self {
         // There is one request at a time.
-        let (sender, answers) = mpsc::channel(1);
-        Self { me, decisions: Drain::new(now), asked: 0, answers, sender }
+        let (sender, results) = mpsc::channel(1);
+        Self { me, state: Drain::new(now), request_count: 0, results, sender }
     }
 
-    /// Starts to drain the node; `wait` is the upper bound on the time for that.
-    pub(in crate::runtime) fn leave(&mut self, wait: Duration, now: Time) {
-        self.decisions.leave(wait, now);
+    /// Starts to drain the node; `timeout` is the upper bound on the time for that.
+    pub(in crate::runtime) fn start(&mut self, timeout: Duration, now: Time) {
+        self.state.leave(timeout, now);
     }
 
     /// Returns how the drain has ended; `None` while it is in progress.
-    pub(in crate::runtime) fn end(&self, control: &Control, now: Time) -> Option<End> {
-        self.decisions.end(self.drain_status(control), now)
+    pub(in crate::runtime) fn outcome(&self, control: &Control, now: Time) -> Option<End> {
+        self.state.end(self.drain_status(control), now)
     }
 
     pub(in crate::runtime) fn timeout(&self, control: &Control) -> Option<Time> {
-        self.decisions.poll_timeout(self.drain_status(control))
+        self.state.poll_timeout(self.drain_status(control))
     }
 
     fn drain_status(&self, control: &Control) -> DrainStatus {
-        control.drain_status(self.decisions.is_leaving())
+        control.drain_status(self.state.is_leaving())
     }
 
     /// Waits for the result of a request. Cancel safe.
     pub(in crate::runtime) async fn next(&mut self) -> Result<Ask, String> {
-        match self.answers.recv().await {
-            Some(answer) => answer,
+        match self.results.recv().await {
+            Some(result) => result,
             None => std::future::pending().await,
         }
     }
 
     /// Handles the result of a request.
-    pub(in crate::runtime) fn answered(&mut self, answer: Result<Ask, String>, now: Time) {
-        match answer {
+    pub(in crate::runtime) fn handle_result(&mut self, result: Result<Ask, String>, now: Time) {
+        match result {
             Ok(Ask::Drain) => tracing::info!("this node is drained until its daemon starts again"),
             Ok(Ask::Resume) => tracing::info!("this node takes tasks again"),
             Err(error) => tracing::warn!(%error, "failed to change this node's availability; retrying"),
         }
-        self.decisions.answered(now);
+        self.state.answered(now);
     }
 
     /// Requests a change of this node's availability if one is due. A worker sends it to a manager. On a manager, this
     /// returns the write to submit.
-    pub(in crate::runtime) fn ask_if_due(
+    pub(in crate::runtime) fn request_if_due(
         &mut self,
         control: &Control,
         transport: &TransportHandle,
         now: Time,
     ) -> Option<(Write, oneshot::Sender<Result<Written, WriteError>>)> {
-        let ask = self.decisions.poll(self.drain_status(control), now)?;
+        let change = self.state.poll(self.drain_status(control), now)?;
         if control.role() == Role::Manager {
             let (reply, written) = oneshot::channel::<Result<Written, WriteError>>();
-            self.note_answer(ask, async {
+            self.spawn_request(change, async {
                 let ended = |_| WriteError::ShuttingDown.to_string();
                 written.await.map_err(ended)?.map(drop).map_err(|error| error.to_string())
             });
-            return Some((Write::StepAside { id: self.me, is_back: ask == Ask::Resume }, reply));
+            return Some((Write::StepAside { id: self.me, is_back: change == Ask::Resume }, reply));
         }
         let managers = transport.peers().into_iter().filter(|peer| peer.granted.role == Role::Manager);
         let managers: Vec<NodeId> = managers.map(|peer| peer.node).collect();
-        let manager = managers.get(self.asked % managers.len().max(1)).copied();
-        self.asked += 1;
+        let manager = managers.get(self.request_count % managers.len().max(1)).copied();
+        self.request_count += 1;
         let transport = transport.clone();
-        self.note_answer(ask, async move {
+        self.spawn_request(change, async move {
             let manager = manager.ok_or("no manager is connected")?;
-            let response = peer_api::call_peer(&transport, manager, request(ask)?).await;
+            let response = peer_api::call_peer(&transport, manager, request(change)?).await;
             match response.map_err(|error| error.to_string())? {
                 response if response.status().is_success() => Ok(()),
                 response => Err(read_refusal(response).await),
@@ -107,19 +107,19 @@ impl Draining {
     }
 
     /// Waits in the background for the answer to a request.
-    fn note_answer(&self, ask: Ask, answer: impl Future<Output = Result<(), String>> + Send + 'static) {
+    fn spawn_request(&self, change: Ask, result: impl Future<Output = Result<(), String>> + Send + 'static) {
         let sender = self.sender.clone();
         tokio::spawn(async move {
-            let late = || Err(format!("no answer within {} s", ASK_TIMEOUT.as_secs()));
-            let answer = tokio::time::timeout(ASK_TIMEOUT, answer).await.unwrap_or_else(|_| late());
+            let timed_out = || Err(format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()));
+            let result = tokio::time::timeout(REQUEST_TIMEOUT, result).await.unwrap_or_else(|_| timed_out());
             // The membership may have ended meanwhile.
-            let _ = sender.send(answer.map(|()| ask)).await;
+            let _ = sender.send(result.map(|()| change)).await;
         });
     }
 }
 
-fn request(ask: Ask) -> Result<Request, String> {
-    let path = match ask {
+fn request(change: Ask) -> Result<Request, String> {
+    let path = match change {
         Ask::Drain => "/shoal/self/drain",
         Ask::Resume => "/shoal/self/resume",
     };

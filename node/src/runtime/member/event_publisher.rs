@@ -19,12 +19,12 @@ use shoal_protocol::{Key, NodeId, ObjectId, ServiceId, TaskId, TaskState, WallTi
 use crate::runtime::node_state::node_state;
 
 /// The last known state of all objects, from which events are derived.
-pub(in crate::runtime) struct Reporter {
+pub(in crate::runtime) struct EventPublisher {
     hub: Arc<Hub>,
     /// Time at which this node began to watch.
     started: WallTime,
     /// True if this node reports the events of its containers; false if a Docker Engine does.
-    tells_containers: bool,
+    publishes_containers: bool,
     objects: BTreeMap<Object, Facts>,
     containers: BTreeMap<TaskId, Container>,
 }
@@ -82,25 +82,25 @@ impl Object {
     }
 }
 
-impl Reporter {
+impl EventPublisher {
     /// Starts from the present state, which gives no events.
-    pub(in crate::runtime) fn new(hub: Arc<Hub>, control: &Control, tells_containers: bool, now: WallTime) -> Self {
+    pub(in crate::runtime) fn new(hub: Arc<Hub>, control: &Control, publishes_containers: bool, now: WallTime) -> Self {
         let found = objects(control).into_iter().filter_map(|object| Some((object, object.facts(control)?)));
         let objects = found.collect();
         let containers = BTreeMap::new();
-        Self { hub, started: now, tells_containers, objects, containers }
+        Self { hub, started: now, publishes_containers, objects, containers }
     }
 
     /// Publishes events for everything that changed.
-    pub(in crate::runtime) fn publish(&mut self, control: &Control, news: &ChangeFeed, now: WallTime) {
-        let mut changed: BTreeSet<Object> = news.keys.iter().filter_map(Object::from_key).collect();
-        let mut tasks: BTreeSet<TaskId> = news.keys.iter().filter_map(task).collect();
-        if news.missed {
+    pub(in crate::runtime) fn publish(&mut self, control: &Control, changes: &ChangeFeed, now: WallTime) {
+        let mut changed: BTreeSet<Object> = changes.keys.iter().filter_map(Object::from_key).collect();
+        let mut tasks: BTreeSet<TaskId> = changes.keys.iter().filter_map(task).collect();
+        if changes.missed {
             changed.extend(objects(control));
             changed.extend(self.objects.keys());
             tasks.extend(control.store().reports_of(control.me()).map(|(task, _)| task));
             tasks.extend(self.containers.keys());
-        } else if news.keys.contains(&Key::Claim(LeaseId::CATALOG)) {
+        } else if changes.keys.contains(&Key::Claim(LeaseId::CATALOG)) {
             changed.extend(control.store().nodes().map(|(node, ..)| Object::Node(node)));
         }
         for object in changed {
@@ -115,12 +115,12 @@ impl Reporter {
                 None => self.objects.remove(&object),
             };
         }
-        if self.tells_containers {
-            tasks.into_iter().for_each(|task| self.tell_container(control, task, now));
+        if self.publishes_containers {
+            tasks.into_iter().for_each(|task| self.publish_container(control, task, now));
         }
     }
 
-    fn tell_container(&mut self, control: &Control, task: TaskId, now: WallTime) {
+    fn publish_container(&mut self, control: &Control, task: TaskId, now: WallTime) {
         let before = self.containers.get(&task);
         let report = control.store().report(control.me(), task);
         let after = report.and_then(|report| container(control, task, report, before));
@@ -160,8 +160,8 @@ fn node_facts(control: &Control, node: NodeId) -> Option<Facts> {
         ("state", state.to_owned()),
     ]);
     if spec.role == Role::Manager {
-        let leads = control.leases().holder(LeaseId::CATALOG).is_some_and(|(holder, _)| holder == node);
-        tracked.extend([("leader", leads.to_string()), ("reachability", reachability.to_owned())]);
+        let is_leader = control.leases().holder(LeaseId::CATALOG).is_some_and(|(holder, _)| holder == node);
+        tracked.extend([("leader", is_leader.to_string()), ("reachability", reachability.to_owned())]);
     }
     let index = object.index;
     let created = object.created;

@@ -14,20 +14,20 @@ use crate::discovery::{self, Beacon, BeaconConfig};
 use crate::transport::TransportHandle;
 
 /// The discovery state machine with its I/O.
-pub(in crate::runtime) struct Finder {
-    decisions: Discovery,
+pub(in crate::runtime) struct PeerDiscovery {
+    state: Discovery,
     beacon: Option<Beacon>,
-    heard: mpsc::Receiver<(NodeId, SocketAddr)>,
+    announcements: mpsc::Receiver<(NodeId, SocketAddr)>,
     /// Keeps the channel open if there is no beacon.
-    _heard: mpsc::Sender<(NodeId, SocketAddr)>,
+    _sender: mpsc::Sender<(NodeId, SocketAddr)>,
     transport: TransportHandle,
     /// The host names and addresses by which this node joined.
     seeds: Arc<[String]>,
     /// Allows one name lookup at a time.
-    asking: Arc<Semaphore>,
+    lookup: Arc<Semaphore>,
 }
 
-impl Finder {
+impl PeerDiscovery {
     pub(in crate::runtime) fn start(
         config: &Config,
         me: NodeId,
@@ -37,11 +37,11 @@ impl Finder {
         seed: u64,
         now: Time,
     ) -> Self {
-        let (sender, heard) = mpsc::channel(discovery::HEARD_MAX);
+        let (sender, announcements) = mpsc::channel(discovery::RECEIVED_MAX);
         let advertised = transport.advertise_address();
         // The beacon announces an IPv4 address, so the node has to listen on one.
-        let speaks = config.multicast && transport.listen_address().is_ipv4();
-        let beacon = speaks.then(|| {
+        let uses_multicast = config.multicast && transport.listen_address().is_ipv4();
+        let beacon = uses_multicast.then(|| {
             let config = BeaconConfig {
                 cluster,
                 announcement: Announcement { node: me, port: transport.listen_address().port() },
@@ -51,35 +51,35 @@ impl Finder {
             Beacon::spawn(config, sender.clone())
         });
         Self {
-            decisions: Discovery::new(me, seed, now),
+            state: Discovery::new(me, seed, now),
             beacon,
-            heard,
-            _heard: sender,
+            announcements,
+            _sender: sender,
             transport,
             seeds: seeds.into(),
-            asking: Arc::new(Semaphore::new(1)),
+            lookup: Arc::new(Semaphore::new(1)),
         }
     }
 
     pub(in crate::runtime) fn timeout(&self) -> Time {
-        self.decisions.poll_timeout()
+        self.state.poll_timeout()
     }
 
     /// Waits for an announcement on the local link. Cancel safe.
     pub(in crate::runtime) async fn next(&mut self) -> (NodeId, SocketAddr) {
-        match self.heard.recv().await {
-            Some(heard) => heard,
+        match self.announcements.recv().await {
+            Some(announcements) => announcements,
             None => std::future::pending().await,
         }
     }
 
-    /// Passes an event to the decisions and performs the resulting actions.
+    /// Passes an event to the state machine and performs the resulting actions.
     pub(in crate::runtime) fn handle(&mut self, event: Event, now: Time) {
-        self.decisions.handle_event(event, now);
-        while let Some(action) = self.decisions.poll_action() {
+        self.state.handle_event(event, now);
+        while let Some(action) = self.state.poll_action() {
             match action {
                 Action::Announce => self.beacon.iter().for_each(Beacon::announce),
-                Action::AskNames => self.ask_names(),
+                Action::AskNames => self.resolve_seeds(),
                 Action::Dial(address) => {
                     tracing::debug!(%address, "dialling a member that announced itself on the local link");
                     self.transport.dial(address);
@@ -88,8 +88,8 @@ impl Finder {
         }
     }
 
-    fn ask_names(&self) {
-        let Ok(permit) = self.asking.clone().try_acquire_owned() else { return };
+    fn resolve_seeds(&self) {
+        let Ok(permit) = self.lookup.clone().try_acquire_owned() else { return };
         let transport = self.transport.clone();
         let seeds = self.seeds.clone();
         tokio::spawn(async move {

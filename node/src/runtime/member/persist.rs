@@ -17,27 +17,27 @@ use crate::disk::{Batch, Disk, DiskError, KnownPeer};
 pub const QUEUE_MAX: usize = 256;
 
 /// Upper bound on batches that share one transaction.
-const TOGETHER_MAX: usize = 64;
+const GROUP_MAX: usize = 64;
 
 /// Interval at which the disk's free space is checked, besides before each write of a user.
-const ROOM_CHECK: Duration = Duration::from_secs(5);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Starts the task that writes batches. It reports [`Event::Persisted`] or [`Event::PersistFailed`] for each batch, in
 /// order, and [`Event::Storage`] when the disk becomes full or has room again.
 pub fn spawn(disk: Disk, reports: mpsc::Sender<Event>) -> mpsc::Sender<(u64, PersistBatch)> {
     let (sender, mut batches) = mpsc::channel::<(u64, PersistBatch)>(QUEUE_MAX);
     tokio::spawn(async move {
-        let mut room_check = interval(ROOM_CHECK);
-        room_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut space_check = interval(SPACE_CHECK_INTERVAL);
+        space_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut refusal = None;
         loop {
             let reported = tokio::select! {
                 biased;
                 batch = batches.recv() => match batch {
-                    Some(first) => carry(first, &mut batches, &disk, &reports).await,
+                    Some(first) => write_group(first, &mut batches, &disk, &reports).await,
                     None => return,
                 },
-                _ = room_check.tick() => tell_room(&disk, &mut refusal, &reports).await,
+                _ = space_check.tick() => report_space(&disk, &mut refusal, &reports).await,
             };
             if reported.is_err() {
                 return;
@@ -48,10 +48,10 @@ pub fn spawn(disk: Disk, reports: mpsc::Sender<Event>) -> mpsc::Sender<(u64, Per
 }
 
 /// Delay before a failed write of the peers' addresses is retried.
-const PEERS_AGAIN_AFTER: Duration = Duration::from_secs(5);
+const PEERS_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Delay per peer between two writes of the addresses, which change constantly while a large cluster starts.
-const PEERS_PAUSE: Duration = Duration::from_millis(1);
+const DELAY_PER_PEER: Duration = Duration::from_millis(1);
 
 /// Starts the task that stores the other nodes' addresses. Only the latest ones are sure to be stored.
 pub fn spawn_peers(disk: Disk) -> watch::Sender<Vec<KnownPeer>> {
@@ -59,17 +59,17 @@ pub fn spawn_peers(disk: Disk) -> watch::Sender<Vec<KnownPeer>> {
     tokio::spawn(async move {
         while peers.changed().await.is_ok() {
             let newest = peers.borrow_and_update().clone();
-            let pause = PEERS_PAUSE.saturating_mul(u32::try_from(newest.len()).unwrap_or(u32::MAX));
+            let delay = DELAY_PER_PEER.saturating_mul(u32::try_from(newest.len()).unwrap_or(u32::MAX));
             let batch = Batch { peers: Some(newest), ..Batch::default() };
             if let Err(error) = disk.write(batch).await {
                 tracing::warn!(%error, "failed to store the other nodes' addresses; retrying");
-                tokio::time::sleep(PEERS_AGAIN_AFTER).await;
+                tokio::time::sleep(PEERS_RETRY_DELAY).await;
                 if peers.has_changed().is_err() {
                     break;
                 }
                 peers.mark_changed();
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
         }
     });
     sender
@@ -77,22 +77,22 @@ pub fn spawn_peers(disk: Disk) -> watch::Sender<Vec<KnownPeer>> {
 
 /// Writes a batch together with those queued behind it. If the disk is full, each is retried alone, because leases may
 /// still fit where records do not.
-async fn carry(
+async fn write_group(
     (token, first): (u64, PersistBatch),
     batches: &mut mpsc::Receiver<(u64, PersistBatch)>,
     disk: &Disk,
     reports: &mpsc::Sender<Event>,
 ) -> Result<(), mpsc::error::SendError<Event>> {
-    let mut together = vec![(token, first)];
-    while together.len() < TOGETHER_MAX
+    let mut group = vec![(token, first)];
+    while group.len() < GROUP_MAX
         && let Ok(next) = batches.try_recv()
     {
-        together.push(next);
+        group.push(next);
     }
-    let result = write(disk, together.iter().map(|(_, batch)| batch)).await;
-    let alone = matches!(result, Err(WriteFailure::Disk(DiskError::Full { .. }))) && together.len() > 1;
-    for (token, batch) in &together {
-        let result = if alone { write(disk, std::iter::once(batch)).await } else { result.clone() };
+    let result = write(disk, group.iter().map(|(_, batch)| batch)).await;
+    let retry_separately = matches!(result, Err(WriteFailure::Disk(DiskError::Full { .. }))) && group.len() > 1;
+    for (token, batch) in &group {
+        let result = if retry_separately { write(disk, std::iter::once(batch)).await } else { result.clone() };
         let event = match result {
             Ok(()) => Event::Persisted { token: *token },
             Err(error) => {
@@ -115,12 +115,12 @@ enum WriteFailure {
 }
 
 async fn write<'a>(disk: &Disk, batches: impl Iterator<Item = &'a PersistBatch>) -> Result<(), WriteFailure> {
-    let batch = join(batches).map_err(|error| WriteFailure::Codec(error.to_string()))?;
+    let batch = merge(batches).map_err(|error| WriteFailure::Codec(error.to_string()))?;
     disk.write(batch).await.map_err(WriteFailure::Disk)
 }
 
 /// Reports a change in the disk's refusal of writes. `reported` is the last reported state.
-async fn tell_room(
+async fn report_space(
     disk: &Disk,
     reported: &mut Option<String>,
     reports: &mpsc::Sender<Event>,
@@ -137,7 +137,7 @@ async fn tell_room(
 }
 
 /// Merges several batches into one. For each key, the latest batch decides.
-fn join<'a>(batches: impl Iterator<Item = &'a PersistBatch>) -> Result<Batch, shoal_protocol::codec::CodecError> {
+fn merge<'a>(batches: impl Iterator<Item = &'a PersistBatch>) -> Result<Batch, shoal_protocol::codec::CodecError> {
     let mut records = Vec::new();
     let mut removed = BTreeSet::new();
     let mut leases = None;
@@ -183,7 +183,7 @@ mod tests {
     use shoal_protocol::{NodeId, ServiceId, Stamp};
 
     #[test]
-    fn the_last_word_on_a_key_is_kept() {
+    fn the_last_batch_wins_for_each_key() {
         let kept = Key::Service(ServiceId(1));
         let gone = Key::Service(ServiceId(2));
         let record = |key, seq| {
@@ -197,7 +197,7 @@ mod tests {
             batch(vec![], vec![gone, kept]),
             batch(vec![record(kept, 3)], vec![]),
         ];
-        let joined = join(batches.iter()).unwrap();
+        let joined = merge(batches.iter()).unwrap();
         assert_eq!(joined.records, [record(kept, 3)]);
         assert_eq!(joined.removed, [gone]);
     }

@@ -12,39 +12,39 @@ use super::Member;
 use crate::transport::{PeerStream, Refusal, TransportEvent};
 
 impl Member {
-    pub(super) fn transport_event(&mut self, event: TransportEvent) {
+    pub(super) fn handle_transport_event(&mut self, event: TransportEvent) {
         match event {
             TransportEvent::Up { node, granted, address, incarnation } => {
                 tracing::info!(%node, role = %granted.role, %address, "connected");
                 self.incarnations.insert(node, incarnation);
                 self.handle(Event::Address { node, address });
                 self.handle(Event::PeerUp { node, granted });
-                self.find(discovery::Event::Up(node));
+                self.handle_discovery(discovery::Event::Up(node));
                 self.gossip.meet(address);
             }
             TransportEvent::Down { node } => {
                 tracing::info!(%node, "disconnected");
                 self.incarnations.remove(&node);
-                self.notes.parted(node);
+                self.telemetry.record_disconnect(node);
                 self.handle(Event::PeerDown { node });
-                self.find(discovery::Event::Down(node));
+                self.handle_discovery(discovery::Event::Down(node));
             }
             TransportEvent::Incompatible { node } => self.handle(Event::Incompatible { node }),
-            TransportEvent::Unknown { from, number } => self.notes.skipped(from, number),
+            TransportEvent::Unknown { from, number } => self.telemetry.record_unknown(from, number),
             TransportEvent::Message { from, message: PeerMessage::Gossip(bytes) } => {
                 if let Some(peer) = self.transport.peer(from) {
                     self.gossip.received(peer.address, bytes);
                 }
             }
             TransportEvent::Message { from, message } => {
-                if let Some(round_trip) = self.notes.heard(from, &message) {
-                    self.transport.answered_in(from, round_trip);
+                if let Some(round_trip) = self.telemetry.record_received(from, &message) {
+                    self.transport.record_round_trip(from, round_trip);
                 }
                 self.handle(Event::Message { from, message });
             }
-            TransportEvent::Join { request, reply } => self.join_request(request, reply),
+            TransportEvent::Join { request, reply } => self.handle_join_request(request, reply),
             TransportEvent::Renew { from, public_key, reply } => {
-                let _ = reply.send(self.renew(from, &public_key));
+                let _ = reply.send(self.issue_renewal(from, &public_key));
             }
             TransportEvent::Refreshed { node, granted } => {
                 // The connection may be gone by now. Then the next connection reports the role.
@@ -53,11 +53,11 @@ impl Member {
                 }
             }
             TransportEvent::Secret { from, task, what, reply } => {
-                let given = self.hidden_for(from, task, what);
-                if let Err(reason) = &given {
+                let result = self.decrypt_for_task(from, task, what);
+                if let Err(reason) = &result {
                     tracing::debug!(node = %from, %task, ?what, %reason, "refused a task's request for a secret");
                 }
-                let _ = reply.send(given);
+                let _ = reply.send(result);
             }
             TransportEvent::Tunnel { from, stream } => {
                 let ingress = self.ingress.clone();
@@ -78,7 +78,7 @@ impl Member {
             }
             TransportEvent::Packets { from, stream } => self.shells.overlay.receive(from, Box::new(stream)),
             TransportEvent::Api { from, stream } => self.serve_peer(from, stream),
-            TransportEvent::Refused { address, reason, by } => self.refused(address, &reason, by),
+            TransportEvent::Refused { address, reason, by } => self.handle_refusal(address, &reason, by),
         }
     }
 
@@ -91,7 +91,7 @@ impl Member {
         tokio::spawn(crate::runtime::peer_api::serve_peer(stream, self.router.clone(), from, role));
     }
 
-    fn refused(&mut self, address: SocketAddr, reason: &Refusal, by: Option<(NodeId, Role)>) {
+    fn handle_refusal(&mut self, address: SocketAddr, reason: &Refusal, by: Option<(NodeId, Role)>) {
         tracing::warn!(%address, %reason, "refused by another node");
         if let (Refusal::Banned, Some((node, Role::Manager))) = (reason, by) {
             // A manager of this cluster reports the removal, over an authenticated connection.

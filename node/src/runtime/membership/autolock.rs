@@ -12,20 +12,20 @@ use shoal_identity::{AtRest, IdentityError, UnlockKey};
 use shoal_protocol::value::Value;
 use shoal_protocol::{ClusterId, Key};
 
-use super::Stored;
+use super::StoredState;
 use crate::disk::Loaded;
 use crate::runtime::command::MembershipError;
 use crate::runtime::{Daemon, shells};
 
 /// The stored state of a node that waits for its unlock key; empty if the node is not locked.
 #[derive(Default)]
-pub(in crate::runtime) struct Locked {
+pub(in crate::runtime) struct LockedState {
     loaded: Option<Loaded>,
     /// True while the node is locked. Shared with the API.
     flag: Arc<AtomicBool>,
 }
 
-impl Locked {
+impl LockedState {
     /// Returns the flag that tells the API if this node is locked.
     pub(in crate::runtime) fn flag(&self) -> Arc<AtomicBool> {
         self.flag.clone()
@@ -36,7 +36,7 @@ impl Locked {
     }
 
     /// Keeps the stored state if its keys are sealed; returns it otherwise.
-    pub(in crate::runtime) fn hold(&mut self, loaded: Loaded) -> Option<Loaded> {
+    pub(in crate::runtime) fn hold_if_sealed(&mut self, loaded: Loaded) -> Option<Loaded> {
         if loaded.identity.as_deref().and_then(AtRest::sealed_of).is_none() {
             return Some(loaded);
         }
@@ -50,7 +50,7 @@ impl Locked {
     }
 
     /// Decrypts the stored state. It is kept until the node has resumed its membership.
-    fn open(&self, key: &UnlockKey) -> Result<Stored, MembershipError> {
+    fn open(&self, key: &UnlockKey) -> Result<StoredState, MembershipError> {
         let loaded = self.loaded.as_ref().ok_or(MembershipError::NotLocked)?;
         let (Some(identity), Some(membership)) = (&loaded.identity, &loaded.cluster) else {
             return Err(MembershipError::NotLocked);
@@ -61,13 +61,14 @@ impl Locked {
             Err(IdentityError::Sealed) => return Err(MembershipError::WrongKey),
             Err(error) => return Err(failed(error.into())),
         }
-        Stored::read(loaded.clone(), Some(key)).map_err(failed)
+        StoredState::read(loaded.clone(), Some(key)).map_err(failed)
     }
 
     /// Returns the cluster's identifier, which the replicated state contains unencrypted.
     fn cluster(&self) -> Result<ClusterId, String> {
         let mut records = self.loaded.iter().flat_map(|loaded| &loaded.records);
-        let record = records.find(|record| record.key == Key::Cluster).ok_or("this node's document has none")?;
+        let record =
+            records.find(|record| record.key == Key::Cluster).ok_or("the stored state has no cluster record")?;
         match Value::open(record) {
             Ok(Some(Value::Cluster(cluster))) => Ok(cluster.id),
             Ok(_) => Err("the cluster record was written by another version".to_owned()),
@@ -83,7 +84,7 @@ impl Daemon {
             return Err(MembershipError::NotMember);
         }
         let stored = self.locked.open(key)?;
-        self.come_back(stored).await.map_err(failed)?;
+        self.resume_or_rejoin(stored).await.map_err(failed)?;
         self.locked.set(None);
         tracing::info!("this node was unlocked");
         Ok(())
@@ -107,7 +108,7 @@ impl Daemon {
             ),
         }
         files::clear(node, &BTreeSet::new());
-        self.forget().await.map_err(|error| failed(error.into()))?;
+        self.delete_cluster_data().await.map_err(|error| failed(error.into()))?;
         self.locked.set(None);
         Ok(())
     }

@@ -9,18 +9,18 @@ use shoal_protocol::spec::Availability;
 use shoal_protocol::token::{InvalidToken, JoinToken};
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Start, Stored, wall};
+use super::{InitialState, StoredState, wall_clock};
 use crate::runtime::Daemon;
 use crate::runtime::command::{MembershipError, Reply};
 use crate::runtime::member::EVENTS_MAX;
 use crate::transport::{self, JoinError, JoinRefusal, JoinReply, TransportConfig, TransportEvent, TransportHandle};
 
-/// Pause between two attempts to join with `--join`.
-const JOIN_AGAIN_AFTER: Duration = Duration::from_secs(1);
+/// Delay between two attempts to join with `--join`.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// An attempt to join that is in progress.
-pub(in crate::runtime) struct Joining {
-    result: oneshot::Receiver<Joined>,
+pub(in crate::runtime) struct PendingJoin {
+    result: oneshot::Receiver<JoinResult>,
     reply: Option<Reply>,
 }
 
@@ -34,13 +34,13 @@ struct Attempt {
     /// Tells if the node takes tasks. Has no effect on a node that is already a member.
     availability: Availability,
     /// The stored membership whose certificate has expired; `None` for a new node.
-    stored: Option<Arc<Stored>>,
+    stored: Option<Arc<StoredState>>,
     /// True to retry until the node has joined.
-    again: bool,
+    retries: bool,
 }
 
 /// The result of an attempt to join.
-pub(in crate::runtime) struct Joined {
+pub(in crate::runtime) struct JoinResult {
     attempt: Attempt,
     outcome: Result<(TransportHandle, mpsc::Receiver<TransportEvent>, JoinReply), Failure>,
     reply: Option<Reply>,
@@ -66,16 +66,16 @@ impl Failure {
 }
 
 /// Waits for the result of the attempt in progress.
-pub(in crate::runtime) async fn next_joined(joining: &mut Option<Joining>) -> Joined {
-    let Some(attempt) = joining else { return std::future::pending().await };
+pub(in crate::runtime) async fn wait_for_join(pending: &mut Option<PendingJoin>) -> JoinResult {
+    let Some(attempt) = pending else { return std::future::pending().await };
     match (&mut attempt.result).await {
         Ok(mut joined) => {
             joined.reply = attempt.reply.take();
-            *joining = None;
+            *pending = None;
             joined
         }
         Err(_) => {
-            *joining = None;
+            *pending = None;
             std::future::pending().await
         }
     }
@@ -83,23 +83,23 @@ pub(in crate::runtime) async fn next_joined(joining: &mut Option<Joining>) -> Jo
 
 impl Daemon {
     /// Starts to join for a user who waits for the result.
-    pub(in crate::runtime) fn join_for(
+    pub(in crate::runtime) fn join_for_client(
         &mut self,
-        wanted: shoal_api::Joining,
+        request: shoal_api::Joining,
         reply: Reply,
     ) -> Result<(), (Reply, MembershipError)> {
-        if let Err(error) = self.may_begin() {
+        if let Err(error) = self.ensure_no_membership() {
             return Err((reply, error));
         }
-        let shoal_api::Joining { seeds, token, availability, addresses } = wanted;
-        if let Err(error) = self.locate(addresses) {
+        let shoal_api::Joining { seeds, token, availability, addresses } = request;
+        if let Err(error) = self.choose_addresses(addresses) {
             return Err((reply, error));
         }
         match token.parse::<JoinToken>() {
             Ok(token) => {
                 let key = NodeKey::generate();
-                let attempt = Attempt { key, seeds, token, availability, stored: None, again: false };
-                self.try_to_join(attempt, Some(reply), Duration::ZERO);
+                let attempt = Attempt { key, seeds, token, availability, stored: None, retries: false };
+                self.spawn_join(attempt, Some(reply), Duration::ZERO);
                 Ok(())
             }
             Err(error) => Err((reply, MembershipError::Invalid(error.to_string()))),
@@ -108,24 +108,25 @@ impl Daemon {
 
     /// Starts to join for the flag `--join`, and retries until that succeeds. With `stored`, the node returns as the
     /// same member.
-    pub(in crate::runtime) fn join(&mut self, token: &str, stored: Option<Stored>) -> Result<(), InvalidToken> {
+    pub(in crate::runtime) fn join(&mut self, token: &str, stored: Option<StoredState>) -> Result<(), InvalidToken> {
         let seeds = self.config.join.clone();
         let token = token.parse()?;
         let key = stored.as_ref().map_or_else(NodeKey::generate, |stored| stored.key.clone());
         let availability = Availability::Active;
         let stored = stored.map(Arc::new);
-        self.try_to_join(Attempt { key, seeds, token, availability, stored, again: true }, None, Duration::ZERO);
+        self.spawn_join(Attempt { key, seeds, token, availability, stored, retries: true }, None, Duration::ZERO);
         Ok(())
     }
 
-    fn try_to_join(&mut self, attempt: Attempt, reply: Option<Reply>, after: Duration) {
+    fn spawn_join(&mut self, attempt: Attempt, reply: Option<Reply>, delay: Duration) {
         let (sender, result) = oneshot::channel();
         let listen = self.addresses.listen;
         let advertise = self.addresses.advertised;
         self.links.runtime().spawn(async move {
-            tokio::time::sleep(after).await;
+            tokio::time::sleep(delay).await;
             let (events, receiver) = mpsc::channel(EVENTS_MAX);
-            let config = TransportConfig { key: attempt.key.clone(), listen, advertise, membership: None, clock: wall };
+            let config =
+                TransportConfig { key: attempt.key.clone(), listen, advertise, membership: None, clock: wall_clock };
             let outcome = match transport::spawn(config, events).await {
                 Ok(handle) => match handle.join(&attempt.seeds, &attempt.token, attempt.availability).await {
                     Ok(joined) => Ok((handle, receiver, joined)),
@@ -137,21 +138,22 @@ impl Daemon {
                 Err(error) => Err(Failure::new(&error)),
             };
             // The daemon may have ended meanwhile.
-            let _ = sender.send(Joined { attempt, outcome, reply: None });
+            let _ = sender.send(JoinResult { attempt, outcome, reply: None });
         });
-        self.joining = Some(Joining { result, reply });
+        self.pending_join = Some(PendingJoin { result, reply });
     }
 
     /// Handles the result of an attempt to join.
-    pub(in crate::runtime) async fn joined(&mut self, joined: Joined) {
-        let Joined { mut attempt, outcome, reply } = joined;
+    pub(in crate::runtime) async fn handle_join_result(&mut self, joined: JoinResult) {
+        let JoinResult { mut attempt, outcome, reply } = joined;
         let result = match outcome {
             Ok((handle, receiver, answer)) => {
                 let Attempt { key, seeds, stored, .. } = attempt;
-                match start(key, answer, stored, seeds, (handle, receiver)) {
-                    Ok(start) => {
-                        self.begin(start, true).await.map_err(|error| MembershipError::Failed(format!("{error:#}")))
-                    }
+                match initial_state(key, answer, stored, seeds, (handle, receiver)) {
+                    Ok(start) => self
+                        .start_member(start, true)
+                        .await
+                        .map_err(|error| MembershipError::Failed(format!("{error:#}"))),
                     Err(error) => Err(error),
                 }
             }
@@ -159,25 +161,25 @@ impl Daemon {
                 tracing::warn!(%reason, "failed to join");
                 // Resume without the token: managers admit a node that they still list. Also, the certificate may only
                 // have seemed expired because of a wrong clock.
-                let needs_none =
-                    |stored: &mut Arc<Stored>| is_final || stored.needs_token().is_ok_and(|needed| !needed);
-                if let Some(stored) = attempt.stored.take_if(needs_none).and_then(Arc::into_inner) {
+                let can_resume =
+                    |stored: &mut Arc<StoredState>| is_final || stored.needs_token().is_ok_and(|needed| !needed);
+                if let Some(stored) = attempt.stored.take_if(can_resume).and_then(Arc::into_inner) {
                     let resumed = self.resume(stored).await;
                     return log_failure(resumed.map_err(|error| MembershipError::Failed(format!("{error:#}"))));
                 }
-                if attempt.again {
+                if attempt.retries {
                     // An earlier attempt was admitted without this node knowing it, and then removed. So the node needs
                     // a new identity.
-                    let is_another = is_banned && attempt.stored.is_none();
-                    let key = if is_another { NodeKey::generate() } else { attempt.key };
-                    self.try_to_join(Attempt { key, ..attempt }, None, JOIN_AGAIN_AFTER);
+                    let needs_new_key = is_banned && attempt.stored.is_none();
+                    let key = if needs_new_key { NodeKey::generate() } else { attempt.key };
+                    self.spawn_join(Attempt { key, ..attempt }, None, RETRY_DELAY);
                 }
                 Err(MembershipError::Invalid(reason))
             }
         };
         if let Some(reply) = reply {
             let _ = reply.send(result);
-        } else if self.joining.is_none() {
+        } else if self.pending_join.is_none() {
             log_failure(result);
         }
     }
@@ -190,16 +192,16 @@ fn log_failure(result: Result<(), MembershipError>) {
 }
 
 /// Returns the initial state of an admitted node. A returning member keeps all its stored state.
-fn start(
+fn initial_state(
     key: NodeKey,
     answer: JoinReply,
-    stored: Option<Arc<Stored>>,
+    stored: Option<Arc<StoredState>>,
     seeds: Vec<String>,
     transport: (TransportHandle, mpsc::Receiver<TransportEvent>),
-) -> Result<Start, MembershipError> {
+) -> Result<InitialState, MembershipError> {
     let named = answer.peers.into_iter().map(|(node, address)| (node, BTreeSet::from([address])));
     let membership = answer.membership;
-    let mut start = Start {
+    let mut start = InitialState {
         key,
         membership,
         records: Vec::new(),
@@ -252,12 +254,12 @@ mod tests {
     }
 
     /// Returns the stored state of a worker whose certificate was issued at `made`.
-    fn stored(key: &NodeKey, made: WallTime) -> Stored {
+    fn stored(key: &NodeKey, made: WallTime) -> StoredState {
         let (membership, cluster) = create_cluster(key, &Default::default(), made).unwrap();
         let (records, leases) = bootstrap::first_records(key.node_id(), Availability::Active, cluster, made).unwrap();
         let addresses = [(OTHER, BTreeSet::from([address(1)]))].into();
         let membership = Membership { manager_key: None, ..membership };
-        Stored {
+        StoredState {
             key: key.clone(),
             membership,
             records,
@@ -269,16 +271,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_member_comes_back_with_all_that_it_had() {
+    async fn a_rejoining_member_keeps_its_stored_state() {
         let key = NodeKey::generate();
         let listen = address(0);
         let (events, _) = mpsc::channel(1);
-        let config = TransportConfig { key: key.clone(), listen, advertise: listen, membership: None, clock: wall };
+        let config =
+            TransportConfig { key: key.clone(), listen, advertise: listen, membership: None, clock: wall_clock };
         let handle = transport::spawn(config, events).await.unwrap();
         let stored = Arc::new(stored(&key, WallTime(0)));
         let begin = |membership: &Membership| {
             let answer = JoinReply { membership: membership.clone(), peers: vec![(OTHER, address(2))] };
-            start(key.clone(), answer, Some(stored.clone()), Vec::new(), (handle.clone(), mpsc::channel(1).1))
+            initial_state(key.clone(), answer, Some(stored.clone()), Vec::new(), (handle.clone(), mpsc::channel(1).1))
         };
         let start = begin(&stored.membership).unwrap();
         assert_eq!((start.records, start.leases), (stored.records.clone(), stored.leases.clone()));
@@ -289,11 +292,11 @@ mod tests {
     }
 
     #[test]
-    fn only_who_cannot_sign_needs_a_token() {
+    fn only_a_worker_with_an_expired_certificate_needs_a_token() {
         let key = NodeKey::generate();
         assert!(stored(&key, WallTime(0)).needs_token().unwrap());
-        assert!(!stored(&key, wall()).needs_token().unwrap());
+        assert!(!stored(&key, wall_clock()).needs_token().unwrap());
         let (manager, _) = create_cluster(&key, &Default::default(), WallTime(0)).unwrap();
-        assert!(!Stored { membership: manager, ..stored(&key, WallTime(0)) }.needs_token().unwrap());
+        assert!(!StoredState { membership: manager, ..stored(&key, WallTime(0)) }.needs_token().unwrap());
     }
 }

@@ -12,10 +12,10 @@ use crate::runtime::command::{MembershipError, Reply};
 use crate::runtime::{Daemon, shells};
 
 /// Time that a leaving node waits for its tasks to move. It is shorter than the timeout of the API's clients.
-const QUIT_WAIT: Duration = Duration::from_secs(30);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Upper bound on the time to stop all containers, including one that is still being created.
-pub(in crate::runtime) const PARTING_MAX: Duration = Duration::from_secs(8 * 60);
+pub(in crate::runtime) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(8 * 60);
 
 /// The progress of leaving a cluster.
 #[derive(Default)]
@@ -56,56 +56,56 @@ impl LeavePhase {
 
 impl Daemon {
     /// Fails unless this node may begin a membership.
-    pub(super) fn may_begin(&self) -> Result<(), MembershipError> {
+    pub(super) fn ensure_no_membership(&self) -> Result<(), MembershipError> {
         if self.leave.is_stopping_containers() {
             let text = "this node has just left a cluster, and its containers are ending: try again in a moment";
             return Err(MembershipError::Failed(text.to_owned()));
         }
-        let is_member = self.member.is_some() || self.joining.is_some() || self.locked.is_locked();
+        let is_member = self.member.is_some() || self.pending_join.is_some() || self.locked.is_locked();
         if is_member { Err(MembershipError::Member) } else { Ok(()) }
     }
 
     /// Starts to leave the cluster at a user's request. The node is drained first.
-    pub(in crate::runtime) async fn begin_to_quit(&mut self, force: bool, reply: Reply) {
-        let refusal = match &mut self.member {
+    pub(in crate::runtime) async fn start_leave(&mut self, force: bool, reply: Reply) {
+        let result = match &mut self.member {
             _ if !matches!(self.leave, LeavePhase::Idle) => {
                 Err(MembershipError::Failed("this node is already leaving its cluster".to_owned()))
             }
             None => self.leave_locked(force).await,
             Some(member) if member.membership.role() == Role::Manager && !force => Err(MembershipError::Manager),
             Some(member) => {
-                member.depart(QUIT_WAIT);
+                member.start_drain(DRAIN_TIMEOUT);
                 self.leave = LeavePhase::Draining { reply };
                 return;
             }
         };
-        let _ = reply.send(refusal);
+        let _ = reply.send(result);
     }
 
     /// Leaves the cluster if a user asked for it and the node is drained.
-    pub(in crate::runtime) async fn quit_if_due(&mut self) {
-        let is_due = self.member.as_ref().is_none_or(|member| member.may_end().is_some());
+    pub(in crate::runtime) async fn leave_if_drained(&mut self) {
+        let is_due = self.member.as_ref().is_none_or(|member| member.drain_outcome().is_some());
         if !is_due || !matches!(self.leave, LeavePhase::Draining { .. }) {
             return;
         }
         let reply = self.leave.take_reply();
         if let Some(member) = &mut self.member {
-            member.leave(false);
-            member.perform().await;
+            member.announce_leave(false);
+            member.perform_actions().await;
             // The released leases have to be sent before the connections close.
-            let _ = tokio::time::timeout(crate::runtime::FAREWELL, member.settle()).await;
+            let _ = tokio::time::timeout(crate::runtime::FLUSH_TIMEOUT, member.run_until_cancelled()).await;
         }
-        self.part(reply);
+        self.stop_member(reply);
     }
 
     /// Leaves the cluster after it has removed this node. A user who waits for a drain gets the reply at once.
     pub(in crate::runtime) fn handle_removal(&mut self) {
         self.leave.take_reply().map(|reply| reply.send(Ok(())));
-        self.part(None);
+        self.stop_member(None);
     }
 
     /// Ends the membership. All tasks are stopped and removed in the background.
-    fn part(&mut self, reply: Option<Reply>) {
+    fn stop_member(&mut self, reply: Option<Reply>) {
         let Some(mut member) = self.member.take() else {
             reply.map(|reply| reply.send(Ok(())));
             return;
@@ -121,9 +121,9 @@ impl Daemon {
     }
 
     /// Deletes the cluster's data from the disk, now that nothing of it runs.
-    pub(in crate::runtime) async fn parted(&mut self) {
+    pub(in crate::runtime) async fn finish_leave(&mut self) {
         let reply = self.leave.take_reply();
-        if let Err(error) = self.forget().await {
+        if let Err(error) = self.delete_cluster_data().await {
             tracing::error!(%error, "failed to remove the cluster's data from the disk");
         }
         reply.map(|reply| reply.send(Ok(())));

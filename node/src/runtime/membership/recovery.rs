@@ -21,17 +21,17 @@ use shoal_protocol::value::{NodeObject, Value};
 use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, NodeId};
 
-use super::{Start, wall};
+use super::{InitialState, wall_clock};
 use crate::runtime::command::MembershipError;
 use crate::runtime::member::Member;
-use crate::runtime::{Daemon, FAREWELL, clock};
+use crate::runtime::{Daemon, FLUSH_TIMEOUT, clock};
 use crate::transport::{Priority, TransportHandle};
 
 /// Timeout for managers to prove that they are still running, before a cluster goes on without them.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The token of a lineage's final batch. It cannot collide with those of `Control`, which count from 1.
-const LAST: u64 = u64::MAX;
+const FINAL_TOKEN: u64 = u64::MAX;
 
 fn failed(error: impl std::fmt::Display) -> MembershipError {
     MembershipError::Failed(error.to_string())
@@ -49,8 +49,8 @@ impl Daemon {
         };
         member.control.may_recover(&BTreeSet::new(), clock::now()).map_err(refused)?;
         let enough = member.control.leases().voters().majority();
-        let answering = answering(&member.transport, &member.other_voters(), enough).await.into_keys().collect();
-        let recovered = member.control.recover(&answering, clock::now(), rand::random()).map_err(refused)?;
+        let alive = probe_all(&member.transport, &member.other_voters(), enough).await.into_keys().collect();
+        let recovered = member.control.recover(&alive, clock::now(), rand::random()).map_err(refused)?;
         let unsure = recovered.unsure.clone();
         self.begin_lineage(recovered).await.map_err(|error| failed(format!("{error:#}")))?;
         tracing::warn!(
@@ -61,7 +61,7 @@ impl Daemon {
     }
 
     /// Starts a newer lineage, to overrule a manager that was recovered although a majority was still alive.
-    pub(in crate::runtime) async fn succeed(&mut self) -> anyhow::Result<()> {
+    pub(in crate::runtime) async fn overrule_recovery(&mut self) -> anyhow::Result<()> {
         let Some(member) = &self.member else { return Ok(()) };
         match member.control.succeed(clock::now(), rand::random()) {
             Ok(recovered) => {
@@ -81,11 +81,11 @@ impl Daemon {
         let Some(member) = &mut self.member else { return Ok(()) };
         // Earlier statuses of this node were written under the last incarnation. The next ones have to be newer.
         self.incarnation += 1;
-        member.store_last(&recovered, self.incarnation).await?;
+        member.persist_lineage(&recovered, self.incarnation).await?;
         let Recovered { records, leases, catalog, .. } = recovered;
         let nodes = member.control.store().listed();
-        let start = Start {
-            key: member.renewing.key.clone(),
+        let start = InitialState {
+            key: member.renewer.key.clone(),
             membership: member.membership.clone(),
             addresses: nodes.map(|node| (node, member.control.nodes().addresses_of(node))).collect(),
             records,
@@ -97,9 +97,9 @@ impl Daemon {
             seeds: self.seeds(),
         };
         if let Some(mut member) = self.member.take() {
-            member.part().await;
+            member.disconnect_for_restart().await;
         }
-        self.begin(start, false).await.context("failed to start in the new lineage; restart shoald")
+        self.start_member(start, false).await.context("failed to start in the new lineage; restart shoald")
     }
 
     /// Restores a cluster from a backup, with this node as its only manager. The cluster's remaining members follow it.
@@ -109,15 +109,15 @@ impl Daemon {
         availability: Availability,
         force: bool,
     ) -> Result<(), MembershipError> {
-        self.may_begin()?;
-        self.locate(GivenAddresses::default())?;
+        self.ensure_no_membership()?;
+        self.choose_addresses(GivenAddresses::default())?;
         let key = NodeKey::generate();
-        let membership = member_of(&backup, &key)?;
+        let membership = manager_membership(&backup, &key)?;
         let Backup { applied, records, made, .. } = backup;
         let managers = addresses(&records, Some(Role::Manager));
         let (transport, events) = self.open_transport(key.clone(), &membership, None).await.map_err(failed)?;
-        let there = if force { None } else { answering(&transport, &managers, 1).await.pop_first() };
-        if let Some((node, address)) = there {
+        let live_manager = if force { None } else { probe_all(&transport, &managers, 1).await.pop_first() };
+        if let Some((node, address)) = live_manager {
             transport.shutdown().await;
             return Err(MembershipError::Invalid(format!(
                 "manager {node} of this cluster answers at {address}: a restored cluster would take its nodes away; run \
@@ -125,13 +125,13 @@ impl Daemon {
             )));
         }
         let known = addresses(&records, None);
-        let records = recovery::admitted(records, key.node_id(), availability, wall()).map_err(failed)?;
+        let records = recovery::admitted(records, key.node_id(), availability, wall_clock()).map_err(failed)?;
         let catalog = Report { applied, pending: None };
-        let now = wall();
+        let now = wall_clock();
         let beginning = Beginning { now, latest: now, random: rand::random(), strays: BTreeSet::new() };
         let recovered =
             recovery::recover(key.node_id(), records, &Durable::default(), catalog, &beginning).map_err(failed)?;
-        let start = Start {
+        let start = InitialState {
             key,
             membership,
             records: recovered.records,
@@ -144,17 +144,17 @@ impl Daemon {
             seeds: Vec::new(),
         };
         tracing::info!(%made, "restoring the cluster from a backup");
-        self.begin(start, true).await.map_err(|error| failed(format!("{error:#}")))
+        self.start_member(start, true).await.map_err(|error| failed(format!("{error:#}")))
     }
 }
 
 /// Creates the membership of a new manager in the cluster of a backup.
-fn member_of(backup: &Backup, key: &NodeKey) -> Result<Membership, MembershipError> {
+fn manager_membership(backup: &Backup, key: &NodeKey) -> Result<Membership, MembershipError> {
     let cluster = backup.cluster().map_err(failed)?;
     let root = Root::from_pem(&cluster.root_pem).map_err(failed)?;
     let secrets = ClusterSecrets::open(&cluster.sealed, &backup.key, cluster.id).map_err(failed)?;
     let granted = RoleGrant { role: Role::Manager, index: 0, key_generation: root.key_generation() };
-    let valid = (wall(), cluster.settings.certificate());
+    let valid = (wall_clock(), cluster.settings.certificate());
     Ok(Membership {
         root_pem: cluster.root_pem.clone(),
         certificate: secrets.issue(&root, &key.public_key(), granted, valid).map_err(failed)?,
@@ -166,7 +166,7 @@ fn member_of(backup: &Backup, key: &NodeKey) -> Result<Membership, MembershipErr
 
 /// Returns the last known addresses of the nodes in a state; only those with the role, if one is given.
 fn addresses(records: &[Record], role: Option<Role>) -> BTreeMap<NodeId, BTreeSet<SocketAddr>> {
-    let is_fit = |record: &Record| match (Value::open(record), role) {
+    let has_role = |record: &Record| match (Value::open(record), role) {
         (Ok(Some(Value::Node(NodeObject { spec, .. }))), Some(role)) => {
             shoal_protocol::spec::NodeSpec::read(&spec).is_ok_and(|spec| spec.role == role)
         }
@@ -175,19 +175,19 @@ fn addresses(records: &[Record], role: Option<Role>) -> BTreeMap<NodeId, BTreeSe
     };
     let listed: BTreeSet<NodeId> = records
         .iter()
-        .filter_map(|record| if let Key::Node(node) = record.key { is_fit(record).then_some(node) } else { None })
+        .filter_map(|record| if let Key::Node(node) = record.key { has_role(record).then_some(node) } else { None })
         .collect();
-    let said = records.iter().filter_map(|record| match (record.key, Value::open(record)) {
+    let reported = records.iter().filter_map(|record| match (record.key, Value::open(record)) {
         (Key::NodeStatus(node), Ok(Some(Value::NodeStatus(status)))) if listed.contains(&node) => {
             Some((node, BTreeSet::from([status.address?])))
         }
         _ => None,
     });
-    said.collect()
+    reported.collect()
 }
 
 /// Dials nodes, and returns those that answer and prove their identity, up to `enough`.
-async fn answering(
+async fn probe_all(
     transport: &TransportHandle,
     nodes: &BTreeMap<NodeId, BTreeSet<SocketAddr>>,
     enough: usize,
@@ -207,7 +207,7 @@ async fn answering(
 impl Member {
     /// Persists the initial state of a new lineage after all queued batches. If that fails, the member continues in the
     /// old lineage.
-    async fn store_last(&mut self, recovered: &Recovered, incarnation: u64) -> anyhow::Result<()> {
+    async fn persist_lineage(&mut self, recovered: &Recovered, incarnation: u64) -> anyhow::Result<()> {
         let batch = PersistBatch {
             records: recovered.records.clone(),
             leases: Some(recovered.leases.clone()),
@@ -215,12 +215,12 @@ impl Member {
             incarnation: Some(incarnation),
             ..PersistBatch::default()
         };
-        self.persist.send((LAST, batch)).await.context("the store is closed")?;
+        self.persist.send((FINAL_TOKEN, batch)).await.context("the store is closed")?;
         let mut missed = Vec::new();
         loop {
             match self.events.recv().await.context("the store is closed")? {
-                Event::Persisted { token: LAST } => return Ok(()),
-                Event::PersistFailed { token: LAST, error } => {
+                Event::Persisted { token: FINAL_TOKEN } => return Ok(()),
+                Event::PersistFailed { token: FINAL_TOKEN, error } => {
                     missed.into_iter().for_each(|event| self.handle(event));
                     anyhow::bail!(error);
                 }
@@ -231,18 +231,18 @@ impl Member {
 
     /// Announces a restart to the peers and closes the links. This bypasses `Control`, which would hand over its
     /// leases.
-    async fn part(&mut self) {
+    async fn disconnect_for_restart(&mut self) {
         for peer in self.transport.peers() {
-            self.transport.send(peer.node, &PeerMessage::Farewell { restarting: true }, Priority::Own);
+            self.transport.send(peer.node, &PeerMessage::Farewell { restarting: true }, Priority::High);
         }
-        tokio::time::sleep(FAREWELL).await;
+        tokio::time::sleep(FLUSH_TIMEOUT).await;
         self.close().await;
     }
 
     /// Returns the addresses of the other managers that vote.
     fn other_voters(&self) -> BTreeMap<NodeId, BTreeSet<SocketAddr>> {
-        let said = |node| self.control.store().node_status(node).and_then(|status| status.address);
-        let addresses = |node| self.control.nodes().addresses_of(node).into_iter().chain(said(node)).collect();
+        let reported = |node| self.control.store().node_status(node).and_then(|status| status.address);
+        let addresses = |node| self.control.nodes().addresses_of(node).into_iter().chain(reported(node)).collect();
         let voters = self.control.leases().voters().members.iter().copied();
         voters.filter(|voter| *voter != self.control.me()).map(|voter| (voter, addresses(voter))).collect()
     }

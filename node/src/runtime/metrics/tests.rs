@@ -14,21 +14,21 @@ use super::*;
 const PEER: NodeId = NodeId(2);
 
 /// All metrics of a daemon.
-struct Everything {
+struct AllMetrics {
     shells: ShellMetrics,
     api: Metrics,
     _dir: tempfile::TempDir,
 }
 
-fn everything() -> Everything {
+fn all_metrics() -> AllMetrics {
     let dir = tempfile::tempdir().unwrap();
     let (disk, loaded) = crate::disk::open(dir.path()).unwrap();
     let mut registry = Registry::default();
     let shells = ShellMetrics::register(&mut registry, &disk, loaded.incarnation);
-    Everything { shells, api: Metrics::new(registry), _dir: dir }
+    AllMetrics { shells, api: Metrics::new(registry), _dir: dir }
 }
 
-impl Everything {
+impl AllMetrics {
     fn text(&self) -> String {
         self.api.encode().unwrap()
     }
@@ -43,28 +43,28 @@ impl Everything {
 
 #[test]
 fn pings_are_counted_until_they_are_answered() {
-    let all = everything();
-    let mut notes = all.shells.notes();
+    let all = all_metrics();
+    let mut notes = all.shells.telemetry();
     let ping = PeerMessage::Ping { digest: 1, clock: WallTime(1) };
     let pong = PeerMessage::Pong { digest: 1 };
-    notes.sending(PEER, &ping);
-    notes.sending(PEER, &pong);
-    assert_eq!(notes.heard(PEER, &ping), None);
-    assert!(notes.heard(PEER, &pong).is_some());
-    assert_eq!(notes.heard(PEER, &pong), None, "it answers no ping");
+    notes.record_sent(PEER, &ping);
+    notes.record_sent(PEER, &pong);
+    assert_eq!(notes.record_received(PEER, &ping), None);
+    assert!(notes.record_received(PEER, &pong).is_some());
+    assert_eq!(notes.record_received(PEER, &pong), None, "it answers no ping");
     all.expect(&["shoal_pings_total 1", "shoal_pings_unanswered_total 0", "shoal_ping_seconds_count 1"]);
-    notes.sending(PEER, &ping);
-    notes.sending(PEER, &ping);
-    notes.sending(NodeId(3), &ping);
-    notes.parted(PEER);
-    notes.parted(PEER);
+    notes.record_sent(PEER, &ping);
+    notes.record_sent(PEER, &ping);
+    notes.record_sent(NodeId(3), &ping);
+    notes.record_disconnect(PEER);
+    notes.record_disconnect(PEER);
     all.expect(&["shoal_pings_total 4", "shoal_pings_unanswered_total 2", "shoal_ping_seconds_count 1"]);
 }
 
 #[test]
 fn counts_of_the_decisions_are_added_up() {
-    let all = everything();
-    let notes = all.shells.notes();
+    let all = all_metrics();
+    let notes = all.shells.telemetry();
     let counts = Counts {
         suspicions_refuted: 1,
         digests_equal: 2,
@@ -77,9 +77,9 @@ fn counts_of_the_decisions_are_added_up() {
         services_planned: 10,
         plan_writes: 11,
     };
-    notes.decided(Counts::default(), Duration::from_millis(1));
-    notes.decided(counts, Duration::from_millis(1));
-    notes.decided(counts, Duration::from_millis(1));
+    notes.record_event(Counts::default(), Duration::from_millis(1));
+    notes.record_event(counts, Duration::from_millis(1));
+    notes.record_event(counts, Duration::from_millis(1));
     all.expect(&[
         "shoal_suspicions_refuted_total 2",
         "shoal_digests_compared_total{outcome=\"equal\"} 4",
@@ -98,14 +98,14 @@ fn counts_of_the_decisions_are_added_up() {
 }
 
 #[test]
-fn leases_and_probes_are_counted_by_what_became_of_them() {
-    let all = everything();
-    let notes = all.shells.notes();
+fn leases_and_probes_are_counted_by_outcome() {
+    let all = all_metrics();
+    let notes = all.shells.telemetry();
     notes.lease_acquired(LeaseId::CATALOG, 4);
     notes.lease_lost(LeaseId::CATALOG, 4, true);
     notes.lease_lost(LeaseId::CATALOG, 5, false);
     notes.lease_lost(LeaseId::CATALOG, 6, false);
-    let probed = notes.probes();
+    let probed = notes.probe_recorder();
     probed(PEER, true);
     probed(PEER, false);
     probed(PEER, false);
@@ -121,14 +121,14 @@ fn leases_and_probes_are_counted_by_what_became_of_them() {
 
 /// A metric family as a monitor reads it, and as the documentation lists it.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Shown {
+struct MetricFamily {
     name: String,
     kind: String,
     labels: BTreeSet<String>,
 }
 
 /// Parses the metric families of a text in the OpenMetrics format.
-fn families(text: &str) -> BTreeSet<Shown> {
+fn families(text: &str) -> BTreeSet<MetricFamily> {
     let mut families = BTreeSet::new();
     for line in text.lines() {
         let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|line| line.split_once(' ')) else { continue };
@@ -145,13 +145,17 @@ fn families(text: &str) -> BTreeSet<Shown> {
         let labels = sample.split_once('{').map_or("", |(_, rest)| rest.split_once("} ").unwrap().0);
         let labels = labels.split(',').filter_map(|label| Some(label.split_once('=')?.0.to_owned()));
         let name = if kind == "counter" { format!("{name}_total") } else { name.to_owned() };
-        families.insert(Shown { name, kind: kind.to_owned(), labels: labels.filter(|label| label != "le").collect() });
+        families.insert(MetricFamily {
+            name,
+            kind: kind.to_owned(),
+            labels: labels.filter(|label| label != "le").collect(),
+        });
     }
     families
 }
 
 /// Reads the table in the documentation. Its first column lists names such as `shoal_ingress_open{port,protocol}`.
-fn documented() -> BTreeSet<Shown> {
+fn documented() -> BTreeSet<MetricFamily> {
     let page = include_str!("../../../../docs/metrics.md");
     let (_, below) = page.split_once("## All metrics").expect("the page has the table");
     let rows = below.lines().filter_map(|line| line.strip_prefix("| `"));
@@ -165,13 +169,13 @@ fn documented() -> BTreeSet<Shown> {
             meaning if meaning.starts_with("histogram: ") => "histogram",
             _ => "gauge",
         };
-        Shown { name: name.to_owned(), kind: kind.to_owned(), labels }
+        MetricFamily { name: name.to_owned(), kind: kind.to_owned(), labels }
     };
     rows.map(row).collect()
 }
 
 /// Creates one series of each family whose labels are not known in advance.
-async fn one_of_each(all: &Everything) {
+async fn one_of_each(all: &AllMetrics) {
     let driver = std::sync::Arc::new(FakeDriver::new("n1", Capacity { nano_cpus: 1, memory_bytes: 1 }));
     Measured::wrap(driver, all.shells.driver.clone()).list().await.unwrap();
     all.shells.health.record(PEER, shoal_control::view::Health::Suspect);
@@ -182,7 +186,7 @@ async fn one_of_each(all: &Everything) {
 
 #[tokio::test]
 async fn the_documentation_lists_what_is_shown() {
-    let all = everything();
+    let all = all_metrics();
     one_of_each(&all).await;
     let shown = families(&all.text());
     let documented = documented();
@@ -194,10 +198,10 @@ async fn the_documentation_lists_what_is_shown() {
 /// Checks the rules of `promtool check metrics`. Source: prometheus.io/docs/practices/naming.
 #[tokio::test]
 async fn names_follow_the_conventions() {
-    let all = everything();
+    let all = all_metrics();
     one_of_each(&all).await;
     let text = all.text();
-    for Shown { name, kind, labels } in families(&text) {
+    for MetricFamily { name, kind, labels } in families(&text) {
         let base = name.strip_suffix("_total").unwrap_or(&name);
         let help = text.lines().find_map(|line| line.strip_prefix(&format!("# HELP {base} ")));
         assert!(help.is_some_and(|help| !help.trim_matches(['.', ' ']).is_empty()), "{name} has no help");

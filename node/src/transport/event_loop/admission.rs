@@ -14,22 +14,22 @@ use tokio::sync::oneshot;
 
 use super::connection::{Connection, State};
 use super::dial::{self, Dial};
-use super::{Note, Service, UNADMITTED_MAX};
+use super::{ADMISSION_TIMEOUT, EventLoop, TaskEvent};
 use crate::transport::behaviour::Inbound;
 use crate::transport::handshake::{self, Outcome};
-use crate::transport::handshake_limits::{self, Stranger};
+use crate::transport::handshake_limits::{self, Unadmitted};
 use crate::transport::link::{Link, Peer};
 use crate::transport::protocols::{CONTROL, HELLO, JOIN, level_of, names};
-use crate::transport::state::Shared;
+use crate::transport::state::SharedState;
 use crate::transport::stream::PeerStream;
 use crate::transport::wire::Purpose;
 use crate::transport::{Refusal, TransportEvent, join};
 
 /// Time that a refused node has to read the reason.
-const REFUSED_MAX: Duration = Duration::from_secs(2);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time for which a joining node's connection is kept. Longer than [`join::DECISION_TIMEOUT`] and the steps around it.
-const JOINING_MAX: Duration = Duration::from_secs(40);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Maximum number of addresses whose refusals are remembered. When there are more, all are forgotten.
 const REFUSALS_MAX: usize = 256;
@@ -37,23 +37,23 @@ const REFUSALS_MAX: usize = 256;
 /// Time after which the same refusal from the same address is reported again.
 const REFUSAL_REPEAT: Duration = Duration::from_secs(30);
 
-impl Service {
+impl EventLoop {
     /// Closes a connection of a node that is not admitted if there are too many of them.
-    pub(super) fn close_surplus(&mut self) {
+    pub(super) fn evict_unadmitted(&mut self) {
         // A member that has proved its key is exempt, however slow its handshake is.
-        let is_stranger =
-            |connection: &Connection| connection.is_stranger() && !self.dialer.is_member(connection.node());
-        let strangers = self.connections.iter().filter(|(_, connection)| is_stranger(connection));
-        let strangers: Vec<_> = strangers
-            .map(|(id, connection)| Stranger {
+        let is_unadmitted =
+            |connection: &Connection| connection.is_unadmitted() && !self.dialer.is_member(connection.node());
+        let unadmitted = self.connections.iter().filter(|(_, connection)| is_unadmitted(connection));
+        let unadmitted: Vec<_> = unadmitted
+            .map(|(id, connection)| Unadmitted {
                 id: *id,
                 source: connection.remote.ip(),
-                joins: matches!(connection.state, State::Joining),
+                is_joining: matches!(connection.state, State::Joining),
             })
             .collect();
         let handshakes = &self.swarm.behaviour().handshakes;
-        if let Some(surplus) = handshake_limits::surplus(&strangers, |source| handshakes.is_member(source)) {
-            self.close(surplus);
+        if let Some(victim) = handshake_limits::choose_victim(&unadmitted, |source| handshakes.is_member(source)) {
+            self.close(victim);
         }
     }
 
@@ -68,48 +68,48 @@ impl Service {
         let node = NodeId::from_public_key(&public_key);
         match dial {
             Dial::Join(reply) => {
-                self.set_state(id, State::Joining, JOINING_MAX);
+                self.set_state(id, State::Joining, JOIN_TIMEOUT);
                 let _ = reply.send(Ok((peer, id)));
             }
             Dial::Probe(wanted, replies) if wanted != node => {
-                dial::answer(replies, false);
+                dial::reply_to_probes(replies, false);
                 self.close(id);
             }
             // If the node should have a link and has none, the probe's connection becomes the link.
             Dial::Probe(_, replies) if self.may_link(node) => {
-                self.greet(id, peer, public_key, None, address, replies);
+                self.start_handshake(id, peer, public_key, None, address, replies);
             }
             Dial::Probe(_, replies) => {
-                self.set_state(id, State::Closing, UNADMITTED_MAX);
+                self.set_state(id, State::Closing, ADMISSION_TIMEOUT);
                 let stream = self.open(id, peer, vec![HELLO]);
                 let shared = self.shared.clone();
-                let notes = self.notes.clone();
+                let task_events = self.task_events.clone();
                 tokio::spawn(async move {
-                    let outcome = greet(&shared, &public_key, Purpose::Probe, stream).await;
-                    dial::answer(replies, matches!(outcome, Outcome::Admitted(_)));
-                    let _ = notes.send(Note::Close(id)).await;
+                    let outcome = run_handshake(&shared, &public_key, Purpose::Probe, stream).await;
+                    dial::reply_to_probes(replies, matches!(outcome, Outcome::Admitted(_)));
+                    let _ = task_events.send(TaskEvent::Close(id)).await;
                 });
             }
             dial @ (Dial::Member(_) | Dial::Seed) => {
                 let member = if let Dial::Member(member) = dial { Some(member) } else { None };
-                if self.shared.link(node).is_some() || self.is_under_way(node, false) {
-                    self.attempt_ended(member, address, admitted_as(member, node));
+                if self.shared.link(node).is_some() || self.has_pending_link(node, false) {
+                    self.attempt_ended(member, address, dial_outcome(member, node));
                     return self.close(id);
                 }
-                self.greet(id, peer, public_key, member, address, Vec::new());
+                self.start_handshake(id, peer, public_key, member, address, Vec::new());
             }
         }
     }
 
     /// Returns true if a node has no link yet and is neither far nor incompatible.
     fn may_link(&self, node: NodeId) -> bool {
-        let is_linked = self.shared.link(node).is_some() || self.is_under_way(node, false);
+        let is_linked = self.shared.link(node).is_some() || self.has_pending_link(node, false);
         !is_linked && !self.dialer.is_far(node) && !self.incompatible.contains_key(&node)
     }
 
     /// Begins the handshake for a link on a connection that this node dialled. Answers `probes` once the other node has
     /// answered.
-    fn greet(
+    fn start_handshake(
         &mut self,
         id: ConnectionId,
         peer: PeerId,
@@ -118,15 +118,15 @@ impl Service {
         address: SocketAddr,
         probes: Vec<oneshot::Sender<bool>>,
     ) {
-        self.set_state(id, State::Greeting, UNADMITTED_MAX);
+        self.set_state(id, State::Handshaking, ADMISSION_TIMEOUT);
         let stream = self.open(id, peer, vec![HELLO]);
         let shared = self.shared.clone();
-        let notes = self.notes.clone();
+        let task_events = self.task_events.clone();
         tokio::spawn(async move {
-            let outcome = greet(&shared, &public_key, Purpose::Link, stream).await;
-            let is_there = matches!(outcome, Outcome::Admitted(_) | Outcome::Refused(Refusal::Duplicate, _));
-            dial::answer(probes, is_there);
-            let _ = notes.send(Note::Introduced { connection: id, member, address, outcome }).await;
+            let outcome = run_handshake(&shared, &public_key, Purpose::Link, stream).await;
+            let is_alive = matches!(outcome, Outcome::Admitted(_) | Outcome::Refused(Refusal::Duplicate, _));
+            dial::reply_to_probes(probes, is_alive);
+            let _ = task_events.send(TaskEvent::OutboundHandshake { connection: id, member, address, outcome }).await;
         });
     }
 
@@ -137,16 +137,16 @@ impl Service {
         let remote = connection.remote;
         match (&connection.state, protocol) {
             (State::New, protocol) if protocol == HELLO && !connection.dialled => {
-                self.set_state(id, State::Greeting, UNADMITTED_MAX);
+                self.set_state(id, State::Handshaking, ADMISSION_TIMEOUT);
                 let shared = self.shared.clone();
-                let notes = self.notes.clone();
+                let task_events = self.task_events.clone();
                 let mut stream = PeerStream::new(stream);
                 tokio::spawn(async move {
-                    let note = match handshake::listen(&shared, &public_key, &mut stream).await {
-                        Ok((purpose, peer)) => Note::Heard { connection: id, purpose, peer, stream },
-                        Err(_) => Note::Close(id),
+                    let event = match handshake::read_hello(&shared, &public_key, &mut stream).await {
+                        Ok((purpose, peer)) => TaskEvent::InboundHandshake { connection: id, purpose, peer, stream },
+                        Err(_) => TaskEvent::Close(id),
                     };
-                    let _ = notes.send(note).await;
+                    let _ = task_events.send(event).await;
                 });
             }
             (State::New, protocol) if !connection.dialled => {
@@ -165,7 +165,7 @@ impl Service {
                 self.on_link_stream(&link, public_key, &protocol, stream);
             }
             // A peer that is not admitted may not open other streams. Dropping the stream resets it.
-            (State::New | State::Greeting | State::Closing | State::Joining | State::Admitted(_), _) => {}
+            (State::New | State::Handshaking | State::Closing | State::Joining | State::Admitted(_), _) => {}
         }
     }
 
@@ -177,29 +177,29 @@ impl Service {
         level: Level,
         mut stream: PeerStream,
     ) {
-        self.set_state(id, State::Joining, JOINING_MAX);
-        let place = self.joins.try_take(network(remote.ip()));
+        self.set_state(id, State::Joining, JOIN_TIMEOUT);
+        let permit = self.joins.try_take(network(remote.ip()));
         let allowed = self.limiter.allow(remote.ip(), Instant::now());
-        let (Some(place), true) = (place, allowed) else {
+        let (Some(permit), true) = (permit, allowed) else {
             tokio::spawn(async move { join::refuse_busy(&mut stream).await });
             return;
         };
         let shared = self.shared.clone();
         let events = self.events.clone();
-        let notes = self.notes.clone();
+        let task_events = self.task_events.clone();
         tokio::spawn(async move {
             let served = join::serve(&shared, public_key, remote, level, &events, &mut stream).await;
-            drop(place);
+            drop(permit);
             let admitted = served.unwrap_or_else(|error| {
                 tracing::debug!(source = %remote, %error, "failed to serve a joining node");
                 false
             });
-            let _ = notes.send(Note::Served { connection: id, source: remote.ip(), admitted }).await;
+            let _ = task_events.send(TaskEvent::JoinServed { connection: id, source: remote.ip(), admitted }).await;
         });
     }
 
     /// Handles the answer of a node that this one dialled.
-    pub(super) fn on_introduced(
+    pub(super) fn on_outbound_handshake(
         &mut self,
         id: ConnectionId,
         member: Option<NodeId>,
@@ -210,7 +210,7 @@ impl Service {
         let (admitted, reason) = match outcome {
             Outcome::Admitted(peer) if self.is_incompatible(&peer) => (None, None),
             Outcome::Admitted(peer) => {
-                ended = admitted_as(member, peer.certificate.node);
+                ended = dial_outcome(member, peer.certificate.node);
                 (Some(peer), None)
             }
             Outcome::Failed(error) => {
@@ -223,15 +223,15 @@ impl Service {
                 (None, None)
             }
             Outcome::Refused(reason, by) => (None, Some((reason, by.map(|by| (by.node, by.granted.role))))),
-            Outcome::Unfit(reason) => {
-                if self.is_news(address, format!("ours: {reason}")) {
+            Outcome::Untrusted(reason) => {
+                if self.is_new_refusal(address, format!("ours: {reason}")) {
                     tracing::warn!(%address, %reason, "refused the node at this address");
                 }
                 (None, None)
             }
         };
         if let Some((reason, by)) = reason
-            && self.is_news(address, reason.to_string())
+            && self.is_new_refusal(address, reason.to_string())
         {
             tracing::warn!(%address, %reason, "the node at this address refused this one");
             self.emit(self.shared.node, TransportEvent::Refused { address, reason, by });
@@ -246,23 +246,23 @@ impl Service {
         };
         self.refusals.remove(&address);
         let Some(peer_id) = self.connections.get(&id).map(|connection| connection.peer) else { return };
-        self.set_state(id, State::Admitted(peer), UNADMITTED_MAX);
+        self.set_state(id, State::Admitted(peer), ADMISSION_TIMEOUT);
         let stream = self.open(id, peer_id, names(&CONTROL).collect());
-        let notes = self.notes.clone();
+        let task_events = self.task_events.clone();
         tokio::spawn(async move {
-            let note = match stream.await {
+            let event = match stream.await {
                 Ok(Ok((stream, protocol))) => {
                     let level = level_of(&protocol, &CONTROL).unwrap_or(Level::FIRST);
-                    Note::Control { connection: id, stream, level }
+                    TaskEvent::Control { connection: id, stream, level }
                 }
-                Ok(Err(_)) | Err(_) => Note::Close(id),
+                Ok(Err(_)) | Err(_) => TaskEvent::Close(id),
             };
-            let _ = notes.send(note).await;
+            let _ = task_events.send(event).await;
         });
     }
 
     /// Handles the handshake of a node that dialled this one.
-    pub(super) fn on_heard(
+    pub(super) fn on_inbound_handshake(
         &mut self,
         id: ConnectionId,
         purpose: Purpose,
@@ -278,25 +278,25 @@ impl Service {
             (Purpose::Refresh, _) => (State::Closing, Some(Refusal::Duplicate)),
             (Purpose::Link, Err(refusal)) => (State::Closing, Some(refusal)),
             (Purpose::Link, Ok(peer)) if self.is_incompatible(&peer) => {
-                (State::Closing, Some(Refusal::Certificate(outdated())))
+                (State::Closing, Some(Refusal::Certificate(outdated_message())))
             }
             (Purpose::Link, Ok(peer)) => {
                 let yields = self.shared.link(node).is_none_or(|link| link.yields_to(&peer, self.shared.node));
-                match yields && !(self.shared.node < node && self.is_under_way(node, true)) {
+                match yields && !(self.shared.node < node && self.has_pending_link(node, true)) {
                     true => (State::Admitted(peer), None),
                     false => (State::Closing, Some(Refusal::Duplicate)),
                 }
             }
         };
-        self.set_state(id, state, if refusal.is_some() { REFUSED_MAX } else { UNADMITTED_MAX });
+        self.set_state(id, state, if refusal.is_some() { REFUSAL_TIMEOUT } else { ADMISSION_TIMEOUT });
         if let Some(reason) = refusal.as_ref().filter(|reason| **reason != Refusal::Duplicate)
-            && self.may_complain()
+            && self.may_warn()
         {
             tracing::warn!(%node, %source, %reason, "refused a node");
         }
         let shared = self.shared.clone();
         // A refused node closes the connection once it has read the reason. Otherwise the deadline closes it.
-        tokio::spawn(async move { handshake::answer(&shared, refusal, &mut stream).await });
+        tokio::spawn(async move { handshake::reply(&shared, refusal, &mut stream).await });
     }
 
     pub(super) fn start_link(&mut self, id: ConnectionId, peer: Peer, stream: Stream, level: Level) {
@@ -324,12 +324,12 @@ impl Service {
         connection.deadline = None;
         self.shared.insert_link(link.clone());
         self.dialer.linked(node);
-        self.awaited.remove(&node);
+        self.link_waiters.remove(&node);
         let shared = self.shared.clone();
-        let notes = self.notes.clone();
+        let task_events = self.task_events.clone();
         let ended = move |link: Arc<Link>, violation| async move {
             shared.remove_link(&link);
-            let _ = notes.send(Note::LinkEnded { link, violation }).await;
+            let _ = task_events.send(TaskEvent::LinkEnded { link, violation }).await;
         };
         let predecessor = self.readers.remove(&node);
         let stream = PeerStream::new(stream);
@@ -358,11 +358,11 @@ impl Service {
             let public_key = connection.public_key;
             let stream = self.open(id, link.peer_id, vec![HELLO]);
             let shared = self.shared.clone();
-            let notes = self.notes.clone();
+            let task_events = self.task_events.clone();
             tokio::spawn(async move {
-                let outcome = greet(&shared, &public_key, Purpose::Refresh, stream).await;
-                if matches!(outcome, Outcome::Unfit(_) | Outcome::Failed(_)) {
-                    let _ = notes.send(Note::Close(id)).await;
+                let outcome = run_handshake(&shared, &public_key, Purpose::Refresh, stream).await;
+                if matches!(outcome, Outcome::Untrusted(_) | Outcome::Failed(_)) {
+                    let _ = task_events.send(TaskEvent::Close(id)).await;
                 }
             });
         }
@@ -373,16 +373,16 @@ impl Service {
     /// Meanwhile this node begins no other connection to it. If two nodes dial each other, the one with the lower
     /// identifier refuses the other's connection. So two connections hardly ever become links at once, and no message
     /// is lost by closing one.
-    fn is_under_way(&self, node: NodeId, dialled_only: bool) -> bool {
+    fn has_pending_link(&self, node: NodeId, dialled_only: bool) -> bool {
         self.connections.values().any(|connection| match connection.state {
-            State::Greeting => connection.dialled && connection.node() == node,
+            State::Handshaking => connection.dialled && connection.node() == node,
             State::Admitted(_) => (connection.dialled || !dialled_only) && connection.node() == node,
             State::New | State::Closing | State::Joining | State::Linked(_) => false,
         })
     }
 
     /// Returns true if an address has not refused for the same reason within [`REFUSAL_REPEAT`].
-    fn is_news(&mut self, address: SocketAddr, reason: String) -> bool {
+    fn is_new_refusal(&mut self, address: SocketAddr, reason: String) -> bool {
         let now = Instant::now();
         if self.refusals.get(&address).is_some_and(|(last, at)| *last == reason && now - *at < REFUSAL_REPEAT) {
             return false;
@@ -396,23 +396,23 @@ impl Service {
 }
 
 /// Returns the refusal for a node whose version is too old, worded for display on that node.
-pub(crate) fn outdated() -> String {
+pub(crate) fn outdated_message() -> String {
     format!("the cluster cannot talk to the version of this node: install shoal {} or later", Level::OWN)
 }
 
 /// Returns how the attempt to reach a member ended, if the node that answered admits this one.
-fn admitted_as(member: Option<NodeId>, node: NodeId) -> dialer::Outcome {
+fn dial_outcome(member: Option<NodeId>, node: NodeId) -> dialer::Outcome {
     if member == Some(node) { dialer::Outcome::Admitted } else { dialer::Outcome::Refused }
 }
 
-async fn greet(
-    shared: &Shared,
+async fn run_handshake(
+    shared: &SharedState,
     public_key: &[u8; 32],
     purpose: Purpose,
     stream: oneshot::Receiver<io::Result<(Stream, StreamProtocol)>>,
 ) -> Outcome {
     match stream.await {
-        Ok(Ok((stream, _))) => handshake::introduce(shared, public_key, purpose, &mut PeerStream::new(stream)).await,
+        Ok(Ok((stream, _))) => handshake::initiate(shared, public_key, purpose, &mut PeerStream::new(stream)).await,
         Ok(Err(error)) => Outcome::Failed(error),
         Err(_) => Outcome::Failed(io::ErrorKind::NotConnected.into()),
     }

@@ -15,7 +15,7 @@ pub(super) enum State {
     /// The peer has not sent anything yet.
     New,
     /// A handshake is under way that may lead to a link.
-    Greeting,
+    Handshaking,
     /// The connection serves a probe or its handshake was refused, so it will be closed.
     Closing,
     /// A node uses the connection to join.
@@ -42,9 +42,11 @@ impl Connection {
     }
 
     /// Returns true if the peer dialled and is not admitted yet. A connection that is being closed does not count.
-    pub(super) fn is_stranger(&self) -> bool {
+    pub(super) fn is_unadmitted(&self) -> bool {
         match self.state {
-            State::New | State::Greeting | State::Closing | State::Joining => !self.dialled && self.deadline.is_some(),
+            State::New | State::Handshaking | State::Closing | State::Joining => {
+                !self.dialled && self.deadline.is_some()
+            }
             State::Admitted(_) | State::Linked(_) => false,
         }
     }

@@ -15,15 +15,15 @@ use tokio::io::Interest;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::Service;
+use super::EventLoop;
 use super::connection::State;
 use crate::transport::multiaddr::multiaddr;
 
 /// Timeout for the first bytes on an inbound connection.
-const FIRST_BYTES_MAX: Duration = Duration::from_secs(3);
+const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of concurrent probes of one node. Further callers share the result of the last.
-const PROBES_OF_ONE_MAX: usize = 2;
+const PROBES_PER_NODE_MAX: usize = 2;
 
 /// The purpose of a dial.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub(super) enum Dial {
     Join(oneshot::Sender<io::Result<(PeerId, ConnectionId)>>),
 }
 
-impl Service {
+impl EventLoop {
     /// Returns the present time of the dialer.
     pub(super) fn time(&self) -> Time {
         Time(0) + self.started.elapsed()
@@ -50,11 +50,11 @@ impl Service {
     pub(super) fn dial_members(&mut self) {
         let now = self.time();
         let connections = &self.connections;
-        let is_coming = |node| {
-            let is_open = |state: &State| matches!(state, State::New | State::Greeting | State::Admitted(_));
+        let is_connecting = |node| {
+            let is_open = |state: &State| matches!(state, State::New | State::Handshaking | State::Admitted(_));
             connections.values().any(|connection| is_open(&connection.state) && connection.node() == node)
         };
-        for (node, address) in self.dialer.take_due(now, is_coming) {
+        for (node, address) in self.dialer.take_due(now, is_connecting) {
             self.dial(address, Dial::Member(node));
         }
     }
@@ -69,13 +69,13 @@ impl Service {
 
     /// Dials a node to check that it is alive.
     pub(super) fn probe(&mut self, node: NodeId, address: SocketAddr, reply: oneshot::Sender<bool>) {
-        let under_way = self.dialling.values_mut().filter_map(|(_, dial)| match dial {
+        let pending = self.dialling.values_mut().filter_map(|(_, dial)| match dial {
             Dial::Probe(probed, replies) if *probed == node => Some(replies),
             Dial::Probe(..) | Dial::Member(_) | Dial::Seed | Dial::Join(_) => None,
         });
-        let mut under_way: Vec<_> = under_way.collect();
-        match under_way.pop() {
-            Some(last) if under_way.len() + 1 >= PROBES_OF_ONE_MAX => last.push(reply),
+        let mut pending: Vec<_> = pending.collect();
+        match pending.pop() {
+            Some(last) if pending.len() + 1 >= PROBES_PER_NODE_MAX => last.push(reply),
             Some(_) | None => self.dial(address, Dial::Probe(node, vec![reply])),
         }
     }
@@ -95,7 +95,7 @@ impl Service {
         match dial {
             Dial::Member(node) => self.attempt_ended(Some(node), address, Outcome::Failed),
             Dial::Seed => {}
-            Dial::Probe(_, replies) => answer(replies, false),
+            Dial::Probe(_, replies) => reply_to_probes(replies, false),
             Dial::Join(reply) => {
                 let _ = reply.send(Err(error));
             }
@@ -106,23 +106,23 @@ impl Service {
         if let Some(node) = member {
             self.dialer.ended(node, address, outcome, self.time());
             if matches!(outcome, Outcome::Refused | Outcome::Failed) {
-                self.awaited.remove(&node);
+                self.link_waiters.remove(&node);
             }
         }
     }
 }
 
 /// Sends a probe's result to its callers, some of which may have timed out.
-pub(super) fn answer(replies: Vec<oneshot::Sender<bool>>, is_there: bool) {
+pub(super) fn reply_to_probes(replies: Vec<oneshot::Sender<bool>>, is_alive: bool) {
     for reply in replies {
-        let _ = reply.send(is_there);
+        let _ = reply.send(is_alive);
     }
 }
 
 /// Waits for the first bytes on an inbound connection, and rejects it if the peer has already closed it. An overloaded
 /// node has a backlog of such connections, and their handshakes would starve the live ones.
-pub(super) async fn first_bytes(stream: TcpStream, end: ConnectedPoint) -> io::Result<TcpStream> {
-    if end.is_listener() && timeout(FIRST_BYTES_MAX, stream.0.ready(Interest::READABLE)).await??.is_read_closed() {
+pub(super) async fn wait_for_first_bytes(stream: TcpStream, end: ConnectedPoint) -> io::Result<TcpStream> {
+    if end.is_listener() && timeout(FIRST_BYTES_TIMEOUT, stream.0.ready(Interest::READABLE)).await??.is_read_closed() {
         return Err(io::ErrorKind::ConnectionAborted.into());
     }
     Ok(stream)

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use libp2p::swarm::{Stream, StreamProtocol};
 use tokio::sync::mpsc;
 
-use super::Service;
+use super::EventLoop;
 use crate::transport::link::Link;
 use crate::transport::protocols::{self, API, DATAGRAMS, HELLO, PACKETS, RENEW, SECRET, TUNNEL};
-use crate::transport::state::Shared;
+use crate::transport::state::SharedState;
 use crate::transport::stream::PeerStream;
 use crate::transport::wire::Purpose;
 use crate::transport::{Refusal, TransportEvent, handshake, join, secret};
 
-impl Service {
+impl EventLoop {
     pub(super) fn on_link_stream(
         &mut self,
         link: &Arc<Link>,
@@ -23,9 +23,9 @@ impl Service {
         stream: Stream,
     ) {
         let from = link.peer.certificate.node;
-        let Some(place) = self.shared.accepted.try_take(from) else { return };
+        let Some(permit) = self.shared.accepted.try_take(from) else { return };
         let plain = protocols::plain(protocol);
-        let mut stream = PeerStream::bound(stream, link.carry(), place, plain.is_some());
+        let mut stream = PeerStream::on_link(stream, link.register_stream(), permit, plain.is_some());
         match plain.as_ref().unwrap_or(protocol) {
             protocol if *protocol == TUNNEL => self.emit(from, TransportEvent::Tunnel { from, stream }),
             protocol if *protocol == DATAGRAMS => self.emit(from, TransportEvent::Datagrams { from, stream }),
@@ -43,15 +43,15 @@ impl Service {
                 let events = self.events.clone();
                 let link = link.clone();
                 tokio::spawn(async move {
-                    let _ = refreshed(&shared, &link, &public_key, &events, &mut stream).await;
+                    let _ = serve_refresh(&shared, &link, &public_key, &events, &mut stream).await;
                 });
             }
             protocol if *protocol == SECRET => {
                 let shared = self.shared.clone();
                 let events = self.events.clone();
-                let room = self.secrets.clone();
+                let limit = self.secrets.clone();
                 tokio::spawn(async move {
-                    if let Err(error) = secret::serve(&shared, from, &events, &room, &mut stream).await {
+                    if let Err(error) = secret::serve(&shared, from, &events, &limit, &mut stream).await {
                         tracing::debug!(node = %from, %error, "failed to answer a node that asked for a secret");
                     }
                 });
@@ -63,25 +63,25 @@ impl Service {
 
 /// Handles a new certificate that a linked node presents. If it is invalid, the link continues with the old one until
 /// that expires.
-async fn refreshed(
-    shared: &Shared,
+async fn serve_refresh(
+    shared: &SharedState,
     link: &Link,
     public_key: &[u8; 32],
     events: &mpsc::Sender<TransportEvent>,
     stream: &mut PeerStream,
 ) -> io::Result<()> {
-    let (purpose, peer) = handshake::listen(shared, public_key, stream).await?;
+    let (purpose, peer) = handshake::read_hello(shared, public_key, stream).await?;
     if purpose != Purpose::Refresh {
-        return handshake::answer(shared, Some(Refusal::Duplicate), stream).await;
+        return handshake::reply(shared, Some(Refusal::Duplicate), stream).await;
     }
     match peer {
-        Err(refusal) => handshake::answer(shared, Some(refusal), stream).await,
+        Err(refusal) => handshake::reply(shared, Some(refusal), stream).await,
         Ok(peer) => {
-            link.shows(peer.certificate);
+            link.set_certificate(peer.certificate);
             let node = peer.certificate.node;
             let granted = peer.certificate.granted;
             let _ = events.send(TransportEvent::Refreshed { node, granted }).await;
-            handshake::answer(shared, None, stream).await
+            handshake::reply(shared, None, stream).await
         }
     }
 }

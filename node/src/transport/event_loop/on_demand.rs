@@ -6,20 +6,20 @@ use std::time::{Duration, Instant};
 use shoal_protocol::NodeId;
 use tokio::sync::oneshot;
 
-use super::Service;
+use super::EventLoop;
 
 /// Time for which a link is kept after a stream was opened on it.
-const KEPT_FOR: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval of the check for unused links. A link is closed on the second check in a row, which gives the peer time to
 /// learn that the two are no longer neighbours.
-const LOOK_EVERY: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
-impl Service {
+impl EventLoop {
     /// Dials a far member, and drops `reply` when the attempt ends. Does nothing for other nodes.
     pub(super) fn link_on_demand(&mut self, node: NodeId, reply: oneshot::Sender<()>) {
         if self.shared.link(node).is_none() && self.dialer.ask_for(node, self.time()) {
-            let waiting = self.awaited.entry(node).or_default();
+            let waiting = self.link_waiters.entry(node).or_default();
             waiting.retain(|caller| !caller.is_closed());
             waiting.push(reply);
             self.dial_members();
@@ -34,13 +34,13 @@ impl Service {
         if now < self.unused_check {
             return;
         }
-        self.unused_check = now + LOOK_EVERY;
-        self.awaited.retain(|_, waiting| waiting.iter().any(|caller| !caller.is_closed()));
+        self.unused_check = now + CHECK_INTERVAL;
+        self.link_waiters.retain(|_, waiting| waiting.iter().any(|caller| !caller.is_closed()));
         let before = std::mem::take(&mut self.unused);
         for link in self.shared.links().into_iter().filter(|link| link.peer.dialled) {
             let node = link.peer.certificate.node;
             let has_streams = || self.shared.opened.has(&node) || self.shared.accepted.has(&node);
-            if !self.dialer.is_far(node) || link.has_carried_within(KEPT_FOR) || has_streams() {
+            if !self.dialer.is_far(node) || link.has_stream_within(IDLE_TIMEOUT) || has_streams() {
                 continue;
             }
             self.unused.insert(node);

@@ -4,7 +4,7 @@ use super::*;
 use crate::transport::SecretError;
 use crate::transport::event_loop::{self, Behaviour};
 use crate::transport::protocols::{self, CONTROL, HELLO, JOIN};
-use crate::transport::wire::{self, Hello, HelloReply, Introduction, JoinAnswer, JoinAsk, Purpose};
+use crate::transport::wire::{self, Hello, HelloReply, Introduction, JoinResponse, JoinStep, Purpose};
 use futures::StreamExt;
 use libp2p::StreamProtocol;
 use libp2p::swarm::dial_opts::DialOpts;
@@ -26,7 +26,7 @@ pub(super) struct Intruder {
 
 impl Intruder {
     pub(super) async fn connect(key: &NodeKey, to: SocketAddr) -> Self {
-        let mut swarm = event_loop::build(key).unwrap();
+        let mut swarm = event_loop::build_swarm(key).unwrap();
         let address = format!("/ip4/{}/tcp/{}", to.ip(), to.port()).parse().unwrap();
         swarm.dial(DialOpts::unknown_peer_id().address(address).allocate_new_port().build()).unwrap();
         let connected = async {
@@ -182,7 +182,7 @@ async fn oversized_frames_end_the_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_secret_without_the_question_for_the_root_is_not_heard() {
+async fn a_join_secret_before_the_root_request_is_rejected() {
     let cluster = TestCluster::new();
     let mut a = cluster.node(Role::Manager).await;
     let mut intruder = Intruder::connect(&NodeKey::generate(), a.address()).await;
@@ -190,9 +190,9 @@ async fn a_secret_without_the_question_for_the_root_is_not_heard() {
     let answer = intruder
         .on_stream(JOIN[0].0.clone(), async |mut stream| {
             let ask =
-                JoinAsk::Admit { secret, advertise: ([127, 0, 0, 1], 1).into(), availability: Availability::Active };
+                JoinStep::Admit { secret, advertise: ([127, 0, 0, 1], 1).into(), availability: Availability::Active };
             wire::write(&mut stream, &ask).await.unwrap();
-            wire::read::<JoinAnswer>(&mut stream).await
+            wire::read::<JoinResponse>(&mut stream).await
         })
         .await;
     assert!(answer.is_err(), "{answer:?}");
@@ -228,7 +228,7 @@ async fn a_member_that_breaks_the_protocol_is_cut_off() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_manager_learns_who_asks_for_a_secret_and_its_word_arrives() {
+async fn a_secret_request_names_its_node_and_gets_the_managers_reply() {
     let cluster = TestCluster::new();
     let mut manager = cluster.node(Role::Manager).await;
     let mut worker = cluster.node(Role::Worker).await;
@@ -329,7 +329,7 @@ async fn a_node_that_opens_all_the_streams_it_can_leaves_room_for_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_do_not_keep_others_out() {
+async fn unadmitted_connections_do_not_keep_others_out() {
     let cluster = TestCluster::new();
     let a = cluster.node(Role::Manager).await;
     let mut strangers = Vec::new();

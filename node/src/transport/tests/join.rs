@@ -43,7 +43,7 @@ async fn decide(cluster: &TestCluster, manager: &mut TestNode, count: usize) {
     }
 }
 
-async fn stranger() -> TestNode {
+async fn new_node() -> TestNode {
     TestNode::start(NodeKey::generate(), None, 0).await
 }
 
@@ -52,7 +52,7 @@ async fn a_token_makes_a_node_a_member_with_its_role() {
     let cluster = TestCluster::new();
     let mut manager = cluster.node(Role::Manager).await;
     for role in [Role::Worker, Role::Manager] {
-        let mut node = stranger().await;
+        let mut node = new_node().await;
         // The first seed does not answer.
         let seeds = ["127.0.0.1:1".to_owned(), manager.address().to_string()];
         let token = cluster.token(role);
@@ -74,7 +74,7 @@ async fn a_worker_names_managers() {
     let cluster = TestCluster::new();
     let mut manager = cluster.node(Role::Manager).await;
     let mut worker = cluster.node(Role::Worker).await;
-    let node = stranger().await;
+    let node = new_node().await;
     let seeds = [worker.address().to_string()];
     let token = cluster.token(Role::Worker);
     let error = node.handle.join(&seeds, &token, Availability::Active).await.unwrap_err();
@@ -89,7 +89,7 @@ async fn a_worker_names_managers() {
 async fn a_wrong_secret_is_refused_in_swarms_words() {
     let cluster = TestCluster::new();
     let mut manager = cluster.node(Role::Manager).await;
-    let node = stranger().await;
+    let node = new_node().await;
     let secret = shoal_protocol::token::JoinSecret::from_random([7; 16]);
     let token = JoinToken::new(cluster.root.der(), secret);
     let seeds = [manager.address().to_string()];
@@ -99,11 +99,11 @@ async fn a_wrong_secret_is_refused_in_swarms_words() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_secret_is_not_said_to_another_cluster() {
+async fn the_secret_is_not_sent_to_another_cluster() {
     let ours = TestCluster::new();
     let theirs = TestCluster::new();
     let mut manager = theirs.node(Role::Manager).await;
-    let node = stranger().await;
+    let node = new_node().await;
     let error = node
         .handle
         .join(&[manager.address().to_string()], &ours.token(Role::Manager), Availability::Active)
@@ -115,12 +115,12 @@ async fn the_secret_is_not_said_to_another_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_secret_is_not_said_to_whom_the_root_does_not_vouch_for() {
+async fn the_secret_is_not_sent_to_a_node_without_a_valid_certificate() {
     let cluster = TestCluster::new();
     // The node presents the right root, but another node's certificate.
     let membership = cluster.membership_at(&NodeKey::generate(), Role::Manager, NOW);
     let mut impostor = TestNode::start(NodeKey::generate(), Some(membership), 0).await;
-    let node = stranger().await;
+    let node = new_node().await;
     let seeds = [impostor.address().to_string()];
     let error = node.handle.join(&seeds, &cluster.token(Role::Worker), Availability::Active).await.unwrap_err();
     assert!(matches!(error, JoinError::Untrusted { .. }), "{error:?}");
@@ -132,7 +132,7 @@ async fn the_secret_is_not_said_to_whom_the_root_does_not_vouch_for() {
 async fn a_removed_node_may_not_join_again() {
     let cluster = TestCluster::new();
     let manager = cluster.node(Role::Manager).await;
-    let node = stranger().await;
+    let node = new_node().await;
     manager.handle.set_banned([node.id].into());
     let seeds = [manager.address().to_string()];
     let error = node.handle.join(&seeds, &cluster.token(Role::Worker), Availability::Active).await.unwrap_err();
@@ -142,8 +142,8 @@ async fn a_removed_node_may_not_join_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn useless_seeds_are_named() {
     let cluster = TestCluster::new();
-    let node = stranger().await;
-    let other = stranger().await;
+    let node = new_node().await;
+    let other = new_node().await;
     let token = cluster.token(Role::Worker);
     assert!(matches!(node.handle.join(&[], &token, Availability::Active).await, Err(JoinError::NoSeeds)));
     let seed = "no-such-host.invalid".to_owned();
@@ -163,7 +163,7 @@ async fn useless_seeds_are_named() {
 async fn guessing_tokens_is_slowed_down() {
     let cluster = TestCluster::new();
     let mut manager = cluster.node(Role::Manager).await;
-    let node = stranger().await;
+    let node = new_node().await;
     let token = JoinToken::new(cluster.root.der(), shoal_protocol::token::JoinSecret::from_random([7; 16]));
     let seeds = [manager.address().to_string()];
     let guess = async {
@@ -198,7 +198,7 @@ async fn a_manager_renews_a_members_certificate() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_certificate_ended_comes_back_with_a_token() {
+async fn a_node_with_an_expired_certificate_rejoins_with_a_token() {
     let cluster = TestCluster::new();
     let mut manager = cluster.node(Role::Manager).await;
     manager.lists(&[]);
@@ -221,7 +221,7 @@ async fn a_node_whose_certificate_ended_comes_back_with_a_token() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn seeds_are_asked_again_by_name() {
+async fn seed_names_are_resolved_again() {
     let cluster = TestCluster::new();
     let mut member = cluster.node(Role::Manager).await;
     let mut lost = cluster.node(Role::Worker).await;
@@ -237,7 +237,7 @@ async fn a_request_is_given_up_while_its_event_waits_behind_others() {
     let (events, _busy) = mpsc::channel(1);
     events.send(TransportEvent::Down { node: NodeId(1) }).await.unwrap();
     let request = |reply| TransportEvent::Renew { from: NodeId(2), public_key: [0; 32], reply };
-    let decision = crate::transport::decide(&events, Duration::from_millis(1), request);
+    let decision = crate::transport::request_decision(&events, Duration::from_millis(1), request);
     let decision = tokio::time::timeout(Duration::from_secs(60), decision).await;
     assert_eq!(decision.expect("there is a limit"), None);
 }
@@ -264,17 +264,17 @@ async fn an_address_with_all_the_joins_it_can_have_leaves_room_for_another() {
     // The manager never answers these, so they keep their permits.
     let mut undecided = Vec::new();
     for _ in 0..crate::transport::event_loop::JOINS.each {
-        let node = stranger().await;
+        let node = new_node().await;
         let seeds = seeds.clone();
         let token = token.clone();
         tokio::spawn(async move { node.handle.join(&seeds, &token, Availability::Active).await.map(|_| node.id) });
         let request = |event| matches!(event, TransportEvent::Join { .. }).then_some(event);
         undecided.push(manager.expect("a request", request).await);
     }
-    let one_more = stranger().await.handle.join(&seeds, &token, Availability::Active).await;
+    let one_more = new_node().await.handle.join(&seeds, &token, Availability::Active).await;
     assert!(one_more.is_err(), "an address has more than its share");
 
-    let other = stranger().await;
+    let other = new_node().await;
     let seeds = [relay([127, 0, 0, 9], manager.address()).await.to_string()];
     let (reply, ()) =
         tokio::join!(other.handle.join(&seeds, &token, Availability::Active), decide(&cluster, &mut manager, 1));

@@ -37,12 +37,12 @@ async fn expect_incompatible(node: &mut TestNode, other: NodeId) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_of_this_version_know_that_of_each_other() {
+async fn nodes_of_this_version_negotiate_its_level() {
     let cluster = TestCluster::new();
     let mut a = cluster.node(Role::Manager).await;
     let mut b = cluster.node(Role::Manager).await;
     link(&mut a, &mut b).await;
-    assert!(a.handle.send(b.id, &later(), Priority::Own));
+    assert!(a.handle.send(b.id, &later(), Priority::High));
     assert_eq!(b.expect_message(a.id).await, later());
 }
 
@@ -58,8 +58,8 @@ async fn the_version_before_is_linked_until_the_upgrade_is_finished() {
         stream.write_all(&[0; 4]).await.unwrap();
         stream.flush().await.unwrap();
         a.expect_up(key.node_id()).await;
-        assert!(!a.handle.send(key.node_id(), &later(), Priority::Own), "it could not read that");
-        assert!(a.handle.send(key.node_id(), &gossip(1), Priority::Own));
+        assert!(!a.handle.send(key.node_id(), &later(), Priority::High), "it could not read that");
+        assert!(a.handle.send(key.node_id(), &gossip(1), Priority::High));
         a.handle.set_trust(finished).unwrap();
         let _ = stream.read_to_end(&mut Vec::new()).await;
         a.expect_down(key.node_id()).await;

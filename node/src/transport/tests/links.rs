@@ -12,7 +12,7 @@ async fn messages_arrive_in_order_both_ways() {
     assert_eq!(a.expect_up(b.id).await, (Role::Worker, b.address()));
     assert_eq!(b.expect_up(a.id).await, (Role::Manager, a.address()));
     for count in 0..500 {
-        assert!(a.handle.send(b.id, &gossip(count), Priority::Own));
+        assert!(a.handle.send(b.id, &gossip(count), Priority::High));
         assert!(b.handle.send(a.id, &gossip(count), Priority::Bulk));
     }
     for count in 0..500 {
@@ -20,11 +20,11 @@ async fn messages_arrive_in_order_both_ways() {
         assert_eq!(number(&a.expect_message(b.id).await), count);
     }
     assert_eq!(a.handle.node_at(b.address()), Some(b.id));
-    assert!(!a.handle.send(NodeId(1), &gossip(0), Priority::Own), "nobody there");
+    assert!(!a.handle.send(NodeId(1), &gossip(0), Priority::High), "nobody there");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_link_tells_where_its_other_end_is_and_how_far() {
+async fn a_link_reports_its_remote_address_and_round_trip_time() {
     let cluster = TestCluster::new();
     let mut a = cluster.node(Role::Manager).await;
     let mut b = cluster.node(Role::Worker).await;
@@ -34,7 +34,7 @@ async fn a_link_tells_where_its_other_end_is_and_how_far() {
     assert_eq!((from_a.remote, from_a.round_trip), (b.address(), None));
     assert_eq!(from_b.remote.ip(), a.address().ip());
     assert_ne!(from_b.remote, a.address(), "the port from which it dialled");
-    a.handle.answered_in(b.id, Duration::from_micros(400));
+    a.handle.record_round_trip(b.id, Duration::from_micros(400));
     assert_eq!(a.handle.peers()[0].round_trip, Some(Duration::from_micros(400)));
 }
 
@@ -50,7 +50,7 @@ async fn a_slow_peer_costs_bounded_memory_and_never_blocks() {
     let queued = (0..2000).filter(|_| a.handle.send(b.id, &big, Priority::Bulk)).count();
     assert!(queued < 2000, "everything was queued");
     assert!(begun.elapsed() < DEADLINE);
-    assert!(a.handle.send(b.id, &gossip(1), Priority::Own), "own messages have room left");
+    assert!(a.handle.send(b.id, &gossip(1), Priority::High), "own messages have room left");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -69,8 +69,8 @@ async fn nodes_that_dial_each_other_at_once_end_up_with_one_link() {
         // Messages may be lost while the second connection is closed, but soon all arrive.
         let exchange = async {
             loop {
-                a.handle.send(b.id, &gossip(1), Priority::Own);
-                b.handle.send(a.id, &gossip(1), Priority::Own);
+                a.handle.send(b.id, &gossip(1), Priority::High);
+                b.handle.send(a.id, &gossip(1), Priority::High);
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
@@ -136,8 +136,8 @@ async fn a_message_for_one_run_of_a_daemon_does_not_reach_the_next() {
     let mut b = start().await;
     b.knows(&[&a]);
     let second = a.expect("the second run", incarnation).await;
-    assert!(!a.handle.send_to_run(b.id, first, &gossip(1), Priority::Own));
-    assert!(a.handle.send_to_run(b.id, second, &gossip(2), Priority::Own));
+    assert!(!a.handle.send_to_incarnation(b.id, first, &gossip(1), Priority::High));
+    assert!(a.handle.send_to_incarnation(b.id, second, &gossip(2), Priority::High));
     assert_eq!(number(&b.expect_message(a.id).await), 2);
 }
 
@@ -283,7 +283,7 @@ async fn a_link_goes_on_with_a_new_certificate() {
         });
         assert_eq!(shown.await, (a.id, role));
         assert_eq!(b.handle.peers().first().map(|peer| peer.granted.role), Some(role));
-        assert!(a.handle.send(b.id, &gossip(1), Priority::Own));
+        assert!(a.handle.send(b.id, &gossip(1), Priority::High));
         b.expect_message(a.id).await;
     }
 }

@@ -64,7 +64,7 @@ async fn messages_overtake_bulk() {
     let mut times = Vec::new();
     for count in 0..200 {
         let begun = Instant::now();
-        a.handle.send(b.id, &gossip(count), Priority::Own);
+        a.handle.send(b.id, &gossip(count), Priority::High);
         b.expect_message(a.id).await;
         times.push(begun.elapsed());
     }

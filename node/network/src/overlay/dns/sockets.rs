@@ -10,7 +10,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with, sockopt};
 
 use super::{PORT, RESOLVER};
-use crate::kernel::nft_within;
+use crate::kernel::nft_in_namespace;
 use crate::overlay::namespace;
 
 /// Upper bound on TCP connections that wait to be accepted.
@@ -18,7 +18,7 @@ const BACKLOG: i32 = 64;
 
 /// The port of a container's DNS server, unless the container uses it. It is below the ephemeral range, so no client
 /// socket can receive the queries while the daemon is down.
-const STEADY_PORT: u16 = 15_353;
+const PREFERRED_PORT: u16 = 15_353;
 
 /// The sockets of one DNS server.
 pub(super) struct Sockets {
@@ -44,10 +44,10 @@ impl Sockets {
     }
 
     /// Opens the sockets of a container, and makes them answer at [`RESOLVER`].
-    pub(super) async fn open_within(container: &File) -> io::Result<Self> {
-        let (sockets, has_rules) = namespace::within(container, || match Self::open(RESOLVER, STEADY_PORT) {
+    pub(super) async fn open_in_container(container: &File) -> io::Result<Self> {
+        let (sockets, has_rules) = namespace::run_in(container, || match Self::open(RESOLVER, PREFERRED_PORT) {
             Ok(sockets) => {
-                let has_rules = sockets.get_queries();
+                let has_rules = sockets.is_redirected();
                 Ok((sockets, has_rules))
             }
             Err(_) => Ok((Self::open(RESOLVER, 0)?, false)),
@@ -56,19 +56,19 @@ impl Sockets {
         if has_rules {
             return Ok(sockets);
         }
-        let rules = rules(sockets.udp.local_addr()?.port(), sockets.tcp.local_addr()?.port());
-        match nft_within(container, &rules).await {
+        let rules = redirect_rules(sockets.udp.local_addr()?.port(), sockets.tcp.local_addr()?.port());
+        match nft_in_namespace(container, &rules).await {
             Ok(_) => Ok(sockets),
             Err(error) => {
                 tracing::debug!(%error, "failed to redirect a container's DNS queries; binding its port 53 instead");
-                namespace::within(container, || Self::open(RESOLVER, PORT))
+                namespace::run_in(container, || Self::open(RESOLVER, PORT))
             }
         }
     }
 
     /// Returns true if a previous daemon's rules already redirect port 53 to these sockets. It probes with an empty
     /// datagram, which the server ignores.
-    fn get_queries(&self) -> bool {
+    fn is_redirected(&self) -> bool {
         let sent = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|probe| probe.send_to(&[], (RESOLVER, PORT)));
         sent.is_ok() && self.udp.peek_from(&mut []).is_ok()
     }
@@ -79,7 +79,7 @@ impl Sockets {
 /// The rules overwrite ports in each packet. With NAT the kernel would track all of the container's connections, which
 /// makes every packet a tenth slower and limits their number. They come last for queries and first for answers, so a
 /// container's own firewall sees port 53 alone.
-fn rules(udp: u16, tcp: u16) -> String {
+fn redirect_rules(udp: u16, tcp: u16) -> String {
     // ICMP "port unreachable" quotes the query, and the client matches it by the port at bit 240. `nft` does not fix
     // the checksum after rewriting that port, so an unused field absorbs the difference.
     let refusal = format!("@th,240,16 {udp} @th,240,16 set {PORT} @th,48,16 set {}", udp.wrapping_sub(PORT));

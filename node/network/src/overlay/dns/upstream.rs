@@ -12,7 +12,7 @@ use super::PORT;
 use crate::resolv_conf::{NameServer, ResolvConf};
 
 /// Timeout for a server, after which the next one is asked.
-const SERVER_MAX: Duration = Duration::from_secs(2);
+const SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of servers that are asked, the first ones. Source: resolv.conf(5).
 const SERVERS_MAX: usize = 3;
@@ -22,7 +22,7 @@ const REFUSALS: [u8; 2] = [2, 5];
 
 /// Returns the servers that programs on this machine ask. Source: resolv.conf(5), which names the machine itself as the
 /// default.
-pub(super) fn of_machine() -> Vec<NameServer> {
+pub(super) fn host_servers() -> Vec<NameServer> {
     match ResolvConf::of_machine().servers {
         none if none.is_empty() => vec![Ipv4Addr::LOCALHOST.into()],
         some => some,
@@ -31,17 +31,16 @@ pub(super) fn of_machine() -> Vec<NameServer> {
 
 /// Forwards a query to one server after the other, from this task's network, until one has an answer. If none has,
 /// returns the first refusal.
-pub(super) async fn forward(question: Vec<u8>, servers: Vec<NameServer>, is_stream: bool) -> Option<Vec<u8>> {
-    ask_at(PORT, question, servers, is_stream).await
+pub(super) async fn forward(question: Vec<u8>, servers: Vec<NameServer>, is_tcp: bool) -> Option<Vec<u8>> {
+    forward_to_port(PORT, question, servers, is_tcp).await
 }
 
-async fn ask_at(port: u16, question: Vec<u8>, servers: Vec<NameServer>, is_stream: bool) -> Option<Vec<u8>> {
+async fn forward_to_port(port: u16, question: Vec<u8>, servers: Vec<NameServer>, is_tcp: bool) -> Option<Vec<u8>> {
     let mut refusal = None;
     for server in servers.iter().take(SERVERS_MAX).filter_map(|server| server.port(port).ok()) {
-        let asked = async {
-            if is_stream { ask_by_stream(&question, server).await } else { ask_by_datagram(&question, server).await }
-        };
-        match timeout(SERVER_MAX, asked).await {
+        let exchange =
+            async { if is_tcp { query_tcp(&question, server).await } else { query_udp(&question, server).await } };
+        match timeout(SERVER_TIMEOUT, exchange).await {
             Ok(Ok(answer)) if is_refusal(&answer) => refusal = refusal.or(Some(answer)),
             Ok(Ok(answer)) => return Some(answer),
             Ok(Err(_)) | Err(_) => {}
@@ -54,7 +53,7 @@ fn is_refusal(answer: &[u8]) -> bool {
     answer.get(3).is_none_or(|flags| REFUSALS.contains(&(flags & 0xf)))
 }
 
-async fn ask_by_datagram(question: &[u8], server: SocketAddr) -> io::Result<Vec<u8>> {
+async fn query_udp(question: &[u8], server: SocketAddr) -> io::Result<Vec<u8>> {
     let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
@@ -70,7 +69,7 @@ async fn ask_by_datagram(question: &[u8], server: SocketAddr) -> io::Result<Vec<
     }
 }
 
-async fn ask_by_stream(question: &[u8], server: SocketAddr) -> io::Result<Vec<u8>> {
+async fn query_tcp(question: &[u8], server: SocketAddr) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
     stream.write_u16(u16::try_from(question.len()).map_err(io::Error::other)?).await?;
     stream.write_all(question).await?;
@@ -118,7 +117,7 @@ mod tests {
             ("there is none", &[], None),
         ] {
             let (port, servers) = servers(codes).await;
-            let answer = ask_at(port, vec![7, 9, 0, 0], servers, false).await;
+            let answer = forward_to_port(port, vec![7, 9, 0, 0], servers, false).await;
             assert_eq!(answer.map(|answer| answer[4]), want, "{name}");
         }
     }

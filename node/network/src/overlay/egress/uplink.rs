@@ -9,24 +9,29 @@ use rtnetlink::packet_route::rule::RuleAction;
 use rtnetlink::{LinkBridgePort, LinkUnspec, RouteMessageBuilder};
 use shoal_protocol::NodeId;
 
-use super::{INTERFACE, LEAVING, WayOut};
+use super::{EGRESS_MARK, INTERFACE, WayOut};
 use crate::interfaces::disable_ipv6;
 use crate::kernel::{EEXIST, link_index, unless};
-use crate::overlay::bridge::{Machine, way_out};
+use crate::overlay::bridge::{HostNamespace, egress_interface};
 use crate::overlay::router::Router;
 
 /// Maximum size of a packet to the machine in bytes.
 const MTU: u16 = 1500;
 
-impl Machine {
+impl HostNamespace {
     /// Connects the router to the node's bridge, or repairs the existing connection.
-    pub(in crate::overlay) async fn lead_out(&self, router: &Router, node: NodeId, way: &WayOut) -> io::Result<()> {
-        let outer = way_out(node);
-        let bridge = link_index(&self.handle, &way.bridge).await?;
-        let bridge = bridge.ok_or_else(|| io::Error::other(format!("the bridge {} is gone", way.bridge)))?;
-        let is_there = link_index(router.handle(), INTERFACE).await?.is_some();
-        if !is_there || link_index(&self.handle, &outer).await?.is_none() {
-            self.add_port(router, node, MTU, INTERFACE, &outer).await?;
+    pub(in crate::overlay) async fn connect_egress(
+        &self,
+        router: &Router,
+        node: NodeId,
+        egress: &WayOut,
+    ) -> io::Result<()> {
+        let outer = egress_interface(node);
+        let bridge = link_index(&self.handle, &egress.bridge).await?;
+        let bridge = bridge.ok_or_else(|| io::Error::other(format!("the bridge {} is gone", egress.bridge)))?;
+        let exists = link_index(router.handle(), INTERFACE).await?.is_some();
+        if !exists || link_index(&self.handle, &outer).await?.is_none() {
+            self.add_veth(router, node, MTU, INTERFACE, &outer).await?;
         }
         let name = outer.clone();
         self.runtime.spawn(async move { disable_ipv6(&name) }).await.map_err(io::Error::other)??;
@@ -36,25 +41,25 @@ impl Machine {
         let port = link_index(&self.handle, &outer).await?.ok_or(io::ErrorKind::NotFound)?;
         let isolated = LinkBridgePort::new(port).isolated(true).build();
         self.handle.link().set_port(isolated).execute().await.map_err(io::Error::other)?;
-        router.face_machine(way.machine).await
+        router.route_to_host(egress.machine).await
     }
 }
 
 impl Router {
     /// Brings up the interface to the host, and routes marked packets through it.
-    async fn face_machine(&self, machine: Ipv4Addr) -> io::Result<()> {
+    async fn route_to_host(&self, gateway: Ipv4Addr) -> io::Result<()> {
         // Replies may come from any address, including one that overlaps an overlay network.
         fs::write(format!("/proc/sys/net/ipv4/conf/{INTERFACE}/rp_filter"), "0")?;
         let up = LinkUnspec::new_with_name(INTERFACE).up().build();
         self.handle().link().set(up).execute().await.map_err(io::Error::other)?;
         let index = link_index(self.handle(), INTERFACE).await?.ok_or(io::ErrorKind::NotFound)?;
-        let route = || RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index).table_id(LEAVING);
-        let to_machine = route().destination_prefix(machine, 32).scope(RouteScope::Link).build();
-        let out = route().gateway(machine).build();
-        for route in [to_machine, out] {
+        let route = || RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index).table_id(EGRESS_MARK);
+        let to_host = route().destination_prefix(gateway, 32).scope(RouteScope::Link).build();
+        let out = route().gateway(gateway).build();
+        for route in [to_host, out] {
             self.handle().route().add(route).replace().execute().await.map_err(io::Error::other)?;
         }
-        let rule = self.handle().rule().add().v4().fw_mark(LEAVING).table_id(LEAVING).priority(LEAVING);
+        let rule = self.handle().rule().add().v4().fw_mark(EGRESS_MARK).table_id(EGRESS_MARK).priority(EGRESS_MARK);
         unless(EEXIST, rule.action(RuleAction::ToTable).execute().await)
     }
 }

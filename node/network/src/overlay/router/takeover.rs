@@ -10,9 +10,9 @@ use shoal_protocol::TaskId;
 
 use super::veths::link_name;
 use super::{Container, Router};
-use crate::interfaces::turn_to_router;
-use crate::kernel::{delete_link, other_end};
-use crate::overlay::bridge::Machine;
+use crate::interfaces::switch_to_router;
+use crate::kernel::{delete_link, veth_peer_by_name};
+use crate::overlay::bridge::HostNamespace;
 use crate::overlay::namespace;
 
 impl Router {
@@ -24,20 +24,21 @@ impl Router {
         task: TaskId,
         namespace: File,
         plan: &Plan,
-        machine: &Machine,
+        host: &HostNamespace,
     ) {
-        let mut places = Vec::new();
-        for place in plan.places_of(task) {
-            let name = link_name(task, &place);
+        let mut attachments = Vec::new();
+        for attachment in plan.places_of(task) {
+            let name = link_name(task, &attachment);
             let failed = |error: io::Error| {
-                tracing::warn!(%task, network = place.name, %error, "failed to connect a container with the router directly");
+                tracing::warn!(%task, network = attachment.name, %error, "failed to connect a container with the router directly");
             };
-            let interface = match self.take_port(&name, &namespace, &place, machine).await {
+            let interface = match self.move_port(&name, &namespace, &attachment, host).await {
                 Ok(Some(interface)) => {
-                    self.set_up(task, &place).await.unwrap_or_else(failed);
-                    let leads_out = self.has_default_route(task, &place);
-                    let turned = namespace::within(&namespace, || turn_to_router(&interface, &place, leads_out));
-                    turned.unwrap_or_else(failed);
+                    self.set_up(task, &attachment).await.unwrap_or_else(failed);
+                    let has_default_route = self.has_default_route(task, &attachment);
+                    let switched =
+                        namespace::run_in(&namespace, || switch_to_router(&interface, &attachment, has_default_route));
+                    switched.unwrap_or_else(failed);
                     interface
                 }
                 // The veth was removed, or the container has exited. The next repair recreates it under this unused
@@ -48,31 +49,31 @@ impl Router {
                     continue;
                 }
             };
-            places.push((interface, place));
+            attachments.push((interface, attachment));
         }
-        self.adopt(task, Container { namespace, places });
+        self.adopt(task, Container { namespace, attachments });
     }
 
     /// Moves a container's port from a network's bridge to the router. Returns the name of the interface in the
     /// container; `None` if there is none.
-    async fn take_port(
+    async fn move_port(
         &self,
         name: &str,
         namespace: &File,
-        place: &Attachment,
-        machine: &Machine,
+        attachment: &Attachment,
+        host: &HostNamespace,
     ) -> io::Result<Option<String>> {
-        let inner = match machine.port(namespace, place).await? {
+        let inner = match host.container_port(namespace, attachment).await? {
             Some(port) => {
                 // If the engine has restarted the container, the existing veth belongs to its old namespace.
                 delete_link(&self.handle, name).await?;
-                machine.give(port.index, name).await?;
+                host.move_to_router(port.index, name).await?;
                 Some(port.inner)
             }
             // An earlier daemon has moved it.
-            None => other_end(&self.handle, name).await?,
+            None => veth_peer_by_name(&self.handle, name).await?,
         };
-        inner.map(|inner| namespace::within(namespace, || interface_name(inner))).transpose()
+        inner.map(|inner| namespace::run_in(namespace, || interface_name(inner))).transpose()
     }
 }
 

@@ -10,17 +10,17 @@ use shoal_protocol::TaskId;
 use shoal_protocol::subnet::Subnet;
 
 use super::{Container, Router, blocks, ipv6_of, namespace, set_up_link};
-use crate::interfaces::{LINK_ADDRESS, configure_again, lead_out, talk};
+use crate::interfaces::{LINK_ADDRESS, lead_out, reconfigure, talk};
 use crate::kernel::{self, delete_link, link_index};
 
 impl Router {
     /// Adds an interface to a container for each attachment. The container brings them up itself.
     pub(in crate::overlay) async fn connect(&mut self, task: TaskId, container: Container) -> io::Result<()> {
-        for (interface, place) in &container.places {
+        for (interface, attachment) in &container.attachments {
             // An interrupted attempt may have left an interface.
-            delete_link(&self.handle, &link_name(task, place)).await?;
-            self.add_link(task, &container, interface, place).await?;
-            self.set_up(task, place).await?;
+            delete_link(&self.handle, &link_name(task, attachment)).await?;
+            self.add_link(task, &container, interface, attachment).await?;
+            self.set_up(task, attachment).await?;
         }
         self.adopt(task, container);
         Ok(())
@@ -36,15 +36,17 @@ impl Router {
         &mut self,
         task: TaskId,
         container: Container,
-        left: Option<Attachment>,
+        detached: Option<Attachment>,
     ) -> io::Result<()> {
-        if let Some(place) = left {
-            delete_link(&self.handle, &link_name(task, &place)).await?;
+        if let Some(attachment) = detached {
+            delete_link(&self.handle, &link_name(task, &attachment)).await?;
         }
-        for (interface, place) in &container.places {
-            self.repair_link(task, &container, interface, place).await?;
-            if self.has_default_route(task, place) {
-                namespace::within(&container.namespace, || talk(async |inner| lead_out(&inner, place.gateway).await))?;
+        for (interface, attachment) in &container.attachments {
+            self.repair_link(task, &container, interface, attachment).await?;
+            if self.has_default_route(task, attachment) {
+                namespace::run_in(&container.namespace, || {
+                    talk(async |inner| lead_out(&inner, attachment.gateway).await)
+                })?;
             }
         }
         self.adopt(task, container);
@@ -53,17 +55,17 @@ impl Router {
 
     /// Removes the interfaces in networks that an overlapping network shadows. Otherwise the containers of both would
     /// reach each other.
-    pub(super) async fn cut_off_hidden(&mut self, plan: &Plan) -> io::Result<()> {
-        let is_hidden = |place: &Attachment| {
-            !plan.networks.contains_key(&place.network)
-                && plan.networks.values().any(|other| other.subnet.overlaps(place.subnet))
+    pub(super) async fn detach_shadowed(&mut self, plan: &Plan) -> io::Result<()> {
+        let is_shadowed = |attachment: &Attachment| {
+            !plan.networks.contains_key(&attachment.network)
+                && plan.networks.values().any(|other| other.subnet.overlaps(attachment.subnet))
         };
         for (task, container) in &mut self.containers {
-            for (_, place) in container.places.iter().filter(|(_, place)| is_hidden(place)) {
-                delete_link(&self.handle, &link_name(*task, place)).await?;
-                self.ways.retain(|other, way| other != task || way.inside != place.address);
+            for (_, attachment) in container.attachments.iter().filter(|(_, attachment)| is_shadowed(attachment)) {
+                delete_link(&self.handle, &link_name(*task, attachment)).await?;
+                self.egress.retain(|other, egress| other != task || egress.inside != attachment.address);
             }
-            container.places.retain(|(_, place)| !is_hidden(place));
+            container.attachments.retain(|(_, attachment)| !is_shadowed(attachment));
         }
         Ok(())
     }
@@ -71,15 +73,15 @@ impl Router {
     /// Forgets a container that has exited. Its interfaces vanish with its namespace.
     pub(in crate::overlay) fn release(&mut self, task: TaskId) {
         self.containers.remove(&task);
-        self.ways.remove(&task);
+        self.egress.remove(&task);
     }
 
     /// Repairs the veths of all containers. A failure for one container does not affect the others.
     pub(super) async fn repair(&self) {
         for (task, container) in &self.containers {
-            for (interface, place) in &container.places {
-                if let Err(error) = self.repair_link(*task, container, interface, place).await {
-                    tracing::warn!(%task, network = place.name, %error, "failed to repair a container's network");
+            for (interface, attachment) in &container.attachments {
+                if let Err(error) = self.repair_link(*task, container, interface, attachment).await {
+                    tracing::warn!(%task, network = attachment.name, %error, "failed to repair a container's network");
                 }
             }
         }
@@ -91,23 +93,24 @@ impl Router {
         task: TaskId,
         container: &Container,
         interface: &str,
-        place: &Attachment,
+        attachment: &Attachment,
     ) -> io::Result<()> {
-        let name = link_name(task, place);
+        let name = link_name(task, attachment);
         if link_index(&self.handle, &name).await?.is_none() {
-            self.add_link(task, container, interface, place).await?;
-            let leads_out = self.has_default_route(task, place);
-            let configured = namespace::within(&container.namespace, || configure_again(interface, place, leads_out));
+            self.add_link(task, container, interface, attachment).await?;
+            let has_default_route = self.has_default_route(task, attachment);
+            let configured =
+                namespace::run_in(&container.namespace, || reconfigure(interface, attachment, has_default_route));
             if configured.is_err() {
-                delete_link(&self.handle, &name).await?; // the next attempt would take it for finished
+                delete_link(&self.handle, &name).await?; // or the next attempt would consider it configured
                 return configured;
             }
         }
-        self.set_up(task, place).await
+        self.set_up(task, attachment).await
     }
 
-    pub(super) fn has_default_route(&self, task: TaskId, place: &Attachment) -> bool {
-        self.ways.get(&task).is_some_and(|way| way.inside == place.address)
+    pub(super) fn has_default_route(&self, task: TaskId, attachment: &Attachment) -> bool {
+        self.egress.get(&task).is_some_and(|egress| egress.inside == attachment.address)
     }
 
     /// Creates the veth pair between the router and a container.
@@ -116,26 +119,26 @@ impl Router {
         task: TaskId,
         container: &Container,
         interface: &str,
-        place: &Attachment,
+        attachment: &Attachment,
     ) -> io::Result<()> {
-        let [a, b, c, d] = place.address.octets();
-        let mtu = u32::from(place.mtu);
+        let [a, b, c, d] = attachment.address.octets();
+        let mtu = u32::from(attachment.mtu);
         let peer = LinkUnspec::new_with_name(interface).address(vec![0x02, 0x42, a, b, c, d]).mtu(mtu);
         let peer = peer.setns_by_fd(container.namespace.as_raw_fd()).build();
-        let pair = LinkVeth::new(&link_name(task, place), interface);
+        let pair = LinkVeth::new(&link_name(task, attachment), interface);
         let pair = pair.set_info_data(InfoData::Veth(InfoVeth::Peer(peer))).mtu(mtu).build();
         self.handle.link().add(pair).execute().await.map_err(io::Error::other)
     }
 
     /// Sets up the router's interface to a container.
-    pub(super) async fn set_up(&self, task: TaskId, place: &Attachment) -> io::Result<()> {
-        let index = set_up_link(&self.handle, &link_name(task, place), ipv6_of(place)).await?;
-        if ipv6_of(place).is_some() {
+    pub(super) async fn set_up(&self, task: TaskId, attachment: &Attachment) -> io::Result<()> {
+        let index = set_up_link(&self.handle, &link_name(task, attachment), ipv6_of(attachment)).await?;
+        if ipv6_of(attachment).is_some() {
             let added = self.handle.address().add(index, LINK_ADDRESS.into(), 64).replace().execute().await;
             added.map_err(io::Error::other)?;
         }
-        for block in blocks(Subnet::new(place.address, 32), ipv6_of(place)) {
-            self.lead(block, index).await?;
+        for block in blocks(Subnet::new(attachment.address, 32), ipv6_of(attachment)) {
+            self.route_to(block, index).await?;
         }
         Ok(())
     }
@@ -143,6 +146,6 @@ impl Router {
 
 /// Returns the name of the router's interface to a task. It is a digest, as names have at most 15 characters and no
 /// identifier fits.
-pub(super) fn link_name(task: TaskId, place: &Attachment) -> String {
-    format!("c{}", &kernel::digest(&format!("{task} {}", place.network))[..12])
+pub(super) fn link_name(task: TaskId, attachment: &Attachment) -> String {
+    format!("c{}", &kernel::digest(&format!("{task} {}", attachment.network))[..12])
 }

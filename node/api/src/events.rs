@@ -20,21 +20,21 @@ use serde::Deserialize;
 use shoal_protocol::WallTime;
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 
-use super::filters::Filters;
 use super::logs::moment;
 use super::{Api, ApiError, Engine};
+use crate::server::filters::Filters;
 
-mod behind;
 pub mod difference;
-mod event_message;
+mod docker;
 mod hub;
+mod message;
 
-pub(crate) use event_message::without_version;
-pub use event_message::{Event, Scope};
+pub(crate) use self::message::without_version;
+pub use self::message::{Event, Scope};
 pub use hub::Hub;
 
-use behind::EngineEvents;
-use event_message::FILTERS;
+use self::docker::EngineEvents;
+use self::message::FILTERS;
 
 #[derive(Debug, Deserialize)]
 pub(super) struct EventsQuery {

@@ -36,69 +36,31 @@ use tokio::io::AsyncRead;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-pub mod engine;
+pub mod docker_proxy;
 pub mod error;
 pub mod events;
-pub mod filters;
 pub mod listen;
+mod local;
 pub mod metrics;
-pub mod read;
-mod recovery;
-mod registry;
 pub mod render;
+pub mod server;
+mod shoal;
 pub mod snapshot;
-pub mod status;
-
-mod at_task;
-mod attach;
-mod caller;
-mod carry;
-mod committing;
-mod container_files;
-mod containers;
-mod creation;
-mod disk_usage;
-mod ending;
-mod exec;
-mod exporting;
-mod frames;
-mod gate;
-mod images;
-mod local_networks;
-mod logs;
-mod names;
-mod networks;
-mod nodes;
-mod objects;
-mod page;
-mod pruning;
-mod pulling;
-mod query;
-mod reach;
-mod read_only;
-mod relay;
-mod resolving;
-mod running;
-mod services;
-mod standalone;
-mod stats;
 mod swarm;
+
+mod logs;
 mod system;
-mod tasks;
-mod unsupported;
-mod upgrade;
-mod volumes;
 
 #[cfg(test)]
 mod tests;
 
-use caller::Account;
-pub use engine::Engine;
+pub use self::docker_proxy::Engine;
+pub use self::local::volumes::COPY_HEADER;
+use self::server::caller::Account;
 pub use error::ApiError;
 pub use events::Hub;
 pub use metrics::Metrics;
 pub use snapshot::{Snapshot, StatusReport, Want};
-pub use volumes::COPY_HEADER;
 
 /// Upper bound on the bytes of a request's body; larger ones get status 413. Images are streamed and have no limit
 /// here.
@@ -315,8 +277,8 @@ struct Api {
     checks: Room<Account>,
     /// Number of requests so far; each request is logged with its number.
     requests: Arc<AtomicU64>,
-    page: Arc<page::Latest>,
-    execs: exec::Execs,
+    page: Arc<shoal::page::Latest>,
+    execs: local::exec::Execs,
 }
 
 /// Builds the API's router, for this node's sockets and for requests that other nodes forward.
@@ -325,147 +287,159 @@ pub fn router(backend: Arc<dyn Backend>, metrics: Arc<Metrics>) -> Router {
         backend,
         metrics,
         room: Room::new(REQUESTS),
-        checks: Room::new(reach::CHECKS),
+        checks: Room::new(shoal::network_check::CHECKS),
         requests: Arc::default(),
         page: Arc::default(),
-        execs: exec::Execs::default(),
+        execs: local::exec::Execs::default(),
     };
     let routes = routes(&api)
-        .fallback(unsupported::fallback)
-        .method_not_allowed_fallback(unsupported::fallback)
+        .fallback(server::unsupported::fallback)
+        .method_not_allowed_fallback(server::unsupported::fallback)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .with_state(api.clone());
     // The gate removes the version from the path, which has to happen before routing. So it wraps the whole router.
-    Router::new().fallback_service(routes).layer(axum::middleware::from_fn_with_state(api, gate::pass))
+    Router::new().fallback_service(routes).layer(axum::middleware::from_fn_with_state(api, server::middleware::pass))
 }
 
 fn routes(api: &Api) -> Router<Api> {
     Router::new()
-        .route("/", get(page::show))
-        .route("/shoal/page", get(page::show_contents))
-        .route("/shoal/page/log/{id}", get(page::show_log))
+        .route("/", get(shoal::page::show))
+        .route("/shoal/page", get(shoal::page::show_contents))
+        .route("/shoal/page/log/{id}", get(shoal::page::show_log))
         .route("/_ping", get(system::ping))
         .route("/version", get(system::version))
         .route("/info", get(system::info))
         .route("/events", get(events::show))
         .route("/metrics", get(metrics::show))
         .route("/shoal/status", get(system::status))
-        .route("/shoal/networks/check", get(reach::check))
-        .route("/shoal/stats", get(stats::of_tasks))
-        .route("/shoal/layers/{digest}", get(exporting::layer))
-        .route("/shoal/self/{what}", post(nodes::change_self))
-        .route("/shoal/upgrade", get(upgrade::show).post(upgrade::finish))
-        .route("/shoal/recover", post(recovery::recover))
-        .route("/shoal/backup", post(recovery::backup))
-        .route("/shoal/restore", post(recovery::restore).layer(DefaultBodyLimit::max(BACKUP_BYTES_MAX)))
-        .route("/distribution/{*image}", get(registry::distribution))
-        .route("/auth", post(registry::log_in))
-        .route("/swarm", get(swarm::inspect))
-        .route("/swarm/init", post(swarm::init))
-        .route("/swarm/join", post(swarm::join))
-        .route("/swarm/leave", post(swarm::leave))
-        .route("/swarm/update", post(swarm::update))
-        .route("/swarm/unlock", post(swarm::unlock).layer(DefaultBodyLimit::max(swarm::UNLOCK_BYTES_MAX)))
-        .route("/swarm/unlockkey", get(swarm::unlock_key))
-        .route("/nodes", get(nodes::list))
-        .route("/nodes/{id}", get(nodes::inspect).delete(nodes::remove))
-        .route("/nodes/{id}/update", post(nodes::update))
-        .route("/services", get(services::list))
-        .route("/services/create", post(services::create))
-        .route("/services/{id}", get(services::inspect).delete(services::remove))
-        .route("/services/{id}/update", post(services::update))
+        .route("/shoal/networks/check", get(shoal::network_check::check))
+        .route("/shoal/stats", get(local::containers::stats::of_tasks))
+        .route("/shoal/layers/{digest}", get(local::images::save::layer))
+        .route("/shoal/self/{what}", post(swarm::nodes::change_self))
+        .route("/shoal/upgrade", get(shoal::upgrade::show).post(shoal::upgrade::finish))
+        .route("/shoal/recover", post(shoal::recovery::recover))
+        .route("/shoal/backup", post(shoal::recovery::backup))
+        .route("/shoal/restore", post(shoal::recovery::restore).layer(DefaultBodyLimit::max(BACKUP_BYTES_MAX)))
+        .route("/distribution/{*image}", get(local::registry::distribution))
+        .route("/auth", post(local::registry::log_in))
+        .route("/swarm", get(swarm::cluster::inspect))
+        .route("/swarm/init", post(swarm::cluster::init))
+        .route("/swarm/join", post(swarm::cluster::join))
+        .route("/swarm/leave", post(swarm::cluster::leave))
+        .route("/swarm/update", post(swarm::cluster::update))
+        .route(
+            "/swarm/unlock",
+            post(swarm::cluster::unlock).layer(DefaultBodyLimit::max(swarm::cluster::UNLOCK_BYTES_MAX)),
+        )
+        .route("/swarm/unlockkey", get(swarm::cluster::unlock_key))
+        .route("/nodes", get(swarm::nodes::list))
+        .route("/nodes/{id}", get(swarm::nodes::inspect).delete(swarm::nodes::remove))
+        .route("/nodes/{id}/update", post(swarm::nodes::update))
+        .route("/services", get(swarm::services::list))
+        .route("/services/create", post(swarm::services::create))
+        .route("/services/{id}", get(swarm::services::inspect).delete(swarm::services::remove))
+        .route("/services/{id}/update", post(swarm::services::update))
         .route("/services/{id}/logs", get(logs::of_service))
-        .merge(objects::routes(Kind::Secret))
-        .merge(objects::routes(Kind::Config))
-        .route("/networks", get(networks::list))
-        .route("/networks/create", post(networks::create))
-        .route("/networks/prune", post(networks::prune))
-        .route("/networks/{id}/connect", post(networks::connect))
-        .route("/networks/{id}/disconnect", post(networks::disconnect))
-        .route("/networks/{id}", get(networks::inspect).delete(networks::remove))
-        .route("/tasks", get(tasks::list))
-        .route("/tasks/{id}", get(tasks::inspect))
+        .merge(swarm::secrets_configs::routes(Kind::Secret))
+        .merge(swarm::secrets_configs::routes(Kind::Config))
+        .route("/networks", get(swarm::networks::list))
+        .route("/networks/create", post(swarm::networks::create))
+        .route("/networks/prune", post(swarm::networks::prune))
+        .route("/networks/{id}/connect", post(swarm::networks::connect))
+        .route("/networks/{id}/disconnect", post(swarm::networks::disconnect))
+        .route("/networks/{id}", get(swarm::networks::inspect).delete(swarm::networks::remove))
+        .route("/tasks", get(swarm::tasks::list))
+        .route("/tasks/{id}", get(swarm::tasks::inspect))
         .route("/tasks/{id}/logs", get(logs::of_task))
-        .route("/tasks/{id}/exec", post(exec::of_task::create).layer(DefaultBodyLimit::max(exec::BODY_BYTES_MAX)))
-        .route("/tasks/{id}/exec/{exec}/start", post(exec::of_task::start))
-        .route("/tasks/{id}/exec/{exec}/resize", post(exec::of_task::resize))
-        .route("/tasks/{id}/exec/{exec}/json", get(exec::of_task::inspect))
-        .route("/tasks/{id}/attach", post(attach::of_task))
-        .route("/tasks/{id}/resize", post(attach::of_task))
-        .route("/tasks/{id}/archive", get(container_files::of_task).put(container_files::of_task))
+        .route(
+            "/tasks/{id}/exec",
+            post(swarm::tasks::exec::create).layer(DefaultBodyLimit::max(local::exec::BODY_BYTES_MAX)),
+        )
+        .route("/tasks/{id}/exec/{exec}/start", post(swarm::tasks::exec::start))
+        .route("/tasks/{id}/exec/{exec}/resize", post(swarm::tasks::exec::resize))
+        .route("/tasks/{id}/exec/{exec}/json", get(swarm::tasks::exec::inspect))
+        .route("/tasks/{id}/attach", post(local::containers::attach::of_task))
+        .route("/tasks/{id}/resize", post(local::containers::attach::of_task))
+        .route("/tasks/{id}/archive", get(local::containers::files::of_task).put(local::containers::files::of_task))
         .merge(engine_routes())
         .merge(volume_routes(api))
-        .route("/system/df", get(disk_usage::show))
+        .route("/system/df", get(local::disk_usage::show))
 }
 
 /// Returns the routes of images and containers, which a Docker Engine answers where there is one.
 fn engine_routes() -> Router<Api> {
     Router::new()
-        .route("/images/json", get(images::list))
-        .route("/images/load", post(images::load).layer(DefaultBodyLimit::disable()))
-        .route("/images/create", post(images::create))
-        .route("/commit", post(committing::commit))
-        .route("/images/get", get(exporting::save_all))
-        .route("/images/prune", post(pruning::images))
-        .route("/containers/prune", post(pruning::containers))
-        .route("/build/prune", post(pruning::build_cache))
-        .route("/images/{*name}", delete(images::remove).get(images::inspect).post(images::tag))
-        .route("/containers/json", get(containers::list))
-        .route("/containers/create", post(running::create))
-        .route("/containers/{id}/start", post(running::start))
-        .route("/containers/{id}/restart", post(ending::restart))
-        .route("/containers/{id}/pause", post(running::pause))
-        .route("/containers/{id}/unpause", post(running::unpause))
-        .route("/containers/{id}/update", post(running::update))
-        .route("/containers/{id}/changes", get(container_files::changes))
-        .route("/containers/{id}/export", get(container_files::export))
-        .route("/containers/{id}/rename", post(running::rename))
-        .route("/containers/{id}", delete(ending::remove))
-        .route("/containers/{id}/attach", post(attach::attach))
-        .route("/containers/{id}/resize", post(attach::resize))
-        .route("/containers/{id}/kill", post(ending::kill))
-        .route("/containers/{id}/stop", post(ending::stop))
-        .route("/containers/{id}/wait", post(ending::wait))
-        .route("/containers/{id}/archive", get(container_files::of_container).put(container_files::of_container))
-        .route("/containers/{id}/json", get(containers::inspect))
-        .route("/containers/{id}/logs", get(containers::logs))
-        .route("/containers/{id}/stats", get(stats::of_container))
-        .route("/containers/{id}/top", get(stats::top))
-        .route("/containers/{id}/exec", post(exec::create).layer(DefaultBodyLimit::max(exec::BODY_BYTES_MAX)))
-        .route("/exec/{id}/start", post(exec::start))
-        .route("/exec/{id}/resize", post(exec::resize))
-        .route("/exec/{id}/json", get(exec::inspect))
+        .route("/images/json", get(local::images::list))
+        .route("/images/load", post(local::images::load).layer(DefaultBodyLimit::disable()))
+        .route("/images/create", post(local::images::create))
+        .route("/commit", post(local::images::commit::commit))
+        .route("/images/get", get(local::images::save::save_all))
+        .route("/images/prune", post(local::prune::images))
+        .route("/containers/prune", post(local::prune::containers))
+        .route("/build/prune", post(local::prune::build_cache))
+        .route("/images/{*name}", delete(local::images::remove).get(local::images::inspect).post(local::images::tag))
+        .route("/containers/json", get(local::containers::list::list))
+        .route("/containers/create", post(local::containers::start::create))
+        .route("/containers/{id}/start", post(local::containers::start::start))
+        .route("/containers/{id}/restart", post(local::containers::stop::restart))
+        .route("/containers/{id}/pause", post(local::containers::start::pause))
+        .route("/containers/{id}/unpause", post(local::containers::start::unpause))
+        .route("/containers/{id}/update", post(local::containers::start::update))
+        .route("/containers/{id}/changes", get(local::containers::files::changes))
+        .route("/containers/{id}/export", get(local::containers::files::export))
+        .route("/containers/{id}/rename", post(local::containers::start::rename))
+        .route("/containers/{id}", delete(local::containers::stop::remove))
+        .route("/containers/{id}/attach", post(local::containers::attach::attach))
+        .route("/containers/{id}/resize", post(local::containers::attach::resize))
+        .route("/containers/{id}/kill", post(local::containers::stop::kill))
+        .route("/containers/{id}/stop", post(local::containers::stop::stop))
+        .route("/containers/{id}/wait", post(local::containers::stop::wait))
+        .route(
+            "/containers/{id}/archive",
+            get(local::containers::files::of_container).put(local::containers::files::of_container),
+        )
+        .route("/containers/{id}/json", get(local::containers::list::inspect))
+        .route("/containers/{id}/logs", get(local::containers::list::logs))
+        .route("/containers/{id}/stats", get(local::containers::stats::of_container))
+        .route("/containers/{id}/top", get(local::containers::stats::top))
+        .route(
+            "/containers/{id}/exec",
+            post(local::exec::create).layer(DefaultBodyLimit::max(local::exec::BODY_BYTES_MAX)),
+        )
+        .route("/exec/{id}/start", post(local::exec::start))
+        .route("/exec/{id}/resize", post(local::exec::resize))
+        .route("/exec/{id}/json", get(local::exec::inspect))
 }
 
 fn volume_routes(api: &Api) -> Router<Api> {
     let at_node = Router::new()
-        .route("/shoal/images", get(images::list))
-        .route("/shoal/volumes/create", post(volumes::create_on))
-        .route("/shoal/volumes/{name}", delete(volumes::remove_on))
+        .route("/shoal/images", get(local::images::list))
+        .route("/shoal/volumes/create", post(local::volumes::create_on))
+        .route("/shoal/volumes/{name}", delete(local::volumes::remove_on))
         .route(
             "/shoal/volumes/{name}/archive",
-            get(volumes::archive).post(volumes::restore).layer(DefaultBodyLimit::disable()),
+            get(local::volumes::archive).post(local::volumes::restore).layer(DefaultBodyLimit::disable()),
         )
-        .route("/shoal/volumes/{name}/copy", post(volumes::copy))
-        .route_layer(axum::middleware::from_fn_with_state(api.clone(), volumes::pass_to_node));
+        .route("/shoal/volumes/{name}/copy", post(local::volumes::copy))
+        .route_layer(axum::middleware::from_fn_with_state(api.clone(), local::volumes::pass_to_node));
     Router::new()
-        .route("/volumes", get(volumes::list))
-        .route("/volumes/create", post(volumes::create))
-        .route("/volumes/prune", post(volumes::prune))
-        .route("/volumes/{name}", get(volumes::inspect).delete(volumes::remove))
-        .route("/shoal/volumes", get(volumes::list_all))
-        .route("/shoal/tagged", get(resolving::tagged))
-        .route("/shoal/services/{name}/image", get(resolving::changed))
+        .route("/volumes", get(local::volumes::list))
+        .route("/volumes/create", post(local::volumes::create))
+        .route("/volumes/prune", post(local::volumes::prune))
+        .route("/volumes/{name}", get(local::volumes::inspect).delete(local::volumes::remove))
+        .route("/shoal/volumes", get(local::volumes::list_all))
+        .route("/shoal/tagged", get(swarm::services::resolve_image::tagged))
+        .route("/shoal/services/{name}/image", get(swarm::services::resolve_image::changed))
         .merge(at_node)
-        .route("/shoal/volumes/{name}/move", post(volumes::move_volume))
-        .route("/shoal/services/{name}/move", post(volumes::move_service))
-        .route("/shoal/volumes/{name}/offer", post(volumes::offer))
-        .route("/shoal/volumes/{name}/take", post(volumes::receive_volume))
-        .route("/shoal/moves/{ticket}/finish", post(volumes::finish))
-        .route("/shoal/moves/{ticket}/files", post(volumes::files))
-        .route("/shoal/moves/{ticket}/give", post(volumes::give))
-        .route("/shoal/moves/{ticket}/confirm", post(volumes::confirm))
-        .route("/shoal/moves/{ticket}/decline", post(volumes::decline))
+        .route("/shoal/volumes/{name}/move", post(local::volumes::move_volume))
+        .route("/shoal/services/{name}/move", post(local::volumes::move_service))
+        .route("/shoal/volumes/{name}/offer", post(local::volumes::offer))
+        .route("/shoal/volumes/{name}/take", post(local::volumes::receive_volume))
+        .route("/shoal/moves/{ticket}/finish", post(local::volumes::finish))
+        .route("/shoal/moves/{ticket}/files", post(local::volumes::files))
+        .route("/shoal/moves/{ticket}/give", post(local::volumes::give))
+        .route("/shoal/moves/{ticket}/confirm", post(local::volumes::confirm))
+        .route("/shoal/moves/{ticket}/decline", post(local::volumes::decline))
 }
 
 /// Returns the message in the body of an error response.

@@ -16,8 +16,8 @@ use shoal_protocol::endpoint::{Endpoint, TcpEndpoint};
 use tokio::net::unix::SocketAddr;
 use tokio::net::{UnixListener, UnixStream};
 
-mod browser;
 mod connection;
+mod cross_origin;
 mod request_target;
 mod serve;
 mod tcp;
@@ -25,7 +25,7 @@ mod tcp;
 mod tests;
 mod tls;
 
-use crate::caller::{Account, Caller, Who};
+use crate::server::caller::{Account, Caller, Who};
 use connection::Connection;
 pub use connection::Hangup;
 use serve::Client;

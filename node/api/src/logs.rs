@@ -18,13 +18,13 @@ use shoal_protocol::docker_api::frame::HEADER_BYTES;
 use shoal_protocol::token::Role;
 use shoal_protocol::{ServiceId, TaskId, WallTime};
 
-use super::frames::Frames;
-use super::query::is_on;
+use self::reader::{Collection, Output};
 use super::snapshot::{PickTasks, Snapshot, TaskView, Want};
 use super::{Api, ApiError, FromPeer};
-use output::{Collection, Output};
+use crate::server::frames::Frames;
+use crate::server::query::is_on;
 
-mod output;
+mod reader;
 mod resume;
 
 /// The header that marks a forwarded request, so that it is not forwarded again.
@@ -160,7 +160,7 @@ pub(super) async fn of_task(
     }
     let lines = api.own_lines(&task, wanted).await?;
     let frames = lines.map(move |line| match line {
-        Ok(line) => Ok(output::render(&line, wanted)),
+        Ok(line) => Ok(reader::render(&line, wanted)),
         // The other node recognises an error by a response that breaks off.
         Err(reason) => Err(io::Error::other(reason)),
     });
@@ -230,7 +230,7 @@ pub(super) async fn of_container(api: &Api, task: TaskId, raw: bool, query: &Log
     let now = api.backend.now();
     let frames = lines.filter_map(move |line| {
         // Docker's log drivers can put attributes before each line. Here there are none, so only the separator remains.
-        let with_details = |bytes| output::behind(if wanted.details { " " } else { "" }, bytes);
+        let with_details = |bytes| reader::behind(if wanted.details { " " } else { "" }, bytes);
         let line = match line {
             Ok(line) if !wanted.wants(line.stream) => None,
             Ok(line) => Some(LogLine { bytes: with_details(line.bytes), ..line }),
@@ -240,14 +240,14 @@ pub(super) async fn of_container(api: &Api, task: TaskId, raw: bool, query: &Log
             }
         };
         let skipped = if raw { HEADER_BYTES } else { 0 };
-        std::future::ready(line.map(|line| Ok(output::render(&line, wanted).slice(skipped..))))
+        std::future::ready(line.map(|line| Ok(reader::render(&line, wanted).slice(skipped..))))
     });
     let left = wanted.until.map(|until| Duration::from_nanos(until.0.saturating_sub(api.backend.now().0)));
     let output: Frames = match left.filter(|_| wanted.query.follow) {
         Some(left) => frames.take_until(tokio::time::sleep(left)).boxed(),
         None => frames.boxed(),
     };
-    Ok(([(header::CONTENT_TYPE, crate::frames::content_type(raw))], Body::from_stream(output)).into_response())
+    Ok(([(header::CONTENT_TYPE, crate::server::frames::content_type(raw))], Body::from_stream(output)).into_response())
 }
 
 /// Finds the tasks of a service whose output is not part of the response yet.
@@ -279,7 +279,7 @@ impl Search {
 }
 
 fn answer(output: Frames) -> Response {
-    let headers = [(header::CONTENT_TYPE, crate::frames::content_type(false))];
+    let headers = [(header::CONTENT_TYPE, crate::server::frames::content_type(false))];
     (headers, Body::from_stream(output)).into_response()
 }
 

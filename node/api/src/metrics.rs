@@ -16,12 +16,12 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use shoal_protocol::TaskState;
 
+use self::docker_compat::Dashboards;
 use super::snapshot::{NodeState, StatusReport, Want};
 use super::{Api, ApiError, system};
-use dashboards::Dashboards;
 use tasks::TaskMetrics;
 
-mod dashboards;
+mod docker_compat;
 mod tasks;
 
 /// Time that a request waits for an engine or the disk. After that it gets the last values about containers.

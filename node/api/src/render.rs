@@ -9,12 +9,13 @@ use crate::ApiError;
 mod container;
 mod network;
 mod node;
-mod object;
+mod secret_config;
 mod service;
 mod swarm;
 mod task;
 mod tls;
 
+pub use self::secret_config::file;
 pub use container::{
     NEVER, container, container_networks, container_state, container_summary, image, image_history, image_summary,
     volume,
@@ -23,7 +24,6 @@ pub use network::{
     ipv6_with_prefix, local_network, mac_address, network, network_fits, network_with_users, node_network, with_prefix,
 };
 pub use node::{INCOMPATIBLE, node};
-pub use object::file;
 pub use service::{Extras, service};
 pub use swarm::{info, info_with_engine, spec_of_swarm, swarm, version};
 pub use task::{task, tasks, words};

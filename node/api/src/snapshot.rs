@@ -1,6 +1,9 @@
 //! The data that a request needs from the replicated state. They are copied in one pass on the event loop and rendered
 //! elsewhere.
 
+pub mod source;
+pub mod status;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 

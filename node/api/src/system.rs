@@ -10,9 +10,9 @@ use shoal_protocol::token::Role;
 use shoal_protocol::value::UpdateState;
 
 use super::error::LOCKED;
-use super::gate::announced;
 use super::snapshot::{LeaseReport, Pick, ServiceView, Want};
 use super::{Api, ApiError, StatusReport, render};
+use crate::server::middleware::announced;
 
 /// `GET` and `HEAD /_ping`, with Docker's headers.
 pub(super) async fn ping(State(api): State<Api>) -> (HeaderMap, &'static str) {

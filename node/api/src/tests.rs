@@ -47,32 +47,23 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-use super::frames;
 use super::listen::Socket;
-use super::read::Source;
 use super::snapshot::NodeState;
-use super::status::{LeaseFacts, NodeFacts, StatusFacts};
 use super::{
     ApiError, Backend, Engine, Founding, Hub, Joining, LogLines, Metrics, Reserved, Rotation, Snapshot, StatusReport,
     Want, router,
 };
+use crate::server::frames;
+use crate::snapshot::source::Source;
+use crate::snapshot::status::{LeaseFacts, NodeFacts, StatusFacts};
 
-mod by_hand;
-mod callers;
-mod containers;
-mod engine;
+mod docker_proxy;
 mod events;
-mod exec;
+mod local;
 mod logs;
-mod networks;
-mod objects;
 mod page;
-mod reads;
-mod standalone;
-mod stats;
+mod server;
 mod swarm;
-mod unreadable;
-mod writes;
 
 const ME: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);
@@ -427,7 +418,7 @@ impl Backend for Fake {
     }
 
     async fn stats(&self, task: TaskId) -> Result<ContainerStats, DriverError> {
-        Ok(stats::of_task(task))
+        Ok(local::stats::of_task(task))
     }
 
     async fn remove_container(&self, _: TaskId) -> Result<(), DriverError> {

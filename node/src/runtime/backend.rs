@@ -8,9 +8,9 @@ use async_trait::async_trait;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
-use shoal_api::read::Source;
 use shoal_api::snapshot::NodeState;
-use shoal_api::status::{LeaseFacts, LinkFacts, NodeFacts, StatusFacts};
+use shoal_api::snapshot::source::Source;
+use shoal_api::snapshot::status::{LeaseFacts, LinkFacts, NodeFacts, StatusFacts};
 use shoal_api::{
     ApiError, Backend, Engine, Founding, Hub, Joining, LogLines, Reserved, Rotation, Snapshot, StatusReport, Want,
 };

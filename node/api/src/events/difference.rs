@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use shoal_protocol::WallTime;
 
-use super::event_message::{Event, Scope};
+use super::message::{Event, Scope};
 
 /// The kinds of cluster objects that have events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

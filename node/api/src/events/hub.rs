@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
-use super::event_message::Event;
+use super::message::Event;
 
 /// Upper bound on remembered events; the oldest are dropped. Docker remembers 256.
 pub const REMEMBERED_MAX: usize = 1024;
@@ -68,8 +68,8 @@ impl Hub {
 mod tests {
     use shoal_protocol::WallTime;
 
-    use super::super::event_message::Scope;
     use super::*;
+    use crate::events::message::Scope;
 
     fn event(number: u64, padding: usize) -> Event {
         Event {

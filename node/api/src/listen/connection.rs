@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::caller::{Account, Caller};
+use crate::server::caller::{Account, Caller};
 
 /// Interval at which an idle client is checked for having closed its connection.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

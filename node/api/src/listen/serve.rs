@@ -20,8 +20,8 @@ use tokio_util::task::TaskTracker;
 
 use super::connection::Hangup;
 use super::request_target::Lenient;
-use crate::caller::Caller;
-use crate::relay::drain;
+use crate::server::caller::Caller;
+use crate::server::relay::drain;
 
 /// Timeout for the head of a request, the first one on a connection or a later one; then the connection is closed.
 ///

@@ -24,8 +24,8 @@ use tokio_util::either::Either;
 use super::connection::{Connection, Hangup};
 use super::serve::{self, Client, linger};
 use super::tls::{Tls, may_serve, name_in};
-use super::{CONNECTIONS, ListenError, browser};
-use crate::caller::{Account, Caller, Who};
+use super::{CONNECTIONS, ListenError, cross_origin};
+use crate::server::caller::{Account, Caller, Who};
 
 /// Timeout for a client's TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -106,7 +106,8 @@ impl TcpSocket {
     /// Serves the API until `shutdown` resolves and the requests in progress are answered.
     pub(super) async fn serve(self, router: Router, shutdown: impl Future<Output = ()> + Send) {
         // A web page in a browser on this machine can reach a local port, but it cannot present a client certificate.
-        let router = if self.tls.is_none() { router.layer(axum::middleware::from_fn(browser::refuse)) } else { router };
+        let router =
+            if self.tls.is_none() { router.layer(axum::middleware::from_fn(cross_origin::refuse)) } else { router };
         serve::serve(self, router, shutdown).await;
     }
 

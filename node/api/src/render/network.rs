@@ -12,7 +12,7 @@ use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{ObjectId, TaskState, WallTime};
 
-use crate::filters::Filters;
+use crate::server::filters::Filters;
 use crate::snapshot::{ObjectView, Snapshot, TaskView};
 
 /// Returns true if a network matches the filters.

@@ -1,0 +1,158 @@
+//! The files of a container of this node, for `docker cp`, `diff` and `export`, and of a task on any node, for `shoal
+//! cp`. Source: Docker Engine API v1.50, containers.
+
+use std::io;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Path, Query, Request, State};
+use axum::http::{Method, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use futures::{StreamExt, TryStreamExt};
+use rustix::fs::FileType;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use shoal_containers::driver::by_hand::{Change, PathStatus, Placing};
+
+use super::list;
+use crate::server::query::is_on;
+use crate::snapshot::TaskView;
+use crate::swarm::tasks::proxy;
+use crate::{Api, ApiError};
+
+/// The header that describes the path of a request.
+const STATUS_HEADER: &str = "x-docker-container-path-stat";
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct CopyQuery {
+    #[serde(default)]
+    path: String,
+    no_overwrite_dir_non_dir: Option<String>,
+    #[serde(rename = "copyUIDGID")]
+    copy_uid_gid: Option<String>,
+}
+
+/// `HEAD`, `GET` and `PUT /tasks/{id}/archive`.
+pub(crate) async fn of_task(
+    State(api): State<Api>,
+    Path(task): Path<String>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    proxy::answer(&api, &task, request, |name, task, request| of_own_task(api.clone(), name, task, request)).await
+}
+
+async fn of_own_task(api: Api, name: String, task: TaskView, request: Request) -> Result<Response, ApiError> {
+    let container = proxy::container(&task).ok_or_else(|| proxy::not_running(&name, &task))?;
+    match api.backend.engine() {
+        Some(engine) => engine.pass(proxy::redirect(request, &format!("/containers/{container}/archive"))?).await,
+        None => of_container(State(api), Path(container), request).await,
+    }
+}
+
+/// `HEAD`, `GET` and `PUT /containers/{id}/archive`.
+pub(crate) async fn of_container(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let Query(query) =
+        Query::<CopyQuery>::try_from_uri(request.uri()).map_err(|error| ApiError::invalid(error.body_text()))?;
+    let path = query.path;
+    if path.is_empty() {
+        return Err(ApiError::invalid("bad parameter: path cannot be empty"));
+    }
+    let inventory = api.backend.inventory().await?;
+    let task = list::find(inventory.containers(false).await?, &name)?.plan.task;
+    let missing =
+        || ApiError::new(StatusCode::NOT_FOUND, format!("Could not find the file {path} in container {name}"));
+    let status = inventory.status(task, &path).await?.ok_or_else(missing)?;
+    let described = [(STATUS_HEADER, describe(&status))];
+    match *request.method() {
+        Method::HEAD => Ok(described.into_response()),
+        Method::PUT => {
+            let how = Placing {
+                keeps_kinds: is_on(query.no_overwrite_dir_non_dir.as_deref()),
+                is_for_user: is_on(query.copy_uid_gid.as_deref()),
+            };
+            let archive = request.into_body().into_data_stream().map_err(io::Error::other).boxed();
+            inventory.copy_in(task, &path, archive, how).await?;
+            Ok(StatusCode::OK.into_response())
+        }
+        _ => {
+            let archive = Body::from_stream(inventory.copy_out(task, &path).await?);
+            Ok((described, [(header::CONTENT_TYPE, "application/x-tar")], archive).into_response())
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct ShownChange {
+    path: String,
+    kind: u8,
+}
+
+/// `GET /containers/{id}/changes`. Docker says `null` for none.
+pub(crate) async fn changes(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<Json<Option<Vec<ShownChange>>>, ApiError> {
+    let changes = api.backend.inventory().await?.changes(api.container(&name).await?.plan.task).await?;
+    let show =
+        |Change { path, kind }| ShownChange { path: format!("/{}", String::from_utf8_lossy(&path)), kind: kind as u8 };
+    Ok(Json((!changes.is_empty()).then(|| changes.into_iter().map(show).collect())))
+}
+
+/// `GET /containers/{id}/export`.
+pub(crate) async fn export(State(api): State<Api>, Path(name): Path<String>) -> Result<Response, ApiError> {
+    let archive = api.backend.inventory().await?.export(api.container(&name).await?.plan.task).await?;
+    Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(archive)).into_response())
+}
+
+fn describe(status: &PathStatus) -> String {
+    let described = json!({
+        "name": status.name,
+        "size": status.bytes,
+        "mode": go_mode(status.mode),
+        "mtime": status.modified.to_string(),
+        "linkTarget": status.link_target,
+    });
+    STANDARD.encode(described.to_string())
+}
+
+/// Converts a mode of stat(2) to one of Go. Source: Go, `io/fs.FileMode`.
+fn go_mode(mode: u32) -> u32 {
+    let kind = match FileType::from_raw_mode(mode) {
+        FileType::Directory => 1 << 31,
+        FileType::Symlink => 1 << 27,
+        FileType::BlockDevice => 1 << 26,
+        FileType::CharacterDevice => 1 << 26 | 1 << 21,
+        FileType::Fifo => 1 << 25,
+        FileType::Socket => 1 << 24,
+        FileType::RegularFile | FileType::Unknown => 0,
+    };
+    let special = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
+    special.iter().filter(|(bit, _)| mode & bit != 0).fold(kind | mode & 0o777, |all, (_, flag)| all | flag)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn modes_have_the_bits_that_docker_sends() {
+        for (what, mode, want) in [
+            ("a file", 0o100_644, 420),
+            ("a directory", 0o040_755, 2_147_484_141),
+            ("/tmp", 0o041_777, 2_148_532_735),
+            ("a link", 0o120_777, 134_218_239),
+            ("su", 0o104_755, 8_389_101),
+            ("/dev/null", 0o020_666, 69_206_454),
+        ] {
+            assert_eq!(go_mode(mode), want, "{what}");
+        }
+    }
+}

@@ -1,0 +1,263 @@
+//! `POST /images/create` where no engine answers it: pulls an image, and tells about it in the lines that `docker pull`
+//! shows. Source: Docker Engine API v1.50, `ImageCreate`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::{HeaderMap, header};
+use axum::response::{IntoResponse, Response};
+use futures::stream::{self, Stream, StreamExt};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use shoal_containers::driver::DriverError;
+use shoal_containers::driver::images::{LayerStage, LayerState, PullState};
+use shoal_containers::driver::inventory::Inventory;
+use shoal_containers::embedded::platform_architecture;
+use shoal_protocol::image::Reference;
+use shoal_protocol::registry_auth::RegistryAuth;
+use shoal_protocol::units::human_size;
+use tokio::sync::mpsc;
+
+use crate::events::without_version;
+use crate::local::registry::login;
+use crate::{Api, ApiError};
+
+/// Upper bound on lines that wait for a slow client. The pull goes on meanwhile.
+const LINES_MAX: usize = 64;
+/// Pause between two looks at a pull.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Time in which a refusal of the registry still decides the status of the response. Later ones are lines in its body.
+const REFUSAL_MAX: Duration = Duration::from_secs(20);
+/// Number of digits by which Docker names a layer.
+const SHORT_DIGITS: usize = 12;
+/// Width of a bar that shows how much of a layer has arrived.
+const BAR_CHARS: u64 = 50;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct CreateQuery {
+    from_image: String,
+    tag: String,
+    platform: String,
+}
+
+impl CreateQuery {
+    /// Returns the wanted image. As in Docker's API, `tag` may be a digest. It replaces a tag in the name, but no
+    /// digest.
+    fn reference(&self) -> Result<Reference, ApiError> {
+        let name = &*self.from_image;
+        let tag = &*self.tag;
+        let untagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name);
+        let text = match tag {
+            _ if tag.is_empty() || name.contains('@') => name.to_owned(),
+            digest if digest.contains(':') => format!("{name}@{digest}"),
+            tag => format!("{untagged}:{tag}"),
+        };
+        Reference::parse(&text).ok_or_else(|| ApiError::invalid(format!("invalid reference format: '{text}'")))
+    }
+
+    /// Refuses other platforms than that of this machine, for which each node keeps its images.
+    pub(crate) fn check_platform(&self) -> Result<(), ApiError> {
+        let own = platform_architecture();
+        let mut parts = self.platform.split('/');
+        let is_own = matches!(parts.next(), Some("" | "linux")) && parts.next().is_none_or(|wanted| wanted == own);
+        let why = format!("platform '{}' does not fit this node, which keeps images for linux/{own}", self.platform);
+        if is_own { Ok(()) } else { Err(ApiError::invalid(why)) }
+    }
+}
+
+/// `POST /images/create?fromImage=`. As with Docker, a name without a tag stands for all tags of its repository.
+pub(crate) async fn pull(api: &Api, query: &CreateQuery, headers: &HeaderMap) -> Result<Response, ApiError> {
+    let name = query.reference()?;
+    let auth = login(headers)?.auth;
+    let inventory = api.backend.inventory().await?;
+    let is_one = name == name.clone().with_default_tag();
+    let images = if is_one { vec![name.clone()] } else { inventory.tags(&name, auth.as_ref()).await? };
+    let (sender, mut lines) = mpsc::channel(LINES_MAX);
+    let pulling = Pulling { inventory, auth, lines: sender };
+    tokio::spawn(pulling.all(api.clone(), name, images));
+    let first = match tokio::time::timeout(REFUSAL_MAX, lines.recv()).await {
+        Ok(Some(Err(error))) => return Err(error.into()),
+        Ok(Some(Ok(line))) => Some(line),
+        Ok(None) | Err(_) => None,
+    };
+    let rest = stream::unfold(lines, |mut lines| async move { lines.recv().await.map(|line| (line, lines)) });
+    Ok(in_lines(stream::iter(first).chain(rest.map(|line| line.unwrap_or_else(|error| failure(&error))))))
+}
+
+/// Returns the response in which Docker tells of its progress.
+pub(crate) fn in_lines(lines: impl Stream<Item = Value> + Send + 'static) -> Response {
+    let lines = lines.map(|line| Ok::<_, std::io::Error>(format!("{line}\r\n")));
+    ([(header::CONTENT_TYPE, "application/json")], Body::from_stream(lines)).into_response()
+}
+
+pub(crate) fn failure(error: &DriverError) -> Value {
+    json!({"errorDetail": {"message": error.to_string()}, "error": error.to_string()})
+}
+
+/// Returns the name of a layer in these lines.
+pub(crate) fn short(digest: &str) -> String {
+    digest.trim_start_matches("sha256:").chars().take(SHORT_DIGITS).collect()
+}
+
+/// The pulls of one request, which tell its client what they do.
+struct Pulling {
+    inventory: Arc<dyn Inventory>,
+    auth: Option<RegistryAuth>,
+    lines: mpsc::Sender<Result<Value, DriverError>>,
+}
+
+impl Pulling {
+    /// Pulls the images that a name stands for, up to the first failure. Gives up when the client is gone.
+    async fn all(self, api: Api, name: Reference, images: Vec<Reference>) {
+        let pull_each = async {
+            let mut is_new = false;
+            for image in &images {
+                is_new |= self.one(image).await?;
+            }
+            let name = name.to_string();
+            let status = if is_new { "Downloaded newer image for" } else { "Image is up to date for" };
+            api.tell_of_image("pull", &name, without_version(&name));
+            Ok(json!({"status": format!("Status: {status} {name}")}))
+        };
+        tokio::select! {
+            last = pull_each => drop(self.lines.send(last).await),
+            () = self.lines.closed() => {}
+        }
+    }
+
+    /// Pulls an image. Returns true if its name has led to another one before, or to none.
+    async fn one(&self, reference: &Reference) -> Result<bool, DriverError> {
+        let name = reference.to_string();
+        let id = async || self.inventory.image(&name).await.ok().map(|image| image.info.id);
+        let before = id().await;
+        let mut reported = PullState::default();
+        let mut pull = self.inventory.pull(&name, self.auth.as_ref()).await?;
+        loop {
+            tokio::select! {
+                ended = &mut pull.end => break ended?,
+                Ok(()) = pull.state.changed() => {}
+            }
+            let state = pull.state.borrow_and_update().clone();
+            self.send_lines(news(reference, &reported, &state)).await;
+            reported = state;
+            tokio::time::sleep(PAUSE).await;
+        }
+        let state = pull.state.borrow().clone();
+        let mut last = news(reference, &reported, &state);
+        last.extend(state.digest.map(|digest| json!({"status": format!("Digest: {digest}")})));
+        self.send_lines(last).await;
+        Ok(id().await != before)
+    }
+
+    async fn send_lines(&self, lines: Vec<Value>) {
+        for line in lines {
+            // `all` notices a client that is gone.
+            let _ = self.lines.send(Ok(line)).await;
+        }
+    }
+}
+
+/// Returns the lines for what has changed between two looks.
+fn news(reference: &Reference, before: &PullState, after: &PullState) -> Vec<Value> {
+    let begun = after.digest.is_some() && before.digest.is_none();
+    let first =
+        begun.then(|| json!({"status": format!("Pulling from {}", reference.repository()), "id": reference.version()}));
+    let changed = after.layers.iter().enumerate().filter(|(place, layer)| before.layers.get(*place) != Some(layer));
+    first.into_iter().chain(changed.map(|(_, layer)| line(layer))).collect()
+}
+
+fn line(layer: &LayerState) -> Value {
+    let status = match layer.stage {
+        LayerStage::Waiting => "Pulling fs layer",
+        LayerStage::Receiving(_) => "Downloading",
+        LayerStage::Received => "Download complete",
+        LayerStage::Present => "Already exists",
+        LayerStage::Stored => "Pull complete",
+    };
+    let id = short(&layer.digest);
+    match layer.stage {
+        LayerStage::Receiving(bytes) => json!({
+            "status": status, "id": id, "progress": bar(bytes, layer.bytes),
+            "progressDetail": {"current": bytes, "total": layer.bytes},
+        }),
+        LayerStage::Waiting | LayerStage::Received | LayerStage::Present | LayerStage::Stored => {
+            json!({"status": status, "id": id, "progressDetail": {}})
+        }
+    }
+}
+
+/// Draws how much has arrived, such as `[====>    ]  1.2MB/3MB`. Source: Docker Engine, `JSONProgress`.
+pub(crate) fn bar(bytes: u64, total: u64) -> String {
+    let full = bytes.saturating_mul(BAR_CHARS).checked_div(total).unwrap_or(BAR_CHARS).min(BAR_CHARS) as usize;
+    let empty = BAR_CHARS as usize - full;
+    format!("[{}>{}]  {}/{}", "=".repeat(full), " ".repeat(empty), human_size(bytes), human_size(total))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_image_is_named_as_dockers_clients_name_it() {
+        let digest = format!("sha256:{}", "ab".repeat(32));
+        let read = |from_image: &str, tag: &str| {
+            let query =
+                CreateQuery { from_image: from_image.to_owned(), tag: tag.to_owned(), ..CreateQuery::default() };
+            query.reference().map(|reference| reference.to_string()).map_err(|error| error.status.as_u16())
+        };
+        for (image, tag, want) in [
+            ("docker.io/library/alpine", "latest", Ok("alpine:latest".to_owned())),
+            ("r:5000/a", "1", Ok("r:5000/a:1".to_owned())),
+            ("r:5000/a", &digest, Ok(format!("r:5000/a@{digest}"))),
+            ("r:5000/a:1", "", Ok("r:5000/a:1".to_owned())),
+            ("r:5000/a", "", Ok("r:5000/a".to_owned())),
+            ("A B", "1", Err(400)),
+            ("", "", Err(400)),
+        ] {
+            assert_eq!(read(image, tag), want, "{image} {tag}");
+        }
+    }
+
+    #[test]
+    fn only_images_for_this_machine_are_pulled() {
+        let own = platform_architecture();
+        for (platform, want) in [
+            ("", true),
+            ("linux", true),
+            (&*format!("linux/{own}"), true),
+            (&*format!("linux/{own}/v8"), true),
+            ("windows/amd64", false),
+            ("linux/s390x", false),
+        ] {
+            let query = CreateQuery { platform: platform.to_owned(), ..CreateQuery::default() };
+            assert_eq!(query.check_platform().is_ok(), want, "{platform}");
+        }
+    }
+
+    #[test]
+    fn progress_of_a_pull_has_dockers_words() {
+        let reference = Reference::parse("alpine:3").unwrap();
+        let layer =
+            |digits: &str, stage| LayerState { digest: format!("sha256:{}", digits.repeat(32)), bytes: 200, stage };
+        let state = |first, second| PullState {
+            digest: Some("sha256:00".to_owned()),
+            layers: vec![layer("aa", first), layer("bb", second)],
+        };
+        let begin = state(LayerStage::Present, LayerStage::Waiting);
+        let said = |before: &PullState, after: &PullState| {
+            let lines = news(&reference, before, after);
+            let text = |line: &Value| format!("{}: {}", line["id"].as_str().unwrap(), line["status"].as_str().unwrap());
+            lines.iter().map(text).collect::<Vec<_>>()
+        };
+        let want = ["3: Pulling from library/alpine", "aaaaaaaaaaaa: Already exists", "bbbbbbbbbbbb: Pulling fs layer"];
+        assert_eq!(said(&PullState::default(), &begin), want);
+        assert_eq!(said(&begin, &begin), [""; 0]);
+        let half = state(LayerStage::Present, LayerStage::Receiving(100));
+        let [line] = &news(&reference, &begin, &half)[..] else { panic!("one layer has changed") };
+        assert_eq!(line["progressDetail"], json!({"current": 100, "total": 200}));
+        assert_eq!(line["progress"], format!("[{}>{}]  100B/200B", "=".repeat(25), " ".repeat(25)));
+        assert!(bar(7, 0).contains("7B/0B"));
+    }
+}

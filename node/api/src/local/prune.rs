@@ -1,0 +1,159 @@
+//! What `docker system prune` asks for where no engine answers it: standalone containers that have ended, and
+//! images that no container uses. The cluster removes the containers of tasks, and there is no build cache.
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use shoal_containers::driver::DriverError;
+use shoal_containers::driver::inventory::ImageDetails;
+use shoal_protocol::WallTime;
+use shoal_protocol::units::Nanos;
+
+use super::disk_usage::layer_sizes;
+use super::images::removal;
+use crate::render::container_state;
+use crate::server::filters::Filters;
+use crate::server::query::is_on;
+use crate::{Api, ApiError};
+
+/// The filters by which users choose what to prune.
+pub(crate) const CHOICES: [&str; 3] = ["label", "label!", "until"];
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct PruneQuery {
+    filters: Option<String>,
+}
+
+/// `POST /images/prune`. As with Docker, images with a tag need the filter `dangling=false`.
+pub(crate) async fn images(State(api): State<Api>, Query(query): Query<PruneQuery>) -> Result<Json<Value>, ApiError> {
+    let filters = Filters::parse(query.filters.as_deref(), &[&CHOICES[..], &["dangling"]].concat())?;
+    let takes_tagged = !filters.values("dangling").is_empty() && !filters.any("dangling", |value| is_on(Some(value)));
+    let is_chosen = chooser(&filters, api.backend.now())?;
+    let inventory = api.backend.inventory().await?;
+    let before = inventory.image_details().await?;
+    let is_chosen = |image: &&ImageDetails| {
+        (takes_tagged || image.info.tags.is_empty()) && is_chosen(image.info.created, &image.labels())
+    };
+    let mut deleted = Vec::new();
+    for image in before.iter().filter(is_chosen) {
+        match api.remove_image(&image.info.id, false).await {
+            Ok(removed) => deleted.extend(removal(&removed)),
+            // A container uses it, or somebody else has removed it meanwhile.
+            Err(DriverError::Refused(_) | DriverError::NoSuchImage { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    let after = if deleted.is_empty() { before.clone() } else { inventory.image_details().await? };
+    let deleted = Some(deleted).filter(|deleted| !deleted.is_empty());
+    Ok(Json(json!({"ImagesDeleted": deleted, "SpaceReclaimed": reclaimed(&before, &after)})))
+}
+
+/// Returns the size of the layers that no image has any more.
+fn reclaimed(before: &[ImageDetails], after: &[ImageDetails]) -> u64 {
+    let left = layer_sizes(after);
+    layer_sizes(before).into_iter().filter(|(layer, _)| !left.contains_key(layer)).map(|(_, bytes)| bytes).sum()
+}
+
+/// `POST /containers/prune`.
+pub(crate) async fn containers(
+    State(api): State<Api>,
+    Query(query): Query<PruneQuery>,
+) -> Result<Json<Value>, ApiError> {
+    let filters = Filters::parse(query.filters.as_deref(), &CHOICES)?;
+    let is_chosen = chooser(&filters, api.backend.now())?;
+    let mut deleted = Vec::new();
+    let mut bytes = 0;
+    for container in api.backend.inventory().await?.containers(true).await? {
+        let has_ended = matches!(container_state(&container), "created" | "exited");
+        if container.standing.is_none() || !has_ended || !is_chosen(container.created, &container.plan.spec.labels) {
+            continue;
+        }
+        match api.remove_standalone(container.plan.task, false, false).await {
+            Ok(()) => {
+                bytes += container.sizes.map_or(0, |sizes| sizes.written_bytes);
+                deleted.push(container.id);
+            }
+            // Somebody has started or removed it meanwhile.
+            Err(ApiError { status: StatusCode::CONFLICT | StatusCode::NOT_FOUND, .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(Json(json!({"ContainersDeleted": Some(deleted).filter(|deleted| !deleted.is_empty()), "SpaceReclaimed": bytes})))
+}
+
+/// Returns what tells from a time of creation and labels whether the filters of [`CHOICES`] choose something.
+pub(crate) fn chooser(
+    filters: &Filters,
+    now: WallTime,
+) -> Result<impl Fn(WallTime, &BTreeMap<String, String>) -> bool, ApiError> {
+    let until = until(filters, now)?;
+    let spares = !filters.values("label!").is_empty();
+    Ok(move |created, labels: &BTreeMap<String, String>| {
+        let is_spared = spares && filters.labels("label!", labels);
+        until.is_none_or(|until| created <= until) && filters.labels("label", labels) && !is_spared
+    })
+}
+
+/// `POST /build/prune`. Its filters select entries of a cache that is always empty.
+pub(crate) async fn build_cache() -> Json<Value> {
+    Json(json!({"CachesDeleted": null, "SpaceReclaimed": 0}))
+}
+
+/// Parses the latest time of creation, which Docker's client sends as the user wrote it: as a time, seconds since 1970,
+/// or an age such as `24h`.
+fn until(filters: &Filters, now: WallTime) -> Result<Option<WallTime>, ApiError> {
+    let values = filters.values("until");
+    let text = match &values[..] {
+        [] => return Ok(None),
+        [text] => text,
+        _ => return Err(ApiError::invalid("more than one until filter specified")),
+    };
+    let age = || text.parse::<Nanos>().ok().map(|Nanos(age)| WallTime(now.0.saturating_sub(age)));
+    let time = WallTime::parse_loosely(text).or_else(age);
+    let invalid = || ApiError::invalid(format!("invalid filter 'until={text}': expected a time or an age such as 24h"));
+    time.map(Some).ok_or_else(invalid)
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_containers::driver::ImageInfo;
+
+    use super::*;
+
+    #[test]
+    fn only_layers_that_no_other_image_has_make_room() {
+        let image = |layers: &[(&str, u64)]| ImageDetails {
+            info: ImageInfo { id: String::new(), tags: Vec::new(), digests: Vec::new(), size: 0, created: WallTime(0) },
+            config: String::new(),
+            layers: layers.iter().map(|(layer, bytes)| ((*layer).to_owned(), *bytes)).collect(),
+        };
+        let first = image(&[("base", 100), ("a", 10)]);
+        let second = image(&[("base", 100), ("b", 5)]);
+        let both = [first.clone(), second.clone()];
+        for (after, want) in [(&both[..], 0), (&both[1..], 10), (&both[..1], 5), (&[], 115)] {
+            assert_eq!(reclaimed(&both, after), want);
+        }
+    }
+
+    #[test]
+    fn images_are_chosen_by_their_age_in_all_of_dockers_notations() {
+        let now = WallTime(100_000_000_000);
+        let read = |text: &str| until(&Filters::parse(Some(text), &["until"]).unwrap(), now);
+        for (text, want) in [
+            ("{}", Some(None)),
+            (r#"{"until": ["10s"]}"#, Some(Some(90))),
+            (r#"{"until": ["7"]}"#, Some(Some(7))),
+            (r#"{"until": ["1970-01-01T00:00:07Z"]}"#, Some(Some(7))),
+            (r#"{"until": ["24h"]}"#, Some(Some(0))),
+            (r#"{"until": ["soon"]}"#, None),
+            (r#"{"until": ["1s", "2s"]}"#, None),
+        ] {
+            let want = want.map(|time: Option<u64>| time.map(|seconds| WallTime(seconds * 1_000_000_000)));
+            assert_eq!(read(text).ok(), want, "{text}");
+        }
+    }
+}

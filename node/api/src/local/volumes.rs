@@ -1,0 +1,139 @@
+//! API routes for named volumes.
+//!
+//! This module answers Docker's own requests, which concern the volumes of this node, if no Docker engine does. The
+//! submodules serve shoal's requests for the volumes of all nodes, and move volumes between nodes.
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::prune;
+use crate::server::filters::Filters;
+use crate::server::query::{self, is_on};
+use crate::{Api, ApiError, render};
+
+use shoal_containers::driver::volumes::{LABEL_ANONYMOUS, VolumeRemoval, VolumeSettings};
+
+pub(crate) use crate::shoal::volumes::cluster_routes::{
+    archive, copy, create as create_on, list as list_all, pass_to_node, remove as remove_on, restore,
+};
+pub(crate) use crate::shoal::volumes::move_plan::{move_service, move_volume};
+pub use crate::shoal::volumes::peer_routes::COPY_HEADER;
+pub(crate) use crate::shoal::volumes::peer_routes::{confirm, decline, files, finish, give, offer, receive_volume};
+
+/// The supported filter keys of listings.
+const FILTERS: [&str; 4] = ["dangling", "driver", "label", "name"];
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct ListQuery {
+    filters: Option<String>,
+}
+
+/// `GET /volumes`.
+pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Json<Value>, ApiError> {
+    let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
+    let keeper = api.backend.volumes().await?;
+    let mut volumes = keeper.volumes(false).await?;
+    let users = if filters.values("dangling").is_empty() { Vec::new() } else { keeper.volume_users().await? };
+    volumes.retain(|volume| {
+        let is_used = users.iter().any(|user| user.volumes.contains(&volume.name));
+        filters.matches("name", &volume.name)
+            && filters.any("dangling", |dangling| is_on(Some(dangling)) != is_used)
+            && filters.any("driver", |driver| driver == "local")
+            && filters.labels("label", &volume.settings.labels)
+    });
+    let volumes: Vec<Value> = volumes.iter().map(|volume| render::volume(volume, None)).collect();
+    Ok(Json(json!({"Volumes": volumes, "Warnings": null})))
+}
+
+/// `GET /volumes/{name}`.
+pub(crate) async fn inspect(State(api): State<Api>, Path(name): Path<String>) -> Result<Json<Value>, ApiError> {
+    let volumes = api.backend.volumes().await?.volumes(false).await?;
+    let found = volumes.iter().find(|volume| volume.name == name);
+    let missing = || ApiError::new(StatusCode::NOT_FOUND, format!("get {name}: no such volume"));
+    found.map(|volume| Json(render::volume(volume, None))).ok_or_else(missing)
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct RemoveQuery {
+    force: Option<String>,
+}
+
+/// `DELETE /volumes/{name}`. With `force=1`, a missing volume is no error.
+pub(crate) async fn remove(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    Query(query): Query<RemoveQuery>,
+) -> Result<StatusCode, ApiError> {
+    remove_here(&api, &name, is_on(query.force.as_deref())).await
+}
+
+pub(crate) async fn remove_here(api: &Api, name: &str, may_be_missing: bool) -> Result<StatusCode, ApiError> {
+    match api.backend.volumes().await?.remove_volume(name).await? {
+        VolumeRemoval::Removed => {
+            api.tell_of_volume("destroy", name);
+            Ok(StatusCode::NO_CONTENT)
+        }
+        VolumeRemoval::Missing if may_be_missing => Ok(StatusCode::NO_CONTENT),
+        VolumeRemoval::Missing => Err(ApiError::new(StatusCode::NOT_FOUND, format!("get {name}: no such volume"))),
+        VolumeRemoval::InUse(containers) => {
+            let message = format!("remove {name}: volume is in use - [{}]", containers.join(", "));
+            Err(ApiError::new(StatusCode::CONFLICT, message))
+        }
+    }
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Creation {
+    name: String,
+    driver: String,
+    driver_opts: BTreeMap<String, String>,
+    labels: BTreeMap<String, String>,
+}
+
+/// `POST /volumes/create`. Without a name in the request, the volume is named with 64 random hexadecimal digits.
+pub(crate) async fn create(State(api): State<Api>, body: String) -> Result<(StatusCode, Json<Value>), ApiError> {
+    let wanted: Creation = query::body(&body)?;
+    if !matches!(&*wanted.driver, "" | "local") {
+        let message =
+            format!("create {}: error looking up volume plugin {}: plugin not found", wanted.name, wanted.driver);
+        return Err(ApiError::new(StatusCode::NOT_FOUND, message));
+    }
+    let mut settings = VolumeSettings { labels: wanted.labels, options: wanted.driver_opts };
+    settings.labels.extend(wanted.name.is_empty().then(|| (LABEL_ANONYMOUS.to_owned(), String::new())));
+    let made_up = || hex::encode(rand::random::<[u8; 32]>());
+    let name = if wanted.name.is_empty() { made_up() } else { wanted.name };
+    let volume = api.backend.volumes().await?.create_volume(&name, &settings).await?;
+    api.tell_of_volume("create", &name);
+    Ok((StatusCode::CREATED, Json(render::volume(&volume, None))))
+}
+
+/// `POST /volumes/prune`: removes the volumes that no container uses. As with Docker, named volumes need the filter
+/// `all=true`.
+pub(crate) async fn prune(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Json<Value>, ApiError> {
+    let filters = Filters::parse(query.filters.as_deref(), &["all", "label", "label!"])?;
+    let takes_named = !filters.values("all").is_empty() && filters.any("all", |all| is_on(Some(all)));
+    let volumes = api.backend.volumes().await?;
+    let is_chosen = prune::chooser(&filters, api.backend.now())?;
+    let mut removed = Vec::new();
+    let mut bytes = 0;
+    for volume in volumes.volumes(false).await? {
+        let labels = &volume.settings.labels;
+        if !(takes_named || labels.contains_key(LABEL_ANONYMOUS)) || !is_chosen(volume.created, labels) {
+            continue;
+        }
+        let name = volume.name.clone();
+        let measured = tokio::task::spawn_blocking(|| volume.measured()).await;
+        if volumes.remove_volume(&name).await? == VolumeRemoval::Removed {
+            bytes += measured.ok().and_then(|volume| volume.ok()?.bytes).unwrap_or_default();
+            api.tell_of_volume("destroy", &name);
+            removed.push(name);
+        }
+    }
+    Ok(Json(json!({"VolumesDeleted": removed, "SpaceReclaimed": bytes})))
+}

@@ -1,0 +1,11 @@
+//! The HTTP server, and what all handlers share: middleware, query parsing, connection hijacking and forwarding.
+
+pub(crate) mod caller;
+pub mod filters;
+pub(crate) mod frames;
+pub(crate) mod hijack;
+pub(crate) mod middleware;
+pub(crate) mod query;
+pub(crate) mod read_only;
+pub(crate) mod relay;
+pub(crate) mod unsupported;

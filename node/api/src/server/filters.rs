@@ -1,0 +1,157 @@
+//! The `filters` parameter of a query: `{"key": {"value": true}}`, or the older form `{"key": ["value"]}`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use regex::{Regex, RegexBuilder};
+use serde_json::Value;
+
+use crate::error::ApiError;
+
+/// Upper bound on the bytes of `filters`.
+const FILTERS_BYTES_MAX: usize = 64 * 1024;
+
+/// The keys whose values Docker treats as regular expressions in some listings; see [`Filters::matches`].
+const PATTERN_KEYS: [&str; 2] = ["id", "name"];
+
+/// Upper bound on the bytes of all compiled regular expressions of one key.
+const PATTERNS_BYTES_MAX: usize = 4 << 20;
+
+/// The conditions of a listing: one value of each key has to match.
+#[derive(Debug, Clone, Default)]
+pub struct Filters {
+    values: BTreeMap<String, BTreeSet<String>>,
+    /// The compiled values of [`PATTERN_KEYS`]. Malformed ones are left out, so they match only as plain text.
+    patterns: BTreeMap<String, Vec<Regex>>,
+}
+
+impl Filters {
+    /// Parses filters. Fails for keys that are not in `known`.
+    pub fn parse(text: Option<&str>, known: &[&str]) -> Result<Self, ApiError> {
+        let text = text.unwrap_or_default();
+        if text.is_empty() {
+            return Ok(Self::default());
+        }
+        if text.len() > FILTERS_BYTES_MAX {
+            return Err(ApiError::invalid(format!("filters are larger than the limit of {FILTERS_BYTES_MAX} bytes")));
+        }
+        let invalid = || ApiError::invalid("invalid filter");
+        let object: Option<BTreeMap<String, Value>> = serde_json::from_str(text).map_err(|_| invalid())?;
+        let mut filters = Self::default();
+        for (key, values) in object.unwrap_or_default() {
+            if !known.contains(&key.as_str()) {
+                return Err(ApiError::invalid(format!("invalid filter '{key}'")));
+            }
+            let values: BTreeSet<String> = match values {
+                Value::Object(values) => values
+                    .into_iter()
+                    .filter(|(_, wanted)| wanted == &Value::Bool(true))
+                    .map(|(value, _)| value)
+                    .collect(),
+                Value::Array(values) => {
+                    let texts = values.into_iter().map(|value| value.as_str().map(str::to_owned).ok_or_else(invalid));
+                    texts.collect::<Result<_, _>>()?
+                }
+                Value::Null => BTreeSet::new(),
+                Value::Bool(_) | Value::Number(_) | Value::String(_) => return Err(invalid()),
+            };
+            if PATTERN_KEYS.contains(&key.as_str()) {
+                filters.patterns.insert(key.clone(), patterns(&key, &values)?);
+            }
+            if !values.is_empty() {
+                filters.values.insert(key, values);
+            }
+        }
+        Ok(filters)
+    }
+
+    /// Returns the values of a key; empty if the key is not used.
+    pub fn values(&self, key: &str) -> Vec<String> {
+        self.values.get(key).map_or_else(Vec::new, |values| values.iter().cloned().collect())
+    }
+
+    /// Returns true if `fits` accepts one of the key's values, or the key is not used.
+    pub fn any(&self, key: &str, fits: impl Fn(&str) -> bool) -> bool {
+        self.values.get(key).is_none_or(|values| values.iter().any(|value| fits(value)))
+    }
+
+    /// Returns true if one of the key's values equals `text` or is a regular expression that matches it, or if the key
+    /// is not used. A malformed regular expression matches only as plain text. Source: moby, `filters.Args.Match`.
+    pub fn matches(&self, key: &str, text: &str) -> bool {
+        let mut patterns = self.patterns.get(key).into_iter().flatten();
+        self.any(key, |value| value == text) || patterns.any(|pattern| pattern.is_match(text))
+    }
+
+    /// Returns true if the labels contain every `name` or `name=value` of the key.
+    pub fn labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
+        self.values.get(key).is_none_or(|wanted| {
+            wanted.iter().all(|wanted| match wanted.split_once('=') {
+                Some((name, value)) => labels.get(name).is_some_and(|have| have == value),
+                None => labels.contains_key(wanted),
+            })
+        })
+    }
+}
+
+/// Compiles regular expressions and skips malformed ones. Fails for one that is too large.
+fn patterns(key: &str, values: &BTreeSet<String>) -> Result<Vec<Regex>, ApiError> {
+    let limit = PATTERNS_BYTES_MAX / values.len().max(1);
+    let read = |value: &String| match RegexBuilder::new(value).size_limit(limit).build() {
+        Ok(pattern) => Some(Ok(pattern)),
+        Err(regex::Error::CompiledTooBig(_)) => {
+            Some(Err(ApiError::invalid(format!("invalid filter '{key}': a regular expression is too large"))))
+        }
+        Err(_) => None,
+    };
+    values.iter().filter_map(read).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_notations_are_read() {
+        for text in [r#"{"name":{"a":true,"b":false}}"#, r#"{"name":["a"]}"#] {
+            let filters = Filters::parse(Some(text), &["name"]).unwrap();
+            assert_eq!(filters.values("name"), ["a"]);
+            assert!(filters.any("name", |value| value == "a"));
+            assert!(!filters.any("name", |value| value == "b"));
+            assert!(filters.any("id", |_| false));
+        }
+        for text in ["null", "{}", r#"{"name":null}"#] {
+            assert!(Filters::parse(Some(text), &["name"]).unwrap().matches("name", "a"), "{text}");
+        }
+    }
+
+    #[test]
+    fn malformed_filters_are_refused() {
+        let large = r#"{"name":["(a{1000}){1000}"]}"#;
+        for text in ["x", "[]", r#"{"name":"a"}"#, r#"{"name":[1]}"#, r#"{"colour":{"red":true}}"#, large] {
+            assert_eq!(Filters::parse(Some(text), &["name"]).unwrap_err().status.as_u16(), 400, "{text}");
+        }
+    }
+
+    #[test]
+    fn names_match_regular_expressions() {
+        for (pattern, want) in [
+            ("web", true),
+            ("^web", true),
+            ("web\\\\.[0-9]+$", true),
+            ("^eb", false),
+            ("web.1(", false),
+            (r"^\\w+\\.\\d+$", true),
+        ] {
+            let filters = Filters::parse(Some(&format!(r#"{{"name":["{pattern}"]}}"#)), &["name"]).unwrap();
+            assert_eq!(filters.matches("name", "web.12"), want, "{pattern}");
+        }
+    }
+
+    #[test]
+    fn labels_must_all_fit() {
+        let labels = BTreeMap::from([("a".to_owned(), "1".to_owned()), ("b".to_owned(), String::new())]);
+        let fits = |text| Filters::parse(Some(text), &["label"]).unwrap().labels("label", &labels);
+        assert!(fits(r#"{"label":{"a=1":true,"b":true}}"#));
+        assert!(!fits(r#"{"label":{"a=2":true}}"#));
+        assert!(!fits(r#"{"label":{"c":true}}"#));
+    }
+}

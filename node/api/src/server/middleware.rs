@@ -1,0 +1,329 @@
+//! The steps that every request passes: API version, what the socket allows, choice between cluster and engine, share
+//! of the caller, timeout, metrics, and the log of what changes something.
+//!
+//! Events, followed output and `exec` have no timeout once their response has begun.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use axum::extract::{Query, Request, State};
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use hyper::body::{Frame, SizeHint};
+use tracing::Instrument;
+
+use super::caller::Caller;
+use super::read_only;
+use crate::docker_proxy::Engine;
+use crate::docker_proxy::overlay;
+use crate::docker_proxy::routing::{Owner, owner};
+use crate::local::images::LoadQuery;
+use crate::render::{API_VERSION, API_VERSION_MIN};
+use crate::{Api, ApiError, FromPeer};
+
+/// Timeout until a response begins, the request's body included.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same timeout for uploads, whose bodies are large, and for containers that have a grace to end.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
+/// Upper bound on the bytes of a path in the log; a path that this would cut inside a character is logged whole.
+const PATH_BYTES_MAX: usize = 256;
+
+/// Upper bound on the bytes kept of a plain text error; the rest is dropped.
+const REFUSAL_BYTES_MAX: usize = 4096;
+
+/// Passes a request to its handler. Everything that is logged meanwhile, also by the event loop, carries the request's
+/// number.
+pub(crate) async fn pass(State(api): State<Api>, request: Request, next: Next) -> Response {
+    let path = request.uri().path();
+    let span = tracing::info_span!(
+        "request",
+        id = api.requests.fetch_add(1, Ordering::Relaxed) + 1,
+        method = %request.method(),
+        path = path.get(..PATH_BYTES_MAX).unwrap_or(path),
+        node = request.extensions().get::<FromPeer>().map(|from| tracing::field::display(from.0)),
+    );
+    answer(api, request, next).instrument(span).await
+}
+
+/// The API version in the path of a client's request, which handlers see without it.
+#[derive(Debug, Clone)]
+pub(crate) struct Asked(pub(crate) String);
+
+async fn answer(api: Api, mut request: Request, next: Next) -> Response {
+    let started = Instant::now();
+    let method = request.method().clone();
+    let caller = Caller::from_extensions(request.extensions());
+    let is_write = may_change(&method, request.uri().path());
+    let outcome = match route(&api, &caller, &request) {
+        Ok((Some(engine), uri)) => {
+            let answer = overlay::pass(&api, &engine, uri.path(), request).await;
+            Ok(answer.unwrap_or_else(IntoResponse::into_response))
+        }
+        Ok((None, uri)) => {
+            if let Some((version, _)) = versioned(request.uri().path()) {
+                let asked = Asked(version.to_owned());
+                request.extensions_mut().insert(asked);
+            }
+            *request.uri_mut() = uri;
+            let outcome = run(&api, request, next).await;
+            Ok(as_message(outcome.unwrap_or_else(IntoResponse::into_response)).await)
+        }
+        Err(error) => Err(error),
+    };
+    let mut response = outcome.unwrap_or_else(IntoResponse::into_response);
+    let headers = response.headers_mut();
+    let spoken = api.backend.engine().and_then(|engine| engine.last_spoken());
+    let version = announced(spoken.as_ref().map(|spoken| spoken.version.as_str()));
+    if let Ok(version) = HeaderValue::from_str(version) {
+        headers.insert("api-version", version);
+    }
+    for (name, value) in [
+        ("ostype", "linux"),
+        ("docker-experimental", "false"),
+        ("server", concat!("shoal/", env!("CARGO_PKG_VERSION"), " (linux)")),
+    ] {
+        headers.entry(name).or_insert(HeaderValue::from_static(value)); // responses of the engine keep its own values
+    }
+    if is_write {
+        tracing::info!(by = %caller, status = response.status().as_u16(), "answered a request that may change something");
+    }
+    let took = started.elapsed();
+    api.metrics.count_request(&method, response.status(), took);
+    tracing::debug!(status = response.status().as_u16(), seconds = took.as_secs_f64(), "request answered");
+    response
+}
+
+/// Returns the engine if it answers a request, and the request's path without the version. Fails if the request is not
+/// allowed.
+fn route(api: &Api, caller: &Caller, request: &Request) -> Result<(Option<Arc<Engine>>, Uri), ApiError> {
+    let uri = strip_version(request.uri())?;
+    if caller.reads_only {
+        read_only::check(request.method(), uri.path())?;
+    }
+    Ok((engine_for(api, request, &uri)?, uri))
+}
+
+/// Returns false for requests that only read, and for those that wait for a container or report the size of a terminal.
+fn may_change(method: &Method, path: &str) -> bool {
+    !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS)
+        && !path.ends_with("/wait")
+        && !path.ends_with("/resize")
+}
+
+/// Returns the engine if it answers this request. `uri` has no version.
+fn engine_for(api: &Api, request: &Request, uri: &Uri) -> Result<Option<Arc<Engine>>, ApiError> {
+    let Some(engine) = api.backend.engine() else { return Ok(None) };
+    if request.extensions().get::<FromPeer>().is_some() {
+        return Ok(None);
+    }
+    match owner(request.method(), uri.path())? {
+        Owner::Cluster | Owner::Both => return Ok(None),
+        Owner::Engine => {}
+    }
+    let loads = uri.path() == "/images/load";
+    let loads_on_all = loads && Query::<LoadQuery>::try_from_uri(uri).is_ok_and(|Query(query)| query.on_all());
+    Ok((!loads_on_all).then_some(engine))
+}
+
+/// Returns the newest API version that clients may use: the lower one of this API's and the engine's.
+pub(crate) fn announced(engine: Option<&str>) -> &str {
+    let engine = engine.filter(|engine| number(engine).is_some());
+    engine.filter(|engine| number(engine) < number(API_VERSION)).unwrap_or(API_VERSION)
+}
+
+/// Returns the oldest API version that clients may use: the higher one of this API's and the engine's.
+pub(crate) fn oldest(engine: Option<&str>) -> &str {
+    engine.filter(|engine| number(engine) > number(API_VERSION_MIN)).unwrap_or(API_VERSION_MIN)
+}
+
+/// Turns plain text errors, which come from below the handlers, into the JSON that clients expect.
+async fn as_message(response: Response) -> Response {
+    let is_refusal = response.status().is_client_error() || response.status().is_server_error();
+    let content = response.headers().get(header::CONTENT_TYPE);
+    if !is_refusal || !content.is_some_and(|content| content.as_bytes().starts_with(b"text/plain")) {
+        return response;
+    }
+    let status = response.status();
+    let text = axum::body::to_bytes(response.into_body(), REFUSAL_BYTES_MAX).await.unwrap_or_default();
+    ApiError::new(status, String::from_utf8_lossy(&text)).into_response()
+}
+
+async fn run(api: &Api, request: Request, next: Next) -> Result<Response, ApiError> {
+    // The place is held until the response begins. Streaming bodies are bounded by the limit on connections.
+    let place = api.room.try_take(Caller::from_extensions(request.extensions()).account());
+    let _place = place.ok_or_else(|| ApiError::unavailable("too many requests; try again"))?;
+    if api.backend.is_locked() && !is_open_while_locked(request.uri().path()) {
+        return Err(ApiError::locked());
+    }
+    if let Some(missing) = api.backend.missing().filter(|_| !is_about_the_daemon(request.uri().path())) {
+        return Err(ApiError::waiting(&missing));
+    }
+    let path = request.uri().path();
+    let is_long = matches!(path, "/images/load" | "/images/create" | "/commit" | "/swarm/leave")
+        || ["/archive", "/changes", "/stop", "/restart"].iter().any(|end| path.ends_with(end));
+    let limit = if is_long { LOAD_TIMEOUT } else { ANSWER_TIMEOUT };
+    within(limit, request, |request| next.run(request)).await
+}
+
+/// Answers a request, or fails if the response does not begin within `limit`.
+async fn within<F>(limit: Duration, request: Request, answer: impl FnOnce(Request) -> F) -> Result<Response, ApiError>
+where
+    F: Future<Output = Response>,
+{
+    let is_awaited = Arc::new(AtomicBool::new(false));
+    let request = request.map(|body| Body::new(Arriving { body, is_awaited: is_awaited.clone() }));
+    let answered = tokio::time::timeout(limit, answer(request)).await;
+    answered.map_err(|_| late(limit, is_awaited.load(Ordering::Relaxed)))
+}
+
+/// Returns the error for a timeout. It blames the client if its body had not arrived, else this node.
+fn late(limit: Duration, body_is_awaited: bool) -> ApiError {
+    let seconds = limit.as_secs();
+    if body_is_awaited {
+        let text = format!("the request's body did not arrive within {seconds} s");
+        ApiError::new(StatusCode::REQUEST_TIMEOUT, text)
+    } else {
+        ApiError::unavailable(format!("no answer within {seconds} s"))
+    }
+}
+
+/// A request's body that records if its reader is waiting for more data.
+struct Arriving {
+    body: Body,
+    is_awaited: Arc<AtomicBool>,
+}
+
+impl hyper::body::Body for Arriving {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let polled = Pin::new(&mut self.body).poll_frame(context);
+        self.is_awaited.store(polled.is_pending(), Ordering::Relaxed);
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// Returns true for the paths that are answered while the node's keys are locked: what the node is, and how to change
+/// that.
+fn is_open_while_locked(path: &str) -> bool {
+    let swarm = ["/swarm/unlock", "/swarm/leave", "/swarm/init", "/swarm/join"];
+    swarm.contains(&path) || is_about_the_daemon(path)
+}
+
+/// Returns true for the paths that are answered whatever keeps the node from its cluster.
+fn is_about_the_daemon(path: &str) -> bool {
+    ["/_ping", "/version", "/info", "/metrics"].contains(&path)
+}
+
+/// Removes `/v1.NN` from a path after checking that this version is supported.
+fn strip_version(uri: &Uri) -> Result<Uri, ApiError> {
+    let path = uri.path_and_query().map_or("/", |path| path.as_str());
+    let Some((version, rest)) = versioned(path) else { return Ok(uri.clone()) };
+    let too = |what: &str, limit: &str| ApiError::invalid(format!("client version {version} is too {what}. {limit}"));
+    if number(version) > number(API_VERSION) {
+        return Err(too("new", &format!("Maximum supported API version is {API_VERSION}")));
+    }
+    if number(version) < number(API_VERSION_MIN) {
+        let limit = format!(
+            "Minimum supported API version is {API_VERSION_MIN}, please upgrade your client to a newer version"
+        );
+        return Err(too("old", &limit));
+    }
+    rest.parse().map_err(|_| ApiError::invalid("the path is malformed"))
+}
+
+/// Splits `/v1.41/info` into `1.41` and `/info`.
+pub(crate) fn versioned(path: &str) -> Option<(&str, &str)> {
+    let rest = path.strip_prefix("/v")?;
+    let (version, _) = rest.split_once('/')?;
+    number(version)?;
+    Some((version, &rest[version.len()..]))
+}
+
+fn number(version: &str) -> Option<(u32, u32)> {
+    let (major, minor) = version.split_once('.')?;
+    Some((major.parse().ok()?, minor.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lower_version_is_announced() {
+        for (engine, want) in
+            [(None, "1.50"), (Some("1.41"), "1.41"), (Some("1.9"), "1.9"), (Some("1.52"), "1.50"), (Some("x"), "1.50")]
+        {
+            assert_eq!(announced(engine), want, "{engine:?}");
+        }
+    }
+
+    #[test]
+    fn the_higher_minimum_is_announced() {
+        for (engine, want) in
+            [(None, "1.24"), (Some("1.12"), "1.24"), (Some("1.44"), "1.44"), (Some("x"), "1.24"), (Some("1.9"), "1.24")]
+        {
+            assert_eq!(oldest(engine), want, "{engine:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_slow_request_body_has_an_error_of_its_own() {
+        let limit = Duration::from_millis(20);
+        let silent = || Body::from_stream(futures::stream::pending::<std::io::Result<Bytes>>());
+        let read = |request: Request| async {
+            let _ = axum::body::to_bytes(request.into_body(), 100).await;
+            std::future::pending().await
+        };
+        let refused = |body: Body| async { within(limit, Request::new(body), read).await.unwrap_err() };
+        let slow_client = refused(silent()).await;
+        let slow_node = refused(Body::from("whole")).await;
+        assert_eq!(slow_client.status, StatusCode::REQUEST_TIMEOUT);
+        assert_eq!(slow_client.message, "the request's body did not arrive within 0 s");
+        assert_eq!(slow_node.status, StatusCode::SERVICE_UNAVAILABLE);
+        // A body that the handler does not read causes no timeout of the client.
+        let unread = within(limit, Request::new(silent()), |_| std::future::pending()).await.unwrap_err();
+        assert_eq!(unread.status, StatusCode::SERVICE_UNAVAILABLE);
+        let at_once = |_| std::future::ready(StatusCode::OK.into_response());
+        assert_eq!(within(limit, Request::new(silent()), at_once).await.unwrap().status(), StatusCode::OK);
+    }
+
+    #[test]
+    fn versions_are_taken_off_the_path() {
+        for (path, want) in [
+            ("/v1.41/info?a=b", Ok("/info?a=b")),
+            ("/v1.50/services/x", Ok("/services/x")),
+            ("/v1.24/nodes", Ok("/nodes")),
+            ("/info", Ok("/info")),
+            ("/version", Ok("/version")),
+            ("/v1/x", Ok("/v1/x")),
+            ("/v1.99/info", Err("client version 1.99 is too new. Maximum supported API version is 1.50")),
+            ("/v2.0/info", Err("client version 2.0 is too new. Maximum supported API version is 1.50")),
+        ] {
+            let got = strip_version(&path.parse().unwrap());
+            let got = got.as_ref().map(Uri::to_string).map_err(|error| error.message.as_str());
+            assert_eq!(got.as_deref(), want.as_deref(), "{path}");
+        }
+        let old = strip_version(&"/v1.12/info".parse().unwrap()).unwrap_err();
+        assert!(old.message.contains("too old"), "{old}");
+    }
+}

@@ -1,0 +1,49 @@
+//! `/shoal/upgrade`: which versions the nodes run, and the end of an upgrade.
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use shoal_protocol::Level;
+use shoal_protocol::docker_api::{NodeVersion, Upgrade};
+use shoal_protocol::value::NodeStatus;
+use shoal_protocol::write::Write;
+
+use crate::snapshot::{NodeView, Pick, Want};
+use crate::{Api, ApiError};
+
+/// `GET /shoal/upgrade`.
+pub(crate) async fn show(State(api): State<Api>) -> Result<Json<Upgrade>, ApiError> {
+    let snapshot = api.backend.snapshot(Want { nodes: Pick::All, ..Want::default() }).await?;
+    let version = |node: &NodeView| NodeVersion {
+        id: node.id.to_string(),
+        hostname: node.hostname().to_owned(),
+        version: node.status.as_ref().map_or_else(String::new, |status| status.version.clone()),
+        is_behind: is_behind(node.status.as_ref()),
+    };
+    Ok(Json(Upgrade {
+        level: snapshot.level.to_string(),
+        next: if snapshot.level < Level::OWN { Level::OWN.to_string() } else { String::new() },
+        nodes: snapshot.nodes.iter().map(version).collect(),
+    }))
+}
+
+/// `POST /shoal/upgrade`: finishes the upgrade to the version of this node.
+pub(crate) async fn finish(State(api): State<Api>) -> Result<StatusCode, ApiError> {
+    api.backend.write(Write::RaiseLevel { to: Level::OWN }).await?;
+    Ok(StatusCode::OK)
+}
+
+/// Returns true if a node with this status runs an older version than this one, or one that is not known.
+pub(crate) fn is_behind(status: Option<&NodeStatus>) -> bool {
+    status.and_then(|status| Level::from_version(&status.version)).is_none_or(|level| level < Level::OWN)
+}
+
+/// Refuses a feature while the cluster works at a level below the one that has it.
+pub(crate) fn require_level(level: Level, needed: Level, what: &str) -> Result<(), ApiError> {
+    if level >= needed {
+        return Ok(());
+    }
+    Err(ApiError::invalid(format!(
+        "{what} needs shoal {needed} on all nodes: upgrade them, then run 'shoal upgrade finish'"
+    )))
+}

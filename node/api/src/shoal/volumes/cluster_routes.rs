@@ -1,0 +1,161 @@
+//! API routes for the volumes of all nodes. A manager passes a request on to the node that it names. A worker serves
+//! its own volumes only.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use axum::body::Body;
+use axum::extract::{Path, Query, Request, State};
+use axum::http::{StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::Deserialize;
+use shoal_containers::driver::volumes::VolumeSettings;
+use shoal_protocol::NodeId;
+use shoal_protocol::docker_api::{NodeVolumes, PlacedVolume};
+use shoal_protocol::token::Role;
+
+use super::peer_routes::lines;
+use crate::server::query::{self, is_on};
+use crate::shoal::network_check::{NODES_AT_ONCE, hostname, nodes_to_ask, query_node};
+use crate::{Api, ApiError, FromPeer};
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct ListQuery {
+    size: Option<String>,
+}
+
+/// `GET /shoal/volumes`: lists the named volumes of all nodes; those of this node only if the request is from another
+/// node. With `size=1` it adds their sizes.
+pub(crate) async fn list(
+    State(api): State<Api>,
+    Query(query): Query<ListQuery>,
+    peer: Option<Extension<FromPeer>>,
+) -> Result<Json<Vec<NodeVolumes>>, ApiError> {
+    Ok(Json(api.volumes_of_nodes(is_on(query.size.as_deref()), peer.is_some()).await?))
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct NodeQuery {
+    node: Option<String>,
+}
+
+/// Middleware for routes with `?node=NODE`: passes a request on to the node that it names, and returns its answer. A
+/// request that names this node or none goes to the handler here.
+pub(crate) async fn pass_to_node(
+    State(api): State<Api>,
+    Query(query): Query<NodeQuery>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, ApiError> {
+    let Some(name) = query.node.filter(|name| !name.is_empty()) else { return Ok(next.run(request).await) };
+    let (snapshot, node) = api.node(&name).await?;
+    if node.id == snapshot.me {
+        return Ok(next.run(request).await);
+    }
+    if snapshot.role != Role::Manager {
+        return Err(ApiError::only_managers());
+    }
+    let uri = request.uri();
+    let rest = uri.query().into_iter().flat_map(|query| query.split('&')).filter(|part| !part.starts_with("node="));
+    let uri = format!("{}?{}", uri.path(), rest.collect::<Vec<_>>().join("&"));
+    *request.uri_mut() = uri.parse().map_err(|_| ApiError::invalid("invalid path"))?;
+    api.backend.forward(node.id, request).await
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Creation {
+    name: String,
+    labels: BTreeMap<String, String>,
+    options: BTreeMap<String, String>,
+}
+
+/// `POST /shoal/volumes/create?node=NODE`.
+pub(crate) async fn create(State(api): State<Api>, body: String) -> Result<StatusCode, ApiError> {
+    let wanted: Creation = query::body(&body)?;
+    let settings = VolumeSettings { labels: wanted.labels, options: wanted.options };
+    api.backend.volumes().await?.create_volume(&wanted.name, &settings).await?;
+    Ok(StatusCode::CREATED)
+}
+
+/// `DELETE /shoal/volumes/{name}?node=NODE`.
+pub(crate) async fn remove(State(api): State<Api>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
+    crate::local::volumes::remove_here(&api, &name, false).await
+}
+
+/// `POST /shoal/volumes/{name}/copy?node=NODE`: copies a volume within its node for a backup. Its containers end for
+/// the last changes only. Answers with the progress as a move does; the last line names the copy. The node gives the
+/// copy up if the client disconnects.
+pub(crate) async fn copy(State(api): State<Api>, Path(name): Path<String>) -> Result<Response, ApiError> {
+    Ok(lines(api.backend.moves().await?.copy(&name).await?))
+}
+
+/// `GET /shoal/volumes/{name}/archive?node=NODE`: returns the files of a volume as a tar archive. Containers may change
+/// them meanwhile, unless `name` is that of a copy, which is removed afterwards.
+pub(crate) async fn archive(State(api): State<Api>, Path(name): Path<String>) -> Result<Response, ApiError> {
+    let archive = api.backend.moves().await?.archive(&name).await?;
+    Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(archive)).into_response())
+}
+
+/// `POST /shoal/volumes/{name}/archive?node=NODE`: creates a volume from a tar archive.
+pub(crate) async fn restore(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    archive: Body,
+) -> Result<StatusCode, ApiError> {
+    let archive = archive.into_data_stream().map_err(io::Error::other).boxed();
+    api.backend.moves().await?.restore(&name, archive).await?;
+    Ok(StatusCode::CREATED)
+}
+
+impl Api {
+    /// Returns the volumes of all nodes, or only those of this node. A node that fails to answer has the reason in its
+    /// entry.
+    pub(crate) async fn volumes_of_nodes(&self, sizes: bool, only_here: bool) -> Result<Vec<NodeVolumes>, ApiError> {
+        let path = format!("/shoal/volumes?size={}", u8::from(sizes));
+        let nodes = nodes_to_ask(self, only_here).await?;
+        let found = stream::iter(nodes).map(async |(node, is_me)| {
+            let found =
+                if is_me { self.own_volumes(sizes).await } else { query_node::<NodeVolumes>(self, &node, &path).await };
+            let named = NodeVolumes { id: node.id.to_string(), hostname: hostname(&node), ..NodeVolumes::default() };
+            match found {
+                Ok(NodeVolumes { volumes, error, .. }) => NodeVolumes { volumes, error, ..named },
+                Err(error) => NodeVolumes { error: error.message, ..named },
+            }
+        });
+        Ok(found.buffered(NODES_AT_ONCE).collect().await)
+    }
+
+    async fn own_volumes(&self, sizes: bool) -> Result<NodeVolumes, ApiError> {
+        let volumes = self.backend.volumes().await?;
+        let found = volumes.volumes(sizes).await?;
+        let users = volumes.volume_users().await?;
+        let place = |volume: shoal_containers::driver::volumes::VolumeInfo| PlacedVolume {
+            users: users
+                .iter()
+                .filter(|user| !user.has_ended && user.volumes.contains(&volume.name))
+                .map(|user| match (&user.task, user.name.rsplit_once('.')) {
+                    (Some(_), Some((task, _))) => task.to_owned(),
+                    _ => user.name.clone(),
+                })
+                .collect(),
+            name: volume.name,
+            labels: volume.settings.labels,
+            options: volume.settings.options,
+            created_at: volume.created.to_string(),
+            mountpoint: volume.path.display().to_string(),
+            size: volume.bytes,
+            written_at: volume.written.map(|time| time.to_string()).unwrap_or_default(),
+        };
+        Ok(NodeVolumes { volumes: found.into_iter().map(place).collect(), ..NodeVolumes::default() })
+    }
+
+    /// Returns this node's identifier. Fails if it is a worker.
+    pub(crate) async fn as_manager(&self) -> Result<NodeId, ApiError> {
+        let snapshot = self.backend.snapshot(crate::Want::default()).await?;
+        if snapshot.role == Role::Manager { Ok(snapshot.me) } else { Err(ApiError::only_managers()) }
+    }
+}

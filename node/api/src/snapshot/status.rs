@@ -1,0 +1,372 @@
+//! `GET /shoal/status`: the health of the cluster and its problems.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use shoal_control::renewal::Validity;
+use shoal_protocol::lease::{LeaseId, VoterSet};
+use shoal_protocol::value::NodeStatus;
+use shoal_protocol::{ClusterId, Level, NodeId, WallTime};
+
+use super::{LeaseReport, LinkReport, NodeReport, NodeState, StatusReport};
+use crate::render::INCOMPATIBLE;
+use crate::shoal::upgrade::is_behind;
+
+/// The facts from which a node judges the health of its cluster.
+#[derive(Debug, Clone)]
+pub struct StatusFacts {
+    /// The cluster's identifier; `None` until it is known.
+    pub cluster: Option<ClusterId>,
+    /// The ID of this node.
+    pub me: NodeId,
+    /// True if a majority of the voters answers.
+    pub quorum: bool,
+    /// The managers whose grants count for leases.
+    pub voters: VoterSet,
+    /// All leases, held or not.
+    pub leases: Vec<LeaseFacts>,
+    /// All members of the cluster.
+    pub nodes: Vec<NodeFacts>,
+    /// The cluster's level: what all members can read.
+    pub level: Level,
+    /// Number of records that this node cannot read.
+    pub quarantined: usize,
+    /// Present failures of this node, as texts for users.
+    pub troubles: Vec<String>,
+    /// Features that this node's setup lacks, as texts for users.
+    pub notes: Vec<String>,
+    /// The end of this node's certificate, and how long new ones last.
+    pub certificate: Validity,
+    /// The current time, to compare with the certificate's end.
+    pub now: WallTime,
+}
+
+/// Upper bound on the remaining time at which there is a warning about the certificate. For short-lived ones it is a
+/// twelfth of their life. By then a certificate should have been renewed long ago.
+const CREDENTIAL_WARNING: Duration = Duration::from_secs(7 * 86_400);
+
+/// The state of a lease, as far as this node knows it.
+#[derive(Debug, Clone, Copy)]
+pub struct LeaseFacts {
+    /// Identifies the lease among the cluster's leases.
+    pub lease: LeaseId,
+    /// The holder and its epoch; `None` if this node knows of no holder.
+    pub holder: Option<(NodeId, u64)>,
+    /// Time until the lease expires; `None` unless this node holds it.
+    pub expires_in: Option<Duration>,
+}
+
+/// The state of a member of the cluster, as far as this node knows it.
+#[derive(Debug, Clone)]
+pub struct NodeFacts {
+    /// Identifies the node in the cluster.
+    pub id: NodeId,
+    /// The node's state in this node's membership view.
+    pub state: NodeState,
+    /// The node's own status; `None` until it has arrived.
+    pub status: Option<NodeStatus>,
+    /// The last digest of its replicated state that the node reported.
+    pub digest: Option<u128>,
+    /// This node's link to the node; `None` if there is none, as for this node itself.
+    pub link: Option<LinkFacts>,
+}
+
+/// The connection between this node and another one.
+#[derive(Debug, Clone, Copy)]
+pub struct LinkFacts {
+    /// Address at the other end.
+    pub address: SocketAddr,
+    /// Time in which the last ping was answered; `None` if none was yet.
+    pub round_trip: Option<Duration>,
+}
+
+impl StatusReport {
+    /// Derives the report, with its warnings, from the facts. It has no services yet.
+    pub fn new(facts: &StatusFacts) -> Self {
+        // Only nodes that answer are compared, because the state of the others is unknown.
+        let answering = || facts.nodes.iter().filter(|node| node.state == NodeState::Ready);
+        let mut digests = answering().filter_map(|node| node.digest);
+        let first = digests.next();
+        let agree = digests.all(|digest| Some(digest) == first);
+        Self {
+            cluster: facts.cluster.map_or_else(String::new, |cluster| cluster.to_string()),
+            node: facts.me,
+            quorum: facts.quorum,
+            voters: facts.voters.members.clone(),
+            losses_tolerated: losses_tolerated(facts),
+            leases: facts.leases.iter().map(lease).collect(),
+            nodes: facts.nodes.iter().map(node).collect(),
+            agree,
+            warnings: warnings(facts),
+            notes: facts.notes.iter().cloned().chain(unfinished_upgrade(facts)).collect(),
+            services: Vec::new(),
+            quarantined: facts.quarantined as u64,
+        }
+    }
+}
+
+fn lease(facts: &LeaseFacts) -> LeaseReport {
+    LeaseReport {
+        lease: facts.lease.to_string(),
+        holder: facts.holder.map_or_else(String::new, |(node, _)| node.to_string()),
+        epoch: facts.holder.map_or(0, |(_, epoch)| epoch),
+        expires_in_ms: facts.expires_in.map_or(0, |left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),
+    }
+}
+
+fn node(facts: &NodeFacts) -> NodeReport {
+    NodeReport {
+        id: facts.id,
+        hostname: hostname(facts),
+        state: facts.state,
+        digest: facts.digest.map_or_else(String::new, |digest| format!("{digest:032x}")),
+        link: facts.link.map(|link| LinkReport {
+            address: link.address,
+            round_trip_ms: link.round_trip.map(|round_trip| round_trip.as_micros() as f64 / 1000.0),
+        }),
+    }
+}
+
+fn hostname(facts: &NodeFacts) -> String {
+    facts.status.as_ref().map_or_else(String::new, |status| status.hostname.clone())
+}
+
+/// Returns the node's host name or, if that is unknown, its ID.
+fn name(facts: &NodeFacts) -> String {
+    match hostname(facts) {
+        name if name.is_empty() => facts.id.to_string(),
+        name => name,
+    }
+}
+
+/// Returns the names of the voters that do not answer.
+fn silent_voters(facts: &StatusFacts) -> Vec<String> {
+    let silent = |voter: &&NodeId| !facts.nodes.iter().any(|node| node.id == **voter && node.state == NodeState::Ready);
+    let name = |voter: &NodeId| {
+        let node = facts.nodes.iter().find(|node| node.id == *voter);
+        node.map_or_else(|| voter.to_string(), name)
+    };
+    facts.voters.members.iter().filter(silent).map(name).collect()
+}
+
+/// Returns how many of the answering voters may fail before writes are refused.
+fn losses_tolerated(facts: &StatusFacts) -> u64 {
+    let answering = facts.voters.members.len() - silent_voters(facts).len();
+    answering.saturating_sub(facts.voters.majority()) as u64
+}
+
+/// Returns the names of the answering voters that have not caught up with the previous voters yet.
+fn new_voters(facts: &StatusFacts) -> Vec<String> {
+    let is_new = |node: &&NodeFacts| {
+        let votes = node.status.as_ref().is_some_and(|status| status.votes >= facts.voters.version);
+        node.state == NodeState::Ready && facts.voters.contains(node.id) && !votes
+    };
+    facts.nodes.iter().filter(is_new).map(name).collect()
+}
+
+/// Returns a reminder if all nodes were upgraded and the cluster still works as the version before.
+fn unfinished_upgrade(facts: &StatusFacts) -> Option<String> {
+    let is_due = facts.level < Level::OWN && !facts.nodes.iter().any(|node| is_behind(node.status.as_ref()));
+    let new = Level::OWN;
+    let old = facts.level;
+    is_due.then(|| {
+        format!(
+            "all nodes run {new}: 'shoal upgrade finish' turns on what is new, and then no node can go back to {old}"
+        )
+    })
+}
+
+fn certificate_warning(facts: &StatusFacts) -> Option<String> {
+    let Validity { expires: ends, lifetime } = facts.certificate;
+    let now = facts.now;
+    let soon = CREDENTIAL_WARNING.min(lifetime / 12);
+    if ends <= now {
+        Some(format!(
+            "this node's certificate expired at {ends} and no manager has renewed it: compare the clocks; if none of the managers that this node knew is left, start it with shoald --join ADDRESS --token TOKEN"
+        ))
+    } else if Duration::from_nanos(ends.0 - now.0) < soon {
+        Some(format!("this node's certificate expires at {ends} and no manager has renewed it"))
+    } else {
+        None
+    }
+}
+
+fn warnings(facts: &StatusFacts) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if !facts.quorum {
+        let silent = silent_voters(facts);
+        let who = if silent.is_empty() { String::new() } else { format!(" ({})", silent.join(", ")) };
+        // Voters of another version are not lost: they have writes that this node lacks.
+        let is_lost =
+            !facts.nodes.iter().any(|node| node.state == NodeState::Incompatible && facts.voters.contains(node.id));
+        let remedy = "; if they are lost for good, run 'shoal recover' on a remaining manager";
+        warnings.push(format!(
+            "no quorum: a majority of the {} voters does not answer{who}; reads work and tasks go on, writes are refused{}",
+            facts.voters.members.len(),
+            if is_lost { remedy } else { "" }
+        ));
+    }
+    let new = new_voters(facts);
+    if !new.is_empty() {
+        warnings
+            .push(format!("not in place yet as voters: {}; until then no other voter should be lost", new.join(", ")));
+    }
+    let free: Vec<String> =
+        facts.leases.iter().filter(|lease| lease.holder.is_none()).map(|lease| lease.lease.to_string()).collect();
+    if !free.is_empty() && facts.quorum {
+        warnings.push(format!("leases without a holder: {}", free.join(", ")));
+    }
+    for node in &facts.nodes {
+        let name = name(node);
+        if node.state == NodeState::Incompatible {
+            warnings.push(format!("{name} {INCOMPATIBLE}"));
+        } else if node.state != NodeState::Ready {
+            warnings.push(format!("node {name} is {}", node.state.name()));
+        }
+        for (port, error) in node.status.iter().flat_map(|status| &status.port_errors) {
+            warnings.push(format!("node {name} cannot publish port {port}: {error}"));
+        }
+    }
+    if facts.quarantined > 0 {
+        warnings.push(format!("{} records cannot be read by this version", facts.quarantined));
+    }
+    warnings.extend(facts.troubles.iter().cloned());
+    warnings.extend(certificate_warning(facts));
+    warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: u64 = 86_400 * 1_000_000_000;
+
+    fn facts() -> StatusFacts {
+        let node = |id: u128, state, digest| NodeFacts {
+            id: NodeId(id),
+            state,
+            status: Some(NodeStatus { hostname: format!("n{id}"), votes: 1, ..NodeStatus::default() }),
+            digest,
+            link: None,
+        };
+        StatusFacts {
+            cluster: Some(ClusterId(9)),
+            me: NodeId(1),
+            quorum: true,
+            voters: VoterSet::first(NodeId(1)),
+            leases: vec![LeaseFacts {
+                lease: LeaseId::CATALOG,
+                holder: Some((NodeId(1), 4)),
+                expires_in: Some(Duration::from_millis(2500)),
+            }],
+            nodes: vec![node(1, NodeState::Ready, Some(5)), node(2, NodeState::Ready, Some(5))],
+            level: Level::OWN,
+            quarantined: 0,
+            troubles: Vec::new(),
+            notes: Vec::new(),
+            certificate: Validity { expires: WallTime(90 * DAY), lifetime: Duration::from_nanos(90 * DAY) },
+            now: WallTime(0),
+        }
+    }
+
+    #[test]
+    fn a_cluster_that_is_well_has_no_warnings() {
+        let mut facts = facts();
+        let link =
+            LinkFacts { address: "192.0.2.2:2377".parse().unwrap(), round_trip: Some(Duration::from_micros(432)) };
+        facts.nodes[1].link = Some(link);
+        let report = StatusReport::new(&facts);
+        assert!(report.agree && report.quorum && report.warnings.is_empty(), "{report:?}");
+        let json = serde_json::to_value(&report).unwrap();
+        let keys: Vec<&String> = json.as_object().unwrap().keys().collect();
+        let names = "Agree Cluster Leases LossesTolerated Node Nodes Notes Quorum Services Voters Warnings";
+        assert_eq!(keys, names.split(' ').collect::<Vec<_>>());
+        assert_eq!(json["Leases"][0]["ExpiresInMs"], 2500);
+        assert_eq!(json["Leases"][0]["Lease"], "catalog");
+        assert_eq!(json["Nodes"][0]["State"], "ready");
+        assert!(json["Nodes"][0]["Link"].is_null());
+        assert_eq!(json["Nodes"][1]["Link"], serde_json::json!({"Address": "192.0.2.2:2377", "RoundTripMs": 0.432}));
+    }
+
+    #[test]
+    fn faults_of_the_cluster_become_warnings() {
+        let mut facts = facts();
+        facts.nodes[1].digest = Some(6);
+        assert!(!StatusReport::new(&facts).agree);
+        facts.nodes[1].state = NodeState::Down;
+        facts.leases[0].holder = None;
+        facts.quarantined = 1;
+        let report = StatusReport::new(&facts);
+        assert!(report.agree, "a node that is gone is not asked");
+        let want = ["leases without a holder: catalog", "node n2 is down", "1 records cannot be read by this version"];
+        assert_eq!(report.warnings, want);
+        facts.quorum = false;
+        facts.voters.members = vec![NodeId(1), NodeId(2)];
+        let report = StatusReport::new(&facts);
+        assert!(report.warnings[0].starts_with("no quorum: a majority of the 2 voters does not answer (n2); "));
+    }
+
+    #[test]
+    fn nodes_of_another_version_are_named_and_no_recovery_is_suggested() {
+        let mut facts = facts();
+        facts.voters.members = vec![NodeId(1), NodeId(2)];
+        (facts.quorum, facts.nodes[1].state) = (false, NodeState::Incompatible);
+        let warnings = StatusReport::new(&facts).warnings;
+        assert_eq!(warnings.len(), 2, "{warnings:?}");
+        assert!(warnings[0].ends_with("(n2); reads work and tasks go on, writes are refused"), "{warnings:?}");
+        assert_eq!(warnings[1], "n2 runs a version that this one cannot talk to: upgrade it");
+    }
+
+    #[test]
+    fn an_upgrade_that_can_be_finished_is_a_note() {
+        let mut facts = facts();
+        facts.level = Level::FIRST;
+        for (versions, want) in [(["0.3.0", "0.2.0"], 0), (["0.3.0", ""], 0), (["0.3.0", "0.3.1"], 1)] {
+            for (node, version) in facts.nodes.iter_mut().zip(versions) {
+                node.status.as_mut().unwrap().version = version.to_owned();
+            }
+            let report = StatusReport::new(&facts);
+            assert_eq!((report.notes.len(), report.warnings.len()), (want, 0), "{versions:?}: {report:?}");
+        }
+    }
+
+    #[test]
+    fn voters_that_are_not_in_place_are_named() {
+        let mut facts = facts();
+        facts.voters = facts.voters.successor([NodeId(1), NodeId(2), NodeId(3)]);
+        facts.nodes[0].status.as_mut().unwrap().votes = 2;
+        let want = ["not in place yet as voters: n2; until then no other voter should be lost"];
+        assert_eq!(StatusReport::new(&facts).warnings, want);
+        facts.nodes[1].status.as_mut().unwrap().votes = 2;
+        assert!(StatusReport::new(&facts).warnings.is_empty());
+    }
+
+    #[test]
+    fn faults_of_this_node_become_warnings() {
+        let mut facts = facts();
+        facts.troubles = vec!["this node's disk refuses writes: full".to_owned()];
+        facts.nodes[1].status.as_mut().unwrap().port_errors.insert(80, "address in use".to_owned());
+        facts.nodes[1].state = NodeState::Suspect;
+        let want = ["node n2 is suspect", "node n2 cannot publish port 80: address in use", &facts.troubles[0]];
+        assert_eq!(StatusReport::new(&facts).warnings, want);
+        for (days, want) in [(82, None), (84, Some("no manager has renewed it")), (90, Some("--join ADDRESS --token"))]
+        {
+            facts.now = WallTime(days * DAY);
+            let warnings = StatusReport::new(&facts).warnings;
+            let said = warnings.iter().find(|warning| warning.contains("certificate"));
+            assert_eq!(said.is_some(), want.is_some(), "{days}: {warnings:?}");
+            assert!(said.is_none_or(|said| said.contains(want.unwrap())), "{days}: {said:?}");
+        }
+        // Certificates with a life of one hour are renewed in its last third.
+        facts.certificate.lifetime = Duration::from_secs(3600);
+        for (minutes, want) in [(10, false), (4, true)] {
+            facts.now = WallTime(90 * DAY - minutes * 60_000_000_000);
+            let warnings = StatusReport::new(&facts).warnings;
+            assert_eq!(
+                warnings.iter().any(|warning| warning.contains("no manager has renewed it")),
+                want,
+                "{warnings:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! The calls that create, join, unlock and leave the cluster, and those that change its tokens and settings.
+
+use axum::Json;
+use axum::extract::{Query, State};
+use axum::http::{Extensions, StatusCode};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use shoal_identity::UnlockKey;
+use shoal_protocol::docker_api::Swarm;
+use shoal_protocol::spec::Availability;
+use shoal_protocol::spec::cluster::{ClusterSpec, InitRequest, JoinRequest};
+use shoal_protocol::subnet::InvalidSubnet;
+use shoal_protocol::token::{JoinToken, Role};
+use shoal_protocol::value::ClusterObject;
+use shoal_protocol::{ClusterId, Level, NodeId, WallTime};
+use zeroize::Zeroizing;
+
+use crate::GivenAddresses;
+use crate::error::ALREADY_IN_CLUSTER;
+use crate::server::caller::Caller;
+use crate::server::query;
+use crate::shoal::upgrade::require_level;
+use crate::snapshot::Want;
+use crate::{Api, ApiError, Founding, Joining, Rotation, render};
+
+mod settings;
+
+use settings::Wanted;
+
+/// Upper bound on the bytes of a request to unlock; larger ones get status 413.
+pub(crate) const UNLOCK_BYTES_MAX: usize = 4096;
+
+/// Upper bound on the addresses of members in a request to join.
+const SEEDS_MAX: usize = 64;
+
+/// The allowed ports for traffic between tasks. Source: Docker.
+const DATA_PATH_PORTS: std::ops::RangeInclusive<u32> = 1024..=49_151;
+
+/// Parses and checks the parameters of a new cluster.
+fn founding(request: InitRequest) -> Result<Founding, ApiError> {
+    let nobody = ClusterObject::first(ClusterId(0), NodeId(0), String::new(), Vec::new(), WallTime(0));
+    let Wanted { mut settings, mut shown, .. } = settings::read(&request.spec, &nobody)?;
+    // Docker's client sends this setting in two places.
+    settings.auto_lock |= request.auto_lock_managers;
+    for pool in &request.default_addr_pool {
+        settings.pools.push(pool.parse().map_err(|error: InvalidSubnet| ApiError::invalid(error.to_string()))?);
+    }
+    match request.subnet_size {
+        // Docker stores its default address pool if the client gives neither pools nor a size. If the client gives a
+        // size, Docker stores none.
+        0 if settings.pools.is_empty() => settings.pools = settings.pools(),
+        0 => {}
+        size => settings.pool_prefix = u8::try_from(size).unwrap_or(u8::MAX),
+    }
+    match request.data_path_port {
+        0 => {}
+        port if DATA_PATH_PORTS.contains(&port) => shown.data_path_port = port,
+        port => {
+            let text = format!("Invalid DataPathPort {port}: must be between 1024 and 49151");
+            return Err(ApiError::invalid(text));
+        }
+    }
+    let addresses = GivenAddresses { listen: request.listen_addr, advertise: request.advertise_addr };
+    let cluster = ClusterObject { settings, shown: settings::to_json(&shown), ..nobody };
+    cluster.check().map_err(settings::invalid)?;
+    Ok(Founding {
+        settings: cluster.settings,
+        shown: cluster.shown,
+        availability: availability(&request.availability)?,
+        addresses,
+    })
+}
+
+/// Parses the availability of a new member; an empty text means active.
+pub(crate) fn availability(text: &str) -> Result<Availability, ApiError> {
+    match text {
+        "" | "active" => Ok(Availability::Active),
+        "pause" => Ok(Availability::Pause),
+        "drain" => Ok(Availability::Drain),
+        other => Err(ApiError::invalid(format!(
+            "invalid availability {other:?}, only active, pause and drain are supported"
+        ))),
+    }
+}
+
+/// `GET /swarm`. A socket that only reads gives out no tokens.
+pub(crate) async fn inspect(State(api): State<Api>, extensions: Extensions) -> Result<Json<Swarm>, ApiError> {
+    let snapshot = api.backend.snapshot(Want::default()).await?;
+    if snapshot.role != Role::Manager {
+        return Err(ApiError::only_managers());
+    }
+    let tokens = if Caller::from_extensions(&extensions).reads_only { None } else { Some(api.backend.tokens().await?) };
+    let cluster = snapshot.cluster.ok_or_else(settings_missing)?;
+    Ok(Json(render::swarm(&cluster, snapshot.rotating, tokens)))
+}
+
+fn settings_missing() -> ApiError {
+    ApiError::unavailable("the cluster's settings have not arrived yet")
+}
+
+/// `POST /swarm/init`.
+pub(crate) async fn init(State(api): State<Api>, body: String) -> Result<Json<NodeId>, ApiError> {
+    let request: InitRequest = query::body(&body)?;
+    // On a node outside any cluster `force_new_cluster` has no effect, as with Docker.
+    if request.force_new_cluster && api.backend.snapshot(Want::default()).await.is_ok() {
+        api.backend.recover().await?;
+    } else {
+        api.refuse_member().await?;
+        api.backend.init(founding(request)?).await?;
+    }
+    let snapshot = api.backend.snapshot(Want::default()).await?;
+    Ok(Json(snapshot.me))
+}
+
+/// `POST /swarm/join`.
+pub(crate) async fn join(State(api): State<Api>, body: String) -> Result<StatusCode, ApiError> {
+    let request: JoinRequest = query::body(&body)?;
+    api.refuse_member().await?;
+    let availability = availability(&request.availability)?;
+    let seeds = request.remote_addrs;
+    if seeds.is_empty() || seeds.len() > SEEDS_MAX {
+        return Err(ApiError::invalid(format!("expected 1 to {SEEDS_MAX} addresses of nodes to join")));
+    }
+    if request.join_token.parse::<JoinToken>().is_err() {
+        return Err(ApiError::invalid(
+            "rpc error: code = InvalidArgument desc = A valid join token is necessary to join this cluster",
+        ));
+    }
+    let addresses = GivenAddresses { listen: request.listen_addr, advertise: request.advertise_addr };
+    let token = request.join_token.trim().to_owned();
+    api.backend.join(Joining { seeds, token, availability, addresses }).await?;
+    Ok(StatusCode::OK)
+}
+
+impl Api {
+    /// Fails if this node is in a cluster. Docker checks that before it looks at the rest of the request.
+    async fn refuse_member(&self) -> Result<(), ApiError> {
+        let is_member = self.backend.is_locked() || self.backend.snapshot(Want::default()).await.is_ok();
+        if is_member { Err(ApiError::unavailable(ALREADY_IN_CLUSTER)) } else { Ok(()) }
+    }
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct LeaveQuery {
+    force: Option<String>,
+}
+
+/// `POST /swarm/leave`.
+pub(crate) async fn leave(State(api): State<Api>, Query(query): Query<LeaveQuery>) -> Result<StatusCode, ApiError> {
+    api.backend.leave(query::is_on(query.force.as_deref())).await?;
+    Ok(StatusCode::OK)
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct UpdateQuery {
+    version: Option<String>,
+    rotate_worker_token: Option<String>,
+    rotate_manager_token: Option<String>,
+    rotate_manager_unlock_key: Option<String>,
+}
+
+/// `POST /swarm/update`: changes the settings and rotates the join tokens, the unlock key and the root.
+pub(crate) async fn update(
+    State(api): State<Api>,
+    Query(query): Query<UpdateQuery>,
+    body: String,
+) -> Result<StatusCode, ApiError> {
+    let version = query::version("swarm", query.version.as_deref())?;
+    let spec: ClusterSpec = query::body(&body)?;
+    let snapshot = api.backend.snapshot(Want::default()).await?;
+    if snapshot.role != Role::Manager {
+        return Err(ApiError::only_managers());
+    }
+    if !spec.on_node_loss.is_empty() {
+        require_level(snapshot.level, Level::DATA_RULES, "the cluster's rule for lost nodes")?;
+    }
+    let cluster = snapshot.cluster.ok_or_else(settings_missing)?;
+    let wanted = settings::read(&spec, &cluster)?;
+    let tokens = [(Role::Worker, query.rotate_worker_token), (Role::Manager, query.rotate_manager_token)];
+    let what = Rotation {
+        tokens: tokens.into_iter().filter(|(_, on)| query::is_on(on.as_deref())).map(|(role, _)| role).collect(),
+        keys: wanted.rotates_root,
+        unlock_key: query::is_on(query.rotate_manager_unlock_key.as_deref()),
+        settings: (wanted.settings != cluster.settings).then_some(wanted.settings),
+        shown: (wanted.shown != cluster.shown()).then(|| settings::to_json(&wanted.shown)),
+    };
+    // The write is made even if it changes nothing, because clients wait for the next index.
+    api.backend.rotate(what, version).await?;
+    Ok(StatusCode::OK)
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Unlock {
+    unlock_key: Option<String>,
+}
+
+/// `POST /swarm/unlock`.
+pub(crate) async fn unlock(State(api): State<Api>, body: String) -> Result<StatusCode, ApiError> {
+    let body = Zeroizing::new(body);
+    // The parser's message could quote the key, so it is left out.
+    let mut request: Unlock = serde_json::from_str(&body).map_err(|_| ApiError::invalid("invalid JSON"))?;
+    let text = Zeroizing::new(request.unlock_key.take().unwrap_or_default());
+    // As with Docker, a node that is not locked reports that before it looks at the key.
+    if !api.backend.is_locked() {
+        let snapshot = api.backend.snapshot(Want::default()).await?;
+        return Err(match snapshot.role {
+            Role::Manager => ApiError::new(StatusCode::CONFLICT, "swarm is not locked"),
+            Role::Worker => ApiError::only_managers(),
+        });
+    }
+    let key = UnlockKey::from_text(&text).map_err(|error| ApiError::invalid(error.to_string()))?;
+    api.backend.unlock(key).await?;
+    Ok(StatusCode::OK)
+}
+
+/// `GET /swarm/unlockkey`.
+pub(crate) async fn unlock_key(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
+    let snapshot = api.backend.snapshot(Want::default()).await?;
+    if snapshot.role != Role::Manager {
+        return Err(ApiError::only_managers());
+    }
+    let key = api.backend.unlock_key().await?;
+    Ok(Json(json!({"UnlockKey": key.as_ref().map_or("", |key| key.as_str())})))
+}

@@ -1,0 +1,338 @@
+//! The networks of the cluster, together with those of this node or its Docker Engine. Source: Docker Engine API v1.50.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{FromRequest, Path, Query, Request, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use shoal_control::task::plan::LABEL_CLUSTER;
+use shoal_protocol::docker_api::{Network, NetworkCreated};
+use shoal_protocol::object::network::{NetworkRequest, NetworkSpec};
+use shoal_protocol::spec::{NodeNetwork, ServiceSpec};
+use shoal_protocol::write::{Write, WriteError};
+use shoal_protocol::{Kind, ObjectId};
+
+use crate::docker_proxy::Engine;
+use crate::docker_proxy::overlay::with_filter;
+use crate::local::prune;
+use crate::render;
+use crate::server::filters::Filters;
+use crate::server::query;
+use crate::snapshot::{ObjectView, Pick, PickTasks, Want};
+use crate::{Api, ApiError, FromPeer};
+
+/// The supported filter keys of listings.
+const FILTERS: [&str; 6] = ["driver", "id", "label", "name", "scope", "type"];
+/// Filter keys that only apply to networks of this node.
+const LOCAL_FILTERS: [&str; 1] = ["dangling"];
+/// The supported filter keys of `prune`.
+const PRUNE_FILTERS: [&str; 1] = ["label"];
+/// Filter keys of `prune` that only apply to networks of this node.
+const LOCAL_PRUNE_FILTERS: [&str; 2] = ["label!", "until"];
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct ListQuery {
+    filters: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct InspectQuery {
+    scope: Option<String>,
+    verbose: Option<String>,
+}
+
+/// `GET /networks`.
+pub(crate) async fn list(
+    State(api): State<Api>,
+    Query(query): Query<ListQuery>,
+    request: Request,
+) -> Result<Json<Vec<Value>>, ApiError> {
+    let engine = api.engine_behind(&request);
+    let networks = api.chosen(query.filters.as_deref(), &FILTERS, &LOCAL_FILTERS).await?;
+    let mut list: Vec<Value> = networks.iter().map(|network| json!(render::network(network))).collect();
+    match engine {
+        Some(engine) => {
+            let path = request.uri().path_and_query().map_or("/networks", |path| path.as_str());
+            let theirs = engine.get_json(path).await?.as_array().cloned().unwrap_or_default();
+            // Each of the cluster's networks has a bridge in the engine, which is left out: the network itself is in
+            // the list. So are those of a swarm, which the engine keeps for some seconds after it has left that.
+            let is_own =
+                |network: &Value| network["Labels"].get(LABEL_CLUSTER).is_none() && network["Scope"] != "swarm";
+            list.extend(theirs.into_iter().filter(is_own));
+        }
+        None => {
+            let filters = Filters::parse(query.filters.as_deref(), &[&FILTERS[..], &LOCAL_FILTERS].concat())?;
+            let unused =
+                if filters.values("dangling").is_empty() { Vec::new() } else { api.unused_local_networks().await? };
+            let fits = |network: &Network| {
+                let is_unused = unused.iter().any(|unused| unused.id.to_string() == network.id);
+                render::network_fits(network, &filters)
+                    && filters.any("dangling", |value| query::is_on(Some(value)) == is_unused)
+            };
+            let local = api.local_networks().await;
+            let own =
+                NodeNetwork::ALL.map(render::node_network).into_iter().chain(local.iter().map(render::local_network));
+            list.extend(own.filter(fits).map(|network| json!(network)));
+        }
+    }
+    Ok(Json(list))
+}
+
+/// `GET /networks/{id}`.
+pub(crate) async fn inspect(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    Query(query): Query<InspectQuery>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    if let Some(local) = api.local_network(&name).await.filter(|_| query.scope.as_deref() != Some("swarm")) {
+        let mut shown = render::local_network(&local);
+        api.add_standalone(&mut shown).await?;
+        return Ok(Json(shown).into_response());
+    }
+    let found = match query.scope.as_deref() {
+        None | Some("" | "swarm") => api.object(Kind::Network, &name).await,
+        Some(_) => Err(ApiError::not_found("network", &name)),
+    };
+    // Docker's client asks for a predefined network with `scope=swarm` before it attaches a service to it.
+    let own = NodeNetwork::named(&name).filter(|_| found.is_err());
+    if let Some(own) = own.filter(|_| query.scope.as_deref() == Some("swarm") || api.engine_behind(&request).is_none())
+    {
+        let mut shown = render::node_network(own);
+        api.add_standalone(&mut shown).await?;
+        return Ok(Json(shown).into_response());
+    }
+    match found {
+        Ok(network) => {
+            let mut shown = api.network_with_users(&network, query::is_on(query.verbose.as_deref())).await?;
+            if let Some(engine) = api.engine_behind(&request) {
+                let standalone = api.containers_in(&engine, &network).await;
+                if !standalone.is_empty() {
+                    shown.containers.get_or_insert_default().extend(standalone);
+                }
+            }
+            api.add_standalone(&mut shown).await?;
+            Ok(Json(shown).into_response())
+        }
+        Err(error) => api.or_of_engine(error, request).await,
+    }
+}
+
+/// `POST /networks/create`.
+pub(crate) async fn create(State(api): State<Api>, request: Request) -> Result<Response, ApiError> {
+    let engine = api.engine_behind(&request);
+    let (parts, body) = request.into_parts();
+    let body = String::from_request(Request::from_parts(parts.clone(), body), &()).await;
+    let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
+    let spec: NetworkRequest = query::body(&body)?;
+    if let Some(engine) = engine.filter(|_| spec.is_local()) {
+        return engine.pass(Request::from_parts(parts, Body::from(body))).await;
+    }
+    if spec.is_local() && api.backend.engine().is_none() {
+        let id = api.create_local_network(spec).await?.to_string();
+        return Ok((StatusCode::CREATED, Json(NetworkCreated { id, warning: String::new() })).into_response());
+    }
+    NetworkSpec::parse(&body)?;
+    let id = ObjectId(rand::random());
+    let spec = spec.to_json();
+    let write = Write::CreateObject { kind: Kind::Network, id, spec, data: Vec::new(), key_generation: 0 };
+    let written = api.backend.write(write).await.map_err(|error| match error {
+        // In Docker the engine refuses this, so the message lacks the prefix of Swarm's errors.
+        WriteError::Conflict(text) => ApiError::new(StatusCode::CONFLICT, text),
+        error => error.into(),
+    })?;
+    api.wait_for_object(Kind::Network, id, written.index).await;
+    Ok((StatusCode::CREATED, Json(NetworkCreated { id: id.to_string(), warning: written.warnings.join("; ") }))
+        .into_response())
+}
+
+/// `DELETE /networks/{id}`.
+pub(crate) async fn remove(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    if let Some(local) = api.local_network(&name).await {
+        return api.remove_local_network(local.id).await.map(|()| StatusCode::NO_CONTENT.into_response());
+    }
+    let network = match api.object(Kind::Network, &name).await {
+        Ok(network) => network,
+        Err(error) => return api.or_of_engine(error, request).await,
+    };
+    if network.is_ingress() {
+        return Err(ApiError::unsupported("removing the ingress network"));
+    }
+    api.backend.write(Write::RemoveObject { kind: Kind::Network, id: network.id }).await?;
+    api.wait_for_object(Kind::Network, network.id, 0).await;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+/// `POST /networks/{id}/connect`, for standalone containers.
+pub(crate) async fn connect(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    match api.containers_network(&name, request, true).await? {
+        Containers::Of(engine, network, body) => api.connect(&engine, &network, body).await,
+        Containers::Answered(response) => Ok(response),
+    }
+}
+
+/// `POST /networks/{id}/disconnect`.
+pub(crate) async fn disconnect(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    match api.containers_network(&name, request, false).await? {
+        Containers::Of(engine, network, body) => api.disconnect(&engine, &network, body).await,
+        Containers::Answered(response) => Ok(response),
+    }
+}
+
+/// The outcome of a request to connect a container to a network, or to disconnect it.
+enum Containers {
+    /// The network belongs to the cluster. Holds the container's engine, the network and the request's body.
+    Of(Arc<Engine>, Box<ObjectView>, Bytes),
+    /// The engine has answered for a network of its own, or there is no engine.
+    Answered(Response),
+}
+
+/// `POST /networks/prune`: removes the networks that no service and no container uses.
+pub(crate) async fn prune(
+    State(api): State<Api>,
+    Query(query): Query<ListQuery>,
+    mut request: Request,
+) -> Result<Json<Value>, ApiError> {
+    let engine = api.engine_behind(&request);
+    let filters = query.filters.as_deref();
+    let networks = api.chosen(filters, &PRUNE_FILTERS, &LOCAL_PRUNE_FILTERS).await?;
+    let mut deleted = Vec::new();
+    for network in networks.into_iter().filter(|network| !network.is_ingress()) {
+        match api.backend.write(Write::RemoveObject { kind: Kind::Network, id: network.id }).await {
+            Ok(_) => {
+                api.wait_for_object(Kind::Network, network.id, 0).await;
+                deleted.push(network.head.name);
+            }
+            // The network is in use, or was removed meanwhile.
+            Err(WriteError::Precondition(_) | WriteError::NotFound(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    let choices = Filters::parse(filters, &prune::CHOICES)?;
+    let is_chosen = prune::chooser(&choices, api.backend.now())?;
+    for network in api.unused_local_networks().await? {
+        if !is_chosen(network.created, &network.request.labels) {
+            continue;
+        }
+        match api.remove_local_network(network.id).await {
+            Ok(()) => deleted.push(network.request.name),
+            // A container has started in it meanwhile, or it was removed.
+            Err(error) if matches!(error.status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    if let Some(engine) = engine {
+        // The bridges of the cluster's networks are kept: stopped containers may be connected to them.
+        *request.uri_mut() = with_filter(request.uri(), "label!", |labels| labels.extend([LABEL_CLUSTER.to_owned()]));
+        let pruned = engine.pass_for_value(request).await?;
+        let names = pruned["NetworksDeleted"].as_array().into_iter().flatten();
+        deleted.extend(names.filter_map(|name| name.as_str().map(str::to_owned)));
+    }
+    Ok(Json(json!({"NetworksDeleted": deleted})))
+}
+
+impl Api {
+    /// Returns a network with this node's containers in it and, if `is_verbose`, with all its services and their tasks.
+    async fn network_with_users(&self, view: &ObjectView, is_verbose: bool) -> Result<Network, ApiError> {
+        let tasks = PickTasks::Of { services: Vec::new(), nodes: Vec::new() };
+        let seen = self.backend.snapshot(Want { nodes: Pick::All, tasks, ..Want::default() }).await?;
+        Ok(render::network_with_users(view, &seen, is_verbose))
+    }
+
+    /// Returns the engine with networks of its own; `None` if another node sent the request.
+    fn engine_behind(&self, request: &Request) -> Option<Arc<Engine>> {
+        self.backend.engine().filter(|_| request.extensions().get::<FromPeer>().is_none())
+    }
+
+    async fn containers_network(&self, name: &str, request: Request, joins: bool) -> Result<Containers, ApiError> {
+        let Some(engine) = self.engine_behind(&request) else {
+            let body = String::from_request(request, &()).await;
+            self.rewire(name, &body.map_err(|error| ApiError::new(error.status(), error.body_text()))?, joins).await?;
+            return Ok(Containers::Answered(StatusCode::OK.into_response()));
+        };
+        let Some(network) = self.network_for_containers(&engine, name).await else {
+            return engine.pass(request).await.map(Containers::Answered);
+        };
+        let body = Bytes::from_request(request, &()).await;
+        let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
+        Ok(Containers::Of(engine, Box::new(network), body))
+    }
+
+    /// Passes a request to the engine if `error` says that the cluster does not have the network, else returns `error`.
+    async fn or_of_engine(&self, error: ApiError, request: Request) -> Result<Response, ApiError> {
+        let is_elsewhere = error.status == StatusCode::NOT_FOUND || error == ApiError::not_in_cluster();
+        match self.engine_behind(&request).filter(|_| is_elsewhere) {
+            Some(engine) => engine.pass(request).await,
+            None => Err(error),
+        }
+    }
+
+    /// Returns the cluster's networks that match the filters. Returns none outside a cluster, or if a filter uses one
+    /// of `local_keys`.
+    async fn chosen(
+        &self,
+        filters: Option<&str>,
+        keys: &[&str],
+        local_keys: &[&str],
+    ) -> Result<Vec<ObjectView>, ApiError> {
+        let filters = Filters::parse(filters, &[keys, local_keys].concat())?;
+        if local_keys.iter().any(|key| !filters.values(key).is_empty()) {
+            return Ok(Vec::new());
+        }
+        let want = Want { objects: Some((Kind::Network, Pick::All)), ..Want::default() };
+        let mut networks = match self.backend.snapshot(want).await {
+            Err(error) if error == ApiError::not_in_cluster() => Vec::new(),
+            seen => seen?.objects,
+        };
+        networks.retain(|network| render::network_fits(&render::network(network), &filters));
+        Ok(networks)
+    }
+
+    /// Replaces the names of networks in a service's spec by their identifiers.
+    pub(crate) async fn with_network_ids(&self, mut spec: ServiceSpec) -> Result<ServiceSpec, ApiError> {
+        for network in spec.networks.iter_mut().chain(&mut spec.task_template.networks) {
+            let target = &mut network.target;
+            if target.is_empty() {
+                return Err(WriteError::Invalid("a network attachment needs a Target".to_owned()).into());
+            }
+            if target.parse::<ObjectId>().is_ok() {
+                continue;
+            }
+            if let Some(own) = NodeNetwork::named(target) {
+                own.name().clone_into(target);
+                continue;
+            }
+            *target = match self.object(Kind::Network, target).await {
+                Ok(network) => network.id.to_string(),
+                Err(error) => self.node_network(target).await.ok_or(error)?.name().to_owned(),
+            };
+        }
+        Ok(spec)
+    }
+
+    /// Returns the predefined network (`bridge`, `host` or `none`) that `target` means to the engine, which has its own
+    /// identifiers for them.
+    async fn node_network(&self, target: &str) -> Option<NodeNetwork> {
+        let is_plain = target.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        let engine = self.backend.engine().filter(|_| is_plain)?;
+        let found = engine.get_json(&format!("/networks/{target}")).await.ok()?;
+        NodeNetwork::named(found["Name"].as_str()?)
+    }
+}

@@ -1,0 +1,117 @@
+//! The calls about the nodes of the cluster.
+
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use axum::{Extension, Json};
+use serde::Deserialize;
+use shoal_protocol::docker_api::TlsInfo;
+use shoal_protocol::spec::NodeSpec;
+use shoal_protocol::write::Write;
+
+use crate::render;
+use crate::server::filters::Filters;
+use crate::server::query;
+use crate::snapshot::{NodeView, Pick, Want};
+use crate::{Api, ApiError, FromPeer, Snapshot};
+
+/// The supported filter keys of listings.
+const FILTERS: [&str; 6] = ["id", "label", "membership", "name", "node.label", "role"];
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct ListQuery {
+    filters: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct ForceQuery {
+    force: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct UpdateQuery {
+    version: Option<String>,
+}
+
+/// `GET /nodes`.
+pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Response, ApiError> {
+    let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
+    let snapshot = api.backend.snapshot(Want { nodes: Pick::All, ..Want::default() }).await?;
+    let fitting = snapshot.nodes.iter().filter(|node| fits(node, &filters));
+    render::listing(&fitting.map(|node| render::node(node, &tls_info(&snapshot, node))).collect::<Vec<_>>())
+}
+
+/// Returns the root certificate under which a node's certificate was issued, as far as the node's status tells.
+fn tls_info(snapshot: &Snapshot, node: &NodeView) -> TlsInfo {
+    let Some(cluster) = &snapshot.cluster else { return TlsInfo::default() };
+    let age =
+        node.status.as_ref().map_or(0, |status| cluster.key_generation.saturating_sub(status.granted.key_generation));
+    let former = usize::try_from(age).ok().and_then(|age| cluster.former_roots.get(age.checked_sub(1)?));
+    render::tls_info(former.unwrap_or(&cluster.root_pem))
+}
+
+fn fits(node: &NodeView, filters: &Filters) -> bool {
+    let engine_labels = node.status.as_ref().map(|status| &status.engine_labels);
+    filters.any("id", |id| node.id.to_string().starts_with(id))
+        && filters.any("name", |name| node.hostname().starts_with(name))
+        && filters.any("role", |role| node.spec.role.to_string() == role)
+        // A node is listed only once it was admitted, so there is no other membership.
+        && filters.any("membership", |membership| membership == "accepted")
+        && filters.labels("node.label", &node.spec.labels)
+        && engine_labels.map_or_else(|| filters.labels("label", &Default::default()), |labels| filters.labels("label", labels))
+}
+
+/// `GET /nodes/{id}`.
+pub(crate) async fn inspect(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<Json<impl serde::Serialize>, ApiError> {
+    let (snapshot, node) = api.node(&name).await?;
+    Ok(Json(render::node(&node, &tls_info(&snapshot, &node))))
+}
+
+/// `POST /nodes/{id}/update`.
+pub(crate) async fn update(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    Query(query): Query<UpdateQuery>,
+    body: String,
+) -> Result<StatusCode, ApiError> {
+    let version = query::version("node", query.version.as_deref())?;
+    // In Docker the engine refuses a malformed spec, so the message lacks the prefix of Swarm's errors.
+    let spec = NodeSpec::parse(&body).map_err(|error| ApiError::invalid(error.to_string()))?.to_json();
+    let (_, node) = api.node(&name).await?;
+    let written = api.backend.write(Write::UpdateNode { id: node.id, version, spec }).await?;
+    api.wait_for_node(node.id, written.index).await;
+    Ok(StatusCode::OK)
+}
+
+/// `POST /shoal/self/drain` and `POST /shoal/self/resume`: a node drains itself or ends that. It cannot do this for
+/// another node.
+pub(crate) async fn change_self(
+    State(api): State<Api>,
+    Path(what): Path<String>,
+    peer: Option<Extension<FromPeer>>,
+) -> Result<StatusCode, ApiError> {
+    let is_back = match what.as_str() {
+        "drain" => false,
+        "resume" => true,
+        _ => return Err(ApiError::not_found("page", &what)),
+    };
+    let Some(Extension(FromPeer(id, _))) = peer else { return Err(ApiError::not_found("page", &what)) };
+    api.backend.write(Write::StepAside { id, is_back }).await?;
+    Ok(StatusCode::OK)
+}
+
+/// `DELETE /nodes/{id}`.
+pub(crate) async fn remove(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    Query(query): Query<ForceQuery>,
+) -> Result<StatusCode, ApiError> {
+    let (_, node) = api.node(&name).await?;
+    let force = query::is_on(query.force.as_deref());
+    api.backend.write(Write::RemoveNode { id: node.id, force }).await?;
+    api.wait_for_node(node.id, 0).await;
+    Ok(StatusCode::OK)
+}

@@ -1,0 +1,206 @@
+//! The calls about services.
+
+pub(crate) mod resolve_image;
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::{Path, Query, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use serde::Deserialize;
+use shoal_protocol::docker_api::{Created, Updated};
+use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::spec::volume_sharing::{self, SHARED};
+use shoal_protocol::write::{CredentialsChange, Write};
+use shoal_protocol::{Kind, Level, NodeId, ObjectId, ServiceId};
+use tokio::time::timeout;
+
+use super::lookup;
+use crate::local::registry;
+use crate::render::{self, Extras};
+use crate::server::filters::Filters;
+use crate::server::query;
+use crate::shoal::upgrade::require_level;
+use crate::snapshot::{Pick, ServiceView, Want};
+use crate::{Api, ApiError};
+
+/// The supported filter keys of listings.
+const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
+/// Upper bound on the time that a response waits until a write has reached this node's own state.
+const OWN_REPLICA_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct ListQuery {
+    filters: Option<String>,
+    status: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct InspectQuery {
+    #[serde(rename = "insertDefaults")]
+    insert_defaults: Option<String>,
+    status: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct UpdateQuery {
+    version: Option<String>,
+    rollback: Option<String>,
+    #[serde(rename = "registryAuthFrom")]
+    registry_auth_from: Option<String>,
+    #[serde(rename = "resolveImage")]
+    resolve_image: Option<String>,
+}
+
+/// `GET /services`.
+pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Response, ApiError> {
+    let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
+    let status = query::is_on(query.status.as_deref());
+    let want = Want { services: Pick::All, counts: status, ..Want::default() };
+    let snapshot = api.backend.snapshot(want).await?;
+    let extras = Extras { status, defaults: false };
+    let services = snapshot.services.iter().filter(|service| fits(service, &filters));
+    render::listing(&services.map(|service| render::service(service, extras)).collect::<Vec<_>>())
+}
+
+fn fits(service: &ServiceView, filters: &Filters) -> bool {
+    let mode = service.spec.mode.kind().name();
+    filters.any("id", |id| service.id.to_string().starts_with(id))
+        && filters.any("name", |name| service.spec.name.starts_with(name))
+        && filters.any("mode", |wanted| wanted == mode)
+        && filters.any("runtime", |runtime| runtime == "container")
+        && filters.labels("label", &service.spec.labels)
+}
+
+/// `GET /services/{id}`.
+pub(crate) async fn inspect(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    Query(query): Query<InspectQuery>,
+) -> Result<Json<impl serde::Serialize>, ApiError> {
+    let status = query::is_on(query.status.as_deref());
+    let (_, service) = api.service(&name, status).await?;
+    let extras = Extras { status, defaults: query::is_on(query.insert_defaults.as_deref()) };
+    Ok(Json(render::service(&service, extras)))
+}
+
+/// `POST /services/create`.
+pub(crate) async fn create(
+    State(api): State<Api>,
+    headers: HeaderMap,
+    body: String,
+) -> Result<(StatusCode, Json<Created>), ApiError> {
+    let login = registry::login(&headers)?;
+    let mut spec: ServiceSpec = query::body(&body)?;
+    let id = ServiceId(rand::random());
+    if spec.name.is_empty() {
+        spec.name = lookup::made_up(id.0);
+    }
+    let mut spec = api.accepted(spec, None).await?;
+    let remarks = api.resolve_image(id, &mut spec, None, None, login.auth.as_ref()).await?;
+    let spec = spec.to_json();
+    let credentials = match login.auth {
+        Some(auth) => api.seal(id, &auth).await?,
+        None => None,
+    };
+    let written = api.backend.write(Write::CreateService { id, spec, credentials }).await?;
+    api.wait_for_service(id, written.index).await;
+    let warnings = login.warning.into_iter().chain(remarks).chain(written.warnings).collect();
+    Ok((StatusCode::CREATED, Json(Created { id: id.to_string(), warnings })))
+}
+
+/// `POST /services/{id}/update`.
+pub(crate) async fn update(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    Query(query): Query<UpdateQuery>,
+    headers: HeaderMap,
+    body: String,
+) -> Result<Json<Updated>, ApiError> {
+    let login = registry::login(&headers)?;
+    let version = query::version("service", query.version.as_deref())?;
+    let rollback = match query.rollback.as_deref().unwrap_or_default() {
+        "" | "none" => false, // Docker's client sends "none" with each update since version 29
+        "previous" => true,
+        other => return Err(ApiError::invalid(format!("unrecognized rollback option {other}"))),
+    };
+    let spec: ServiceSpec = query::body(&body)?;
+    let (_, service) = api.service(&name, false).await?;
+    let (spec, remarks) = if rollback {
+        Default::default() // the lease holder uses the previous spec
+    } else {
+        let mut spec = api.accepted(spec, Some(&service.spec)).await?;
+        let is_asked = query.resolve_image.as_deref().map(|text| query::is_on(Some(text)));
+        let remarks = api.resolve_image(service.id, &mut spec, Some(&service), is_asked, login.auth.as_ref()).await?;
+        (spec.to_json(), remarks)
+    };
+    let credentials = match (login.auth, query.registry_auth_from.as_deref().unwrap_or_default()) {
+        (Some(auth), _) => CredentialsChange::Set(api.seal(service.id, &auth).await?),
+        (None, "" | "spec") => CredentialsChange::Keep,
+        (None, "previous-spec") => CredentialsChange::Previous,
+        (None, _) => return Err(ApiError::invalid("unsupported registryAuthFrom value")),
+    };
+    let write = Write::UpdateService { id: service.id, version, spec, rollback, credentials };
+    let written = api.backend.write(write).await?;
+    api.wait_for_service(service.id, written.index).await;
+    let warnings: Vec<_> = login.warning.into_iter().chain(remarks).chain(written.warnings).collect();
+    Ok(Json(Updated { warnings: Some(warnings).filter(|warnings| !warnings.is_empty()) }))
+}
+
+/// `DELETE /services/{id}`.
+pub(crate) async fn remove(State(api): State<Api>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
+    let (_, service) = api.service(&name, false).await?;
+    api.backend.write(Write::RemoveService { id: service.id }).await?;
+    api.wait_for_service(service.id, 0).await;
+    Ok(StatusCode::OK)
+}
+
+impl Api {
+    /// Checks a client's spec, and returns it with the identifiers of its networks.
+    async fn accepted(&self, spec: ServiceSpec, before: Option<&ServiceSpec>) -> Result<ServiceSpec, ApiError> {
+        let is_shared = |spec: &ServiceSpec| volume_sharing::chosen(&spec.labels) == Some(SHARED);
+        if is_shared(&spec) && !before.is_some_and(is_shared) {
+            let level = self.backend.snapshot(Want::default()).await?.level;
+            require_level(level, Level::DATA_RULES, "a volume that replicas share")?;
+        }
+        self.with_network_ids(spec.checked()?).await
+    }
+
+    /// Waits until this node's own state contains a write, so that the client can read it here. Index 0 waits for a
+    /// removal.
+    ///
+    /// The write is already durable. So the response is sent even if it does not arrive in time.
+    async fn wait_for_service(&self, id: ServiceId, index: u64) {
+        let want = Want { services: Pick::Named(vec![id.to_string()]), ..Want::default() };
+        self.wait_for(want, index, |snapshot| snapshot.services.first().map(|service| service.object.index)).await;
+    }
+
+    /// Waits for a write of a node, as [`Self::wait_for_service`] does.
+    pub(crate) async fn wait_for_node(&self, id: NodeId, index: u64) {
+        let want = Want { nodes: Pick::Named(vec![id.to_string()]), ..Want::default() };
+        self.wait_for(want, index, |snapshot| snapshot.nodes.first().map(|node| node.object.index)).await;
+    }
+
+    /// Waits for a write of a secret, config or network, as [`Self::wait_for_service`] does.
+    pub(crate) async fn wait_for_object(&self, kind: Kind, id: ObjectId, index: u64) {
+        let want = Want { objects: Some((kind, Pick::Named(vec![id.to_string()]))), ..Want::default() };
+        self.wait_for(want, index, |snapshot| snapshot.objects.first().map(|object| object.head.index)).await;
+    }
+
+    async fn wait_for(&self, want: Want, index: u64, index_of: impl Fn(&crate::Snapshot) -> Option<u64>) {
+        let Ok(mut changes) = self.backend.changes().await else { return };
+        let arrives = async {
+            while let Ok(snapshot) = self.backend.snapshot(want.clone()).await {
+                let has_arrived = match index_of(&snapshot) {
+                    Some(known) => index > 0 && known >= index,
+                    None => index == 0,
+                };
+                if has_arrived || changes.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        let _ = timeout(OWN_REPLICA_TIMEOUT, arrives).await;
+    }
+}

@@ -1,0 +1,138 @@
+//! `docker exec` in the container of a task on any node: `/tasks/{id}/exec` and the calls below it.
+//!
+//! These calls equal Docker's calls for containers (`/containers/{id}/exec`, `/exec/{id}/…`). The task's node answers
+//! them, or its Docker Engine.
+
+use axum::Extension;
+use axum::extract::{FromRequest, Path, Query, Request, State};
+use axum::response::{IntoResponse, Response};
+use hyper::upgrade::OnUpgrade;
+use shoal_protocol::TaskState;
+
+use super::proxy;
+use crate::snapshot::TaskView;
+use crate::{Api, ApiError};
+
+/// The calls about a program in a container.
+enum Call {
+    /// Creates a program.
+    Create,
+    /// Starts the program with this identifier, which creating it returned.
+    Start(String),
+    /// Resizes the program's terminal.
+    Resize(String),
+    /// Returns the state of the program.
+    Inspect(String),
+}
+
+/// `POST /tasks/{id}/exec`.
+pub(crate) async fn create(
+    State(api): State<Api>,
+    Path(task): Path<String>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    answer(api, &task, Call::Create, request).await
+}
+
+/// `POST /tasks/{id}/exec/{exec}/start`.
+pub(crate) async fn start(
+    State(api): State<Api>,
+    Path((task, exec)): Path<(String, String)>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    answer(api, &task, Call::Start(exec), request).await
+}
+
+/// `POST /tasks/{id}/exec/{exec}/resize`.
+pub(crate) async fn resize(
+    State(api): State<Api>,
+    Path((task, exec)): Path<(String, String)>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    answer(api, &task, Call::Resize(exec), request).await
+}
+
+/// `GET /tasks/{id}/exec/{exec}/json`.
+pub(crate) async fn inspect(
+    State(api): State<Api>,
+    Path((task, exec)): Path<(String, String)>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    answer(api, &task, Call::Inspect(exec), request).await
+}
+
+async fn answer(api: Api, wanted: &str, call: Call, request: Request) -> Result<Response, ApiError> {
+    proxy::answer(&api, wanted, request, |name, task, request| answer_here(api.clone(), name, task, call, request))
+        .await
+}
+
+/// Answers for a task of this node, as for its container.
+async fn answer_here(
+    api: Api,
+    name: String,
+    task: TaskView,
+    call: Call,
+    mut request: Request,
+) -> Result<Response, ApiError> {
+    let container = task.report.as_ref().map(|report| report.container_id.clone());
+    let container = match container {
+        Some(container) if task.state() == TaskState::Running => container,
+        _ if matches!(call, Call::Create) => return Err(proxy::not_running(&name, &task)),
+        // A program is remembered for a while after its container is gone.
+        _ => String::new(),
+    };
+    if let Some(engine) = api.backend.engine() {
+        return engine.pass(proxy::redirect(request, &call.path_at_engine(&container)?)?).await;
+    }
+    let client = request.extensions_mut().remove::<OnUpgrade>().map(Extension);
+    let uri = request.uri().clone();
+    let headers = request.headers().clone();
+    let body = String::from_request(request, &api).await;
+    let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
+    let api = State(api);
+    match call {
+        Call::Create => {
+            crate::local::exec::create_in(&api, &container, &body, false).await.map(IntoResponse::into_response)
+        }
+        Call::Start(exec) => crate::local::exec::start(api, Path(exec), client, headers, body).await,
+        Call::Resize(exec) => {
+            let query = Query::try_from_uri(&uri).map_err(|error| ApiError::invalid(error.body_text()))?;
+            crate::local::exec::resize(api, Path(exec), query).await.map(IntoResponse::into_response)
+        }
+        Call::Inspect(exec) => crate::local::exec::inspect(api, Path(exec)).await.map(IntoResponse::into_response),
+    }
+}
+
+impl Call {
+    /// Returns the engine's path for the call. Refuses identifiers that could span several segments of a path.
+    fn path_at_engine(&self, container: &str) -> Result<String, ApiError> {
+        let path = |before: &str, id: &str, what: &str| {
+            let is_id = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
+            is_id.then(|| format!("{before}/{id}/{what}")).ok_or_else(|| crate::local::exec::instances::missing(id))
+        };
+        match self {
+            Self::Create => path("/containers", container, "exec"),
+            Self::Start(exec) => path("/exec", exec, "start"),
+            Self::Resize(exec) => path("/exec", exec, "resize"),
+            Self::Inspect(exec) => path("/exec", exec, "json"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::StatusCode;
+
+    use super::*;
+
+    #[test]
+    fn the_engine_is_asked_for_nothing_but_programs() {
+        let exec = |id: &str| Call::Start(id.to_owned()).path_at_engine("");
+        assert_eq!(exec("ab12").unwrap(), "/exec/ab12/start");
+        assert_eq!(Call::Create.path_at_engine("c0").unwrap(), "/containers/c0/exec");
+        for id in ["", "..", "a/b", "a?b", "../swarm/init#", "a%2fb"] {
+            assert_eq!(exec(id).unwrap_err().status, StatusCode::NOT_FOUND, "{id}");
+            assert!(Call::Create.path_at_engine(id).is_err(), "{id}");
+        }
+    }
+}

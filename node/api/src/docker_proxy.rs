@@ -4,13 +4,12 @@
 //! Requests that belong to the cluster never reach the engine (see [`routing`]), so that no client can make the engine
 //! join a swarm of its own.
 
-use std::fmt;
-use std::io;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::str::FromStr;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -29,9 +28,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::ApiError;
+use crate::ApiError;
+use crate::server::api_version::{Asked, announced, versioned};
 use crate::server::caller::{Account, Caller};
-use crate::server::middleware::{Asked, announced, versioned};
 use crate::server::relay::{Client, outgoing, remove_hop_by_hop};
 
 pub(super) mod overlay;

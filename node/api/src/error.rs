@@ -4,9 +4,12 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
+use shoal_containers::driver::DriverError;
 use shoal_protocol::docker_api::KnownError;
 use shoal_protocol::spec::SpecError;
 use shoal_protocol::write::WriteError;
+
+use crate::BODY_BYTES_MAX;
 
 /// The error of a worker for requests that only managers answer. Source: Docker Engine 20.10, as captured.
 const ONLY_MANAGERS: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. \
@@ -126,6 +129,29 @@ impl From<WriteError> for ApiError {
         };
         Self::new(status, format!("rpc error: code = {code} desc = {text}"))
     }
+}
+
+impl From<DriverError> for ApiError {
+    fn from(error: DriverError) -> Self {
+        let status = match &error {
+            DriverError::NoSuchImage { .. } | DriverError::NotPulled { .. } | DriverError::NoSuchTask(_) => {
+                StatusCode::NOT_FOUND
+            }
+            DriverError::Refused(_) => StatusCode::CONFLICT,
+            DriverError::Invalid(_) | DriverError::CannotExecute { .. } => StatusCode::BAD_REQUEST,
+            DriverError::Full { .. } => StatusCode::INSUFFICIENT_STORAGE,
+            DriverError::Failed { .. } => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        Self::new(status, error.to_string())
+    }
+}
+
+/// Returns the message in the body of an error response.
+pub async fn read_refusal(response: Response) -> String {
+    let status = response.status();
+    let body = axum::body::to_bytes(response.into_body(), BODY_BYTES_MAX).await.unwrap_or_default();
+    let value = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
+    value["message"].as_str().map_or_else(|| status.to_string(), str::to_owned)
 }
 
 #[cfg(test)]

@@ -18,11 +18,14 @@ use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use serde::Deserialize;
 use shoal_protocol::WallTime;
-use tokio::sync::broadcast::{Receiver, error::RecvError};
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::RecvError;
 
-use super::logs::moment;
-use super::{Api, ApiError, Engine};
+use self::docker::EngineEvents;
+use self::message::FILTERS;
 use crate::server::filters::Filters;
+use crate::server::query::moment;
+use crate::{Api, ApiError, Engine};
 
 pub mod difference;
 mod docker;
@@ -32,9 +35,6 @@ mod message;
 pub(crate) use self::message::without_version;
 pub use self::message::{Event, Scope};
 pub use hub::Hub;
-
-use self::docker::EngineEvents;
-use self::message::FILTERS;
 
 #[derive(Debug, Deserialize)]
 pub(super) struct EventsQuery {

@@ -3,10 +3,9 @@
 //! Every client that is admitted may do everything, unless the socket only reads: the API gives the rights of root. So
 //! a TCP port either requires client certificates or listens on a loopback address.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use axum::Router;
 use axum::serve::Listener;
@@ -15,6 +14,10 @@ use shoal_network::room::Room;
 use shoal_protocol::endpoint::{Endpoint, TcpEndpoint};
 use tokio::net::unix::SocketAddr;
 use tokio::net::{UnixListener, UnixStream};
+
+use self::connection::Connection;
+use self::serve::Client;
+use crate::server::caller::{Account, Caller, Who};
 
 mod connection;
 mod cross_origin;
@@ -25,10 +28,7 @@ mod tcp;
 mod tests;
 mod tls;
 
-use crate::server::caller::{Account, Caller, Who};
-use connection::Connection;
 pub use connection::Hangup;
-use serve::Client;
 pub use serve::serve_stream;
 pub use tcp::TcpSocket;
 pub use tls::{Tls, TlsError, TlsFiles};

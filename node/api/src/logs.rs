@@ -10,19 +10,19 @@ use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use futures::StreamExt;
-use futures::stream;
+use futures::{StreamExt, stream};
 use serde::Deserialize;
-use shoal_containers::driver::{DriverError, LogLine, LogQuery, LogStream};
+use shoal_containers::driver::{LogLine, LogQuery, LogStream};
 use shoal_protocol::docker_api::frame::HEADER_BYTES;
 use shoal_protocol::token::Role;
 use shoal_protocol::{ServiceId, TaskId, WallTime};
 
 use self::reader::{Collection, Output};
-use super::snapshot::{PickTasks, Snapshot, TaskView, Want};
-use super::{Api, ApiError, FromPeer};
-use crate::server::frames::Frames;
-use crate::server::query::is_on;
+use crate::server::caller::FromPeer;
+use crate::server::frames::{self, Frames};
+use crate::server::query::{is_on, moment};
+use crate::snapshot::{PickTasks, Snapshot, TaskView, Want};
+use crate::{Api, ApiError};
 
 mod reader;
 mod resume;
@@ -119,24 +119,6 @@ impl Wanted {
     }
 }
 
-/// Parses a moment; an empty text and zero mean none.
-pub(super) fn moment(name: &str, text: Option<&str>) -> Result<Option<WallTime>, ApiError> {
-    let moment = text.filter(|text| !text.is_empty()).map(|text| parse_seconds(name, text)).transpose()?;
-    Ok(moment.filter(|moment| moment.0 > 0))
-}
-
-/// Parses seconds since 1970 with an optional fraction.
-fn parse_seconds(name: &str, text: &str) -> Result<WallTime, ApiError> {
-    let invalid = || ApiError::invalid(format!("invalid value for {name}: {text}"));
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let seconds: u64 = whole.parse().map_err(|_| invalid())?;
-    if fraction.len() > 9 || !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(invalid());
-    }
-    let nanos: u64 = format!("{fraction:0<9}").parse().map_err(|_| invalid())?;
-    seconds.checked_mul(1_000_000_000).and_then(|value| value.checked_add(nanos)).map(WallTime).ok_or_else(invalid)
-}
-
 /// `GET /tasks/{id}/logs`. Another node gets the output of this node's tasks alone, so that no node asks a third one in
 /// its place.
 pub(super) async fn of_task(
@@ -178,7 +160,7 @@ pub(super) async fn last_lines(api: Api, task: &str, lines: usize) -> Result<Fra
 impl Api {
     /// Checks that another node may read the output of a service's tasks: a worker may if it has or had one of them.
     async fn may_read(&self, FromPeer(node, role): FromPeer, service: ServiceId) -> Result<(), ApiError> {
-        if role == Role::Manager || self.backend.is_output_open() {
+        if role == Role::Manager || self.backend.workers_read_all_logs() {
             return Ok(());
         }
         let tasks = PickTasks::Of { services: vec![service.to_string()], nodes: Vec::new() };
@@ -247,7 +229,7 @@ pub(super) async fn of_container(api: &Api, task: TaskId, raw: bool, query: &Log
         Some(left) => frames.take_until(tokio::time::sleep(left)).boxed(),
         None => frames.boxed(),
     };
-    Ok(([(header::CONTENT_TYPE, crate::server::frames::content_type(raw))], Body::from_stream(output)).into_response())
+    Ok(([(header::CONTENT_TYPE, frames::content_type(raw))], Body::from_stream(output)).into_response())
 }
 
 /// Finds the tasks of a service whose output is not part of the response yet.
@@ -279,23 +261,8 @@ impl Search {
 }
 
 fn answer(output: Frames) -> Response {
-    let headers = [(header::CONTENT_TYPE, crate::server::frames::content_type(false))];
+    let headers = [(header::CONTENT_TYPE, frames::content_type(false))];
     (headers, Body::from_stream(output)).into_response()
-}
-
-impl From<DriverError> for ApiError {
-    fn from(error: DriverError) -> Self {
-        let status = match &error {
-            DriverError::NoSuchImage { .. } | DriverError::NotPulled { .. } | DriverError::NoSuchTask(_) => {
-                StatusCode::NOT_FOUND
-            }
-            DriverError::Refused(_) => StatusCode::CONFLICT,
-            DriverError::Invalid(_) | DriverError::CannotExecute { .. } => StatusCode::BAD_REQUEST,
-            DriverError::Full { .. } => StatusCode::INSUFFICIENT_STORAGE,
-            DriverError::Failed { .. } => StatusCode::INTERNAL_SERVER_ERROR,
-        };
-        Self::new(status, error.to_string())
-    }
 }
 
 #[cfg(test)]
@@ -304,11 +271,6 @@ mod tests {
 
     #[test]
     fn moments_are_read_and_passed_on() {
-        assert_eq!(parse_seconds("since", "1795398702.5").unwrap(), WallTime(1_795_398_702_500_000_000));
-        assert_eq!(parse_seconds("since", "0").unwrap(), WallTime(0));
-        for text in ["x", "1.x", "-1", "1.0123456789", "99999999999999999999"] {
-            assert!(parse_seconds("since", text).is_err(), "{text}");
-        }
         let wanted = Wanted {
             stdout: true,
             stderr: false,

@@ -8,7 +8,8 @@ use axum::extract::State;
 use axum::http::{Method, StatusCode, header};
 use axum::response::IntoResponse;
 use parking_lot::Mutex;
-use prometheus_client::encoding::{EncodeLabelSet, text::encode};
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -17,9 +18,10 @@ use prometheus_client::registry::Registry;
 use shoal_protocol::TaskState;
 
 use self::docker_compat::Dashboards;
-use super::snapshot::{NodeState, StatusReport, Want};
-use super::{Api, ApiError, system};
-use tasks::TaskMetrics;
+use self::tasks::TaskMetrics;
+use crate::snapshot::{NodeState, StatusReport, Want};
+use crate::system::info;
+use crate::{Api, ApiError};
 
 mod docker_compat;
 mod tasks;
@@ -152,7 +154,7 @@ pub(super) async fn show(State(api): State<Api>) -> Result<impl IntoResponse, Ap
 }
 
 async fn refresh_dashboards(api: &Api, status: &StatusReport) -> Result<(), ApiError> {
-    api.metrics.dashboards.set(&system::info(State(api.clone())).await.0, status);
+    api.metrics.dashboards.set(&info::info(State(api.clone())).await.0, status);
     // An engine runs the checks itself, and has metrics of its own about them.
     if api.backend.engine().is_none() {
         let containers = api.backend.inventory().await?.containers(false).await?.into_iter();

@@ -7,6 +7,7 @@ use axum::response::{IntoResponse, Response};
 use crate::ApiError;
 
 mod container;
+mod image;
 mod network;
 mod node;
 mod secret_config;
@@ -14,12 +15,11 @@ mod service;
 mod swarm;
 mod task;
 mod tls;
+mod volume;
 
 pub use self::secret_config::file;
-pub use container::{
-    NEVER, container, container_networks, container_state, container_summary, image, image_history, image_summary,
-    volume,
-};
+pub use container::{NEVER, container, container_networks, container_state, container_summary};
+pub use image::{image, image_history, image_summary};
 pub use network::{
     ipv6_with_prefix, local_network, mac_address, network, network_fits, network_with_users, node_network, with_prefix,
 };
@@ -28,11 +28,7 @@ pub use service::{Extras, service};
 pub use swarm::{info, info_with_engine, spec_of_swarm, swarm, version};
 pub use task::{task, tasks, words};
 pub use tls::tls_info;
-
-/// The newest supported API version.
-pub const API_VERSION: &str = "1.50";
-/// The oldest supported API version.
-pub const API_VERSION_MIN: &str = "1.24";
+pub use volume::volume;
 
 /// Returns a long list as JSON. That is many short writes, which a `Vec` takes faster than the buffer of axum's `Json`.
 pub(crate) fn listing(list: &impl serde::Serialize) -> Result<Response, ApiError> {

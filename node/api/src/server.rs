@@ -1,6 +1,8 @@
 //! The HTTP server, and what all handlers share: middleware, query parsing, connection hijacking and forwarding.
 
+pub(crate) mod api_version;
 pub(crate) mod caller;
+pub(crate) mod fan_out;
 pub mod filters;
 pub(crate) mod frames;
 pub(crate) mod hijack;

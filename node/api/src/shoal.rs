@@ -1,7 +1,39 @@
 //! The routes that shoal adds to Docker's API: `/shoal/*` and the web page.
 
+use axum::Router;
+use axum::extract::DefaultBodyLimit;
+use axum::routing::{get, post};
+use shoal_identity::BACKUP_BYTES_MAX;
+
+use crate::Api;
+use crate::swarm::nodes;
+use crate::swarm::services::resolve_image;
+
+pub(crate) mod layers;
 pub(crate) mod network_check;
 pub(crate) mod page;
 pub(crate) mod recovery;
+pub(crate) mod stats;
+pub(crate) mod status;
 pub(crate) mod upgrade;
 pub(crate) mod volumes;
+
+/// Returns the routes that Docker's API does not have.
+pub(super) fn routes(api: &Api) -> Router<Api> {
+    Router::new()
+        .route("/", get(page::show))
+        .route("/shoal/page", get(page::show_contents))
+        .route("/shoal/page/log/{id}", get(page::show_log))
+        .route("/shoal/status", get(status::status))
+        .route("/shoal/networks/check", get(network_check::check))
+        .route("/shoal/stats", get(stats::of_tasks))
+        .route("/shoal/layers/{digest}", get(layers::layer))
+        .route("/shoal/tagged", get(resolve_image::tagged))
+        .route("/shoal/services/{name}/image", get(resolve_image::changed))
+        .route("/shoal/self/{what}", post(nodes::change_self))
+        .route("/shoal/upgrade", get(upgrade::show).post(upgrade::finish))
+        .route("/shoal/recover", post(recovery::recover))
+        .route("/shoal/backup", post(recovery::backup))
+        .route("/shoal/restore", post(recovery::restore).layer(DefaultBodyLimit::max(BACKUP_BYTES_MAX)))
+        .merge(volumes::routes(api))
+}

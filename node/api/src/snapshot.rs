@@ -1,9 +1,6 @@
 //! The data that a request needs from the replicated state. They are copied in one pass on the event loop and rendered
 //! elsewhere.
 
-pub mod source;
-pub mod status;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -16,6 +13,9 @@ use shoal_protocol::spec::{NodeSpec, ServiceSpec};
 use shoal_protocol::token::Role;
 use shoal_protocol::value::{ClusterObject, NodeObject, NodeStatus, Progress, ServiceObject, SlotTask, TaskReport};
 use shoal_protocol::{Level, NodeId, ObjectId, ServiceId, TaskState, WallTime};
+
+pub mod source;
+pub mod status;
 
 /// Selects the objects of one kind that a request needs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -1,118 +1,18 @@
 //! The calls about the daemon itself, and about the health of its cluster.
 
-use axum::Json;
-use axum::extract::State;
-use axum::http::{HeaderMap, HeaderValue};
-use serde_json::{Value, json};
-use shoal_containers::driver::inventory::ContainerState;
-use shoal_protocol::docker_api::LocalNodeState;
-use shoal_protocol::token::Role;
-use shoal_protocol::value::UpdateState;
+use axum::Router;
+use axum::routing::get;
 
-use super::error::LOCKED;
-use super::snapshot::{LeaseReport, Pick, ServiceView, Want};
-use super::{Api, ApiError, StatusReport, render};
-use crate::server::middleware::announced;
+use crate::{Api, events, metrics};
 
-/// `GET` and `HEAD /_ping`, with Docker's headers.
-pub(super) async fn ping(State(api): State<Api>) -> (HeaderMap, &'static str) {
-    let swarm = match api.backend.snapshot(Want::default()).await {
-        Ok(snapshot) if snapshot.role == Role::Manager => "active/manager",
-        Ok(_) => "active/worker",
-        Err(_) if api.backend.is_locked() => "locked",
-        Err(_) if api.backend.missing().is_some() => "pending",
-        Err(_) => "inactive",
-    };
-    let mut headers = HeaderMap::new();
-    headers.insert("swarm", HeaderValue::from_static(swarm));
-    headers.insert("cache-control", HeaderValue::from_static("no-cache, no-store, must-revalidate"));
-    // The engine is asked here, so that the gate can announce the right version from the client's first request on.
-    let spoken = match api.backend.engine() {
-        Some(engine) => engine.spoken().await,
-        None => None,
-    };
-    if let Some(builder) = spoken.and_then(|spoken| HeaderValue::from_str(&spoken.builder).ok()) {
-        headers.insert("builder-version", builder);
-    }
-    (headers, "OK")
-}
+pub(crate) mod info;
 
-/// `GET /version`.
-pub(super) async fn version(State(api): State<Api>) -> Json<Value> {
-    let node = api.backend.node();
-    let Some(engine) = api.backend.engine() else {
-        return Json(render::version(&node, announced(None), None));
-    };
-    let spoken = engine.spoken().await;
-    let behind = engine.get_json("/version").await.ok();
-    let version = announced(spoken.as_ref().map(|spoken| spoken.version.as_str()));
-    Json(render::version(&node, version, behind.as_ref()))
-}
-
-/// `GET /info`.
-pub(super) async fn info(State(api): State<Api>) -> Json<Value> {
-    let snapshot = api.backend.snapshot(Want { nodes: Pick::All, ..Want::default() }).await.ok();
-    // In a cluster, the node's status contains measured values.
-    let measured = snapshot.as_ref().and_then(|snapshot| {
-        snapshot.nodes.iter().find(|node| node.id == snapshot.me).and_then(|node| node.status.clone())
-    });
-    let apart = match (api.backend.is_locked(), api.backend.missing()) {
-        (true, _) => (LocalNodeState::Locked, LOCKED.to_owned()),
-        (false, Some(missing)) => (LocalNodeState::Pending, missing),
-        (false, None) => (LocalNodeState::Inactive, String::new()),
-    };
-    let own = render::info(&measured.unwrap_or_else(|| api.backend.node()), snapshot.as_ref(), apart);
-    Json(match api.backend.engine() {
-        Some(engine) => render::info_with_engine(own, engine.get_json("/info").await.map_err(|error| error.message)),
-        None => with_inventory(&api, own).await,
-    })
-}
-
-/// Adds what an engine would say of itself, as far as this node can tell.
-async fn with_inventory(api: &Api, mut info: Value) -> Value {
-    let Ok(inventory) = api.backend.inventory().await else { return info };
-    let containers = inventory.containers(false).await.unwrap_or_else(|error| {
-        let mut warnings = info["Warnings"].as_array().cloned().unwrap_or_default();
-        warnings.push(format!("WARNING: containers are not counted: {error}").into());
-        info["Warnings"] = warnings.into();
-        Vec::new()
-    });
-    let paused = containers.iter().filter(|container| container.is_paused).count();
-    let running =
-        containers.iter().filter(|container| matches!(container.state, ContainerState::Running { .. })).count();
-    for (name, value) in [
-        ("Containers", json!(containers.len())),
-        ("ContainersRunning", json!(running - paused)),
-        ("ContainersPaused", json!(paused)),
-        ("ContainersStopped", json!(containers.len() - running)),
-        ("Images", json!(api.backend.images().await.map_or(0, |images| images.len()))),
-        ("KernelVersion", json!(rustix::system::uname().release().to_string_lossy())),
-        ("LoggingDriver", json!("json-file")),
-    ] {
-        info[name] = value;
-    }
-    info["Plugins"]["Log"] = json!(["json-file"]);
-    info["Plugins"]["Volume"] = json!(["local"]);
-    info["Plugins"]["Network"] = json!(["bridge", "host", "null", "overlay"]);
-    info
-}
-
-/// `GET /shoal/status`.
-pub(super) async fn status(State(api): State<Api>) -> Result<Json<StatusReport>, ApiError> {
-    let mut report = api.backend.status().await?;
-    // Version 0.1 began with another name for the catalog lease, which programs may look for.
-    let catalog = report.leases.iter().find(|lease| lease.lease == "catalog").cloned();
-    report.leases.extend(catalog.map(|lease| LeaseReport { lease: "registry".to_owned(), ..lease }));
-    let want = Want { lacking: Some(api.backend.now()), services: Pick::All, ..Want::default() };
-    let snapshot = api.backend.snapshot(want).await?;
-    report.notes.extend(snapshot.services.iter().filter_map(paused).chain(snapshot.notes));
-    report.services = snapshot.lacking;
-    Ok(Json(report))
-}
-
-/// Returns a note if the update of a service is paused. Its old tasks go on, so it lacks none.
-fn paused(service: &ServiceView) -> Option<String> {
-    let status = service.object.progress_of_update(service.progress.as_ref())?;
-    let is_paused = matches!(status.state, UpdateState::Paused | UpdateState::RollbackPaused);
-    is_paused.then(|| format!("service {}: {}", service.spec.name, status.message))
+/// Returns the routes about the daemon itself.
+pub(super) fn routes() -> Router<Api> {
+    Router::new()
+        .route("/_ping", get(info::ping))
+        .route("/version", get(info::version))
+        .route("/info", get(info::info))
+        .route("/events", get(events::show))
+        .route("/metrics", get(metrics::show))
 }

@@ -13,8 +13,7 @@ use axum::extract::Request;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures::StreamExt;
-use futures::stream;
+use futures::{StreamExt, stream};
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
 use prometheus_client::registry::Registry;
@@ -47,15 +46,16 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-use super::listen::Socket;
-use super::snapshot::NodeState;
-use super::{
-    ApiError, Backend, Engine, Founding, Hub, Joining, LogLines, Metrics, Reserved, Rotation, Snapshot, StatusReport,
-    Want, router,
+use crate::backend::{
+    Founding, Joining, LocalBackend, LogLines, LogsBackend, ProxyBackend, Reserved, Rotation, ShoalBackend,
+    SnapshotBackend, SwarmBackend, SystemBackend,
 };
+use crate::listen::Socket;
 use crate::server::frames;
+use crate::snapshot::NodeState;
 use crate::snapshot::source::Source;
 use crate::snapshot::status::{LeaseFacts, NodeFacts, StatusFacts};
+use crate::{ApiError, Engine, Hub, Metrics, Snapshot, StatusReport, Want, router};
 
 mod docker_proxy;
 mod events;
@@ -231,14 +231,17 @@ fn line(text: &str, stream: LogStream) -> Result<LogLine, DriverError> {
     Ok(LogLine { stream, time: WallTime(0), bytes: Bytes::copy_from_slice(text.as_bytes()) })
 }
 
-#[async_trait]
-impl Backend for Fake {
-    fn node(&self) -> NodeStatus {
+impl SystemBackend for Fake {
+    fn node_status(&self) -> NodeStatus {
         status_of("n1")
     }
 
-    fn is_output_open(&self) -> bool {
-        false
+    fn is_locked(&self) -> bool {
+        self.lock.is_some()
+    }
+
+    fn waiting_for(&self) -> Option<String> {
+        self.missing.clone()
     }
 
     fn events(&self) -> Arc<Hub> {
@@ -248,11 +251,10 @@ impl Backend for Fake {
     fn now(&self) -> WallTime {
         NOW
     }
+}
 
-    fn engine(&self) -> Option<Arc<Engine>> {
-        self.engine.clone()
-    }
-
+#[async_trait]
+impl SnapshotBackend for Fake {
     async fn snapshot(&self, want: Want) -> Result<Snapshot, ApiError> {
         if !self.in_cluster && self.made.lock().unwrap().is_empty() {
             return Err(ApiError::not_in_cluster());
@@ -263,7 +265,7 @@ impl Backend for Fake {
             .snapshot(&want))
     }
 
-    async fn changes(&self) -> Result<watch::Receiver<()>, ApiError> {
+    async fn watch_changes(&self) -> Result<watch::Receiver<()>, ApiError> {
         Ok(watch::channel(()).1)
     }
 
@@ -285,27 +287,42 @@ impl Backend for Fake {
             now: WallTime(0),
         }))
     }
+}
 
-    async fn reserve(&self, networks: BTreeSet<ObjectId>) -> Result<Reserved, ApiError> {
-        let place = |network: ObjectId| {
-            let name = self.store.lock().unwrap().object(Kind::Network, network).unwrap().name.clone();
-            let subnet = "10.0.1.0/24".parse().unwrap();
-            let address = Ipv4Addr::new(10, 0, 1, 9);
-            let gateway = Ipv4Addr::new(10, 0, 1, 1);
-            let [engine_name, _] = engine_names(network, &name, subnet);
-            (
-                Attachment { network, name, address, subnet, gateway, ipv6: None, mtu: 1420, is_internal: false },
-                engine_name,
-            )
-        };
-        let id = TaskId(self.reserved.fetch_add(1, Ordering::SeqCst).into());
-        Ok(Reserved { id, node: ME, places: networks.into_iter().map(place).collect() })
+#[async_trait]
+impl ProxyBackend for Fake {
+    fn engine(&self) -> Option<Arc<Engine>> {
+        self.engine.clone()
     }
 
-    async fn release(&self, _: TaskId) {
-        self.reserved.fetch_sub(1, Ordering::SeqCst);
+    async fn forward(&self, node: NodeId, request: Request) -> Result<Response, ApiError> {
+        assert_eq!(node, OTHER);
+        if request.uri().path().contains("/exec") {
+            self.asked.lock().unwrap().push(format!("{} {}", request.method(), request.uri().path()));
+            return Ok("{}".into_response());
+        }
+        if request.method() == Method::POST {
+            let bytes = request.into_body().collect().await.unwrap().to_bytes();
+            self.loaded.lock().unwrap().push(bytes.to_vec());
+            return Ok("{\"stream\":\"Loaded image: lab/web:1\\n\"}\n".into_response());
+        }
+        if request.uri().path() == "/shoal/networks/check" {
+            return Ok(format!("[{{\"Error\":\"asked for {}\"}}]", request.uri().query().unwrap()).into_response());
+        }
+        if request.uri().path() == "/shoal/stats" {
+            return Ok(r#"[{"Tasks": [{"Name": "web.2"}]}]"#.into_response());
+        }
+        assert!(request.uri().path().ends_with("/logs"), "{}", request.uri());
+        assert!(request.headers().contains_key("x-shoal-forwarded"));
+        self.asked.lock().unwrap().push(request.uri().query().unwrap_or_default().to_owned());
+        let far = Body::from(frames::frame(LogStream::Stdout, &[b"1970-01-01T00:00:00.000000000Z far \n"]));
+        let answer = self.answers.lock().unwrap().pop_front();
+        answer.unwrap_or(Ok(far)).map(IntoResponse::into_response)
     }
+}
 
+#[async_trait]
+impl SwarmBackend for Fake {
     async fn write(&self, write: Write) -> Result<Written, WriteError> {
         if let Some(error) = self.refusal.lock().unwrap().clone() {
             return Err(error);
@@ -343,17 +360,9 @@ impl Backend for Fake {
         Ok(Sealed { key_generation: 1, data: [&[0; object::SEAL_BYTES], hidden.as_slice()].concat() })
     }
 
-    async fn holds(&self, id: ObjectId, data: Zeroizing<Vec<u8>>) -> Result<bool, WriteError> {
+    async fn secret_equals(&self, id: ObjectId, data: Zeroizing<Vec<u8>>) -> Result<bool, WriteError> {
         let stored = self.store.lock().unwrap().object_with_data(Kind::Secret, id).unwrap().data;
         Ok(stored == self.seal(id.into(), data).await?.data)
-    }
-
-    fn is_locked(&self) -> bool {
-        self.lock.is_some()
-    }
-
-    fn missing(&self) -> Option<String> {
-        self.missing.clone()
     }
 
     async fn init(&self, founding: Founding) -> Result<(), ApiError> {
@@ -363,6 +372,10 @@ impl Backend for Fake {
 
     async fn join(&self, joining: Joining) -> Result<(), ApiError> {
         self.joined.lock().unwrap().push(joining);
+        Ok(())
+    }
+
+    async fn leave(&self, _: bool) -> Result<(), ApiError> {
         Ok(())
     }
 
@@ -378,6 +391,118 @@ impl Backend for Fake {
         Ok(is_on.then(|| Zeroizing::new("SWMKEY-1-x".to_owned())))
     }
 
+    async fn join_tokens(&self) -> Result<JoinTokens, ApiError> {
+        Ok(JoinTokens { worker: "SWMTKN-1-w".to_owned(), manager: "SWMTKN-1-m".to_owned() })
+    }
+
+    async fn rotate(&self, what: Rotation, version: u64) -> Result<Written, WriteError> {
+        assert_eq!(version, 3);
+        self.rotations.lock().unwrap().push(what);
+        Ok(Written { index: 4, warnings: Vec::new() })
+    }
+}
+
+#[async_trait]
+impl LocalBackend for Fake {
+    async fn inventory(&self) -> Result<Arc<dyn Inventory>, ApiError> {
+        self.inventory.clone().ok_or_else(|| ApiError::unsupported("looking at containers"))
+    }
+
+    async fn container_manager(&self) -> Result<Arc<dyn shoal_containers::driver::keeper::Keeper>, ApiError> {
+        Err(ApiError::unsupported("keeping containers with this node's driver"))
+    }
+
+    async fn execute(&self, task: TaskId, _: &Program) -> Result<Launched, DriverError> {
+        Err(DriverError::NoSuchTask(task))
+    }
+
+    async fn stats(&self, task: TaskId) -> Result<ContainerStats, DriverError> {
+        Ok(local::stats::of_task(task))
+    }
+
+    async fn processes(&self, _: TaskId, ps_args: &str) -> Result<Processes, DriverError> {
+        let rows = vec![vec!["7".to_owned(), ps_args.to_owned()]];
+        Ok(Processes { titles: vec!["PID".to_owned(), "CMD".to_owned()], rows })
+    }
+
+    async fn remove_container(&self, _: TaskId) -> Result<(), DriverError> {
+        Ok(())
+    }
+
+    async fn images(&self) -> Result<Vec<ImageInfo>, DriverError> {
+        let image = ImageInfo {
+            id: "sha256:6d".to_owned(),
+            tags: vec!["lab/web:1".to_owned()],
+            digests: Vec::new(),
+            size: 5,
+            created: WallTime(7_000_000_000),
+        };
+        Ok(vec![image])
+    }
+
+    async fn load_image(&self, mut archive: Box<dyn AsyncRead + Send + Unpin>) -> Result<Vec<String>, DriverError> {
+        let mut bytes = vec![0; 4];
+        let read = archive.read_exact(&mut bytes).await;
+        read.map_err(|error| DriverError::Invalid(error.to_string()))?;
+        if bytes == b"full" {
+            return Err(DriverError::Full { path: "/data".into() });
+        }
+        archive.read_to_end(&mut bytes).await.map_err(|error| DriverError::Invalid(error.to_string()))?;
+        self.loaded.lock().unwrap().push(bytes);
+        Ok(vec!["lab/web:1".to_owned()])
+    }
+
+    async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {
+        match image {
+            "shoal/whoami:latest" => {
+                let deleted = force.then(|| "sha256:6d".to_owned());
+                Ok(RemovedImage { untagged: vec![image.to_owned()], deleted })
+            }
+            "sha256:6d" => Err(DriverError::Refused("a container uses it".to_owned())),
+            "sha256:7e" => Ok(RemovedImage { untagged: vec!["lab/web:2".to_owned()], deleted: Some(image.to_owned()) }),
+            _ => Err(DriverError::NoSuchImage { image: image.to_owned(), node: "n1".to_owned() }),
+        }
+    }
+
+    async fn volumes(&self) -> Result<Arc<dyn Volumes>, ApiError> {
+        Ok(self.inventory().await?)
+    }
+
+    async fn reserve_addresses(&self, networks: BTreeSet<ObjectId>) -> Result<Reserved, ApiError> {
+        let place = |network: ObjectId| {
+            let name = self.store.lock().unwrap().object(Kind::Network, network).unwrap().name.clone();
+            let subnet = "10.0.1.0/24".parse().unwrap();
+            let address = Ipv4Addr::new(10, 0, 1, 9);
+            let gateway = Ipv4Addr::new(10, 0, 1, 1);
+            let [engine_name, _] = engine_names(network, &name, subnet);
+            (
+                Attachment { network, name, address, subnet, gateway, ipv6: None, mtu: 1420, is_internal: false },
+                engine_name,
+            )
+        };
+        let id = TaskId(self.reserved.fetch_add(1, Ordering::SeqCst).into());
+        Ok(Reserved { id, node: ME, places: networks.into_iter().map(place).collect() })
+    }
+
+    async fn release_addresses(&self, _: TaskId) {
+        self.reserved.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+#[async_trait]
+impl LogsBackend for Fake {
+    async fn logs(&self, task: TaskId, _: LogQuery) -> Result<LogLines, DriverError> {
+        self.read.lock().unwrap().push(task);
+        Ok(stream::iter([line("hello\n", LogStream::Stdout), line("oops\n", LogStream::Stderr)]).boxed())
+    }
+
+    fn workers_read_all_logs(&self) -> bool {
+        false
+    }
+}
+
+#[async_trait]
+impl ShoalBackend for Fake {
     async fn recover(&self) -> Result<Vec<String>, ApiError> {
         Err(ApiError::invalid("a majority answers"))
     }
@@ -394,94 +519,11 @@ impl Backend for Fake {
         Ok(())
     }
 
-    async fn leave(&self, _: bool) -> Result<(), ApiError> {
-        Ok(())
-    }
-
-    async fn tokens(&self) -> Result<JoinTokens, ApiError> {
-        Ok(JoinTokens { worker: "SWMTKN-1-w".to_owned(), manager: "SWMTKN-1-m".to_owned() })
-    }
-
-    async fn rotate(&self, what: Rotation, version: u64) -> Result<Written, WriteError> {
-        assert_eq!(version, 3);
-        self.rotations.lock().unwrap().push(what);
-        Ok(Written { index: 4, warnings: Vec::new() })
-    }
-
-    async fn logs(&self, task: TaskId, _: LogQuery) -> Result<LogLines, DriverError> {
-        self.read.lock().unwrap().push(task);
-        Ok(stream::iter([line("hello\n", LogStream::Stdout), line("oops\n", LogStream::Stderr)]).boxed())
-    }
-
-    async fn execute(&self, task: TaskId, _: &Program) -> Result<Launched, DriverError> {
-        Err(DriverError::NoSuchTask(task))
-    }
-
-    async fn stats(&self, task: TaskId) -> Result<ContainerStats, DriverError> {
-        Ok(local::stats::of_task(task))
-    }
-
-    async fn remove_container(&self, _: TaskId) -> Result<(), DriverError> {
-        Ok(())
-    }
-
-    async fn processes(&self, _: TaskId, ps_args: &str) -> Result<Processes, DriverError> {
-        let rows = vec![vec!["7".to_owned(), ps_args.to_owned()]];
-        Ok(Processes { titles: vec!["PID".to_owned(), "CMD".to_owned()], rows })
-    }
-
-    async fn load_image(&self, mut archive: Box<dyn AsyncRead + Send + Unpin>) -> Result<Vec<String>, DriverError> {
-        let mut bytes = vec![0; 4];
-        let read = archive.read_exact(&mut bytes).await;
-        read.map_err(|error| DriverError::Invalid(error.to_string()))?;
-        if bytes == b"full" {
-            return Err(DriverError::Full { path: "/data".into() });
-        }
-        archive.read_to_end(&mut bytes).await.map_err(|error| DriverError::Invalid(error.to_string()))?;
-        self.loaded.lock().unwrap().push(bytes);
-        Ok(vec!["lab/web:1".to_owned()])
-    }
-
-    async fn images(&self) -> Result<Vec<ImageInfo>, DriverError> {
-        let image = ImageInfo {
-            id: "sha256:6d".to_owned(),
-            tags: vec!["lab/web:1".to_owned()],
-            digests: Vec::new(),
-            size: 5,
-            created: WallTime(7_000_000_000),
-        };
-        Ok(vec![image])
-    }
-
-    async fn volumes(&self) -> Result<Arc<dyn Volumes>, ApiError> {
-        Ok(self.inventory().await?)
-    }
-
-    async fn moves(&self) -> Result<Arc<Moves>, ApiError> {
+    async fn volume_moves(&self) -> Result<Arc<Moves>, ApiError> {
         Err(ApiError::unsupported("moving volumes"))
     }
 
-    async fn keeper(&self) -> Result<Arc<dyn shoal_containers::driver::keeper::Keeper>, ApiError> {
-        Err(ApiError::unsupported("keeping containers with this node's driver"))
-    }
-
-    async fn inventory(&self) -> Result<Arc<dyn Inventory>, ApiError> {
-        self.inventory.clone().ok_or_else(|| ApiError::unsupported("looking at containers"))
-    }
-
-    async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {
-        match image {
-            "shoal/whoami:latest" => {
-                let deleted = force.then(|| "sha256:6d".to_owned());
-                Ok(RemovedImage { untagged: vec![image.to_owned()], deleted })
-            }
-            "sha256:6d" => Err(DriverError::Refused("a container uses it".to_owned())),
-            "sha256:7e" => Ok(RemovedImage { untagged: vec!["lab/web:2".to_owned()], deleted: Some(image.to_owned()) }),
-            _ => Err(DriverError::NoSuchImage { image: image.to_owned(), node: "n1".to_owned() }),
-        }
-    }
-
-    async fn reach(&self, service: Option<String>) -> Result<Vec<TaskReach>, ApiError> {
+    async fn check_networks(&self, service: Option<String>) -> Result<Vec<TaskReach>, ApiError> {
         if service.as_deref() == Some("silent") {
             return std::future::pending().await;
         }
@@ -492,31 +534,6 @@ impl Backend for Fake {
             address: "10.0.1.2".to_owned(),
             milliseconds: Some(0.5),
         }])
-    }
-
-    async fn forward(&self, node: NodeId, request: Request) -> Result<Response, ApiError> {
-        assert_eq!(node, OTHER);
-        if request.uri().path().contains("/exec") {
-            self.asked.lock().unwrap().push(format!("{} {}", request.method(), request.uri().path()));
-            return Ok("{}".into_response());
-        }
-        if request.method() == Method::POST {
-            let bytes = request.into_body().collect().await.unwrap().to_bytes();
-            self.loaded.lock().unwrap().push(bytes.to_vec());
-            return Ok("{\"stream\":\"Loaded image: lab/web:1\\n\"}\n".into_response());
-        }
-        if request.uri().path() == "/shoal/networks/check" {
-            return Ok(format!("[{{\"Error\":\"asked for {}\"}}]", request.uri().query().unwrap()).into_response());
-        }
-        if request.uri().path() == "/shoal/stats" {
-            return Ok(r#"[{"Tasks": [{"Name": "web.2"}]}]"#.into_response());
-        }
-        assert!(request.uri().path().ends_with("/logs"), "{}", request.uri());
-        assert!(request.headers().contains_key("x-shoal-forwarded"));
-        self.asked.lock().unwrap().push(request.uri().query().unwrap_or_default().to_owned());
-        let far = Body::from(frames::frame(LogStream::Stdout, &[b"1970-01-01T00:00:00.000000000Z far \n"]));
-        let answer = self.answers.lock().unwrap().pop_front();
-        answer.unwrap_or(Ok(far)).map(IntoResponse::into_response)
     }
 }
 

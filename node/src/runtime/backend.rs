@@ -12,7 +12,7 @@ use shoal_api::snapshot::NodeState;
 use shoal_api::snapshot::source::Source;
 use shoal_api::snapshot::status::{LeaseFacts, LinkFacts, NodeFacts, StatusFacts};
 use shoal_api::{
-    ApiError, Backend, Engine, Founding, Hub, Joining, LogLines, Reserved, Rotation, Snapshot, StatusReport, Want,
+    ApiError, SystemBackend, SnapshotBackend, ProxyBackend, SwarmBackend, LocalBackend, LogsBackend, ShoalBackend, Engine, Founding, Hub, Joining, LogLines, Reserved, Rotation, Snapshot, StatusReport, Want,
 };
 use shoal_containers::driver::exec::{Launched, Program};
 use shoal_containers::driver::inventory::Inventory;
@@ -186,14 +186,17 @@ fn status(
     })
 }
 
-#[async_trait]
-impl Backend for NodeBackend {
-    fn node(&self) -> NodeStatus {
+impl SystemBackend for NodeBackend {
+    fn node_status(&self) -> NodeStatus {
         self.own.status.clone()
     }
 
-    fn is_output_open(&self) -> bool {
-        self.own.is_output_open
+    fn is_locked(&self) -> bool {
+        self.own.is_locked.load(Ordering::Relaxed)
+    }
+
+    fn waiting_for(&self) -> Option<String> {
+        self.own.missing.get()
     }
 
     fn events(&self) -> Arc<Hub> {
@@ -203,13 +206,16 @@ impl Backend for NodeBackend {
     fn now(&self) -> WallTime {
         super::clock::now().wall
     }
+}
 
-    fn engine(&self) -> Option<Arc<Engine>> {
-        self.engine.get().cloned()
-    }
-
+#[async_trait]
+impl SnapshotBackend for NodeBackend {
     async fn snapshot(&self, want: Want) -> Result<Snapshot, ApiError> {
         self.read_control(move |control, _| snapshot(control, &want)).await
+    }
+
+    async fn watch_changes(&self) -> Result<watch::Receiver<()>, ApiError> {
+        Ok(self.shells().await?.changed.subscribe())
     }
 
     async fn status(&self) -> Result<StatusReport, ApiError> {
@@ -230,17 +236,21 @@ impl Backend for NodeBackend {
         let links = shells.transport.peers().into_iter().map(link).collect();
         self.read_control(move |control, now| status(control, &links, shells_say, certificate, now)).await
     }
+}
 
-    async fn reserve(&self, networks: BTreeSet<ObjectId>) -> Result<Reserved, ApiError> {
-        super::standalone::reserve(&self.event_loop, self.shells().await?, networks).await
+#[async_trait]
+impl ProxyBackend for NodeBackend {
+    fn engine(&self) -> Option<Arc<Engine>> {
+        self.engine.get().cloned()
     }
 
-    async fn release(&self, id: TaskId) {
-        if let Ok(shells) = self.shells().await {
-            let _ = shells.events.send(Event::Reserve { id, networks: BTreeSet::new() }).await;
-        }
+    async fn forward(&self, node: NodeId, request: Request) -> Result<Response, ApiError> {
+        call_peer(&self.shells().await?.transport, node, request).await
     }
+}
 
+#[async_trait]
+impl SwarmBackend for NodeBackend {
     async fn write(&self, write: Write) -> Result<Written, WriteError> {
         self.event_loop.ask_member(|member, reply| member.write(write, reply)).await
     }
@@ -249,16 +259,8 @@ impl Backend for NodeBackend {
         self.event_loop.read_member(move |member| member.seal(purpose, &data)).await
     }
 
-    async fn holds(&self, id: ObjectId, data: Zeroizing<Vec<u8>>) -> Result<bool, WriteError> {
+    async fn secret_equals(&self, id: ObjectId, data: Zeroizing<Vec<u8>>) -> Result<bool, WriteError> {
         self.event_loop.read_member(move |member| member.holds(id, &data)).await
-    }
-
-    fn is_locked(&self) -> bool {
-        self.own.is_locked.load(Ordering::Relaxed)
-    }
-
-    fn missing(&self) -> Option<String> {
-        self.own.missing.get()
     }
 
     async fn init(&self, founding: Founding) -> Result<(), ApiError> {
@@ -267,6 +269,10 @@ impl Backend for NodeBackend {
 
     async fn join(&self, joining: Joining) -> Result<(), ApiError> {
         self.change(|reply| Command::Join { joining, reply }).await
+    }
+
+    async fn leave(&self, force: bool) -> Result<(), ApiError> {
+        self.change(|reply| Command::Leave { force, reply }).await
     }
 
     async fn unlock(&self, key: UnlockKey) -> Result<(), ApiError> {
@@ -278,38 +284,25 @@ impl Backend for NodeBackend {
         Ok(self.event_loop.read_member(Member::unlock_key).await?)
     }
 
-    async fn recover(&self) -> Result<Vec<String>, ApiError> {
-        self.change(|reply| Command::Recover { reply }).await
-    }
-
-    async fn backup(&self) -> Result<Backup, ApiError> {
-        Ok(self.event_loop.read_member(Member::backup).await?)
-    }
-
-    async fn restore(&self, backup: Backup, availability: Availability, force: bool) -> Result<(), ApiError> {
-        let backup = Box::new(backup);
-        self.change(|reply| Command::Restore { backup, availability, force, reply }).await
-    }
-
-    async fn leave(&self, force: bool) -> Result<(), ApiError> {
-        self.change(|reply| Command::Leave { force, reply }).await
-    }
-
-    async fn tokens(&self) -> Result<JoinTokens, ApiError> {
+    async fn join_tokens(&self) -> Result<JoinTokens, ApiError> {
         Ok(self.event_loop.read_member(Member::tokens).await?)
     }
 
     async fn rotate(&self, what: Rotation, version: u64) -> Result<Written, WriteError> {
         self.event_loop.ask_member(move |member, reply| member.rotate(&what, version, reply)).await
     }
+}
 
-    async fn changes(&self) -> Result<watch::Receiver<()>, ApiError> {
-        Ok(self.shells().await?.changed.subscribe())
+#[async_trait]
+impl LocalBackend for NodeBackend {
+    async fn inventory(&self) -> Result<Arc<dyn Inventory>, ApiError> {
+        let Some(driver) = self.driver().await else { return Ok(self.own.storage.get().await?) };
+        driver.inventory().ok_or_else(|| ApiError::unsupported("looking at containers with this node's driver"))
     }
 
-    async fn logs(&self, task: TaskId, query: LogQuery) -> Result<LogLines, DriverError> {
-        let driver = self.driver().await.ok_or(DriverError::NoSuchTask(task))?;
-        driver.logs(task, query).await
+    async fn container_manager(&self) -> Result<Arc<dyn Keeper>, ApiError> {
+        let driver = self.driver().await.ok_or_else(ApiError::not_in_cluster)?;
+        driver.keeper().ok_or_else(|| ApiError::unsupported("keeping containers with this node's driver"))
     }
 
     async fn execute(&self, task: TaskId, program: &Program) -> Result<Launched, DriverError> {
@@ -331,13 +324,6 @@ impl Backend for NodeBackend {
         self.driver().await.ok_or(DriverError::NoSuchTask(task))?.remove(task).await
     }
 
-    async fn load_image(&self, mut archive: Box<dyn AsyncRead + Send + Unpin>) -> Result<Vec<String>, DriverError> {
-        match self.driver().await {
-            Some(driver) => driver.load_image(archive.as_mut()).await,
-            None => self.own.storage.get().await?.load_image(archive.as_mut()).await,
-        }
-    }
-
     async fn images(&self) -> Result<Vec<ImageInfo>, DriverError> {
         match self.driver().await {
             Some(driver) => driver.images().await,
@@ -345,25 +331,11 @@ impl Backend for NodeBackend {
         }
     }
 
-    async fn inventory(&self) -> Result<Arc<dyn Inventory>, ApiError> {
-        let Some(driver) = self.driver().await else { return Ok(self.own.storage.get().await?) };
-        driver.inventory().ok_or_else(|| ApiError::unsupported("looking at containers with this node's driver"))
-    }
-
-    async fn keeper(&self) -> Result<Arc<dyn Keeper>, ApiError> {
-        let driver = self.driver().await.ok_or_else(ApiError::not_in_cluster)?;
-        driver.keeper().ok_or_else(|| ApiError::unsupported("keeping containers with this node's driver"))
-    }
-
-    async fn volumes(&self) -> Result<Arc<dyn Volumes>, ApiError> {
-        match self.shells().await {
-            Ok(shells) => Ok(shells.moves.ok_or_else(no_volumes)?),
-            Err(_) => Ok(self.own.storage.get().await?),
+    async fn load_image(&self, mut archive: Box<dyn AsyncRead + Send + Unpin>) -> Result<Vec<String>, DriverError> {
+        match self.driver().await {
+            Some(driver) => driver.load_image(archive.as_mut()).await,
+            None => self.own.storage.get().await?.load_image(archive.as_mut()).await,
         }
-    }
-
-    async fn moves(&self) -> Result<Arc<Moves>, ApiError> {
-        self.shells().await?.moves.ok_or_else(no_volumes)
     }
 
     async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {
@@ -373,12 +345,58 @@ impl Backend for NodeBackend {
         }
     }
 
-    async fn reach(&self, service: Option<String>) -> Result<Vec<TaskReach>, ApiError> {
+    async fn volumes(&self) -> Result<Arc<dyn Volumes>, ApiError> {
+        match self.shells().await {
+            Ok(shells) => Ok(shells.moves.ok_or_else(no_volumes)?),
+            Err(_) => Ok(self.own.storage.get().await?),
+        }
+    }
+
+    async fn reserve_addresses(&self, networks: BTreeSet<ObjectId>) -> Result<Reserved, ApiError> {
+        super::standalone::reserve(&self.event_loop, self.shells().await?, networks).await
+    }
+
+    async fn release_addresses(&self, id: TaskId) {
+        if let Ok(shells) = self.shells().await {
+            let _ = shells.events.send(Event::Reserve { id, networks: BTreeSet::new() }).await;
+        }
+    }
+}
+
+#[async_trait]
+impl LogsBackend for NodeBackend {
+    async fn logs(&self, task: TaskId, query: LogQuery) -> Result<LogLines, DriverError> {
+        let driver = self.driver().await.ok_or(DriverError::NoSuchTask(task))?;
+        driver.logs(task, query).await
+    }
+
+    fn workers_read_all_logs(&self) -> bool {
+        self.own.is_output_open
+    }
+}
+
+#[async_trait]
+impl ShoalBackend for NodeBackend {
+    async fn recover(&self) -> Result<Vec<String>, ApiError> {
+        self.change(|reply| Command::Recover { reply }).await
+    }
+
+    async fn backup(&self) -> Result<Backup, ApiError> {
+        Ok(self.event_loop.read_member(Member::backup).await?)
+    }
+
+    async fn restore(&self, backup: Backup, availability: Availability, force: bool) -> Result<(), ApiError> {
+        let backup = Box::new(backup);
+        self.change(|reply| Command::Restore { backup, availability, force, reply }).await
+    }
+
+    async fn volume_moves(&self) -> Result<Arc<Moves>, ApiError> {
+        self.shells().await?.moves.ok_or_else(no_volumes)
+    }
+
+    async fn check_networks(&self, service: Option<String>) -> Result<Vec<TaskReach>, ApiError> {
         let found = self.shells().await?.overlay.reach(service).await;
         found.map_err(|error| ApiError::unavailable(format!("failed to look which tasks answer: {error}")))
     }
-
-    async fn forward(&self, node: NodeId, request: Request) -> Result<Response, ApiError> {
-        call_peer(&self.shells().await?.transport, node, request).await
-    }
 }
+

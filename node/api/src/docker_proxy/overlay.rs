@@ -20,14 +20,15 @@ use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::{Kind, json};
 
+use self::translate::{BRIDGE, Creation, Names, chooses_address, connected, names_in_engine};
 use super::Engine;
+use crate::backend::Reserved;
 use crate::snapshot::{ObjectView, Pick, Want};
-use crate::{Api, ApiError, Reserved};
+use crate::{Api, ApiError};
 
 mod translate;
 
 pub(crate) use translate::with_filter;
-use translate::{BRIDGE, Creation, Names, chooses_address, connected, names_in_engine};
 
 /// Upper bound on the bytes of a request to create a container.
 const CREATION_BYTES_MAX: usize = 4 << 20;
@@ -103,7 +104,7 @@ impl Api {
         let Some(creation) = creation.filter(|_| !wanted.is_empty()) else {
             return engine.pass(Request::from_parts(parts, Body::from(body))).await;
         };
-        let reserved = self.backend.reserve(wanted.values().map(|network| network.id).collect()).await?;
+        let reserved = self.backend.reserve_addresses(wanted.values().map(|network| network.id).collect()).await?;
         let place = |network: &ObjectView| reserved.places.iter().find(|(place, _)| place.network == network.id);
         let places: BTreeMap<_, _> =
             wanted.iter().filter_map(|(name, network)| Some((name.clone(), place(network)?.clone()))).collect();
@@ -138,7 +139,7 @@ impl Api {
         let container = container_of(&mut request)?;
         // Fails for an unknown container before an address is reserved.
         engine.get_json(&format!("/containers/{container}/json")).await?;
-        let reserved = self.backend.reserve(BTreeSet::from([network.id])).await?;
+        let reserved = self.backend.reserve_addresses(BTreeSet::from([network.id])).await?;
         let connected = async {
             for (place, engine_name) in &reserved.places {
                 let endpoint = connected(endpoint.clone(), place, reserved.node);
@@ -189,7 +190,7 @@ impl Api {
     /// Releases the reserved addresses if the request failed, and puts the users' names for networks into the error.
     async fn settle(&self, reserved: &Reserved, result: Result<Response, ApiError>) -> Result<Response, ApiError> {
         let Err(mut error) = result else { return result };
-        self.backend.release(reserved.id).await;
+        self.backend.release_addresses(reserved.id).await;
         for (place, engine_name) in &reserved.places {
             error.message = error.message.replace(engine_name, &place.name);
         }

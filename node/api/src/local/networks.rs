@@ -12,8 +12,8 @@ use shoal_protocol::object::network::{NetworkRequest, NetworkState};
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::{Kind, ObjectId, TaskId, codec};
 
+use super::containers;
 use super::containers::request::EndpointConfig;
-use super::containers::start;
 use crate::docker_proxy::overlay;
 use crate::server::query;
 use crate::snapshot::{Pick, Want};
@@ -32,7 +32,7 @@ struct Connection {
 impl Api {
     /// Returns this node's networks; none if an engine has them, or if the node is in no cluster.
     pub(crate) async fn local_networks(&self) -> Vec<LocalNetwork> {
-        self.backend.keeper().await.map(|keeper| keeper.networks()).unwrap_or_default()
+        self.backend.container_manager().await.map(|keeper| keeper.networks()).unwrap_or_default()
     }
 
     /// Finds a network of this node by its identifier, its name, or a beginning that only its identifier has and that
@@ -138,7 +138,8 @@ impl Api {
         }
         let of_cluster: BTreeSet<ObjectId> =
             found.iter().filter(|(_, place, _)| place.is_none()).map(|(id, ..)| *id).collect();
-        let reserved = if of_cluster.is_empty() { None } else { Some(self.backend.reserve(of_cluster).await?) };
+        let reserved =
+            if of_cluster.is_empty() { None } else { Some(self.backend.reserve_addresses(of_cluster).await?) };
         let reserved_in = |id| reserved.iter().flat_map(|all| &all.places).find(|(place, _)| place.network == id);
         let place = |(id, place, endpoint): (_, Option<Attachment>, _)| {
             Some((place.or_else(|| Some(reserved_in(id)?.0.clone()))?, endpoint))
@@ -153,7 +154,7 @@ impl Api {
         reserved: Option<TaskId>,
     ) -> Result<(), ApiError> {
         if let Some(id) = reserved.filter(|_| done.is_err()) {
-            self.backend.release(id).await;
+            self.backend.release_addresses(id).await;
         }
         done
     }
@@ -163,7 +164,7 @@ impl Api {
         let Connection { container, endpoint_config } = query::body(body)?;
         self.keeper().await?;
         let container = self.container(&container).await?;
-        container.standing.as_ref().ok_or_else(|| start::of_task(&container, "change the networks of"))?;
+        container.standing.as_ref().ok_or_else(|| containers::of_task(&container, "change the networks of"))?;
         let (change, reserved) = match NodeNetwork::named(network) {
             Some(NodeNetwork::Bridge) => (endpoint_config.check_for_bridge().map(|()| Move::Bridge(joins))?, None),
             Some(mode) => {

@@ -10,20 +10,12 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use shoal_containers::driver::volumes::{LABEL_ANONYMOUS, VolumeRemoval, VolumeSettings};
 
 use super::prune;
 use crate::server::filters::Filters;
 use crate::server::query::{self, is_on};
 use crate::{Api, ApiError, render};
-
-use shoal_containers::driver::volumes::{LABEL_ANONYMOUS, VolumeRemoval, VolumeSettings};
-
-pub(crate) use crate::shoal::volumes::cluster_routes::{
-    archive, copy, create as create_on, list as list_all, pass_to_node, remove as remove_on, restore,
-};
-pub(crate) use crate::shoal::volumes::move_plan::{move_service, move_volume};
-pub use crate::shoal::volumes::peer_routes::COPY_HEADER;
-pub(crate) use crate::shoal::volumes::peer_routes::{confirm, decline, files, finish, give, offer, receive_volume};
 
 /// The supported filter keys of listings.
 const FILTERS: [&str; 4] = ["dangling", "driver", "label", "name"];

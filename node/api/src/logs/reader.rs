@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{Method, StatusCode, header};
 use bytes::Bytes;
@@ -13,9 +14,10 @@ use tokio::sync::Semaphore;
 
 use super::resume::{Last, Progress, Standing, Step};
 use super::{FORWARDED, Wanted};
+use crate::error::read_refusal;
 use crate::server::frames::{self, Frames};
 use crate::snapshot::TaskView;
-use crate::{Api, ApiError, no_body, read_refusal};
+use crate::{Api, ApiError};
 
 /// Timeout for another node to begin its response and, unless the output is followed, for each line.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
@@ -248,7 +250,7 @@ impl Api {
             .uri(format!("/tasks/{}/logs?{}", task.task.id, wanted.to_query()))
             .header(header::HOST, "shoal")
             .header(FORWARDED, "1")
-            .body(no_body())
+            .body(Body::empty())
             .map_err(|error| ApiError::internal(error.to_string()))?;
         let response = self.backend.forward(node, request).await?;
         if response.status() == StatusCode::NOT_FOUND {

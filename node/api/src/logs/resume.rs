@@ -9,10 +9,9 @@
 
 use std::time::Duration;
 
+use shoal_containers::driver::{LogLine, LogQuery, LogStream};
 use shoal_control::backoff;
 use shoal_protocol::WallTime;
-
-use shoal_containers::driver::{LogLine, LogQuery, LogStream};
 
 /// Pause before a task that has no container yet is looked up again.
 const NO_CONTAINER_WAIT: Duration = Duration::from_millis(500);

@@ -17,7 +17,7 @@ use shoal_protocol::docker_api::TaskUsage;
 use tokio::time::timeout;
 
 use crate::Api;
-use crate::local::containers::stats::of_own_tasks;
+use crate::shoal::stats::of_own_tasks;
 
 /// Upper bound on tasks with metrics; a node that runs more leaves out the others.
 const TASKS_MAX: usize = 1024;

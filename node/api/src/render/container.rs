@@ -5,19 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use serde_json::{Map, Value, json};
+use shoal_containers::driver::inventory::{CheckInfo, ContainerHealth, ContainerInfo, ContainerState};
+use shoal_containers::driver::keeper::{Endpoint, Standing};
 use shoal_control::task::health::HealthStatus;
-use shoal_protocol::docker_api::Image;
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::spec::container::STDIN_ONCE;
 use shoal_protocol::spec::mount::{Mount, MountKind};
 use shoal_protocol::time::human_duration;
 use shoal_protocol::{WallTime, json};
-
-use shoal_containers::driver::ImageInfo;
-use shoal_containers::driver::inventory::{CheckInfo, ContainerHealth, ContainerInfo, ContainerState, ImageDetails};
-use shoal_containers::driver::keeper::{Endpoint, Standing};
-use shoal_containers::driver::volumes::VolumeInfo;
 
 use super::network::mac_address;
 
@@ -80,7 +76,7 @@ pub fn container_summary(container: &ContainerInfo, now: WallTime) -> Value {
     summary
 }
 
-fn seconds(moment: WallTime) -> u64 {
+pub(crate) fn seconds(moment: WallTime) -> u64 {
     moment.0 / 1_000_000_000
 }
 
@@ -398,85 +394,4 @@ fn bindings(container: &ContainerInfo) -> Value {
             .push(json!({"HostIp": address, "HostPort": number.to_string()}));
     }
     json!(bindings)
-}
-
-/// Renders an image for a listing.
-pub fn image_summary(image: &ImageInfo) -> Image {
-    Image {
-        id: image.id.clone(),
-        repo_tags: image.tags.clone(),
-        repo_digests: Some(image.digests.clone()).filter(|digests| !digests.is_empty()),
-        created: seconds(image.created).cast_signed(),
-        size: image.size,
-        virtual_size: image.size,
-        shared_size: -1,
-        containers: -1,
-        ..Image::default()
-    }
-}
-
-/// Renders an image for `inspect`.
-pub fn image(image: &ImageDetails) -> Value {
-    let stored: Value = serde_json::from_str(&image.config).unwrap_or_default();
-    let or_empty = |name: &str| stored[name].as_str().unwrap_or_default().to_owned();
-    let layers: Vec<&String> = image.layers.iter().map(|(digest, _)| digest).collect();
-    json!({
-        "Id": image.info.id,
-        "RepoTags": image.info.tags,
-        "RepoDigests": image.info.digests,
-        "Parent": "",
-        "Comment": or_empty("comment"),
-        "Created": or_empty("created"),
-        "DockerVersion": "",
-        "Author": or_empty("author"),
-        "Config": stored["config"],
-        "Architecture": or_empty("architecture"),
-        "Variant": or_empty("variant"),
-        "Os": or_empty("os"),
-        "Size": image.info.size,
-        "VirtualSize": image.info.size,
-        "GraphDriver": {"Name": "overlay", "Data": null},
-        "RootFS": {"Type": "layers", "Layers": layers},
-        "Metadata": {"LastTagTime": NEVER},
-    })
-}
-
-/// Renders the steps that made an image, the last one first. Source: OCI image specification 1.1, `history`.
-pub fn image_history(image: &ImageDetails) -> Vec<Value> {
-    let stored: Value = serde_json::from_str(&image.config).unwrap_or_default();
-    let mut sizes = image.layers.iter().map(|(_, bytes)| *bytes);
-    let render = |step: &Value| {
-        let text = |name: &str| step[name].as_str().unwrap_or_default();
-        json!({
-            "Id": "<missing>",
-            "Created": seconds(WallTime::parse(text("created")).unwrap_or_default()),
-            "CreatedBy": text("created_by"),
-            "Comment": text("comment"),
-            "Size": if step["empty_layer"] == true { 0 } else { sizes.next().unwrap_or(0) },
-            "Tags": null,
-        })
-    };
-    let mut steps: Vec<Value> = stored["history"].as_array().into_iter().flatten().map(render).collect();
-    steps.reverse();
-    if let Some(last) = steps.first_mut() {
-        (last["Id"], last["Tags"]) = (json!(image.info.id), json!(image.info.tags));
-    }
-    steps
-}
-
-/// Renders a volume. `users` is the number of containers that mount it; `None` if they were not counted.
-pub fn volume(volume: &VolumeInfo, users: Option<usize>) -> Value {
-    let mut shown = json!({
-        "CreatedAt": volume.created.to_string(),
-        "Driver": "local",
-        "Labels": volume.settings.labels,
-        "Mountpoint": volume.path.display().to_string(),
-        "Name": volume.name,
-        "Options": Some(&volume.settings.options).filter(|options| !options.is_empty()),
-        "Scope": "local",
-    });
-    if let (Some(users), Some(bytes)) = (users, volume.bytes) {
-        shown["UsageData"] = json!({"RefCount": users, "Size": bytes});
-    }
-    shown
 }

@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use shoal_containers::driver::keeper::LocalNetwork;
-use shoal_protocol::codec;
 use shoal_protocol::docker_api::{Network, NetworkContainer, NetworkPeer, NetworkService, NetworkTask};
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::object::network::{Block, Ipam, IpamConfig, NetworkRequest, NetworkState};
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::subnet::Subnet;
-use shoal_protocol::{ObjectId, TaskState, WallTime};
+use shoal_protocol::{ObjectId, TaskState, WallTime, codec};
 
 use crate::server::filters::Filters;
 use crate::snapshot::{ObjectView, Snapshot, TaskView};

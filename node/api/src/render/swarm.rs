@@ -8,7 +8,7 @@ use shoal_protocol::token::Role;
 use shoal_protocol::value::{ClusterObject, NodeStatus};
 
 use super::tls_info;
-use crate::server::middleware::oldest;
+use crate::server::api_version::oldest;
 use crate::snapshot::{NodeState, Snapshot};
 
 /// Returns the cluster's settings, including those that are only displayed.

@@ -7,8 +7,7 @@ use axum::http::Extensions;
 use shoal_control::connections::network;
 use shoal_control::quota::Source;
 use shoal_protocol::NodeId;
-
-use crate::FromPeer;
+use shoal_protocol::token::Role;
 
 /// The sender of a request, which the socket or port adds to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,3 +82,8 @@ impl fmt::Display for Caller {
         }
     }
 }
+
+/// Marks a request that came from another node, with that node's ID and role. The engine behind this node never gets
+/// these requests unchanged.
+#[derive(Debug, Clone, Copy)]
+pub struct FromPeer(pub NodeId, pub Role);

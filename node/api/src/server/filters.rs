@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use regex::{Regex, RegexBuilder};
 use serde_json::Value;
 
-use crate::error::ApiError;
+use crate::ApiError;
 
 /// Upper bound on the bytes of `filters`.
 const FILTERS_BYTES_MAX: usize = 64 * 1024;

@@ -6,7 +6,6 @@ use axum::body::{Body, BodyDataStream};
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
-
 use shoal_containers::driver::LogStream;
 use shoal_protocol::docker_api::frame::{self, HEADER_BYTES, Malformed, Stream};
 

@@ -18,14 +18,13 @@ use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use tracing::Instrument;
 
-use super::caller::Caller;
+use super::api_version::{Asked, announced, strip_version, versioned};
+use super::caller::{Caller, FromPeer};
 use super::read_only;
-use crate::docker_proxy::Engine;
-use crate::docker_proxy::overlay;
 use crate::docker_proxy::routing::{Owner, owner};
-use crate::local::images::LoadQuery;
-use crate::render::{API_VERSION, API_VERSION_MIN};
-use crate::{Api, ApiError, FromPeer};
+use crate::docker_proxy::{Engine, overlay};
+use crate::local::images::load::LoadQuery;
+use crate::{Api, ApiError};
 
 /// Timeout until a response begins, the request's body included.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,10 +50,6 @@ pub(crate) async fn pass(State(api): State<Api>, request: Request, next: Next) -
     );
     answer(api, request, next).instrument(span).await
 }
-
-/// The API version in the path of a client's request, which handlers see without it.
-#[derive(Debug, Clone)]
-pub(crate) struct Asked(pub(crate) String);
 
 async fn answer(api: Api, mut request: Request, next: Next) -> Response {
     let started = Instant::now();
@@ -132,17 +127,6 @@ fn engine_for(api: &Api, request: &Request, uri: &Uri) -> Result<Option<Arc<Engi
     Ok((!loads_on_all).then_some(engine))
 }
 
-/// Returns the newest API version that clients may use: the lower one of this API's and the engine's.
-pub(crate) fn announced(engine: Option<&str>) -> &str {
-    let engine = engine.filter(|engine| number(engine).is_some());
-    engine.filter(|engine| number(engine) < number(API_VERSION)).unwrap_or(API_VERSION)
-}
-
-/// Returns the oldest API version that clients may use: the higher one of this API's and the engine's.
-pub(crate) fn oldest(engine: Option<&str>) -> &str {
-    engine.filter(|engine| number(engine) > number(API_VERSION_MIN)).unwrap_or(API_VERSION_MIN)
-}
-
 /// Turns plain text errors, which come from below the handlers, into the JSON that clients expect.
 async fn as_message(response: Response) -> Response {
     let is_refusal = response.status().is_client_error() || response.status().is_server_error();
@@ -162,7 +146,7 @@ async fn run(api: &Api, request: Request, next: Next) -> Result<Response, ApiErr
     if api.backend.is_locked() && !is_open_while_locked(request.uri().path()) {
         return Err(ApiError::locked());
     }
-    if let Some(missing) = api.backend.missing().filter(|_| !is_about_the_daemon(request.uri().path())) {
+    if let Some(missing) = api.backend.waiting_for().filter(|_| !is_about_the_daemon(request.uri().path())) {
         return Err(ApiError::waiting(&missing));
     }
     let path = request.uri().path();
@@ -234,57 +218,9 @@ fn is_about_the_daemon(path: &str) -> bool {
     ["/_ping", "/version", "/info", "/metrics"].contains(&path)
 }
 
-/// Removes `/v1.NN` from a path after checking that this version is supported.
-fn strip_version(uri: &Uri) -> Result<Uri, ApiError> {
-    let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let Some((version, rest)) = versioned(path) else { return Ok(uri.clone()) };
-    let too = |what: &str, limit: &str| ApiError::invalid(format!("client version {version} is too {what}. {limit}"));
-    if number(version) > number(API_VERSION) {
-        return Err(too("new", &format!("Maximum supported API version is {API_VERSION}")));
-    }
-    if number(version) < number(API_VERSION_MIN) {
-        let limit = format!(
-            "Minimum supported API version is {API_VERSION_MIN}, please upgrade your client to a newer version"
-        );
-        return Err(too("old", &limit));
-    }
-    rest.parse().map_err(|_| ApiError::invalid("the path is malformed"))
-}
-
-/// Splits `/v1.41/info` into `1.41` and `/info`.
-pub(crate) fn versioned(path: &str) -> Option<(&str, &str)> {
-    let rest = path.strip_prefix("/v")?;
-    let (version, _) = rest.split_once('/')?;
-    number(version)?;
-    Some((version, &rest[version.len()..]))
-}
-
-fn number(version: &str) -> Option<(u32, u32)> {
-    let (major, minor) = version.split_once('.')?;
-    Some((major.parse().ok()?, minor.parse().ok()?))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_lower_version_is_announced() {
-        for (engine, want) in
-            [(None, "1.50"), (Some("1.41"), "1.41"), (Some("1.9"), "1.9"), (Some("1.52"), "1.50"), (Some("x"), "1.50")]
-        {
-            assert_eq!(announced(engine), want, "{engine:?}");
-        }
-    }
-
-    #[test]
-    fn the_higher_minimum_is_announced() {
-        for (engine, want) in
-            [(None, "1.24"), (Some("1.12"), "1.24"), (Some("1.44"), "1.44"), (Some("x"), "1.24"), (Some("1.9"), "1.24")]
-        {
-            assert_eq!(oldest(engine), want, "{engine:?}");
-        }
-    }
 
     #[tokio::test]
     async fn a_slow_request_body_has_an_error_of_its_own() {
@@ -305,25 +241,5 @@ mod tests {
         assert_eq!(unread.status, StatusCode::SERVICE_UNAVAILABLE);
         let at_once = |_| std::future::ready(StatusCode::OK.into_response());
         assert_eq!(within(limit, Request::new(silent()), at_once).await.unwrap().status(), StatusCode::OK);
-    }
-
-    #[test]
-    fn versions_are_taken_off_the_path() {
-        for (path, want) in [
-            ("/v1.41/info?a=b", Ok("/info?a=b")),
-            ("/v1.50/services/x", Ok("/services/x")),
-            ("/v1.24/nodes", Ok("/nodes")),
-            ("/info", Ok("/info")),
-            ("/version", Ok("/version")),
-            ("/v1/x", Ok("/v1/x")),
-            ("/v1.99/info", Err("client version 1.99 is too new. Maximum supported API version is 1.50")),
-            ("/v2.0/info", Err("client version 2.0 is too new. Maximum supported API version is 1.50")),
-        ] {
-            let got = strip_version(&path.parse().unwrap());
-            let got = got.as_ref().map(Uri::to_string).map_err(|error| error.message.as_str());
-            assert_eq!(got.as_deref(), want.as_deref(), "{path}");
-        }
-        let old = strip_version(&"/v1.12/info".parse().unwrap()).unwrap_err();
-        assert!(old.message.contains("too old"), "{old}");
     }
 }

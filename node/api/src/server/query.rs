@@ -1,7 +1,9 @@
 //! Parses query parameters and bodies as Docker does.
 
+use axum::extract::{Query, Request};
+use futures::{FutureExt, StreamExt};
 use serde::de::DeserializeOwned;
-use shoal_protocol::json;
+use shoal_protocol::{WallTime, json};
 
 use crate::ApiError;
 
@@ -25,6 +27,29 @@ pub(crate) fn version(kind: &str, value: Option<&str>) -> Result<u64, ApiError> 
 pub(crate) fn body<T: DeserializeOwned>(body: &str) -> Result<T, ApiError> {
     json::read(body).map_err(|error| ApiError::invalid(format!("invalid JSON: {error}")))
 }
+
+pub(crate) fn query_of<T: DeserializeOwned>(request: &Request) -> Result<T, ApiError> {
+    Query::try_from_uri(request.uri()).map(|Query(query)| query).map_err(|error| ApiError::invalid(error.body_text()))
+}
+
+/// Parses a moment; an empty text and zero mean none.
+pub(crate) fn moment(name: &str, text: Option<&str>) -> Result<Option<WallTime>, ApiError> {
+    let moment = text.filter(|text| !text.is_empty()).map(|text| parse_seconds(name, text)).transpose()?;
+    Ok(moment.filter(|moment| moment.0 > 0))
+}
+
+/// Parses seconds since 1970 with an optional fraction.
+fn parse_seconds(name: &str, text: &str) -> Result<WallTime, ApiError> {
+    let invalid = || ApiError::invalid(format!("invalid value for {name}: {text}"));
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let seconds: u64 = whole.parse().map_err(|_| invalid())?;
+    if fraction.len() > 9 || !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(invalid());
+    }
+    let nanos: u64 = format!("{fraction:0<9}").parse().map_err(|_| invalid())?;
+    seconds.checked_mul(1_000_000_000).and_then(|value| value.checked_add(nanos)).map(WallTime).ok_or_else(invalid)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -46,5 +71,14 @@ mod tests {
             version("service", None).unwrap_err().message,
             "invalid service version '': strconv.ParseUint: parsing \"\": invalid syntax"
         );
+    }
+
+    #[test]
+    fn timestamps_are_seconds_with_an_optional_fraction() {
+        assert_eq!(parse_seconds("since", "1795398702.5").unwrap(), WallTime(1_795_398_702_500_000_000));
+        assert_eq!(parse_seconds("since", "0").unwrap(), WallTime(0));
+        for text in ["x", "1.x", "-1", "1.0123456789", "99999999999999999999"] {
+            assert!(parse_seconds("since", text).is_err(), "{text}");
+        }
     }
 }

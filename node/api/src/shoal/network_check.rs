@@ -1,34 +1,19 @@
 //! `GET /shoal/networks/check`: tests which tasks each node reaches through the cluster's networks.
 
-use std::time::Duration;
-
-use axum::body::Body;
 use axum::extract::{Query, Request, State};
-use axum::http::header;
 use axum::{Extension, Json};
 use futures::{StreamExt, stream};
-use http_body_util::{BodyExt, Limited};
+use http_body_util::BodyExt;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use shoal_control::quota::Limits;
 use shoal_protocol::docker_api::NodeReach;
-use tokio::time::timeout;
 
-use crate::server::caller::Caller;
-use crate::snapshot::{NodeState, NodeView, Pick, Want};
-use crate::{Api, ApiError, FromPeer, read_refusal};
-
-/// Upper bound on nodes that are queried at once.
-pub(crate) const NODES_AT_ONCE: usize = 32;
+use crate::server::caller::{Caller, FromPeer};
+use crate::server::fan_out::{NODES_AT_ONCE, hostname, nodes_to_ask, query_node};
+use crate::{Api, ApiError};
 
 /// Checks that this node runs at once. Further ones wait for their turn.
 pub(crate) const CHECKS: Limits = Limits { total: 3, each: 1, own: 1 };
-
-/// Timeout for the response of another node.
-const ANSWER_MAX: Duration = Duration::from_secs(25);
-
-/// Upper bound on the bytes of another node's response.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct CheckQuery {
@@ -56,7 +41,7 @@ pub(crate) async fn check(
         let reach = NodeReach { id: node.id.to_string(), hostname: hostname(&node), ..NodeReach::default() };
         let found = if is_me {
             let _turn = api.checks.acquire(account).await;
-            api.backend.reach(service.clone()).await
+            api.backend.check_networks(service.clone()).await
         } else {
             query_node::<NodeReach>(&api, &node, &path).await.and_then(|found| match &*found.error {
                 "" => Ok(found.tasks),
@@ -69,39 +54,4 @@ pub(crate) async fn check(
         }
     });
     Ok(Json(found.buffered(NODES_AT_ONCE).collect().await))
-}
-
-/// Returns the nodes to query, sorted by host name, each with true for this node. With `only_here`, returns this node
-/// alone.
-pub(crate) async fn nodes_to_ask(api: &Api, only_here: bool) -> Result<Vec<(NodeView, bool)>, ApiError> {
-    let snapshot = api.backend.snapshot(Want { nodes: Pick::All, ..Want::default() }).await?;
-    let mut nodes = snapshot.nodes;
-    nodes.retain(|node| !only_here || node.id == snapshot.me);
-    nodes.sort_by(|a, b| hostname(a).cmp(&hostname(b)).then(a.id.cmp(&b.id)));
-    let nodes = nodes.into_iter().map(|node| (node.id == snapshot.me, node));
-    Ok(nodes.map(|(is_me, node)| (node, is_me)).collect())
-}
-
-pub(crate) fn hostname(node: &NodeView) -> String {
-    node.status.as_ref().map_or_else(String::new, |status| status.hostname.clone())
-}
-
-/// Sends a query to another node, which answers for itself: with a list of one entry.
-pub(crate) async fn query_node<T: DeserializeOwned>(api: &Api, node: &NodeView, path: &str) -> Result<T, ApiError> {
-    if node.state != NodeState::Ready {
-        return Err(ApiError::unavailable("the node is down"));
-    }
-    let request = Request::builder().uri(path).header(header::HOST, "node").body(Body::empty());
-    let request = request.map_err(|error| ApiError::internal(error.to_string()))?;
-    let answer = async {
-        let response = api.backend.forward(node.id, request).await?;
-        if !response.status().is_success() {
-            return Err(ApiError::new(response.status(), read_refusal(response).await));
-        }
-        let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
-        let body = body.map_err(|error| ApiError::unavailable(error.to_string()))?.to_bytes();
-        let found: Vec<T> = serde_json::from_slice(&body).map_err(|error| ApiError::internal(error.to_string()))?;
-        found.into_iter().next().ok_or_else(|| ApiError::internal("the node's answer is empty"))
-    };
-    timeout(ANSWER_MAX, answer).await.unwrap_or_else(|_| Err(ApiError::unavailable("no answer in time")))
 }

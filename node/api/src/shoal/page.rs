@@ -17,6 +17,8 @@ use futures::TryStreamExt;
 use sha2::{Digest, Sha256};
 use tokio::sync::Mutex;
 
+use self::contents::{Contents, TASKS_MAX};
+use self::html::Html;
 use crate::server::frames;
 use crate::snapshot::{Pick, PickTasks, Want};
 use crate::{Api, ApiError, logs};
@@ -24,9 +26,6 @@ use crate::{Api, ApiError, logs};
 mod contents;
 mod html;
 mod usage;
-
-use contents::{Contents, TASKS_MAX};
-use html::Html;
 
 /// Age up to which contents are reused. So the node renders them at most once in this time, however many browsers ask.
 const FRESH: Duration = Duration::from_secs(1);
@@ -123,7 +122,7 @@ async fn latest(api: &Api) -> Shown {
     {
         return shown.clone();
     }
-    let title = api.backend.node().hostname;
+    let title = api.backend.node_status().hostname;
     let shown = match read_contents(api).await {
         Ok(contents) => Shown { status: StatusCode::OK, title, contents: contents.render().into_text() },
         Err(error) => {

@@ -5,9 +5,9 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use shoal_protocol::Level;
 use shoal_protocol::docker_api::{NodeVersion, Upgrade};
-use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::Write;
 
+use crate::snapshot::status::is_behind;
 use crate::snapshot::{NodeView, Pick, Want};
 use crate::{Api, ApiError};
 
@@ -31,19 +31,4 @@ pub(crate) async fn show(State(api): State<Api>) -> Result<Json<Upgrade>, ApiErr
 pub(crate) async fn finish(State(api): State<Api>) -> Result<StatusCode, ApiError> {
     api.backend.write(Write::RaiseLevel { to: Level::OWN }).await?;
     Ok(StatusCode::OK)
-}
-
-/// Returns true if a node with this status runs an older version than this one, or one that is not known.
-pub(crate) fn is_behind(status: Option<&NodeStatus>) -> bool {
-    status.and_then(|status| Level::from_version(&status.version)).is_none_or(|level| level < Level::OWN)
-}
-
-/// Refuses a feature while the cluster works at a level below the one that has it.
-pub(crate) fn require_level(level: Level, needed: Level, what: &str) -> Result<(), ApiError> {
-    if level >= needed {
-        return Ok(());
-    }
-    Err(ApiError::invalid(format!(
-        "{what} needs shoal {needed} on all nodes: upgrade them, then run 'shoal upgrade finish'"
-    )))
 }

@@ -1,6 +1,39 @@
 //! The routes below `/shoal/volumes` and `/shoal/moves`: volumes on any node, and moves between nodes.
 
+use axum::Router;
+use axum::extract::DefaultBodyLimit;
+use axum::routing::{delete, get, post};
+
+use crate::Api;
+use crate::local::images;
+
 pub(crate) mod cluster_routes;
 pub(crate) mod move_coordinator;
 pub(crate) mod move_plan;
 pub(crate) mod peer_routes;
+
+/// Returns the routes for volumes on any node, and `/shoal/images`, which takes the same `?node=`.
+pub(super) fn routes(api: &Api) -> Router<Api> {
+    let on_named_node = Router::new()
+        .route("/shoal/images", get(images::list))
+        .route("/shoal/volumes/create", post(cluster_routes::create))
+        .route("/shoal/volumes/{name}", delete(cluster_routes::remove))
+        .route(
+            "/shoal/volumes/{name}/archive",
+            get(cluster_routes::archive).post(cluster_routes::restore).layer(DefaultBodyLimit::disable()),
+        )
+        .route("/shoal/volumes/{name}/copy", post(cluster_routes::copy))
+        .route_layer(axum::middleware::from_fn_with_state(api.clone(), cluster_routes::pass_to_node));
+    Router::new()
+        .merge(on_named_node)
+        .route("/shoal/volumes", get(cluster_routes::list))
+        .route("/shoal/volumes/{name}/move", post(move_plan::move_volume))
+        .route("/shoal/services/{name}/move", post(move_plan::move_service))
+        .route("/shoal/volumes/{name}/offer", post(peer_routes::offer))
+        .route("/shoal/volumes/{name}/take", post(peer_routes::receive_volume))
+        .route("/shoal/moves/{ticket}/finish", post(peer_routes::finish))
+        .route("/shoal/moves/{ticket}/files", post(peer_routes::files))
+        .route("/shoal/moves/{ticket}/give", post(peer_routes::give))
+        .route("/shoal/moves/{ticket}/confirm", post(peer_routes::confirm))
+        .route("/shoal/moves/{ticket}/decline", post(peer_routes::decline))
+}

@@ -6,15 +6,13 @@ use std::net::Ipv4Addr;
 use shoal_control::orchestrator::is_complete;
 use shoal_control::overlay::plan::virtual_addresses;
 use shoal_control::store::Store;
-use shoal_protocol::codec;
 use shoal_protocol::docker_api::VirtualIp;
-use shoal_protocol::object::network;
-use shoal_protocol::object::{Kind, ObjectHead};
+use shoal_protocol::object::{Kind, ObjectHead, network};
 use shoal_protocol::record::{Key, SlotName};
 use shoal_protocol::spec::{Mode, ModeKind};
 use shoal_protocol::token::Role;
 use shoal_protocol::value::{ServiceObject, Slot, SlotTask};
-use shoal_protocol::{NodeId, ObjectId, ServiceId, TaskState};
+use shoal_protocol::{NodeId, ObjectId, ServiceId, TaskState, codec};
 
 use super::{
     Counts, NodeState, NodeView, ObjectView, Pick, PickTasks, ServiceView, Snapshot, TaskView, Want, effective_state,

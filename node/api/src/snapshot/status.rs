@@ -10,7 +10,6 @@ use shoal_protocol::{ClusterId, Level, NodeId, WallTime};
 
 use super::{LeaseReport, LinkReport, NodeReport, NodeState, StatusReport};
 use crate::render::INCOMPATIBLE;
-use crate::shoal::upgrade::is_behind;
 
 /// The facts from which a node judges the health of its cluster.
 #[derive(Debug, Clone)]
@@ -233,6 +232,11 @@ fn warnings(facts: &StatusFacts) -> Vec<String> {
     warnings.extend(facts.troubles.iter().cloned());
     warnings.extend(certificate_warning(facts));
     warnings
+}
+
+/// Returns true if a node with this status runs an older version than this one, or one that is not known.
+pub(crate) fn is_behind(status: Option<&NodeStatus>) -> bool {
+    status.and_then(|status| Level::from_version(&status.version)).is_none_or(|level| level < Level::OWN)
 }
 
 #[cfg(test)]

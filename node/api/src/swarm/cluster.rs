@@ -15,17 +15,16 @@ use shoal_protocol::value::ClusterObject;
 use shoal_protocol::{ClusterId, Level, NodeId, WallTime};
 use zeroize::Zeroizing;
 
-use crate::GivenAddresses;
+use self::settings::Wanted;
+use super::require_level;
+use crate::backend::{Founding, GivenAddresses, Joining, Rotation};
 use crate::error::ALREADY_IN_CLUSTER;
 use crate::server::caller::Caller;
 use crate::server::query;
-use crate::shoal::upgrade::require_level;
 use crate::snapshot::Want;
-use crate::{Api, ApiError, Founding, Joining, Rotation, render};
+use crate::{Api, ApiError, render};
 
 mod settings;
-
-use settings::Wanted;
 
 /// Upper bound on the bytes of a request to unlock; larger ones get status 413.
 pub(crate) const UNLOCK_BYTES_MAX: usize = 4096;
@@ -89,7 +88,8 @@ pub(crate) async fn inspect(State(api): State<Api>, extensions: Extensions) -> R
     if snapshot.role != Role::Manager {
         return Err(ApiError::only_managers());
     }
-    let tokens = if Caller::from_extensions(&extensions).reads_only { None } else { Some(api.backend.tokens().await?) };
+    let tokens =
+        if Caller::from_extensions(&extensions).reads_only { None } else { Some(api.backend.join_tokens().await?) };
     let cluster = snapshot.cluster.ok_or_else(settings_missing)?;
     Ok(Json(render::swarm(&cluster, snapshot.rotating, tokens)))
 }

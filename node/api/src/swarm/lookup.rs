@@ -1,7 +1,7 @@
 //! Finds the one object that a user's name for it means, or returns the error that Docker's clients expect.
 
+use shoal_protocol::Kind;
 use shoal_protocol::record::SlotName;
-use shoal_protocol::{Kind, ServiceId};
 
 use crate::snapshot::{NodeView, ObjectView, Pick, PickTasks, ServiceView, TaskView, Want};
 use crate::{Api, ApiError, Snapshot};
@@ -74,18 +74,4 @@ fn one<T>(kind: &str, name: &str, mut found: Vec<T>) -> Result<T, ApiError> {
         (0, _) | (_, None) => Err(ApiError::not_found(kind, name)),
         (count, _) => Err(ApiError::ambiguous(kind, name, count)),
     }
-}
-
-/// Generates a name for a service or container whose user gave none.
-pub(crate) fn made_up(id: u128) -> String {
-    const FIRST: [&str; 16] = [
-        "amber", "brisk", "calm", "deep", "eager", "fleet", "gentle", "hidden", "icy", "jolly", "keen", "lively",
-        "mossy", "nimble", "quiet", "silver",
-    ];
-    const SECOND: [&str; 16] = [
-        "anchovy", "bream", "cod", "dace", "eel", "flounder", "gar", "herring", "ide", "jack", "koi", "ling", "mullet",
-        "perch", "roach", "smelt",
-    ];
-    let pick = |shift: u32| ((id >> shift) % 16) as usize;
-    format!("{}-{}-{}", FIRST[pick(0)], SECOND[pick(4)], &ServiceId(id).short()[6..])
 }

@@ -20,11 +20,11 @@ use shoal_protocol::{Kind, ObjectId};
 use crate::docker_proxy::Engine;
 use crate::docker_proxy::overlay::with_filter;
 use crate::local::prune;
-use crate::render;
+use crate::server::caller::FromPeer;
 use crate::server::filters::Filters;
 use crate::server::query;
 use crate::snapshot::{ObjectView, Pick, PickTasks, Want};
-use crate::{Api, ApiError, FromPeer};
+use crate::{Api, ApiError, render};
 
 /// The supported filter keys of listings.
 const FILTERS: [&str; 6] = ["driver", "id", "label", "name", "scope", "type"];

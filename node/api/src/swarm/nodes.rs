@@ -9,11 +9,11 @@ use shoal_protocol::docker_api::TlsInfo;
 use shoal_protocol::spec::NodeSpec;
 use shoal_protocol::write::Write;
 
-use crate::render;
+use crate::server::caller::FromPeer;
 use crate::server::filters::Filters;
 use crate::server::query;
 use crate::snapshot::{NodeView, Pick, Want};
-use crate::{Api, ApiError, FromPeer, Snapshot};
+use crate::{Api, ApiError, Snapshot, render};
 
 /// The supported filter keys of listings.
 const FILTERS: [&str; 6] = ["id", "label", "membership", "name", "node.label", "role"];

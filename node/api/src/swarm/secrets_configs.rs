@@ -5,24 +5,21 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use base64::DecodeError;
-use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use base64::{DecodeError, Engine as _};
 use serde::Deserialize;
 use serde_json::Value;
-use shoal_protocol::docker_api::Created;
-use shoal_protocol::docker_api::KnownError;
+use shoal_protocol::docker_api::{Created, KnownError};
 use shoal_protocol::object::{self, FileSpec, Kind};
 use shoal_protocol::spec::templates;
 use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{ObjectId, json};
 use zeroize::Zeroizing;
 
-use crate::render;
 use crate::server::filters::Filters;
 use crate::server::query;
 use crate::snapshot::{ObjectView, Pick, Want};
-use crate::{Api, ApiError};
+use crate::{Api, ApiError, render};
 
 /// The supported filter keys of listings.
 const FILTERS: [&str; 4] = ["id", "label", "name", "names"];
@@ -113,7 +110,7 @@ async fn update(
     let is_same = FileSpec::read(&spec)?.name == object.head.name
         && match (data, kind) {
             (None, _) => true,
-            (Some(data), Kind::Secret) => api.backend.holds(object.id, data).await?,
+            (Some(data), Kind::Secret) => api.backend.secret_equals(object.id, data).await?,
             (Some(data), Kind::Config | Kind::Network) => object.data == *data,
         };
     if !is_same {

@@ -1,34 +1,39 @@
 //! The calls about services.
 
-pub(crate) mod resolve_image;
-
-use std::time::Duration;
-
-use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
+use axum::routing::{get, post};
+use axum::{Json, Router};
 use serde::Deserialize;
 use shoal_protocol::docker_api::{Created, Updated};
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::volume_sharing::{self, SHARED};
 use shoal_protocol::write::{CredentialsChange, Write};
-use shoal_protocol::{Kind, Level, NodeId, ObjectId, ServiceId};
-use tokio::time::timeout;
+use shoal_protocol::{Level, ServiceId};
 
-use super::lookup;
+use super::require_level;
 use crate::local::registry;
 use crate::render::{self, Extras};
 use crate::server::filters::Filters;
 use crate::server::query;
-use crate::shoal::upgrade::require_level;
 use crate::snapshot::{Pick, ServiceView, Want};
-use crate::{Api, ApiError};
+use crate::{Api, ApiError, logs, name_generator};
+
+pub(crate) mod resolve_image;
+
+/// Returns the routes below `/services`.
+pub(super) fn routes() -> Router<Api> {
+    Router::new()
+        .route("/services", get(list))
+        .route("/services/create", post(create))
+        .route("/services/{id}", get(inspect).delete(remove))
+        .route("/services/{id}/update", post(update))
+        .route("/services/{id}/logs", get(logs::of_service))
+}
 
 /// The supported filter keys of listings.
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
-/// Upper bound on the time that a response waits until a write has reached this node's own state.
-const OWN_REPLICA_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct ListQuery {
@@ -95,7 +100,7 @@ pub(crate) async fn create(
     let mut spec: ServiceSpec = query::body(&body)?;
     let id = ServiceId(rand::random());
     if spec.name.is_empty() {
-        spec.name = lookup::made_up(id.0);
+        spec.name = name_generator::made_up(id.0);
     }
     let mut spec = api.accepted(spec, None).await?;
     let remarks = api.resolve_image(id, &mut spec, None, None, login.auth.as_ref()).await?;
@@ -165,42 +170,5 @@ impl Api {
             require_level(level, Level::DATA_RULES, "a volume that replicas share")?;
         }
         self.with_network_ids(spec.checked()?).await
-    }
-
-    /// Waits until this node's own state contains a write, so that the client can read it here. Index 0 waits for a
-    /// removal.
-    ///
-    /// The write is already durable. So the response is sent even if it does not arrive in time.
-    async fn wait_for_service(&self, id: ServiceId, index: u64) {
-        let want = Want { services: Pick::Named(vec![id.to_string()]), ..Want::default() };
-        self.wait_for(want, index, |snapshot| snapshot.services.first().map(|service| service.object.index)).await;
-    }
-
-    /// Waits for a write of a node, as [`Self::wait_for_service`] does.
-    pub(crate) async fn wait_for_node(&self, id: NodeId, index: u64) {
-        let want = Want { nodes: Pick::Named(vec![id.to_string()]), ..Want::default() };
-        self.wait_for(want, index, |snapshot| snapshot.nodes.first().map(|node| node.object.index)).await;
-    }
-
-    /// Waits for a write of a secret, config or network, as [`Self::wait_for_service`] does.
-    pub(crate) async fn wait_for_object(&self, kind: Kind, id: ObjectId, index: u64) {
-        let want = Want { objects: Some((kind, Pick::Named(vec![id.to_string()]))), ..Want::default() };
-        self.wait_for(want, index, |snapshot| snapshot.objects.first().map(|object| object.head.index)).await;
-    }
-
-    async fn wait_for(&self, want: Want, index: u64, index_of: impl Fn(&crate::Snapshot) -> Option<u64>) {
-        let Ok(mut changes) = self.backend.changes().await else { return };
-        let arrives = async {
-            while let Ok(snapshot) = self.backend.snapshot(want.clone()).await {
-                let has_arrived = match index_of(&snapshot) {
-                    Some(known) => index > 0 && known >= index,
-                    None => index == 0,
-                };
-                if has_arrived || changes.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
-        let _ = timeout(OWN_REPLICA_TIMEOUT, arrives).await;
     }
 }

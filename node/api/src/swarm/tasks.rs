@@ -1,21 +1,38 @@
 //! The calls about tasks, except those for their output and programs.
 
-pub(crate) mod exec;
-pub(crate) mod proxy;
-
 use std::collections::BTreeMap;
 
-use axum::Json;
-use axum::extract::{Path, Query, State};
+use axum::extract::{DefaultBodyLimit, Path, Query, State};
 use axum::response::Response;
+use axum::routing::{get, post};
+use axum::{Json, Router};
 use serde::Deserialize;
 use shoal_control::orchestrator::Desired;
 use shoal_protocol::ServiceId;
 
-use crate::render;
 use crate::server::filters::Filters;
 use crate::snapshot::{PickTasks, ServiceView, TaskView, Want};
-use crate::{Api, ApiError};
+use crate::{Api, ApiError, local, logs, render};
+
+pub(crate) mod archive;
+pub(crate) mod attach;
+pub(crate) mod exec;
+pub(crate) mod proxy;
+
+/// Returns the routes below `/tasks`.
+pub(super) fn routes() -> Router<Api> {
+    Router::new()
+        .route("/tasks", get(list))
+        .route("/tasks/{id}", get(inspect))
+        .route("/tasks/{id}/logs", get(logs::of_task))
+        .route("/tasks/{id}/exec", post(exec::create).layer(DefaultBodyLimit::max(local::exec::BODY_BYTES_MAX)))
+        .route("/tasks/{id}/exec/{exec}/start", post(exec::start))
+        .route("/tasks/{id}/exec/{exec}/resize", post(exec::resize))
+        .route("/tasks/{id}/exec/{exec}/json", get(exec::inspect))
+        .route("/tasks/{id}/attach", post(attach::of_task))
+        .route("/tasks/{id}/resize", post(attach::of_task))
+        .route("/tasks/{id}/archive", get(archive::of_task).put(archive::of_task))
+}
 
 /// The supported filter keys of listings. Docker's clients use `_up-to-date` while they wait for an update.
 const FILTERS: [&str; 8] = ["_up-to-date", "desired-state", "id", "label", "name", "node", "runtime", "service"];

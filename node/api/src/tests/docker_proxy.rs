@@ -1,7 +1,5 @@
 //! Tests of the requests that are passed on to the engine behind a node. The engine is a fake on a real socket.
 
-mod overlay;
-
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -19,6 +17,8 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::server::caller::{Caller, Who};
+
+mod overlay;
 
 const WAIT: Duration = Duration::from_secs(10);
 

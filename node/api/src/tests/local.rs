@@ -1,8 +1,5 @@
 //! Tests of containers, images and volumes on a node without a Docker Engine.
 
-mod container_ops;
-pub(super) mod stats;
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -26,6 +23,9 @@ use shoal_protocol::spec::templates::TaskContext;
 use shoal_protocol::spec::{ContainerSpec, Limits, Mount, NodeNetwork, PublishMode};
 
 use super::*;
+
+mod container_ops;
+pub(super) mod stats;
 
 /// The inventory of a node without an engine: a running container, an ended one and one that was never started.
 pub(super) struct Shelf;

@@ -10,8 +10,8 @@ use shoal_containers::logged::Logged;
 use shoal_control::quota::Limits;
 
 use super::*;
-use crate::server::caller::{Caller, Who};
-use crate::{FromPeer, REQUESTS};
+use crate::REQUESTS;
+use crate::server::caller::{Caller, FromPeer, Who};
 
 /// A node that has no task.
 const IDLE: NodeId = NodeId(3);

@@ -5,38 +5,34 @@
 
 use std::time::Duration;
 
-use axum::extract::{Path, Query, Request, State};
+use axum::extract::{Path, Request, State};
 use axum::response::{IntoResponse, Response};
 use futures::future::{OptionFuture, ready};
 use futures::{FutureExt, StreamExt};
 use hyper::upgrade::OnUpgrade;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use shoal_containers::driver::by_hand::{Attached, Wish};
 use shoal_containers::driver::inventory::{ContainerInfo, ContainerState};
 use shoal_containers::driver::{LogQuery, LogStream};
-use shoal_protocol::spec::validate::read_template;
-use shoal_protocol::{TaskId, TaskState, WallTime};
+use shoal_protocol::{TaskId, WallTime};
 use tokio::io::AsyncWriteExt;
 use tokio_util::sync::CancellationToken;
 
-use super::list;
 use crate::listen::Hangup;
+use crate::local::containers;
 use crate::local::exec::ResizeQuery;
 use crate::server::frames::frame;
 use crate::server::hijack::{Delivery, Duplex, Ends, Until, carry, detach_keys, hijack};
-use crate::server::query::is_on;
-use crate::server::relay::{StallMax, write_within};
-use crate::snapshot::TaskView;
-use crate::swarm::tasks::proxy;
+use crate::server::query::{is_on, query_of};
+use crate::server::relay::write_within;
 use crate::{Api, ApiError};
 
 /// Time for which a client that only watches may hold up a container by taking no output. The client that has started
 /// the container may do so for as long as it is there, as with a pipe.
-const WATCHER_STALL_MAX: Duration = Duration::from_secs(10);
+pub(crate) const WATCHER_STALL_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Deserialize)]
-struct AttachQuery {
+pub(crate) struct AttachQuery {
     /// Asks for the output so far.
     logs: Option<String>,
     /// Asks for the streams from now on.
@@ -49,42 +45,10 @@ struct AttachQuery {
 }
 
 impl AttachQuery {
-    fn wish(&self) -> Wish {
+    pub(crate) fn wish(&self) -> Wish {
         let [stdin, stdout, stderr, from_start] =
             [&self.stdin, &self.stdout, &self.stderr, &self.logs].map(|value| is_on(value.as_deref()));
         Wish { stdin, stdout, stderr, from_start }
-    }
-}
-
-/// `POST /tasks/{id}/attach` and `POST /tasks/{id}/resize`.
-pub(crate) async fn of_task(
-    State(api): State<Api>,
-    Path(task): Path<String>,
-    request: Request,
-) -> Result<Response, ApiError> {
-    proxy::answer(&api, &task, request, |name, task, request| of_own_task(api.clone(), name, task, request)).await
-}
-
-async fn of_own_task(api: Api, name: String, task: TaskView, mut request: Request) -> Result<Response, ApiError> {
-    let template = task.task.template.json().and_then(|json| read_template(json).ok());
-    let is_awaited = template.is_some_and(|template| template.container_spec.awaits_client())
-        && query_of::<AttachQuery>(&request)?.wish().from_start;
-    if !is_awaited {
-        request.extensions_mut().insert(StallMax(WATCHER_STALL_MAX));
-    }
-    // An engine starts such a container only when its client is attached. It would also wait for the next start of one
-    // that has ended.
-    let is_due = is_awaited && task.state() == TaskState::Starting && api.backend.engine().is_some();
-    let container = proxy::container(&task).filter(|_| is_due || task.state() == TaskState::Running);
-    let container = container.ok_or_else(|| proxy::not_running(&name, &task))?;
-    let is_resize = request.uri().path().ends_with("/resize");
-    match api.backend.engine() {
-        Some(engine) => {
-            let path = format!("/containers/{container}/{}", if is_resize { "resize" } else { "attach" });
-            engine.pass(proxy::redirect(request, &path)?).await
-        }
-        None if is_resize => resize(State(api), Path(container), request).await,
-        None => attach(State(api), Path(container), request).await,
     }
 }
 
@@ -96,7 +60,7 @@ pub(crate) async fn attach(
 ) -> Result<Response, ApiError> {
     let query: AttachQuery = query_of(&request)?;
     let inventory = api.backend.inventory().await?;
-    let ContainerInfo { plan, standing, state, .. } = list::find(inventory.containers(false).await?, &name)?;
+    let ContainerInfo { plan, standing, state, .. } = containers::find(inventory.containers(false).await?, &name)?;
     let task = plan.task;
     let raw = plan.spec.tty;
     let wish = query.wish();
@@ -176,12 +140,8 @@ pub(crate) async fn resize(
 ) -> Result<Response, ApiError> {
     let query: ResizeQuery = query_of(&request)?;
     let inventory = api.backend.inventory().await?;
-    let container = list::find(inventory.containers(false).await?, &name)?;
+    let container = containers::find(inventory.containers(false).await?, &name)?;
     let terminal = inventory.attach(container.plan.task, Wish::default()).await?.terminal;
     // As with Docker, a container without a terminal takes any size.
     terminal.map(|terminal| query.give(&terminal)).transpose().map(|_| ().into_response())
-}
-
-fn query_of<T: DeserializeOwned>(request: &Request) -> Result<T, ApiError> {
-    Query::try_from_uri(request.uri()).map(|Query(query)| query).map_err(|error| ApiError::invalid(error.body_text()))
 }

@@ -16,10 +16,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use shoal_containers::driver::by_hand::{Change, PathStatus, Placing};
 
-use super::list;
+use crate::local::containers;
 use crate::server::query::is_on;
-use crate::snapshot::TaskView;
-use crate::swarm::tasks::proxy;
 use crate::{Api, ApiError};
 
 /// The header that describes the path of a request.
@@ -35,23 +33,6 @@ struct CopyQuery {
     copy_uid_gid: Option<String>,
 }
 
-/// `HEAD`, `GET` and `PUT /tasks/{id}/archive`.
-pub(crate) async fn of_task(
-    State(api): State<Api>,
-    Path(task): Path<String>,
-    request: Request,
-) -> Result<Response, ApiError> {
-    proxy::answer(&api, &task, request, |name, task, request| of_own_task(api.clone(), name, task, request)).await
-}
-
-async fn of_own_task(api: Api, name: String, task: TaskView, request: Request) -> Result<Response, ApiError> {
-    let container = proxy::container(&task).ok_or_else(|| proxy::not_running(&name, &task))?;
-    match api.backend.engine() {
-        Some(engine) => engine.pass(proxy::redirect(request, &format!("/containers/{container}/archive"))?).await,
-        None => of_container(State(api), Path(container), request).await,
-    }
-}
-
 /// `HEAD`, `GET` and `PUT /containers/{id}/archive`.
 pub(crate) async fn of_container(
     State(api): State<Api>,
@@ -65,7 +46,7 @@ pub(crate) async fn of_container(
         return Err(ApiError::invalid("bad parameter: path cannot be empty"));
     }
     let inventory = api.backend.inventory().await?;
-    let task = list::find(inventory.containers(false).await?, &name)?.plan.task;
+    let task = containers::find(inventory.containers(false).await?, &name)?.plan.task;
     let missing =
         || ApiError::new(StatusCode::NOT_FOUND, format!("Could not find the file {path} in container {name}"));
     let status = inventory.status(task, &path).await?.ok_or_else(missing)?;

@@ -1,18 +1,16 @@
 //! Read-only calls for this node's containers, where no Docker Engine answers them.
 
 use axum::Json;
-use axum::extract::{Path, Query, State};
-use axum::response::Response;
+use axum::extract::{Query, State};
 use serde::Deserialize;
 use serde_json::Value;
 use shoal_containers::driver::inventory::{ContainerInfo, ContainerState, Inventory};
 use shoal_protocol::json::word;
 
-use crate::logs::{self, LogsQuery};
-use crate::render;
+use super::find;
 use crate::server::filters::Filters;
 use crate::server::query::is_on;
-use crate::{Api, ApiError};
+use crate::{Api, ApiError, render};
 
 /// The supported keys of `filters` in container listings.
 const FILTERS: [&str; 12] = [
@@ -27,11 +25,6 @@ pub(crate) struct ListQuery {
     limit: Option<i64>,
     size: Option<String>,
     filters: Option<String>,
-}
-
-#[derive(Debug, Deserialize)]
-pub(crate) struct InspectQuery {
-    size: Option<String>,
 }
 
 /// `GET /containers/json`.
@@ -120,48 +113,4 @@ fn is_in(container: &ContainerInfo, network: &str) -> bool {
         name == network || settings["NetworkID"].as_str().is_some_and(|id| id.starts_with(network))
     };
     render::container_networks(container).iter().any(fits)
-}
-
-/// `GET /containers/{id}/json`.
-pub(crate) async fn inspect(
-    State(api): State<Api>,
-    Path(name): Path<String>,
-    Query(query): Query<InspectQuery>,
-) -> Result<Json<Value>, ApiError> {
-    let inventory = api.backend.inventory().await?;
-    let container = find(inventory.containers(is_on(query.size.as_deref())).await?, &name)?;
-    Ok(Json(render::container(&container)))
-}
-
-/// `GET /containers/{id}/logs`.
-pub(crate) async fn logs(
-    State(api): State<Api>,
-    Path(name): Path<String>,
-    Query(query): Query<LogsQuery>,
-) -> Result<Response, ApiError> {
-    let inventory = api.backend.inventory().await?;
-    let container = find(inventory.containers(false).await?, &name)?;
-    logs::of_container(&api, container.plan.task, container.plan.spec.tty, &query).await
-}
-
-/// Finds a container by its full ID, its full name, its task's short ID or an unambiguous prefix of its ID, in this
-/// order. The third is its default host name, by which programs ask for their own container.
-pub(crate) fn find(containers: Vec<ContainerInfo>, wanted: &str) -> Result<ContainerInfo, ApiError> {
-    let name = wanted.strip_prefix('/').unwrap_or(wanted);
-    let exact = containers.iter().position(|container| container.id == wanted);
-    let named = exact.or_else(|| containers.iter().position(|container| container.plan.name == name));
-    let named = named.or_else(|| containers.iter().position(|container| container.plan.task.short() == wanted));
-    let mut begun =
-        containers.iter().enumerate().filter(|(_, found)| !wanted.is_empty() && found.id.starts_with(wanted));
-    let place = match (named, begun.next(), begun.next()) {
-        (Some(place), ..) | (None, Some((place, _)), None) => place,
-        (None, Some(_), Some(_)) => {
-            return Err(ApiError::invalid(format!("Multiple IDs found with provided prefix: {wanted}")));
-        }
-        (None, None, _) => {
-            return Err(ApiError::new(axum::http::StatusCode::NOT_FOUND, format!("No such container: {wanted}")));
-        }
-    };
-    let mut containers = containers;
-    Ok(containers.swap_remove(place))
 }

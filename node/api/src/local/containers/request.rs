@@ -13,8 +13,9 @@ use shoal_protocol::spec::validate::validate_standalone;
 use shoal_protocol::spec::{ContainerSpec, Healthcheck, Mount, NodeNetwork, STOP_GRACE_NANOS_DEFAULT};
 
 use self::host_config::{HostConfig, without_effect};
-pub(crate) use self::update::read_update;
 use crate::ApiError;
+
+pub(crate) use self::update::read_update;
 
 mod host_config;
 mod mounts;

@@ -18,7 +18,7 @@ use shoal_protocol::WallTime;
 use shoal_protocol::image::Reference;
 
 use self::config::Defaults;
-use super::pull::in_lines;
+use super::progress::in_lines;
 use crate::server::query::is_on;
 use crate::{Api, ApiError, render};
 

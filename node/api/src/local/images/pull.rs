@@ -4,10 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::http::{HeaderMap, header};
-use axum::response::{IntoResponse, Response};
-use futures::stream::{self, Stream, StreamExt};
+use axum::http::HeaderMap;
+use axum::response::Response;
+use futures::stream::{self, StreamExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_containers::driver::DriverError;
@@ -16,9 +15,9 @@ use shoal_containers::driver::inventory::Inventory;
 use shoal_containers::embedded::platform_architecture;
 use shoal_protocol::image::Reference;
 use shoal_protocol::registry_auth::RegistryAuth;
-use shoal_protocol::units::human_size;
 use tokio::sync::mpsc;
 
+use super::progress::{bar, failure, in_lines, short};
 use crate::events::without_version;
 use crate::local::registry::login;
 use crate::{Api, ApiError};
@@ -29,10 +28,6 @@ const LINES_MAX: usize = 64;
 const PAUSE: Duration = Duration::from_millis(100);
 /// Time in which a refusal of the registry still decides the status of the response. Later ones are lines in its body.
 const REFUSAL_MAX: Duration = Duration::from_secs(20);
-/// Number of digits by which Docker names a layer.
-const SHORT_DIGITS: usize = 12;
-/// Width of a bar that shows how much of a layer has arrived.
-const BAR_CHARS: u64 = 50;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -84,21 +79,6 @@ pub(crate) async fn pull(api: &Api, query: &CreateQuery, headers: &HeaderMap) ->
     };
     let rest = stream::unfold(lines, |mut lines| async move { lines.recv().await.map(|line| (line, lines)) });
     Ok(in_lines(stream::iter(first).chain(rest.map(|line| line.unwrap_or_else(|error| failure(&error))))))
-}
-
-/// Returns the response in which Docker tells of its progress.
-pub(crate) fn in_lines(lines: impl Stream<Item = Value> + Send + 'static) -> Response {
-    let lines = lines.map(|line| Ok::<_, std::io::Error>(format!("{line}\r\n")));
-    ([(header::CONTENT_TYPE, "application/json")], Body::from_stream(lines)).into_response()
-}
-
-pub(crate) fn failure(error: &DriverError) -> Value {
-    json!({"errorDetail": {"message": error.to_string()}, "error": error.to_string()})
-}
-
-/// Returns the name of a layer in these lines.
-pub(crate) fn short(digest: &str) -> String {
-    digest.trim_start_matches("sha256:").chars().take(SHORT_DIGITS).collect()
 }
 
 /// The pulls of one request, which tell its client what they do.
@@ -186,13 +166,6 @@ fn line(layer: &LayerState) -> Value {
             json!({"status": status, "id": id, "progressDetail": {}})
         }
     }
-}
-
-/// Draws how much has arrived, such as `[====>    ]  1.2MB/3MB`. Source: Docker Engine, `JSONProgress`.
-pub(crate) fn bar(bytes: u64, total: u64) -> String {
-    let full = bytes.saturating_mul(BAR_CHARS).checked_div(total).unwrap_or(BAR_CHARS).min(BAR_CHARS) as usize;
-    let empty = BAR_CHARS as usize - full;
-    format!("[{}>{}]  {}/{}", "=".repeat(full), " ".repeat(empty), human_size(bytes), human_size(total))
 }
 
 #[cfg(test)]

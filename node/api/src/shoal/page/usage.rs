@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use shoal_protocol::docker_api::TaskUsage;
 
 use crate::Api;
-use crate::local::containers::stats;
+use crate::shoal::stats;
 
 /// Shortest time between two readings.
 const PAUSE_MIN: Duration = Duration::from_secs(4);

@@ -18,9 +18,11 @@ use shoal_protocol::docker_api::{NodeVolumes, PlacedVolume};
 use shoal_protocol::token::Role;
 
 use super::peer_routes::lines;
+use crate::local::volumes::remove_here;
+use crate::server::caller::FromPeer;
+use crate::server::fan_out::{NODES_AT_ONCE, hostname, nodes_to_ask, query_node};
 use crate::server::query::{self, is_on};
-use crate::shoal::network_check::{NODES_AT_ONCE, hostname, nodes_to_ask, query_node};
-use crate::{Api, ApiError, FromPeer};
+use crate::{Api, ApiError};
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct ListQuery {
@@ -83,20 +85,20 @@ pub(crate) async fn create(State(api): State<Api>, body: String) -> Result<Statu
 
 /// `DELETE /shoal/volumes/{name}?node=NODE`.
 pub(crate) async fn remove(State(api): State<Api>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
-    crate::local::volumes::remove_here(&api, &name, false).await
+    remove_here(&api, &name, false).await
 }
 
 /// `POST /shoal/volumes/{name}/copy?node=NODE`: copies a volume within its node for a backup. Its containers end for
 /// the last changes only. Answers with the progress as a move does; the last line names the copy. The node gives the
 /// copy up if the client disconnects.
 pub(crate) async fn copy(State(api): State<Api>, Path(name): Path<String>) -> Result<Response, ApiError> {
-    Ok(lines(api.backend.moves().await?.copy(&name).await?))
+    Ok(lines(api.backend.volume_moves().await?.copy(&name).await?))
 }
 
 /// `GET /shoal/volumes/{name}/archive?node=NODE`: returns the files of a volume as a tar archive. Containers may change
 /// them meanwhile, unless `name` is that of a copy, which is removed afterwards.
 pub(crate) async fn archive(State(api): State<Api>, Path(name): Path<String>) -> Result<Response, ApiError> {
-    let archive = api.backend.moves().await?.archive(&name).await?;
+    let archive = api.backend.volume_moves().await?.archive(&name).await?;
     Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(archive)).into_response())
 }
 
@@ -107,7 +109,7 @@ pub(crate) async fn restore(
     archive: Body,
 ) -> Result<StatusCode, ApiError> {
     let archive = archive.into_data_stream().map_err(io::Error::other).boxed();
-    api.backend.moves().await?.restore(&name, archive).await?;
+    api.backend.volume_moves().await?.restore(&name, archive).await?;
     Ok(StatusCode::CREATED)
 }
 

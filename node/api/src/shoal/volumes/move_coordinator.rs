@@ -18,7 +18,8 @@ use tokio::sync::mpsc;
 use tokio_util::io::StreamReader;
 
 use super::peer_routes::{self, Offered};
-use crate::{Api, ApiError, read_refusal};
+use crate::error::read_refusal;
+use crate::{Api, ApiError};
 
 /// Upper bound on the lines of progress that wait for a client. Further lines are dropped, so that a slow client does
 /// not hold up the move.
@@ -71,7 +72,7 @@ impl Api {
     /// Has the source offer a volume. Returns the ticket of the offer.
     async fn offer(&self, route: &Route, volume: &str) -> Result<String, ApiError> {
         if route.from == route.me {
-            return Ok(self.backend.moves().await?.offer(volume, route.to).await?);
+            return Ok(self.backend.volume_moves().await?.offer(volume, route.to).await?);
         }
         let answer = self.post(route.from, format!("/shoal/volumes/{volume}/offer?to={}", route.to), "").await?;
         let body = axum::body::to_bytes(answer.into_body(), 1024).await;
@@ -92,7 +93,7 @@ impl Api {
         if route.to == route.me {
             let tickets = (ticket.to_owned(), all.iter().cloned().collect());
             return Ok(peer_routes::lines(
-                self.backend.moves().await?.receive_volume(volume, route.from, tickets).await?,
+                self.backend.volume_moves().await?.receive_volume(volume, route.from, tickets).await?,
             ));
         }
         let from = route.from;
@@ -103,7 +104,7 @@ impl Api {
     /// Has the destination complete the move of a volume. Returns its progress.
     async fn finish(&self, route: &Route, ticket: &str) -> Result<Response, ApiError> {
         if route.to == route.me {
-            return Ok(peer_routes::lines(self.backend.moves().await?.finish(ticket)?));
+            return Ok(peer_routes::lines(self.backend.volume_moves().await?.finish(ticket)?));
         }
         self.post(route.to, format!("/shoal/moves/{ticket}/finish"), "").await
     }

@@ -20,7 +20,8 @@ use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::MoveProgress;
 use tokio::sync::watch;
 
-use crate::{Api, ApiError, FromPeer};
+use crate::server::caller::FromPeer;
+use crate::{Api, ApiError};
 
 /// Longest time between two lines of progress. A line is repeated so that the client can tell a slow move from a dead
 /// node.
@@ -67,7 +68,7 @@ pub(crate) async fn offer(
     Path(name): Path<String>,
     Query(query): Query<OfferQuery>,
 ) -> Result<Json<Offered>, ApiError> {
-    let ticket = api.backend.moves().await?.offer(&name, query.to).await?;
+    let ticket = api.backend.volume_moves().await?.offer(&name, query.to).await?;
     Ok(Json(Offered { ticket }))
 }
 
@@ -90,7 +91,7 @@ pub(crate) async fn receive_volume(
 ) -> Result<Response, ApiError> {
     let with: BTreeSet<String> = query.with.split(',').filter(|other| !other.is_empty()).map(str::to_owned).collect();
     with.iter().chain([&query.ticket]).try_for_each(|ticket| check_ticket(ticket))?;
-    Ok(lines(api.backend.moves().await?.receive_volume(&name, query.from, (query.ticket, with)).await?))
+    Ok(lines(api.backend.volume_moves().await?.receive_volume(&name, query.from, (query.ticket, with)).await?))
 }
 
 /// Checks a ticket from another node, as tickets name files.
@@ -104,7 +105,7 @@ pub(crate) fn check_ticket(text: &str) -> Result<(), ApiError> {
 /// `POST /shoal/moves/{ticket}/finish`: completes the move of a volume that this node has copied. Sent by managers.
 /// Answers with the progress, as [`receive_volume`] does.
 pub(crate) async fn finish(State(api): State<Api>, Path(ticket): Path<String>) -> Result<Response, ApiError> {
-    Ok(lines(api.backend.moves().await?.finish(&ticket)?))
+    Ok(lines(api.backend.volume_moves().await?.finish(&ticket)?))
 }
 
 /// Encodes a step of the progress as a line of an answer.
@@ -141,7 +142,8 @@ pub(crate) async fn files(
     Query(query): Query<FilesQuery>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<Response, ApiError> {
-    let (copy, files) = api.backend.moves().await?.files(&ticket, asker(peer)?, query.have, query.last != 0).await?;
+    let (copy, files) =
+        api.backend.volume_moves().await?.files(&ticket, asker(peer)?, query.have, query.last != 0).await?;
     Ok(([(COPY_HEADER, copy.to_string())], Body::from_stream(files)).into_response())
 }
 
@@ -152,7 +154,7 @@ pub(crate) async fn give(
     Path(ticket): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<StatusCode, ApiError> {
-    api.backend.moves().await?.give(&ticket, asker(peer)?).await?;
+    api.backend.volume_moves().await?.give(&ticket, asker(peer)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -163,7 +165,7 @@ pub(crate) async fn confirm(
     Path(ticket): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<StatusCode, ApiError> {
-    api.backend.moves().await?.confirmed(&ticket, asker(peer)?)?;
+    api.backend.volume_moves().await?.confirmed(&ticket, asker(peer)?)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -173,6 +175,6 @@ pub(crate) async fn decline(
     Path(ticket): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<StatusCode, ApiError> {
-    api.backend.moves().await?.declined(&ticket, asker(peer)?)?;
+    api.backend.volume_moves().await?.declined(&ticket, asker(peer)?)?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -20,7 +20,7 @@ use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::{Level, ServiceId};
 use tokio::time::timeout;
 
-use crate::shoal::network_check::{NODES_AT_ONCE, nodes_to_ask, query_node};
+use crate::server::fan_out::{NODES_AT_ONCE, nodes_to_ask, query_node};
 use crate::snapshot::{NodeState, NodeView, ServiceView, Want};
 use crate::{Api, ApiError};
 

@@ -10,6 +10,7 @@ use hyper::upgrade::OnUpgrade;
 use shoal_protocol::TaskState;
 
 use super::proxy;
+use crate::local::exec;
 use crate::snapshot::TaskView;
 use crate::{Api, ApiError};
 
@@ -91,15 +92,13 @@ async fn answer_here(
     let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
     let api = State(api);
     match call {
-        Call::Create => {
-            crate::local::exec::create_in(&api, &container, &body, false).await.map(IntoResponse::into_response)
-        }
-        Call::Start(exec) => crate::local::exec::start(api, Path(exec), client, headers, body).await,
+        Call::Create => exec::create_in(&api, &container, &body, false).await.map(IntoResponse::into_response),
+        Call::Start(exec) => exec::start(api, Path(exec), client, headers, body).await,
         Call::Resize(exec) => {
             let query = Query::try_from_uri(&uri).map_err(|error| ApiError::invalid(error.body_text()))?;
-            crate::local::exec::resize(api, Path(exec), query).await.map(IntoResponse::into_response)
+            exec::resize(api, Path(exec), query).await.map(IntoResponse::into_response)
         }
-        Call::Inspect(exec) => crate::local::exec::inspect(api, Path(exec)).await.map(IntoResponse::into_response),
+        Call::Inspect(exec) => exec::inspect(api, Path(exec)).await.map(IntoResponse::into_response),
     }
 }
 
@@ -108,7 +107,7 @@ impl Call {
     fn path_at_engine(&self, container: &str) -> Result<String, ApiError> {
         let path = |before: &str, id: &str, what: &str| {
             let is_id = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
-            is_id.then(|| format!("{before}/{id}/{what}")).ok_or_else(|| crate::local::exec::instances::missing(id))
+            is_id.then(|| format!("{before}/{id}/{what}")).ok_or_else(|| exec::instances::missing(id))
         };
         match self {
             Self::Create => path("/containers", container, "exec"),

@@ -3,15 +3,17 @@
 //! A manager forwards it to that node, which accepts such calls from managers only. So a user of a worker's API reaches
 //! the tasks of that worker and no others.
 
+use axum::body::Body;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
 use shoal_protocol::NodeId;
 use shoal_protocol::token::Role;
 
+use crate::server::caller::FromPeer;
 use crate::server::relay::{Client, outgoing, remove_hop_by_hop};
 use crate::snapshot::TaskView;
-use crate::{Api, ApiError, FromPeer, no_body};
+use crate::{Api, ApiError};
 
 /// Answers a request for the task `wanted`. If it is on this node, `here` does, with the task's name.
 pub(crate) async fn answer<F>(
@@ -70,5 +72,5 @@ async fn pass_on(api: &Api, node: NodeId, mut request: Request) -> Result<Respon
     let client = client
         .ok_or_else(|| ApiError::new(StatusCode::BAD_GATEWAY, "the node switched protocols without being asked"))?;
     client.join(&mut response, ());
-    Ok(response.map(|_| no_body()))
+    Ok(response.map(|_| Body::empty()))
 }

@@ -1,6 +1,6 @@
 //! Tests of creating a cluster, of its settings, and of locked nodes.
 
-use crate::GivenAddresses;
+use crate::backend::GivenAddresses;
 use crate::tests::*;
 
 const TOKEN: &str = "SWMTKN-1-3u8f6v2rqpntv67eqm4oijkewd9iihknxlso2mt2n947fl3d0h-06fluu2cr03dmzmelj576bzh1";

@@ -1,0 +1,275 @@
+//! What the API needs from its node: one trait for each part of the API, and [`Backend`] for all of them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use axum::extract::Request;
+use axum::response::Response;
+use futures::stream::BoxStream;
+use shoal_containers::driver::exec::{Launched, Program};
+use shoal_containers::driver::inventory::Inventory;
+use shoal_containers::driver::keeper::Keeper;
+use shoal_containers::driver::volumes::Volumes;
+use shoal_containers::driver::{DriverError, ImageInfo, LogLine, LogQuery, Processes, RemovedImage};
+use shoal_containers::moves::Moves;
+use shoal_control::overlay::Attachment;
+use shoal_identity::{Backup, Purpose, UnlockKey};
+use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReach};
+use shoal_protocol::object::Sealed;
+use shoal_protocol::settings::ClusterSettings;
+use shoal_protocol::spec::Availability;
+use shoal_protocol::token::Role;
+use shoal_protocol::value::NodeStatus;
+use shoal_protocol::write::{Write, WriteError, Written};
+use shoal_protocol::{NodeId, ObjectId, TaskId, WallTime};
+use tokio::io::AsyncRead;
+use tokio::sync::watch;
+use zeroize::Zeroizing;
+
+use crate::{ApiError, Engine, Hub, Snapshot, StatusReport, Want};
+
+/// All operations that the API needs from its node.
+pub trait Backend:
+    SystemBackend
+    + SnapshotBackend
+    + ProxyBackend
+    + SwarmBackend
+    + LocalBackend
+    + LogsBackend
+    + ShoalBackend
+    + Send
+    + Sync
+    + 'static
+{
+}
+
+impl<T> Backend for T where
+    T: SystemBackend
+        + SnapshotBackend
+        + ProxyBackend
+        + SwarmBackend
+        + LocalBackend
+        + LogsBackend
+        + ShoalBackend
+        + Send
+        + Sync
+        + 'static
+{
+}
+
+/// The state of the daemon itself, inside or outside a cluster.
+pub trait SystemBackend {
+    /// Returns this node's status, in a cluster or not.
+    fn node_status(&self) -> NodeStatus;
+
+    /// Returns true while this node's keys are sealed on its disk and were not unlocked since its start.
+    fn is_locked(&self) -> bool;
+
+    /// Returns what this node waits for before it takes part in its cluster; `None` if it waits for nothing.
+    fn waiting_for(&self) -> Option<String>;
+
+    /// Returns the hub to which this node publishes its events.
+    fn events(&self) -> Arc<Hub>;
+
+    /// Returns the current time.
+    fn now(&self) -> WallTime;
+}
+
+/// Reads of this node's replica of the cluster state.
+#[async_trait]
+pub trait SnapshotBackend {
+    /// Copies what a request needs from this node's replicated state. Fails with [`ApiError::not_in_cluster`] outside a
+    /// cluster.
+    async fn snapshot(&self, want: Want) -> Result<Snapshot, ApiError>;
+
+    /// Returns what tells that this node's replicated state has changed. Fails outside a cluster.
+    async fn watch_changes(&self) -> Result<watch::Receiver<()>, ApiError>;
+
+    /// Returns the health of the cluster. Fails with [`ApiError::not_in_cluster`] outside a cluster.
+    async fn status(&self) -> Result<StatusReport, ApiError>;
+}
+
+/// The upstreams to which requests are forwarded: the Docker Engine, and other nodes.
+#[async_trait]
+pub trait ProxyBackend {
+    /// Returns the Docker Engine that runs this node's containers; `None` if there is none, or the driver is not chosen
+    /// yet.
+    fn engine(&self) -> Option<Arc<Engine>>;
+
+    /// Sends a request to the API of another node. Returns as soon as the response begins.
+    async fn forward(&self, node: NodeId, request: Request) -> Result<Response, ApiError>;
+}
+
+/// Writes to the cluster, and changes of this node's membership in it.
+#[async_trait]
+pub trait SwarmBackend {
+    /// Writes an object through the holder of the catalog lease and waits until the write is durable.
+    async fn write(&self, write: Write) -> Result<Written, WriteError>;
+
+    /// Encrypts the data of a new secret, or registry credentials, so that they can be written. Fails on workers.
+    async fn seal(&self, purpose: Purpose, data: Zeroizing<Vec<u8>>) -> Result<Sealed, WriteError>;
+
+    /// Returns true if the secret `id` has exactly this data. Fails on workers.
+    async fn secret_equals(&self, id: ObjectId, data: Zeroizing<Vec<u8>>) -> Result<bool, WriteError>;
+
+    /// Creates a new cluster with this node as its only member.
+    async fn init(&self, founding: Founding) -> Result<(), ApiError>;
+
+    /// Joins an existing cluster.
+    async fn join(&self, joining: Joining) -> Result<(), ApiError>;
+
+    /// Leaves the cluster and stops this node's tasks.
+    async fn leave(&self, force: bool) -> Result<(), ApiError>;
+
+    /// Unlocks this node's keys, which are sealed on its disk.
+    async fn unlock(&self, key: UnlockKey) -> Result<(), ApiError>;
+
+    /// Returns the unlock key; `None` if autolock is off. Fails on workers.
+    async fn unlock_key(&self) -> Result<Option<Zeroizing<String>>, ApiError>;
+
+    /// Returns the join tokens. Must be called on managers only.
+    async fn join_tokens(&self) -> Result<JoinTokens, ApiError>;
+
+    /// Replaces join tokens, keys or settings. `version` is the index of the cluster object that the caller read.
+    async fn rotate(&self, what: Rotation, version: u64) -> Result<Written, WriteError>;
+}
+
+/// The containers, images, volumes and network addresses of this node.
+#[async_trait]
+pub trait LocalBackend {
+    /// Returns the driver's view of this node's containers, images and volumes. Fails if the driver has none.
+    async fn inventory(&self) -> Result<Arc<dyn Inventory>, ApiError>;
+
+    /// Returns what keeps standalone containers without an engine. Fails outside a cluster.
+    async fn container_manager(&self) -> Result<Arc<dyn Keeper>, ApiError>;
+
+    /// Starts another program in the container of a task of this node; returns once the program runs.
+    async fn execute(&self, task: TaskId, program: &Program) -> Result<Launched, DriverError>;
+
+    /// Returns the resource usage of the container of a task of this node.
+    async fn stats(&self, task: TaskId) -> Result<ContainerStats, DriverError>;
+
+    /// Lists the processes in the container of a task of this node, as `ps` does with these arguments.
+    async fn processes(&self, task: TaskId, ps_args: &str) -> Result<Processes, DriverError>;
+
+    /// Removes the container of a task of this node, which has ended.
+    async fn remove_container(&self, task: TaskId) -> Result<(), DriverError>;
+
+    /// Lists the images of this node.
+    async fn images(&self) -> Result<Vec<ImageInfo>, DriverError>;
+
+    /// Stores the images of an archive on this node and returns their references.
+    async fn load_image(&self, archive: Box<dyn AsyncRead + Send + Unpin>) -> Result<Vec<String>, DriverError>;
+
+    /// Removes an image from this node; with `force` also if containers that have stopped use it.
+    async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError>;
+
+    /// Returns the named volumes of this node. Fails if the driver keeps no volumes.
+    async fn volumes(&self) -> Result<Arc<dyn Volumes>, ApiError>;
+
+    /// Reserves an address in each of these networks, for one minute, for a container that is about to be connected to
+    /// them.
+    async fn reserve_addresses(&self, networks: BTreeSet<ObjectId>) -> Result<Reserved, ApiError>;
+
+    /// Releases the addresses that were reserved for a container that was not connected after all.
+    async fn release_addresses(&self, id: TaskId);
+}
+
+/// The output of this node's containers.
+#[async_trait]
+pub trait LogsBackend {
+    /// Returns the output of a task of this node.
+    async fn logs(&self, task: TaskId, query: LogQuery) -> Result<LogLines, DriverError>;
+
+    /// Returns true if the operator lets every worker read the output of this node's tasks.
+    fn workers_read_all_logs(&self) -> bool;
+}
+
+/// The operations behind `/shoal/*`, which Docker does not have.
+#[async_trait]
+pub trait ShoalBackend {
+    /// Lets the cluster continue from this manager's state alone. Fails while a majority of the voters answers. Returns
+    /// the changes in that state that may never have been acknowledged.
+    async fn recover(&self) -> Result<Vec<String>, ApiError>;
+
+    /// Returns a backup from which the cluster can be restored. Fails on workers.
+    async fn backup(&self) -> Result<Backup, ApiError>;
+
+    /// Restores a cluster from a backup, with this node as its only manager. Fails while managers of that cluster
+    /// answer, unless `force` is set.
+    async fn restore(&self, backup: Backup, availability: Availability, force: bool) -> Result<(), ApiError>;
+
+    /// Returns the service that moves volumes between nodes. Fails with [`ApiError::not_in_cluster`] outside a cluster.
+    async fn volume_moves(&self) -> Result<Arc<Moves>, ApiError>;
+
+    /// Checks how this node's containers reach the tasks of a service, or of all services for `None`, through their
+    /// shared networks.
+    async fn check_networks(&self, service: Option<String>) -> Result<Vec<TaskReach>, ApiError>;
+}
+
+/// The lines of a task's output, oldest first.
+pub type LogLines = BoxStream<'static, Result<LogLine, DriverError>>;
+
+/// The secrets and settings of the cluster that a user wants to replace.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Rotation {
+    /// The roles whose join tokens are replaced.
+    pub tokens: Vec<Role>,
+    /// True to replace the root certificate, the managers' key and both join tokens.
+    pub keys: bool,
+    /// True to replace the unlock key.
+    pub unlock_key: bool,
+    /// The new settings; `None` leaves them as they are.
+    pub settings: Option<ClusterSettings>,
+    /// New settings that are only displayed, as in [`shoal_protocol::value::ClusterObject::shown`]; `None` leaves them
+    /// as they are.
+    pub shown: Option<String>,
+}
+
+/// Addresses as the user gave them, in Docker's syntax: an IP address or a network interface, with or without a port.
+/// Empty if not given.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct GivenAddresses {
+    /// Address to listen on for other nodes.
+    pub listen: String,
+    /// Address to advertise to other nodes.
+    pub advertise: String,
+}
+
+/// The parameters of a new cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Founding {
+    /// The cluster's first settings.
+    pub settings: ClusterSettings,
+    /// Settings that are only displayed, as in [`shoal_protocol::value::ClusterObject::shown`].
+    pub shown: String,
+    /// Tells if this node takes tasks.
+    pub availability: Availability,
+    /// The addresses of this node that the user gave.
+    pub addresses: GivenAddresses,
+}
+
+/// The parameters with which this node joins a cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Joining {
+    /// Addresses of members, as `HOST:PORT`; one that answers is enough.
+    pub seeds: Vec<String>,
+    /// The join token.
+    pub token: String,
+    /// Tells if this node takes tasks.
+    pub availability: Availability,
+    /// The addresses of this node that the user gave.
+    pub addresses: GivenAddresses,
+}
+
+/// Addresses in networks that are reserved for a container which is about to be connected.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reserved {
+    /// Identifies the reservation; stands in for a task's identifier.
+    pub id: TaskId,
+    /// The node that reserved the addresses: this one.
+    pub node: NodeId,
+    /// One attachment for each network, with the name by which the engine knows that network.
+    pub places: Vec<(Attachment, String)>,
+}

@@ -1,0 +1,99 @@
+//! API version negotiation: the `/v1.NN` prefix of a path, and the range of versions that clients may use. Pure.
+
+use axum::http::Uri;
+
+use crate::ApiError;
+
+/// The newest supported API version.
+pub const API_VERSION: &str = "1.50";
+
+/// The oldest supported API version.
+pub const API_VERSION_MIN: &str = "1.24";
+
+/// The API version in the path of a client's request, which handlers see without it.
+#[derive(Debug, Clone)]
+pub(crate) struct Asked(pub(crate) String);
+
+/// Returns the newest API version that clients may use: the lower one of this API's and the engine's.
+pub(crate) fn announced(engine: Option<&str>) -> &str {
+    let engine = engine.filter(|engine| number(engine).is_some());
+    engine.filter(|engine| number(engine) < number(API_VERSION)).unwrap_or(API_VERSION)
+}
+
+/// Returns the oldest API version that clients may use: the higher one of this API's and the engine's.
+pub(crate) fn oldest(engine: Option<&str>) -> &str {
+    engine.filter(|engine| number(engine) > number(API_VERSION_MIN)).unwrap_or(API_VERSION_MIN)
+}
+
+/// Removes `/v1.NN` from a path after checking that this version is supported.
+pub(crate) fn strip_version(uri: &Uri) -> Result<Uri, ApiError> {
+    let path = uri.path_and_query().map_or("/", |path| path.as_str());
+    let Some((version, rest)) = versioned(path) else { return Ok(uri.clone()) };
+    let too = |what: &str, limit: &str| ApiError::invalid(format!("client version {version} is too {what}. {limit}"));
+    if number(version) > number(API_VERSION) {
+        return Err(too("new", &format!("Maximum supported API version is {API_VERSION}")));
+    }
+    if number(version) < number(API_VERSION_MIN) {
+        let limit = format!(
+            "Minimum supported API version is {API_VERSION_MIN}, please upgrade your client to a newer version"
+        );
+        return Err(too("old", &limit));
+    }
+    rest.parse().map_err(|_| ApiError::invalid("the path is malformed"))
+}
+
+/// Splits `/v1.41/info` into `1.41` and `/info`.
+pub(crate) fn versioned(path: &str) -> Option<(&str, &str)> {
+    let rest = path.strip_prefix("/v")?;
+    let (version, _) = rest.split_once('/')?;
+    number(version)?;
+    Some((version, &rest[version.len()..]))
+}
+
+fn number(version: &str) -> Option<(u32, u32)> {
+    let (major, minor) = version.split_once('.')?;
+    Some((major.parse().ok()?, minor.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lower_version_is_announced() {
+        for (engine, want) in
+            [(None, "1.50"), (Some("1.41"), "1.41"), (Some("1.9"), "1.9"), (Some("1.52"), "1.50"), (Some("x"), "1.50")]
+        {
+            assert_eq!(announced(engine), want, "{engine:?}");
+        }
+    }
+
+    #[test]
+    fn the_higher_minimum_is_announced() {
+        for (engine, want) in
+            [(None, "1.24"), (Some("1.12"), "1.24"), (Some("1.44"), "1.44"), (Some("x"), "1.24"), (Some("1.9"), "1.24")]
+        {
+            assert_eq!(oldest(engine), want, "{engine:?}");
+        }
+    }
+
+    #[test]
+    fn versions_are_taken_off_the_path() {
+        for (path, want) in [
+            ("/v1.41/info?a=b", Ok("/info?a=b")),
+            ("/v1.50/services/x", Ok("/services/x")),
+            ("/v1.24/nodes", Ok("/nodes")),
+            ("/info", Ok("/info")),
+            ("/version", Ok("/version")),
+            ("/v1/x", Ok("/v1/x")),
+            ("/v1.99/info", Err("client version 1.99 is too new. Maximum supported API version is 1.50")),
+            ("/v2.0/info", Err("client version 2.0 is too new. Maximum supported API version is 1.50")),
+        ] {
+            let got = strip_version(&path.parse().unwrap());
+            let got = got.as_ref().map(Uri::to_string).map_err(|error| error.message.as_str());
+            assert_eq!(got.as_deref(), want.as_deref(), "{path}");
+        }
+        let old = strip_version(&"/v1.12/info".parse().unwrap()).unwrap_err();
+        assert!(old.message.contains("too old"), "{old}");
+    }
+}

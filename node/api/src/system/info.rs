@@ -1,0 +1,97 @@
+//! `/_ping`, `/version` and `/info`: how the daemon describes itself to clients.
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderValue};
+use serde_json::{Value, json};
+use shoal_containers::driver::inventory::ContainerState;
+use shoal_protocol::docker_api::LocalNodeState;
+use shoal_protocol::token::Role;
+
+use crate::error::LOCKED;
+use crate::server::api_version::announced;
+use crate::snapshot::{Pick, Want};
+use crate::{Api, render};
+
+/// `GET` and `HEAD /_ping`, with Docker's headers.
+pub(super) async fn ping(State(api): State<Api>) -> (HeaderMap, &'static str) {
+    let swarm = match api.backend.snapshot(Want::default()).await {
+        Ok(snapshot) if snapshot.role == Role::Manager => "active/manager",
+        Ok(_) => "active/worker",
+        Err(_) if api.backend.is_locked() => "locked",
+        Err(_) if api.backend.waiting_for().is_some() => "pending",
+        Err(_) => "inactive",
+    };
+    let mut headers = HeaderMap::new();
+    headers.insert("swarm", HeaderValue::from_static(swarm));
+    headers.insert("cache-control", HeaderValue::from_static("no-cache, no-store, must-revalidate"));
+    // The engine is asked here, so that the gate can announce the right version from the client's first request on.
+    let spoken = match api.backend.engine() {
+        Some(engine) => engine.spoken().await,
+        None => None,
+    };
+    if let Some(builder) = spoken.and_then(|spoken| HeaderValue::from_str(&spoken.builder).ok()) {
+        headers.insert("builder-version", builder);
+    }
+    (headers, "OK")
+}
+
+/// `GET /version`.
+pub(super) async fn version(State(api): State<Api>) -> Json<Value> {
+    let node = api.backend.node_status();
+    let Some(engine) = api.backend.engine() else {
+        return Json(render::version(&node, announced(None), None));
+    };
+    let spoken = engine.spoken().await;
+    let behind = engine.get_json("/version").await.ok();
+    let version = announced(spoken.as_ref().map(|spoken| spoken.version.as_str()));
+    Json(render::version(&node, version, behind.as_ref()))
+}
+
+/// `GET /info`.
+pub(crate) async fn info(State(api): State<Api>) -> Json<Value> {
+    let snapshot = api.backend.snapshot(Want { nodes: Pick::All, ..Want::default() }).await.ok();
+    // In a cluster, the node's status contains measured values.
+    let measured = snapshot.as_ref().and_then(|snapshot| {
+        snapshot.nodes.iter().find(|node| node.id == snapshot.me).and_then(|node| node.status.clone())
+    });
+    let apart = match (api.backend.is_locked(), api.backend.waiting_for()) {
+        (true, _) => (LocalNodeState::Locked, LOCKED.to_owned()),
+        (false, Some(missing)) => (LocalNodeState::Pending, missing),
+        (false, None) => (LocalNodeState::Inactive, String::new()),
+    };
+    let own = render::info(&measured.unwrap_or_else(|| api.backend.node_status()), snapshot.as_ref(), apart);
+    Json(match api.backend.engine() {
+        Some(engine) => render::info_with_engine(own, engine.get_json("/info").await.map_err(|error| error.message)),
+        None => with_inventory(&api, own).await,
+    })
+}
+
+/// Adds what an engine would say of itself, as far as this node can tell.
+async fn with_inventory(api: &Api, mut info: Value) -> Value {
+    let Ok(inventory) = api.backend.inventory().await else { return info };
+    let containers = inventory.containers(false).await.unwrap_or_else(|error| {
+        let mut warnings = info["Warnings"].as_array().cloned().unwrap_or_default();
+        warnings.push(format!("WARNING: containers are not counted: {error}").into());
+        info["Warnings"] = warnings.into();
+        Vec::new()
+    });
+    let paused = containers.iter().filter(|container| container.is_paused).count();
+    let running =
+        containers.iter().filter(|container| matches!(container.state, ContainerState::Running { .. })).count();
+    for (name, value) in [
+        ("Containers", json!(containers.len())),
+        ("ContainersRunning", json!(running - paused)),
+        ("ContainersPaused", json!(paused)),
+        ("ContainersStopped", json!(containers.len() - running)),
+        ("Images", json!(api.backend.images().await.map_or(0, |images| images.len()))),
+        ("KernelVersion", json!(rustix::system::uname().release().to_string_lossy())),
+        ("LoggingDriver", json!("json-file")),
+    ] {
+        info[name] = value;
+    }
+    info["Plugins"]["Log"] = json!(["json-file"]);
+    info["Plugins"]["Volume"] = json!(["local"]);
+    info["Plugins"]["Network"] = json!(["bridge", "host", "null", "overlay"]);
+    info
+}

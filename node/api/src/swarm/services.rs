@@ -103,7 +103,7 @@ pub(crate) async fn create(
         spec.name = name_generator::made_up(id.0);
     }
     let mut spec = api.accepted(spec, None).await?;
-    let remarks = api.resolve_image(id, &mut spec, None, None, login.auth.as_ref()).await?;
+    let image_warning = api.resolve_image(id, &mut spec, None, None, login.auth.as_ref()).await?;
     let spec = spec.to_json();
     let credentials = match login.auth {
         Some(auth) => api.seal(id, &auth).await?,
@@ -111,7 +111,7 @@ pub(crate) async fn create(
     };
     let written = api.backend.write(Write::CreateService { id, spec, credentials }).await?;
     api.wait_for_service(id, written.index).await;
-    let warnings = login.warning.into_iter().chain(remarks).chain(written.warnings).collect();
+    let warnings = login.warning.into_iter().chain(image_warning).chain(written.warnings).collect();
     Ok((StatusCode::CREATED, Json(Created { id: id.to_string(), warnings })))
 }
 
@@ -132,13 +132,14 @@ pub(crate) async fn update(
     };
     let spec: ServiceSpec = query::body(&body)?;
     let (_, service) = api.service(&name, false).await?;
-    let (spec, remarks) = if rollback {
+    let (spec, image_warning) = if rollback {
         Default::default() // the lease holder uses the previous spec
     } else {
         let mut spec = api.accepted(spec, Some(&service.spec)).await?;
-        let is_asked = query.resolve_image.as_deref().map(|text| query::is_on(Some(text)));
-        let remarks = api.resolve_image(service.id, &mut spec, Some(&service), is_asked, login.auth.as_ref()).await?;
-        (spec.to_json(), remarks)
+        let requested = query.resolve_image.as_deref().map(|text| query::is_on(Some(text)));
+        let image_warning =
+            api.resolve_image(service.id, &mut spec, Some(&service.spec), requested, login.auth.as_ref()).await?;
+        (spec.to_json(), image_warning)
     };
     let credentials = match (login.auth, query.registry_auth_from.as_deref().unwrap_or_default()) {
         (Some(auth), _) => CredentialsChange::Set(api.seal(service.id, &auth).await?),
@@ -149,7 +150,7 @@ pub(crate) async fn update(
     let write = Write::UpdateService { id: service.id, version, spec, rollback, credentials };
     let written = api.backend.write(write).await?;
     api.wait_for_service(service.id, written.index).await;
-    let warnings: Vec<_> = login.warning.into_iter().chain(remarks).chain(written.warnings).collect();
+    let warnings: Vec<_> = login.warning.into_iter().chain(image_warning).chain(written.warnings).collect();
     Ok(Json(Updated { warnings: Some(warnings).filter(|warnings| !warnings.is_empty()) }))
 }
 

@@ -1,0 +1,259 @@
+//! Decides whether the tag of a service is resolved, and to which images. Pure.
+//!
+//! The caller runs [`prepare`], queries the nodes for [`Lookup::on_node_images`] and, if that asks for it, the registry
+//! for [`Lookup::on_registry_digest`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+
+use serde::{Deserialize, Serialize};
+use shoal_protocol::image::{Reference, is_digest};
+use shoal_protocol::spec::ServiceSpec;
+
+/// The image that one node has under a tag. Nodes exchange it as JSON.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct TaggedImage {
+    /// The image ID; empty if the node does not have the tag.
+    pub(super) id: String,
+    /// True if the image has no registry digest, as after `docker load`.
+    pub(super) is_loaded: bool,
+    /// The creation time, in nanoseconds since 1970.
+    pub(super) created: u64,
+    /// True if all running containers of the service on the node use this image.
+    pub(super) is_running: bool,
+}
+
+/// A [`TaggedImage`] and the node that reported it.
+#[derive(Debug, Clone)]
+pub(super) struct NodeImage {
+    pub(super) hostname: String,
+    /// Architecture and engine. Image IDs are comparable only between nodes on which both are equal.
+    pub(super) platform: (String, String),
+    pub(super) tagged: TaggedImage,
+}
+
+/// Why a tag is resolved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Trigger {
+    /// The write creates or replaces tasks anyway.
+    NewTasks,
+    /// The write replaces tasks only if there is a new image.
+    Redeploy,
+}
+
+/// A tag that has to be resolved.
+#[derive(Debug)]
+pub(super) struct Lookup {
+    /// The image reference, as `NAME:TAG`.
+    pub(super) tag: String,
+    trigger: Trigger,
+    /// The images to which the service is pinned so far.
+    pinned: Vec<String>,
+}
+
+/// What follows the query of the nodes.
+#[derive(Debug)]
+pub(super) enum Step {
+    Done(Resolution),
+    QueryRegistry,
+}
+
+/// The images to store in the spec, and a warning for the client.
+#[derive(Debug)]
+pub(super) struct Resolution {
+    pub(super) images: Vec<String>,
+    pub(super) warning: Option<String>,
+}
+
+/// Replaces the resolved images in `spec` by those of the `previous` spec, or clears them if the image name changed.
+/// Returns the lookup that the write needs, if any.
+///
+/// `requested` tells whether the client wants a new image even if nothing else replaces tasks. It defaults to true for
+/// a write that changes nothing.
+pub(super) fn prepare(
+    spec: &mut ServiceSpec,
+    previous: Option<&ServiceSpec>,
+    requested: Option<bool>,
+) -> Option<Lookup> {
+    let container = &mut spec.task_template.container_spec;
+    let same_image = previous.map(|old| &old.task_template.container_spec).filter(|old| old.image == container.image);
+    let pinned = same_image.map(|old| old.resolved_images.clone()).unwrap_or_default();
+    container.resolved_images.clone_from(&pinned);
+    let reference = Reference::parse(&container.image)?;
+    if reference.digest.is_some() || is_digest(&container.image) {
+        return None;
+    }
+    let trigger = match previous.filter(|old| old.has_same_tasks(spec)) {
+        None => Trigger::NewTasks,
+        Some(old) if requested.unwrap_or_else(|| old.as_shown() == spec.as_shown()) => Trigger::Redeploy,
+        Some(_) => return None,
+    };
+    Some(Lookup { tag: reference.with_default_tag().to_string(), trigger, pinned })
+}
+
+impl Lookup {
+    /// Decides from the images that the nodes have under the tag.
+    pub(super) fn on_node_images(&self, nodes: &[NodeImage]) -> Step {
+        // Pinning a service for the first time replaces its tasks, so a redeploy does that only for a different image.
+        let is_unpinned_redeploy = self.trigger == Trigger::Redeploy && self.pinned.is_empty();
+        let all_run_it = nodes.iter().all(|node| node.tagged.is_running);
+        match newest_loaded(nodes) {
+            Some((images, outdated)) if !outdated.is_empty() => {
+                let remedy = "so they get no new tasks of the service; use 'shoal image load --all'";
+                let warning = format!("these nodes have another image {}: {}; {remedy}", self.tag, outdated.join(", "));
+                Step::Done(Resolution { images, warning: Some(warning) })
+            }
+            Some(_) if is_unpinned_redeploy && all_run_it => Step::Done(self.unchanged()),
+            Some((images, _)) => Step::Done(Resolution { images, warning: None }),
+            None if is_unpinned_redeploy => Step::Done(self.unchanged()),
+            None => Step::QueryRegistry,
+        }
+    }
+
+    /// Decides from the registry's response.
+    pub(super) fn on_registry_digest(&self, digest: Result<String, impl Display>) -> Resolution {
+        let tag = &self.tag;
+        match digest {
+            Ok(digest) if is_digest(&digest) => Resolution { images: vec![format!("{tag}@{digest}")], warning: None },
+            Err(error) if !self.pinned.is_empty() => {
+                let warning = format!("the service keeps its image, as {tag} could not be accessed: {error}");
+                Resolution { warning: Some(warning), ..self.unchanged() }
+            }
+            // Without a pin, each node resolves the tag itself. Clients that query the registry already warn of that.
+            Ok(_) | Err(_) => self.unchanged(),
+        }
+    }
+
+    fn unchanged(&self) -> Resolution {
+        Resolution { images: self.pinned.clone(), warning: None }
+    }
+}
+
+/// Returns the ID of the newest image for each platform, and the host names of the nodes that have a different image.
+/// Ties go to the first node. Returns `None` if no node has the tag, or if all newest images came from a registry.
+fn newest_loaded(nodes: &[NodeImage]) -> Option<(Vec<String>, Vec<&str>)> {
+    let with_image = || nodes.iter().filter(|node| !node.tagged.id.is_empty());
+    let mut newest: BTreeMap<&(String, String), &TaggedImage> = BTreeMap::new();
+    for node in with_image() {
+        let best = newest.entry(&node.platform).or_insert(&node.tagged);
+        if node.tagged.created > best.created {
+            *best = &node.tagged;
+        }
+    }
+    let ids: BTreeSet<String> = newest.values().map(|tagged| tagged.id.clone()).collect();
+    let outdated = with_image().filter(|node| !ids.contains(&node.tagged.id)).map(|node| &*node.hostname).collect();
+    newest.values().any(|tagged| tagged.is_loaded).then(|| (ids.into_iter().collect(), outdated))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Trigger::{NewTasks, Redeploy};
+    use super::*;
+
+    #[test]
+    fn a_tag_is_resolved_for_new_tasks_and_for_a_redeploy() {
+        let spec = |image: &str, pinned: &str| {
+            let mut spec = ServiceSpec::default();
+            spec.task_template.container_spec.image = image.to_owned();
+            spec.task_template.container_spec.resolved_images = vec![pinned.to_owned()];
+            spec
+        };
+        let old = spec("web", "old");
+        let same = spec("web", "from the client");
+        let relabelled = ServiceSpec { labels: [("a".to_owned(), "b".to_owned())].into(), ..same.clone() };
+        let mut other_user = same.clone();
+        other_user.task_template.container_spec.user = "nobody".to_owned();
+        for (name, new, previous, requested, want_trigger, want_pinned) in [
+            ("a new service", &same, None, None, Some(NewTasks), ""),
+            ("another tag", &spec("web:2", "old"), Some(&old), None, Some(NewTasks), ""),
+            ("tasks are replaced anyway", &other_user, Some(&old), Some(false), Some(NewTasks), "old"),
+            ("no change", &same, Some(&old), None, Some(Redeploy), "old"),
+            ("no change, and the client declines", &same, Some(&old), Some(false), None, "old"),
+            ("only a label", &relabelled, Some(&old), None, None, "old"),
+            ("only a label, and the client asks", &relabelled, Some(&old), Some(true), Some(Redeploy), "old"),
+            ("a digest", &spec(&format!("web@{}", digest()), "old"), Some(&old), Some(true), None, ""),
+            ("an image ID", &spec(&digest(), "old"), None, None, None, ""),
+        ] {
+            let mut new = new.clone();
+            let trigger = prepare(&mut new, previous, requested).map(|lookup| lookup.trigger);
+            let pinned = new.task_template.container_spec.resolved_images.concat();
+            assert_eq!((trigger, &*pinned), (want_trigger, want_pinned), "{name}");
+        }
+    }
+
+    #[test]
+    fn loaded_images_are_pinned_and_others_need_the_registry() {
+        // `want` is the pinned image and whether there is a warning, or `None` for a query of the registry.
+        for (name, trigger, pinned, ids, is_running, want) in [
+            ("new tasks", NewTasks, None, &["a"][..], true, Some(("a", false))),
+            ("a newer image", Redeploy, Some("old"), &["a"], true, Some(("a", false))),
+            ("unpinned tasks already run it", Redeploy, None, &["a"], true, Some(("", false))),
+            ("unpinned tasks run another", Redeploy, None, &["a"], false, Some(("a", false))),
+            ("the nodes disagree", Redeploy, None, &["a", "b"], true, Some(("a", true))),
+            ("no node has it", NewTasks, None, &[""], true, None),
+            ("pulled and pinned", Redeploy, Some("old"), &["pulled"], true, None),
+            ("pulled and unpinned", Redeploy, None, &["pulled"], true, Some(("", false))),
+        ] {
+            let node = |id: &&str| NodeImage {
+                hostname: String::new(),
+                platform: Default::default(),
+                tagged: TaggedImage { id: (*id).to_owned(), is_loaded: *id != "pulled", created: 0, is_running },
+            };
+            let got = match lookup(trigger, pinned).on_node_images(&ids.iter().map(node).collect::<Vec<_>>()) {
+                Step::Done(resolution) => Some((resolution.images.concat(), resolution.warning.is_some())),
+                Step::QueryRegistry => None,
+            };
+            assert_eq!(got, want.map(|(image, warns)| (image.to_owned(), warns)), "{name}");
+        }
+    }
+
+    #[test]
+    fn only_a_valid_digest_replaces_the_pinned_image() {
+        for (name, pinned, response, want) in [
+            ("a digest", Some("old"), Ok(digest()), (&*format!("web:1@{}", digest()), false)),
+            ("a malformed digest", Some("old"), Ok("x".to_owned()), ("old", false)),
+            ("an error", Some("old"), Err("timed out"), ("old", true)),
+            ("an error without a pin", None, Err("timed out"), ("", false)),
+        ] {
+            let got = lookup(NewTasks, pinned).on_registry_digest(response);
+            assert_eq!((&*got.images.concat(), got.warning.is_some()), want, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_tag_stands_for_the_newest_image_that_was_loaded() {
+        for (name, nodes, want) in [
+            ("all have the same", &[("a", 1, "amd64"), ("a", 1, "amd64")][..], Some("a |")),
+            ("one has none", &[("", 0, "amd64"), ("a", 1, "amd64")], Some("a |")),
+            ("this node was away", &[("a", 1, "amd64"), ("b", 2, "amd64")], Some("b | n1")),
+            ("builds without a time", &[("b", 0, "amd64"), ("a", 0, "amd64")], Some("b | n2")),
+            ("two architectures", &[("b", 2, "amd64"), ("a", 1, "arm64")], Some("a b |")),
+            ("the newest is a registry's", &[("a", 1, "amd64"), ("pulled", 2, "amd64")], None),
+            ("nowhere", &[("", 0, "amd64")], None),
+        ] {
+            let image = |(number, (id, created, architecture)): (u32, &(&str, u64, &str))| NodeImage {
+                hostname: format!("n{number}"),
+                platform: ((*architecture).to_owned(), String::new()),
+                tagged: TaggedImage {
+                    id: (*id).to_owned(),
+                    is_loaded: *id != "pulled",
+                    created: *created,
+                    is_running: true,
+                },
+            };
+            let images: Vec<NodeImage> = (1..).zip(nodes).map(image).collect();
+            let got =
+                newest_loaded(&images).map(|(ids, outdated)| format!("{} | {}", ids.join(" "), outdated.join(" ")));
+            assert_eq!(got.as_deref().map(str::trim), want, "{name}");
+        }
+    }
+
+    fn lookup(trigger: Trigger, pinned: Option<&str>) -> Lookup {
+        Lookup { tag: "web:1".to_owned(), trigger, pinned: pinned.map(str::to_owned).into_iter().collect() }
+    }
+
+    fn digest() -> String {
+        format!("sha256:{}", "ab".repeat(32))
+    }
+}
